@@ -83,7 +83,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["../proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("fulcrum_descriptors.bin"), descriptors.encode_to_vec())?;
-    let mut build = tonic_prost_build::configure().bytes(".");
+    let mut build = tonic_prost_build::configure().bytes(".").codec_path("crate::wire::codec::Codec");
     for batch in BATCHES {
         let (_, name) = batch.rsplit_once('.').unwrap_or_default();
         build = build.extern_path(batch, format!("crate::wire::batch::{name}"));

@@ -46,8 +46,6 @@ pub struct RouterConfig {
     pub latency_goal: Duration,
     /// Maximum number of requests to groups in flight. Further requests are rejected as overload.
     pub requests_max: u32,
-    /// Maximum number of watched groups, summed over all open watches. Further watches are rejected as overloaded.
-    pub watched_groups_max: u32,
     /// Maximum number of transactions in flight. Further transactions are rejected as overload.
     pub transactions_max: u32,
     /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
@@ -83,7 +81,6 @@ impl Default for RouterConfig {
             default_deadline: Duration::from_secs(5),
             latency_goal: DEFAULT_LATENCY_GOAL,
             requests_max: 20_000,
-            watched_groups_max: 2_048,
             transactions_max: 4_000,
             memory: None,
             connections: ConnectionsConfig::default(),

@@ -19,8 +19,7 @@ use fulcrum_server::fair_queue::{FairQueue, Response, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
 use fulcrum_types::{
-    Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Selection, Slot, TraceContext,
-    WriteRequest,
+    Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Slot, TraceContext, WriteRequest,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -532,10 +531,7 @@ fn within_limits(operation: &Operation) -> Result<(), RequestError> {
             Query::Scan(scan) | Query::Current(scan) => {
                 validate_bound(&scan.range.start).and(validate_bound(&scan.range.end))?;
             }
-            Query::Changes(query) => match &query.selection {
-                Selection::Key(bound) | Selection::Prefix(bound) => validate_bound(bound)?,
-                Selection::All => {}
-            },
+            Query::Changes(_) => {}
         },
         Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => {}
     }

@@ -11,7 +11,6 @@ use crate::locks::queues::LockQueues;
 use crate::losses::LossLedger;
 use crate::metrics::Metrics;
 use crate::service::KvService;
-use crate::watch::limiter::WatchLimiter;
 use fulcrum_api::Clock;
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
@@ -94,9 +93,14 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
         lifecycle: lifecycle.clone(),
     };
     tokio::spawn(admin.clone().follow_losses());
-    let watches = WatchLimiter::new(dispatch.metrics.clone(), config.watched_groups_max);
-    let kv =
-        KvService { dispatch, clock: cluster_clock, watches, locks: LockQueues::new(), default_deadline, lifecycle };
+    let kv = KvService {
+        dispatch,
+        clock: cluster_clock,
+        watches: Arc::default(),
+        locks: LockQueues::new(),
+        default_deadline,
+        lifecycle,
+    };
 
     let kv_server = KvServer::new(kv.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let backup_server = BackupServer::new(backup).max_decoding_message_size(MAX_MESSAGE_BYTES);

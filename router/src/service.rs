@@ -3,7 +3,7 @@
 use crate::dispatch::Dispatch;
 use crate::locks::queues::LockQueues;
 use crate::requests;
-use crate::watch::limiter::WatchLimiter;
+use crate::watch::Watches;
 use fulcrum_api::budget::Account;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::{timeout, v1};
@@ -27,7 +27,7 @@ pub(crate) struct KvService {
     /// Deadline of requests that specify none.
     pub(crate) default_deadline: Duration,
     /// The open watches.
-    pub(crate) watches: WatchLimiter,
+    pub(crate) watches: Arc<Watches>,
     /// The clients that wait for locks.
     pub(crate) locks: Arc<LockQueues>,
     /// The router's lifecycle. Open streams end when the router stops.

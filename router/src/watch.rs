@@ -5,10 +5,10 @@
 //! the router cannot keep this guarantee, the stream ends with an error that says so. This happens if the log was
 //! compacted, or if an `async` failover lost entries that were already sent.
 //!
-//! **Protocol.** One task per group requests the changes after its cursor, one step at a time ([`follow`]). The task
-//! sends the next request only after it has queued the previous response for the client. A slow client therefore delays
-//! only its own watch and fills no buffers. Requests go to the primary first, because it has the newest changes, and to
-//! another replica if the primary fails.
+//! **Protocol.** A watch is a cursor in the log of each group. It takes the changes after its cursor from the router's
+//! [`subscription`] to the group, and only after it has queued the previous ones for the client. If the subscription no
+//! longer has them, the watch polls the group itself ([`task`]). A slow client therefore delays only its own watch and
+//! fills no buffers. Polls go to the primary first, and to another replica if the primary fails.
 //!
 //! A watch within one partition key follows only the owner of its slot.
 //!
@@ -17,44 +17,54 @@
 //!
 //! **Slot moves.** The changes of a key stay in order when its slot moves to another group. [`WatchFrontier`] decides
 //! when the watch switches groups. The router then sends the whole token again.
-//!
-//! **Not implemented.**
-//!
-//! - Sharing a group's log between several watches of a router: each watch reads it separately.
-//! - Tracing a watch beyond its opening.
 
 mod current;
+mod fan_out;
 mod follow;
-pub(crate) mod limiter;
+mod limiter;
+mod poll;
 mod start;
+mod subscription;
+mod task;
 
+use crate::dispatch::validate_bound;
 use crate::metrics::cause;
 use crate::requests::RoutedRequest;
 use crate::service::KvService;
-use follow::{GroupWatcher, WatchOutput};
-use fulcrum_api::budget::Account;
+use follow::WatchOutput;
+use fulcrum_api::budget::{Account, Charge};
 use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_key};
 use fulcrum_types::{
-    Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier, WatchToken,
+    Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier,
+    WatchToken,
 };
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use limiter::WatchedGroupsGuard;
+use futures::{Stream, StreamExt};
+use limiter::StepLimiter;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use tokio::sync::{Semaphore, mpsc};
+use subscription::Subscriptions;
+use task::WatchTask;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Maximum number of messages queued for a client. The per-group tasks block while the queue is full.
+/// Maximum number of messages queued for a client. The watch blocks while the queue is full.
 const AHEAD: usize = 4;
-/// Maximum number of groups that hold a page of current values. Each needs more memory for its changes before it can
-/// send the page, so the pages alone must not use up the memory of the call.
-const PAGES_MAX: usize = 8;
+
+/// What the watches of a router share.
+#[derive(Default)]
+pub(crate) struct Watches {
+    subscriptions: Arc<Subscriptions>,
+    /// Limits the reads that watches send themselves.
+    reads: StepLimiter,
+    /// Limits the watches that wait in the pool of responses, which searches its waiters in linear time.
+    reservations: StepLimiter,
+}
 
 /// Opens a watch. Determines the start position of each group, then follows the groups until the client disconnects,
 /// `ends` is reached or an error occurs.
@@ -63,7 +73,7 @@ pub(crate) async fn open(
     request: v1::WatchRequest,
     ends: Option<Instant>,
     asked_by: Option<TraceContext>,
-) -> Result<ReceiverStream<Result<v1::WatchResponse, Status>>, RequestError> {
+) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
     let until = Instant::now() + service.default_deadline;
     let from = request.from.map(WatchToken::from);
     if from.is_some() && request.include_current {
@@ -77,27 +87,25 @@ pub(crate) async fn open(
         let (feature, mode) = (Feature::Watches, keyspace.options.mode);
         return Err(RequestError::NotInMode { feature, mode });
     }
-    let selection = selection(request.keys);
+    let selection = selection(request.keys)?;
     let owners = start::owners(&keyspace, &selection).len();
-    let mut watched_groups = service.watches.admit(owners)?;
+    let memory = Account::current().admit_watch(task::memory_for(owners))?;
     let (keyspace, mut token) = match from {
         Some(token) => {
             let token = start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?;
-            // The watch follows every group that its token names, even if the group does not exist.
-            drop(watched_groups);
-            watched_groups = service.watches.admit(owners.max(token.groups.len()))?;
             (keyspace, token)
         }
         None => {
-            let new = start::NewWatch {
+            let new = || start::NewWatch {
                 service,
                 name: &request.keyspace,
                 selection: &selection,
                 include_current: request.include_current,
-                until,
+                until: Instant::now() + service.default_deadline,
                 asked_by,
             };
-            new.token().await?
+            let token = service.watches.reads.run(keyspace.id, owners, || new().token());
+            tokio::time::timeout(poll::GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
         }
     };
     let slot = keyspace.slot_of_range(&selection.range()).filter(|_| token.groups.len() == 1);
@@ -109,20 +117,24 @@ pub(crate) async fn open(
         keyspace,
         selection,
         output: WatchOutput { responses, frontier, current_complete: AtomicBool::new(false) },
-        pages: Semaphore::new(PAGES_MAX),
     };
-    Account::current().spawn(watch.run(ends, watched_groups));
-    Ok(ReceiverStream::new(stream))
+    Account::current().spawn(Box::pin(Arc::new(watch).run(ends, memory)));
+    Ok(ReceiverStream::new(stream).map(|message| message.0))
 }
 
-fn selection(keys: Option<v1::watch_request::Keys>) -> Selection {
+fn selection(keys: Option<v1::watch_request::Keys>) -> Result<Selection, LimitError> {
     use v1::watch_request::Keys;
     match keys {
-        None => Selection::All,
-        Some(Keys::Prefix(prefix)) if prefix.is_empty() => Selection::All,
-        Some(Keys::Prefix(prefix)) => Selection::Prefix(prefix),
-        Some(Keys::Key(key)) => Selection::Key(key),
+        None => Ok(Selection::All),
+        Some(Keys::Prefix(prefix)) if prefix.is_empty() => Ok(Selection::All),
+        // A slice would keep the buffer of the request in memory.
+        Some(Keys::Prefix(prefix)) => validate_bound(&prefix).map(|()| Selection::Prefix(prefix.to_vec().into())),
+        Some(Keys::Key(key)) => validate_key(&key).map(|()| Selection::Key(key.to_vec().into())),
     }
+}
+
+fn memory_of(change: &Change) -> usize {
+    2 * size_of::<Change>() + change.bytes()
 }
 
 /// Creates a read for a watch. It goes to the primary first, whatever its level.
@@ -145,11 +157,10 @@ struct Watch {
     keyspace: Arc<Keyspace>,
     selection: Selection,
     output: WatchOutput,
-    pages: Semaphore,
 }
 
 impl Watch {
-    async fn run(self, ends: Option<Instant>, mut watched_groups: WatchedGroupsGuard) {
+    async fn run(self: Arc<Self>, ends: Option<Instant>, memory: Charge) {
         let metrics = self.service.dispatch.metrics.clone();
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
@@ -160,51 +171,18 @@ impl Watch {
             }
         };
         let responses = &self.output.responses;
+        let mut task = WatchTask::new(self.clone(), memory);
         let (cause, error) = tokio::select! {
-            error = self.follow_all(&mut watched_groups) => (cause(&error), Some(error)),
+            result = task.follow() => (result.as_ref().err().map_or("stopped", cause), result.err()),
             () = time_up => (cause(&RequestError::DeadlineExceeded), Some(RequestError::DeadlineExceeded)),
             () = responses.closed() => ("client", None),
-            // The client resumes on another router from its last token.
-            () = self.service.lifecycle.stopped() => ("stopped", None),
         };
+        drop(task);
         metrics.watch_ended(&name, &open, cause);
         if let Some(error) = error {
             tracing::debug!(keyspace = name, %error, "watch ended");
             // The client may have disconnected.
-            let _ = responses.send(Err(status::error_to_status(&error))).await;
-        }
-    }
-
-    /// Follows all groups until one of them fails, and returns the error.
-    async fn follow_all(&self, watched_groups: &mut WatchedGroupsGuard) -> RequestError {
-        let all = |frontier: &mut WatchFrontier| frontier.token.groups.keys().copied().collect();
-        let mut starting = self.output.start(all).await;
-        let mut followers = FuturesUnordered::new();
-        loop {
-            watched_groups.set(self.output.frontier().token.groups.len());
-            followers.extend(starting.into_iter().map(|group| self.watcher(group).run()));
-            starting = match followers.next().await {
-                Some(Ok(groups)) => groups,
-                Some(Err(error)) => return error,
-                None => {
-                    let reason = "the watch token lacks a group from which slots have moved; use a token from a watch \
-                                  on the same keyspace and keys";
-                    return RequestError::Invalid { reason: reason.into() };
-                }
-            };
-        }
-    }
-
-    fn watcher(&self, group: GroupId) -> GroupWatcher<'_> {
-        let position = self.output.frontier().token.groups.get(&group).cloned();
-        GroupWatcher {
-            dispatch: &self.service.dispatch,
-            keyspace: &self.keyspace,
-            selection: &self.selection,
-            output: &self.output,
-            pages: &self.pages,
-            group,
-            position: position.unwrap_or_default(),
+            let _ = responses.send(Box::new((Err(status::error_to_status(&error)), Charge::default()))).await;
         }
     }
 }

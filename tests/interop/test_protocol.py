@@ -93,9 +93,11 @@ def test_frequent_pings_without_calls_do_not_close_the_connection(connection):
 def test_a_call_above_the_stream_limit_is_refused_alone(router, connection):
     limit = connection.settings[frames.SettingsFrame.MAX_CONCURRENT_STREAMS]
     streams = range(1, 2 * limit + 2, 2)
-    connection.send(*(connection.begin(stream, "OpenSession") for stream in streams))
+    # Only watches reach the limit. Other calls fill their share of the router's memory first.
+    connection.send(connection.begin(streams[0], "OpenSession"))
+    connection.send(*(connection.begin(stream, "Watch") for stream in streams[1:]))
     refusal = connection.receive(frames.RstStreamFrame)
-    assert (limit, refusal.stream_id, refusal.error_code) == (4096, streams[-1], REFUSED_STREAM)
+    assert (limit, refusal.stream_id, refusal.error_code) == (20_000, streams[-1], REFUSED_STREAM)
     # The full connection delays no other one, and its own calls continue.
     fulcrum.connect(router, timeout=60).close()
     assert connection.finish(streams[0], b"")["grpc-status"] == "0"

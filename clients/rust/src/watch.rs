@@ -14,10 +14,9 @@ use crate::rpc;
 use crate::scan::Row;
 use fulcrum_api::routing::AttemptError;
 use fulcrum_api::wire::trace::into_metadata;
+use fulcrum_api::wire::v1::watch_request::Keys;
 use fulcrum_api::wire::{Malformed, v1};
-use fulcrum_types::{
-    Change, Cursor, GroupId, MapVersion, NodeId, ReplicatedTime, Selection, WatchPosition, WatchToken,
-};
+use fulcrum_types::{Change, Cursor, GroupId, MapVersion, NodeId, ReplicatedTime, WatchPosition, WatchToken};
 use futures::stream::{self, BoxStream, Stream};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -30,7 +29,7 @@ use tonic::{Request, Streaming};
 
 /// Default for how long a broken watch keeps retrying, counted from the last message from a server.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time without a message before the stream counts as broken. Routers report progress every 500 ms. If a group
+/// Maximum time without a message before the stream counts as broken. Routers report progress within 10 s. If a group
 /// is unavailable, the router ends the watch after 30 s, before this timeout.
 const QUIET_MAX: Duration = Duration::from_secs(45);
 
@@ -94,7 +93,7 @@ pub struct WatchProgress {
 #[must_use = "call `events` to open the watch"]
 pub struct Watch {
     keyspace: Keyspace,
-    selection: Selection,
+    keys: Option<Keys>,
     from: Option<WatchToken>,
     include_current: bool,
     stall_timeout: Duration,
@@ -102,18 +101,18 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) fn new(keyspace: Keyspace) -> Self {
-        Self { keyspace, selection: Selection::All, from: None, include_current: false, stall_timeout: STALL_TIMEOUT }
+        Self { keyspace, keys: None, from: None, include_current: false, stall_timeout: STALL_TIMEOUT }
     }
 
     /// Watches only this key.
     pub fn key(mut self, key: impl IntoBytes) -> Self {
-        self.selection = Selection::Key(key.into_bytes());
+        self.keys = Some(Keys::Key(key.into_bytes()));
         self
     }
 
     /// Watches only keys with this prefix. With a whole partition key in it, the watch needs only one group.
     pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
-        self.selection = Selection::Prefix(prefix.into_bytes());
+        self.keys = Some(Keys::Prefix(prefix.into_bytes()));
         self
     }
 
@@ -158,14 +157,9 @@ impl Watch {
     }
 
     fn request(&self, token: Option<WatchToken>) -> v1::WatchRequest {
-        use v1::watch_request::Keys;
         v1::WatchRequest {
             keyspace: self.keyspace.name.clone(),
-            keys: match &self.selection {
-                Selection::All => None,
-                Selection::Prefix(prefix) => Some(Keys::Prefix(prefix.clone())),
-                Selection::Key(key) => Some(Keys::Key(key.clone())),
-            },
+            keys: self.keys.clone(),
             include_current: self.include_current && token.is_none(),
             from: token.map(Into::into),
         }

@@ -16,7 +16,7 @@ export interface WatchOptions {
   includeCurrent?: boolean;
   /** Continues an earlier watch of the same keys. */
   resumeToken?: string;
-  /** The watch fails if no router sends its progress for this many milliseconds. Default: 60,000. */
+  /** The watch fails after so many milliseconds without progress, which routers send within 10 s. Default: 60,000. */
   timeoutMs?: number;
   /** Ends the watch with an `AbortError`. */
   signal?: AbortSignal;

@@ -24,6 +24,7 @@ pub mod backup;
 pub mod batch;
 pub mod batch_get;
 pub mod claims;
+mod codec;
 pub mod decoded_size;
 pub mod kv;
 pub mod leaderless;

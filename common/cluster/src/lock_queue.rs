@@ -5,7 +5,7 @@
 
 use crate::partitioning::{Partitioning, slot_of};
 use bytes::Bytes;
-use fulcrum_types::{KeyRange, Mutation};
+use fulcrum_types::{KeyRange, Mutation, Selection};
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -19,6 +19,12 @@ pub const ENTRY_TTL: Duration = Duration::from_secs(3);
 #[must_use]
 pub fn is_entry(key: &[u8]) -> bool {
     key.starts_with(RESERVED)
+}
+
+/// Whether a watch reports `key`. A watch of a prefix or a keyspace omits the entries.
+#[must_use]
+pub fn is_watched(selection: &Selection, key: &[u8]) -> bool {
+    selection.matches(key) && (matches!(selection, Selection::Key(_) | Selection::Filter(_)) || !is_entry(key))
 }
 
 /// Whether a router changes its entry in this way. Groups cannot tell routers from clients, so they accept no other

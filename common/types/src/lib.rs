@@ -92,5 +92,8 @@ pub use transaction_request::{
     Checked, CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, ListInDoubt, Locking, NamedKey,
     OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
-pub use watch::{Change, ChangeKind, Cursor, NotAToken, Selection, WatchFrontier, WatchPosition, WatchToken};
+pub use watch::{
+    Change, ChangeKind, Cursor, KeyFilter, NotAToken, Selection, SelectionHash, SelectionIndex, WatchFrontier,
+    WatchPosition, WatchToken,
+};
 pub use write::{Condition, Mutation, Version, Versioned, WriteOp, WriteOutcome};

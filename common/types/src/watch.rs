@@ -4,8 +4,10 @@
 //! watch that receives no changes therefore still learns up to which log position its keys are unchanged.
 
 mod frontier;
+mod index;
 
 pub use frontier::WatchFrontier;
+pub use index::{KeyFilter, SelectionHash, SelectionIndex};
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, MapVersion, Slot};
@@ -29,6 +31,8 @@ pub enum Selection {
     Prefix(Bytes),
     /// One key.
     Key(Bytes),
+    /// The keys of many watches, and rarely another key. Routers poll with it.
+    Filter(Box<KeyFilter>),
 }
 
 impl Selection {
@@ -36,7 +40,7 @@ impl Selection {
     #[must_use]
     pub fn range(&self) -> KeyRange {
         match self {
-            Selection::All => KeyRange::default(),
+            Selection::All | Selection::Filter(_) => KeyRange::default(),
             Selection::Prefix(prefix) => KeyRange::prefix(prefix),
             Selection::Key(key) => KeyRange::key(key),
         }
@@ -49,6 +53,7 @@ impl Selection {
             Selection::All => true,
             Selection::Prefix(prefix) => key.starts_with(prefix),
             Selection::Key(wanted) => key == wanted.as_ref(),
+            Selection::Filter(filter) => filter.matches(key),
         }
     }
 }
@@ -107,6 +112,17 @@ pub struct Change {
     pub key: Bytes,
     /// The kind of change.
     pub kind: ChangeKind,
+}
+
+impl Change {
+    /// The size of the key and the value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match &self.kind {
+            ChangeKind::Put(put) => self.key.len() + put.value.len(),
+            ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => self.key.len(),
+        }
+    }
 }
 
 /// Progress of a watch in one group: its position in the log and, if the watch requested the initial state, how much of

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Maximum number of waiting clients of one keyspace, and of one connection. It is half of the calls that a connection
-/// may have, so that the waiting clients of a process cannot block its renewals.
+/// Maximum number of waiting clients of one keyspace, and of one connection. It is far below the calls that a
+/// connection may have, so that the waiting clients of a process cannot block its renewals.
 const WAITERS_MAX: usize = 2_048;
 
 /// A lock's keyspace, and the prefix of its queue.

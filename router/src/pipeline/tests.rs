@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::dispatch::tests::dispatch;
-use crate::watch::limiter::WatchLimiter;
 use fulcrum_api::SystemClock;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::routing::ClusterClock;
@@ -10,7 +9,7 @@ use fulcrum_server::routing::ClusterClock;
 pub(crate) fn service() -> KvService {
     let dispatch = dispatch(9).0;
     KvService {
-        watches: WatchLimiter::new(dispatch.metrics.clone(), 1),
+        watches: Arc::default(),
         locks: crate::locks::queues::LockQueues::new(),
         dispatch,
         clock: ClusterClock::new(Arc::new(SystemClock)),

@@ -19,13 +19,14 @@
 //! keys. The watch loads the slots with the lowest key until they reach the next key, and then loads both sets
 //! together. It discards a page if the group releases or adopts slots before P.
 
-use super::follow::{GroupWatcher, OwnershipEntry, WatchPage};
+use super::follow::{GroupWatcher, OwnershipEntry};
+use super::poll::{Origin, WatchPage};
 use crate::service::unexpected;
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::range::successor;
 use fulcrum_types::{
-    Answer, Cursor, KeyRange, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, ScanQuery,
+    Answer, Cursor, KeyRange, Level, LogPosition, Query, ReadRequest, ReplicatedTime, RequestError, ScanQuery,
     Selection, SlotSet, Versioned,
 };
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub(super) struct CurrentPage {
     rows: Vec<(Bytes, Versioned)>,
     /// The last key that the page covers. `None` if it covers the rest of the selection.
     through: Option<Bytes>,
-    receipt: Receipt,
+    origin: Origin,
 }
 
 impl GroupWatcher<'_> {
@@ -51,13 +52,14 @@ impl GroupWatcher<'_> {
             return Ok(None);
         };
         let stop = loading.next().map(|(through, _)| through);
-        let range = range(self.selection, sent_through, stop);
+        let range = range(&self.watch.selection, sent_through, stop);
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
-        let level = if self.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
+        let level =
+            if self.watch.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
         let query = Query::Current(ScanQuery::new(range, PAGE_ROWS, PAGE_BYTES));
         let mut read = ReadRequest::new(level, query);
         read.slots = Some(Box::new(slots));
-        let answered = match self.ask(read).await {
+        let answered = match self.reader().ask(read).await {
             Err(RequestError::WrongGroup { .. }) => return Ok(None),
             answered => answered?,
         };
@@ -69,13 +71,18 @@ impl GroupWatcher<'_> {
             (Some((last, _)), Some(_)) => Some(last.clone()),
             (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
         };
-        Ok(Some(CurrentPage { slots, rows, through, receipt: answered.receipt }))
+        Ok(Some(CurrentPage {
+            slots,
+            rows,
+            through,
+            origin: Origin::new(&answered.receipt, ReplicatedTime::default()),
+        }))
     }
 
     /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry before which
     /// the watch must stop, if it finds one on the way.
     pub(super) async fn load(&mut self, page: CurrentPage) -> Result<Option<OwnershipEntry>, RequestError> {
-        let read_at = page.receipt.position();
+        let read_at = page.origin.applied;
         while is_before(self.position.cursor, read_at) {
             let mut polled = self.poll(Duration::ZERO).await?;
             polled.end_at(read_at);
@@ -93,7 +100,7 @@ impl GroupWatcher<'_> {
             self.position.add_loading(Bytes::copy_from_slice(&through), page.slots);
         }
         let rows = page.rows.into_iter().map(|(key, value)| KeyValues::from(Some(value)).into_row(key));
-        self.send(rows.collect(), Vec::new(), ReplicatedTime::default(), &page.receipt).await;
+        self.send(rows.collect(), Vec::new(), page.origin).await;
         Ok(None)
     }
 }

@@ -1,48 +1,41 @@
-//! The limit of the groups that the watches of a router follow.
+//! Limits the steps that watches take at the same time.
+//!
+//! Thousands of watches open together after the restart of a router, or need memory for the same change. Without a
+//! limit, they would fill the queues that other requests need.
 
-use crate::metrics::Metrics;
-use fulcrum_types::RequestError;
-use std::sync::Arc;
+use fulcrum_types::KeyspaceId;
+use std::time::Duration;
+use tokio::sync::Semaphore;
 
-/// Limits the total number of groups followed by this router's watches.
-#[derive(Clone)]
-pub(crate) struct WatchLimiter {
-    metrics: Arc<Metrics>,
-    groups_max: u32,
+/// Number of queues that the keyspaces share by their ids.
+const QUEUES: usize = 16;
+/// Permits of one queue. A request to a group needs one.
+const PERMITS: usize = 512;
+/// A step returns its permits after this time and continues. Its client may not read, or its group may be down.
+const HOLD_MAX: Duration = Duration::from_secs(1);
+
+pub(super) struct StepLimiter([Semaphore; QUEUES]);
+
+impl Default for StepLimiter {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Semaphore::new(PERMITS)))
+    }
 }
 
-impl WatchLimiter {
-    pub(crate) fn new(metrics: Arc<Metrics>, groups_max: u32) -> Self {
-        Self { metrics, groups_max }
-    }
-
-    pub(super) fn admit(&self, groups: usize) -> Result<WatchedGroupsGuard, RequestError> {
-        let mut watched_groups = WatchedGroupsGuard { metrics: self.metrics.clone(), groups: 0 };
-        watched_groups.set(groups);
-        if self.metrics.watched_groups.get() > i64::from(self.groups_max) {
-            return Err(RequestError::Overloaded);
+impl StepLimiter {
+    /// Waits for permits, and runs a step. The step needs no memory while it waits.
+    pub(super) async fn run<F: Future>(
+        &self,
+        keyspace: KeyspaceId,
+        permits: usize,
+        step: impl FnOnce() -> F,
+    ) -> F::Output {
+        let permits = self.0[keyspace.0 as usize % QUEUES].acquire_many(permits.min(PERMITS) as u32).await;
+        let mut step = Box::pin(step());
+        if let Ok(output) = tokio::time::timeout(HOLD_MAX, &mut step).await {
+            return output;
         }
-        Ok(watched_groups)
-    }
-}
-
-/// Adds a watch's groups to the `watched_groups` gauge for as long as this guard lives.
-pub(super) struct WatchedGroupsGuard {
-    metrics: Arc<Metrics>,
-    groups: i64,
-}
-
-impl WatchedGroupsGuard {
-    /// Changes the number of groups. A running watch may exceed the limit when it follows slots to new groups.
-    pub(super) fn set(&mut self, groups: usize) {
-        let groups = i64::try_from(groups).unwrap_or(i64::MAX);
-        self.metrics.watched_groups.add(groups - self.groups);
-        self.groups = groups;
-    }
-}
-
-impl Drop for WatchedGroupsGuard {
-    fn drop(&mut self) {
-        self.metrics.watched_groups.sub(self.groups);
+        drop(permits);
+        step.await
     }
 }

@@ -3,7 +3,7 @@
 //! All positions of a token must belong to one assignment of slots to groups. Otherwise the watch would wait for a
 //! release or an adoption that lies before its position.
 
-use super::follow::FRESH;
+use super::poll::FRESH;
 use super::request;
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
@@ -43,6 +43,9 @@ pub(super) fn resumed(
     let invalid = |problem: String| RequestError::Invalid {
         reason: format!("the watch token {problem}; use a token from a watch on the same keyspace and keys"),
     };
+    if token.groups.len() > SlotSet::ALL.len() {
+        return Err(invalid("names more groups than a keyspace has slots".into()));
+    }
     let loading: usize = token.groups.values().map(|position| position.loading.len()).sum();
     if loading > LOADING_MAX {
         return Err(invalid(format!("has more than {LOADING_MAX} entries in `loading_slots`")));
@@ -90,7 +93,7 @@ pub(super) struct NewWatch<'a> {
 impl NewWatch<'_> {
     /// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write
     /// that was acknowledged before this call. Starts again if slots move meanwhile.
-    pub(super) async fn token(&self) -> Result<(Arc<Keyspace>, WatchToken), RequestError> {
+    pub(super) async fn token(self) -> Result<(Arc<Keyspace>, WatchToken), RequestError> {
         while Instant::now() < self.until {
             let keyspace = self.service.keyspace(self.name)?;
             let groups = owners(&keyspace, self.selection).into_iter();

@@ -70,7 +70,7 @@ impl NodeSettings {
             sync_interval: Duration::from_secs(1),
             log_bytes: None,
             log_bytes_max: usize::MAX,
-            watches_a_group: 1_024,
+            watches_a_group: 8_192,
             watch_steps_per_iteration: 8,
             watch_log_bytes: 32 * 1024 * 1024,
             watched_for: Duration::from_secs(600),

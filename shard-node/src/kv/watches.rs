@@ -4,11 +4,13 @@
 //! a slow watcher costs nothing and any replica can serve the next poll. Watches see applied entries only. A poll fails
 //! if the log no longer holds the cursor's position, or if a failover lost it. No change is skipped silently.
 //!
-//! **Protocol.** Each waiting poll stores the index up to which it has searched the log without a match. At the end of
-//! each event loop iteration, the replica continues a limited number of polls that are behind the applied index. Each
-//! of these polls searches a bounded part of the log. A poll that finds a change or times out becomes a read at its
-//! requested level. Like any other read, it proves its staleness bound and rejects histories that contradict the
-//! session. An empty response thus proves that nothing has changed.
+//! **Protocol.** A poll searches the log alone until it reaches the applied index. Each iteration of the event loop
+//! continues a limited number of these polls, each for a bounded part of the log. The poll then joins an index of
+//! selections. The replica searches each new entry once for all indexed polls, so their number does not slow writes.
+//!
+//! A poll that finds a change or times out becomes a read at its requested level. Like any other read, it proves its
+//! staleness bound and rejects histories that contradict the session. An empty response thus proves that nothing has
+//! changed.
 //!
 //! **Transactions.** A watch sees the changes of a cross-group transaction at the entry that resolves the transaction
 //! in this group, because that entry makes them visible.
@@ -26,10 +28,11 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::state_machine::{ApplyError, changes_of, ownership_change_of, resets_slots};
 use crate::log::ReplicaFault;
-use fulcrum_cluster::lock_queue;
+use crate::storage::Fetch;
+use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_types::{
-    Answer, Change, ChangeKind, ChangesQuery, Cursor, Index, Mono, Now, OwnershipChange, Query, ReplicatedTime,
-    RequestError, Selection,
+    Answer, Change, ChangesQuery, Cursor, Index, LogPosition, Mono, Now, OwnershipChange, Query, ReplicatedTime,
+    RequestError, SelectionIndex,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,14 +52,19 @@ struct WatchPoll {
     wait_until: Mono,
     /// The log contains no change for this poll up to and including this index.
     examined: Index,
+    /// Whether the search for the indexed polls has found a change for this one.
+    has_change: bool,
 }
 
 /// The polls that wait at a replica.
 #[derive(Default)]
 pub(super) struct Watches {
     polls: BTreeMap<RequestId, WatchPoll>,
-    /// The polls, ordered by their `examined` index.
+    /// The polls that are not indexed, ordered by their `examined` index.
     order: BTreeSet<(Index, RequestId)>,
+    indexed: SelectionIndex,
+    /// The cursor of all indexed polls. It replaces their own when they leave the index.
+    indexed_at: Cursor,
     waits: BTreeSet<(Mono, RequestId)>,
     /// The time until which the group counts as watched and retains extra log for watches.
     watched_until: Option<Mono>,
@@ -69,7 +77,11 @@ impl Watches {
 
     /// Whether any poll has not yet searched the log up to the index `applied`.
     pub(super) fn is_behind(&self, applied: Index) -> bool {
-        self.order.first().is_some_and(|(examined, _)| *examined < applied)
+        self.order.first().is_some_and(|(examined, _)| *examined < applied) || self.is_index_behind(applied)
+    }
+
+    fn is_index_behind(&self, applied: Index) -> bool {
+        !self.indexed.is_empty() && self.indexed_at.position.index < applied
     }
 
     pub(super) fn forget(&mut self, id: RequestId) {
@@ -78,17 +90,54 @@ impl Watches {
 
     pub(super) fn take_all(&mut self) -> Vec<RequestId> {
         self.order.clear();
+        self.indexed = SelectionIndex::default();
         self.waits.clear();
         std::mem::take(&mut self.polls).into_keys().collect()
     }
 
-    fn insert(&mut self, id: RequestId, poll: WatchPoll) {
-        self.order.insert((poll.examined, id));
+    fn insert(&mut self, id: RequestId, poll: WatchPoll, applied: LogPosition) {
+        if self.indexed.is_empty() {
+            self.indexed_at = Cursor::behind(applied);
+        }
+        if poll.query.after == Some(self.indexed_at) {
+            self.indexed.insert((&poll.query.selection).into(), id.0);
+        } else {
+            self.order.insert((poll.examined, id));
+        }
         self.waits.insert((poll.wait_until, id));
         self.polls.insert(id, poll);
     }
 
+    /// Makes an indexed poll continue alone.
+    fn unindex(&mut self, id: RequestId, has_change: bool) {
+        if let Some(poll) = self.polls.get_mut(&id)
+            && self.indexed.remove((&poll.query.selection).into(), id.0)
+        {
+            poll.query.after = Some(self.indexed_at);
+            poll.examined = self.indexed_at.position.index;
+            poll.has_change = has_change;
+            self.order.insert((poll.examined, id));
+        }
+    }
+
+    fn unindex_all(&mut self) {
+        for id in self.indexed.ids().collect::<Vec<_>>() {
+            self.unindex(RequestId(id), false);
+        }
+    }
+
+    /// Advances the indexed polls over a part of the log, except those that select one of its changes.
+    fn advance_index(&mut self, found: &FoundChanges) {
+        for Change { key, .. } in &found.changes {
+            let candidates = self.indexed.hashes_of(key).flat_map(|hash| self.indexed.ids_of(hash)).map(RequestId);
+            let matching: Vec<_> = candidates.filter(|id| is_watched(&self.polls[id].query.selection, key)).collect();
+            matching.into_iter().for_each(|id| self.unindex(id, true));
+        }
+        self.indexed_at = found.reached;
+    }
+
     fn take(&mut self, id: RequestId) -> Option<WatchPoll> {
+        self.unindex(id, false);
         let poll = self.polls.remove(&id)?;
         self.order.remove(&(poll.examined, id));
         self.waits.remove(&(poll.wait_until, id));
@@ -139,13 +188,14 @@ impl KeyValueService {
         let poll = WatchPoll {
             wait_until: now.mono + query.wait,
             examined: query.after.map(|after| first_of(after).prev()).unwrap_or_default(),
+            has_change: false,
             read,
             query,
         };
         if poll.query.after.is_none() || poll.query.wait.is_zero() {
             return self.read_changes(node, now, id, poll);
         }
-        self.watches.insert(id, poll);
+        self.watches.insert(id, poll, self.applied());
         Ok(())
     }
 
@@ -164,8 +214,14 @@ impl KeyValueService {
         self.watches.watched_until = Some(now.mono + node.settings.watched_for);
     }
 
-    /// Continues the log search of up to `watch_steps_per_iteration` polls.
+    /// Continues the log search of the indexed polls, and of up to `watch_steps_per_iteration` other polls.
     pub(super) fn poll_watches(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        if self.watches.is_index_behind(self.applied().index) {
+            match self.search(node, &mut Fetch::default(), self.watches.indexed_at, u32::MAX, |_| true)? {
+                Some(found) => self.watches.advance_index(&found),
+                None => self.watches.unindex_all(),
+            }
+        }
         for _ in 0..node.settings.watch_steps_per_iteration {
             let Some((id, poll)) = self.watches.take_behind(self.applied().index) else {
                 break;
@@ -194,25 +250,38 @@ impl KeyValueService {
         id: RequestId,
         mut poll: WatchPoll,
     ) -> Result<(), ReplicaFault> {
+        if poll.has_change {
+            return self.read_changes(node, now, id, poll);
+        }
         let after = poll.query.after.unwrap_or_default();
-        if !self.log.history().holds(after.position) || first_of(after) <= self.log.kept_after() {
-            // The cursor's log position was lost in a failover or compacted. Start the read anyway: the read detects
-            // the problem and returns the error to the client.
+        let found = self.search(node, &mut poll.read.fetch, after, 1, |key| is_watched(&poll.query.selection, key))?;
+        let Some(found) = found.filter(|found| found.changes.is_empty()) else {
             return self.read_changes(node, now, id, poll);
-        }
-        let first_only = ChangesQuery { after: Some(after), max_bytes: 1, ..poll.query.clone() };
-        let found = match poll.read.fetch.attempt(|| self.find(node, after, &first_only)) {
-            // A read can wait for the disk, and can report damage.
-            None | Some(Err(ReplicaFault::Unreadable(_))) => return self.read_changes(node, now, id, poll),
-            Some(found) => found?,
         };
-        if !found.changes.is_empty() || found.ownership.is_some() || found.reset_at.is_some() {
-            return self.read_changes(node, now, id, poll);
-        }
         poll.examined = found.reached.position.index;
         poll.query.after = Some(found.reached);
-        self.watches.insert(id, poll);
+        self.watches.insert(id, poll, self.applied());
         Ok(())
+    }
+
+    /// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,
+    /// or report a change of slot ownership, damage, or a cursor that was compacted or lost in a failover.
+    fn search(
+        &self,
+        node: &NodeContext,
+        fetch: &mut Fetch,
+        after: Cursor,
+        max_bytes: u32,
+        selects: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<FoundChanges>, ReplicaFault> {
+        if !self.log.history().holds(after.position) || first_of(after) <= self.log.kept_after() {
+            return Ok(None);
+        }
+        match fetch.attempt(|| self.find(node, after, max_bytes, selects)) {
+            None | Some(Err(ReplicaFault::Unreadable(_))) => Ok(None),
+            Some(Ok(found)) if found.ownership.is_some() || found.reset_at.is_some() => Ok(None),
+            Some(found) => found.map(Some),
+        }
     }
 
     fn read_changes(
@@ -250,7 +319,7 @@ impl KeyValueService {
                 kept_after: self.log.kept_after(),
             }));
         }
-        let found = self.find(node, after, query)?;
+        let found = self.find(node, after, query.max_bytes, |key| is_watched(&query.selection, key))?;
         if let (Some(kept_after), true) = (found.reset_at, found.changes.is_empty()) {
             return Ok(Err(RequestError::Compacted { group: self.id, after: after.position, kept_after }));
         }
@@ -264,7 +333,13 @@ impl KeyValueService {
 
     /// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
     /// at a change of slot ownership.
-    fn find(&self, node: &NodeContext, after: Cursor, query: &ChangesQuery) -> Result<FoundChanges, ReplicaFault> {
+    fn find(
+        &self,
+        node: &NodeContext,
+        after: Cursor,
+        max_bytes: u32,
+        selects: impl Fn(&[u8]) -> bool,
+    ) -> Result<FoundChanges, ReplicaFault> {
         let applied = self.machine.applied();
         let mut found =
             FoundChanges { changes: Vec::new(), reached: after, time: applied.time, ownership: None, reset_at: None };
@@ -294,24 +369,19 @@ impl KeyValueService {
             }
             let changes = changes_of(&noted, self.machine.version_bases()).map_err(damaged)?;
             for change in changes.into_iter().skip(sent.unwrap_or(0) as usize) {
-                if is_selected(&query.selection, &change.key) {
-                    bytes += size(&change);
+                if selects(&change.key) {
+                    bytes += change.bytes() + OVERHEAD_BYTES;
                     found.changes.push(change);
                 }
             }
             found.reached = Cursor::behind(position);
             searched += noted.entry.size() + OVERHEAD_BYTES;
-            if bytes >= query.max_bytes as usize || searched >= LOG_BYTES_PER_SEARCH {
+            if bytes >= max_bytes as usize || searched >= LOG_BYTES_PER_SEARCH {
                 break;
             }
         }
         Ok(found)
     }
-}
-
-/// Whether a watch reports `key`. An entry of a lock's queue appears only in a watch of that one key.
-fn is_selected(selection: &Selection, key: &[u8]) -> bool {
-    selection.matches(key) && (matches!(selection, Selection::Key(_)) || !lock_queue::is_entry(key))
 }
 
 /// The first entry to search. If only some changes of the cursor's entry were sent, the search starts with that entry.
@@ -320,12 +390,4 @@ fn first_of(after: Cursor) -> Index {
         Some(_) => after.position.index.max(Index(1)),
         None => after.position.index.next(),
     }
-}
-
-fn size(change: &Change) -> usize {
-    let value = match &change.kind {
-        ChangeKind::Put(value) => value.value.len(),
-        _ => 0,
-    };
-    change.key.len() + value + OVERHEAD_BYTES
 }

@@ -15,7 +15,7 @@ from fulcrum._wire import WATCH
 from fulcrum.errors import InvalidError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
-# A watch fails after this many seconds without the progress of a group. Routers report progress every 0.5 s.
+# A watch fails after this many seconds without the progress of a group. Routers report progress within 10 s.
 STALL_TIMEOUT = 60.0
 
 

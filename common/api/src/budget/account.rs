@@ -158,10 +158,21 @@ impl Account {
     /// # Errors
     /// The pool is full, and this connection is among its large holders.
     pub fn admit(&self, bytes: usize) -> Result<Charge, RequestError> {
+        self.take_if_fair(demand(Pool::Calls, bytes, Awaits::Reader))
+    }
+
+    /// Charges bytes of [`Pool::Watches`].
+    ///
+    /// # Errors
+    /// The pool has no room for this connection.
+    pub fn admit_watch(&self, bytes: usize) -> Result<Charge, RequestError> {
+        self.take_if_fair(demand(Pool::Watches, bytes, Awaits::Cluster))
+    }
+
+    fn take_if_fair(&self, demand: Demand) -> Result<Charge, RequestError> {
         let Some(Inner { call, .. }) = self.0.as_deref() else {
             return Ok(Charge::default());
         };
-        let demand = demand(Pool::Calls, bytes, Awaits::Reader);
         call.pools().take_if_fair(call, &demand).ok_or(RequestError::Overloaded)
     }
 

@@ -1,4 +1,4 @@
-//! The memory of a server for its clients: three pools, their queues, and the eviction of connections.
+//! The memory of a server for its clients: four pools, their queues, and the eviction of connections.
 //!
 //! **Waiting.** A reservation waits while its pool is full, or while its call holds half of the pool. The connection
 //! that holds least goes first. A connection that holds less than 128 KiB does not wait. Neither does a call whose
@@ -53,6 +53,8 @@ pub enum Pool {
     Requests,
     /// Responses, from before a shard-node sends them until the socket has taken them.
     Responses,
+    /// Open watches. They can stay forever, so they must not use up the memory of other calls.
+    Watches,
 }
 
 /// What must happen before a [`Charge`] is released. It determines when the bytes are overdue.
@@ -89,7 +91,7 @@ pub struct ClientConnection {
     pools: Arc<Pools>,
     id: u64,
     peer: SocketAddr,
-    held: [AtomicUsize; 3],
+    held: [AtomicUsize; 4],
     is_evicted: AtomicBool,
     /// The task that reads and writes the socket.
     task: AtomicWaker,
@@ -102,7 +104,7 @@ pub struct ClientConnection {
 pub(super) struct Call {
     pub(super) connection: Arc<ClientConnection>,
     id: u64,
-    held: [AtomicUsize; 3],
+    held: [AtomicUsize; 4],
     /// Hash of the method and the keyspace of the latest message.
     pub(super) class: AtomicUsize,
 }
@@ -166,7 +168,7 @@ type Holdings = HashMap<(u64, Pool, u64), (usize, Weak<ClientConnection>), Rando
 #[derive(Debug)]
 struct State {
     tick: u64,
-    pools: [PoolState; 3],
+    pools: [PoolState; 4],
     holdings: Holdings,
 }
 
@@ -218,6 +220,7 @@ impl PoolState {
     fn ceiling(&self, pool: Pool) -> usize {
         match pool {
             Pool::Calls => self.limit + self.limit / 2,
+            Pool::Watches => self.limit + self.limit / 6,
             Pool::Requests | Pool::Responses => self.limit + self.overdraft_bytes() + 32 * MIB,
         }
     }
@@ -417,7 +420,7 @@ fn hand_over(grants: Grants) {
 }
 
 impl Pools {
-    /// Divides `memory` bytes: 4/16 for calls, 2/16 for requests and 3/16 for responses. The rest is for overdrafts.
+    /// Divides `memory` bytes: 4/16 for calls, 2/16 for requests, 3/16 for responses and 6/16 for watches.
     #[must_use]
     pub fn new(memory: usize) -> Arc<Self> {
         let pool = |sixteenths: usize| PoolState {
@@ -425,7 +428,7 @@ impl Pools {
             by_class: vec![0; CLASSES],
             ..PoolState::default()
         };
-        let state = State { tick: 0, pools: [4, 2, 3].map(pool), holdings: HashMap::default() };
+        let state = State { tick: 0, pools: [4, 2, 3, 6].map(pool), holdings: HashMap::default() };
         Arc::new(Self { state: Mutex::new(state), last_id: AtomicU64::new(0) })
     }
 
@@ -454,7 +457,7 @@ impl Pools {
         let (mut evicted, mut grants) = (Vec::new(), Vec::new());
         let mut state = self.state.lock();
         state.tick += 1;
-        for pool in [Pool::Calls, Pool::Requests, Pool::Responses] {
+        for pool in [Pool::Calls, Pool::Requests, Pool::Responses, Pool::Watches] {
             state.evict_largest(pool, &mut evicted);
             state.evict_overdue(pool, &mut evicted);
             state.pools[pool as usize].queues.retain(|_, queue| {
@@ -477,6 +480,9 @@ impl Pools {
     pub(super) fn take_if_fair(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
         let mut state = self.state.lock();
         let pool = &state.pools[demand.pool as usize];
+        if demand.pool == Pool::Watches && pool.used + demand.bytes > pool.ceiling(demand.pool) {
+            return None;
+        }
         let is_fair = call.connection.held(demand.pool) < SMALL_BYTES.max(pool.largest / 2);
         (is_fair || pool.used < pool.limit).then(|| state.charge(call, demand))
     }

@@ -135,3 +135,13 @@ fn a_response_is_charged_until_its_last_slice_is_dropped() {
     drop(slice);
     assert_eq!(pools.used(), 0);
 }
+
+#[test]
+fn the_watches_of_one_connection_leave_room_for_its_calls_and_for_other_watches() {
+    let pools = pools();
+    let greedy = client(&pools, 1);
+    let held: Vec<_> = (0..999).map_while(|_| greedy.admit_watch(MIB).ok()).collect();
+    let others: Vec<_> = (2..999).map_while(|port| client(&pools, port).admit_watch(MIB).ok()).collect();
+    assert_eq!((held.len(), others.len()), (96, 16));
+    assert!(greedy.admit(MIB).is_ok() && evicted_in(&pools, 100).is_empty());
+}

@@ -27,8 +27,9 @@ use tonic::transport::Server;
 /// is 20, so h2 would mistake these calls for an attack.
 const CANCELLED_BEFORE_ACCEPT_MAX: usize = 20_000;
 
-/// Maximum number of concurrent calls on one connection. The client delays further calls.
-const CALLS_PER_CONNECTION: u32 = 4096;
+/// Maximum number of concurrent calls on one connection. The client delays further calls. The client packages use one
+/// connection, so this exceeds the watches and the waiting locks that a router accepts by default.
+const CALLS_PER_CONNECTION: u32 = 20_000;
 /// HTTP/2 window of a stream at a router or coordinator. A client can send this much before the server has memory for
 /// its request.
 pub const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
@@ -54,7 +55,7 @@ pub struct ConnectionsConfig {
 
 impl Default for ConnectionsConfig {
     fn default() -> Self {
-        Self { max: 10_000, ping_every: Duration::from_secs(10), pong_within: Duration::from_secs(10) }
+        Self { max: 12_000, ping_every: Duration::from_secs(10), pong_within: Duration::from_secs(10) }
     }
 }
 

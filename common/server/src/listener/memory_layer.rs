@@ -31,6 +31,8 @@ use tonic::codegen::Service;
 
 /// Memory of an open call without its headers and messages.
 const CALL_BYTES: usize = 8 * 1024;
+/// The same for a watch, whose codec has a small buffer.
+const WATCH_CALL_BYTES: usize = 3 * 1024;
 /// The layer reserves memory for a message after this much of it has arrived. A bare length therefore holds nothing.
 const FIRST_BYTES: usize = 4 * 1024;
 /// The due time of a message begins again after each eighth of it, but at most once for so many bytes.
@@ -74,7 +76,11 @@ where
         };
         let (mut head, body) = request.into_parts();
         let headers = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-        let call = match account.admit(CALL_BYTES + headers.sum::<usize>()) {
+        let admitted = match head.uri.path() {
+            "/fulcrum.v1.Kv/Watch" => account.admit_watch(WATCH_CALL_BYTES + headers.sum::<usize>()),
+            _ => account.admit(CALL_BYTES + headers.sum::<usize>()),
+        };
+        let call = match admitted {
             Ok(charge) => Arc::new(charge),
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
         };

@@ -132,16 +132,32 @@ fn a_watch_can_continue_within_an_entry() {
 #[test]
 fn many_watches_share_the_iterations_and_too_many_are_rejected() {
     let mut bench = applied(4);
-    for id in 1..=1_024 {
+    for id in 1..=8_192 {
         bench.ask(1, id, step(behind(4), Selection::All, 10_000, 500));
     }
-    bench.ask(1, 2_000, step(behind(4), Selection::All, 10_000, 500));
+    bench.ask(1, 9_000, step(behind(4), Selection::All, 10_000, 500));
     assert_eq!(iterations(&mut bench, 1), 1, "polls without new entries must cause no further iterations");
-    assert_eq!(bench.replies(), [(2_000, Err(RequestError::Overloaded))]);
+    assert_eq!(bench.replies(), [(9_000, Err(RequestError::Overloaded))]);
     more(&mut bench, 5, 1);
     let iterations = iterations(&mut bench, 1);
-    assert_eq!(reported(&mut bench).len(), 1_024);
+    assert_eq!(reported(&mut bench).len(), 8_192);
     assert!(iterations > 100, "each iteration must serve only a part of the polls: {iterations} iterations");
+}
+
+#[test]
+fn one_search_advances_all_polls_that_an_entry_does_not_concern() {
+    let mut bench = applied(5);
+    for id in 1..=500 {
+        bench.ask(1, id, step(behind(5), Selection::Key(format!("a{id}").into()), 10_000, 100));
+        bench.ask(1, 500 + id, step(behind(5), Selection::Prefix("z".into()), 10_000, 100));
+    }
+    bench.ask(1, 2_000, step(behind(5), Selection::Prefix("a".into()), 10_000, 100));
+    more(&mut bench, 6, 2);
+    assert!(iterations(&mut bench, 1) <= 2, "each poll has searched the log");
+    assert_eq!(reported(&mut bench), [(2_000, vec![6], behind(7))]);
+    bench.handle(102, Event::Tick { disk_healthy: true });
+    iterations(&mut bench, 102);
+    assert_eq!(reported(&mut bench).iter().filter(|(_, _, reached)| *reached == behind(7)).count(), 1_000);
 }
 
 #[test]

@@ -1,9 +1,12 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
 use crate::in_process::support::{connect, create};
+use fulcrum_api::wire::v1::WatchRequest;
+use fulcrum_api::wire::v1::kv_client::KvClient;
+use fulcrum_api::wire::v1::watch_request::Keys;
 use fulcrum_client::{ChangeKind, Client, Condition, NodeId, WatchEvent, WatchEvents};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -80,6 +83,29 @@ async fn a_watch_reports_only_the_selected_keys() {
         assert_eq!(reported(&mut prefix).await, expected);
     }
     assert_eq!(reported(&mut one).await, "b = 1");
+}
+
+#[tokio::test]
+async fn one_connection_holds_ten_thousand_watches() {
+    let (cluster, client) = cluster("raft", 1).await;
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.router_address())).unwrap();
+    // The window must hold the unread messages of all watches.
+    let kv = KvClient::new(endpoint.initial_connection_window_size(1 << 30).connect().await.unwrap());
+    let open = async |number: usize| {
+        let keys = if number < 1_000 { Keys::Prefix("k/".into()) } else { Keys::Key(format!("k/{number}").into()) };
+        let request = WatchRequest { keyspace: "k".into(), keys: Some(keys), ..Default::default() };
+        kv.clone().watch(request).await.unwrap().into_inner()
+    };
+    let opening = futures::stream::iter(0..10_000).map(open).buffered(200).collect::<Vec<_>>();
+    let mut watches = tokio::time::timeout(2 * WITHIN, opening).await.expect("all watches open in time");
+
+    client.keyspace("k").put("k/1000", "x").await.unwrap();
+    let delivery = async {
+        for watch in &mut watches[..=1_000] {
+            while watch.message().await.unwrap().unwrap().changes.is_empty() {}
+        }
+    };
+    tokio::time::timeout(WITHIN, delivery).await.expect("each watch of the key gets the change");
 }
 
 #[tokio::test]

@@ -1,0 +1,170 @@
+//! Subscriptions: all watches of a router share one sequence of polls to each group.
+//!
+//! A poll carries the union of their selections, so a write that no watch selects never reaches the router. The pages
+//! stay in a cache of fixed size, from which each watch reads at its own speed. A subscription never waits for a watch.
+//!
+//! A group has a second subscription for *bulk* watches, which select more than the polls can carry in time. They
+//! would otherwise delay the changes of all other watches.
+
+use super::fan_out::{FanOut, Lookup, Wakeups};
+use super::poll::{GroupReader, Origin, SHORT_WAIT, WAIT, WatchPage};
+use super::{Watch, memory_of};
+use crate::dispatch::Dispatch;
+use bytes::Bytes;
+use fulcrum_cluster::Keyspace;
+use fulcrum_types::{ChangeKind, Cursor, GroupId, RequestError, Selection};
+use parking_lot::Mutex;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Size of the cache of all subscriptions.
+const CACHE_BYTES: usize = 16 * 1024 * 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct SubscriptionId {
+    pub(super) group: GroupId,
+    pub(super) is_bulk: bool,
+}
+
+/// The subscriptions of a router.
+#[derive(Default)]
+pub(super) struct Subscriptions {
+    /// Take this lock before that of a subscription.
+    running: Mutex<HashMap<SubscriptionId, Arc<Subscription>>>,
+    cache: Mutex<PageCache>,
+}
+
+/// Owns the newest pages. The subscriptions have only weak references.
+#[derive(Default)]
+struct PageCache {
+    pages: VecDeque<(Arc<WatchPage>, usize)>,
+    bytes: usize,
+}
+
+struct Subscription {
+    id: SubscriptionId,
+    fan_out: Mutex<FanOut>,
+    joined: Notify,
+}
+
+/// The place of a watch in a subscription. The watch leaves when this is dropped.
+pub(super) struct Membership {
+    subscription: Arc<Subscription>,
+    member: usize,
+}
+
+impl Membership {
+    /// See [`FanOut::read`].
+    pub(super) fn read(
+        &self,
+        cursor: Cursor,
+        selection: &Selection,
+        max_bytes: usize,
+        reserve: impl FnOnce(usize) -> bool,
+    ) -> Lookup {
+        self.subscription.fan_out.lock().read(self.member, cursor, selection, max_bytes, reserve)
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.subscription.fan_out.lock().leave(self.member);
+    }
+}
+
+impl Subscriptions {
+    /// Adds a watch to a subscription. Only a response of the group can start a new one, because the position in a
+    /// token may be old or invented. Returns `None` if that `start` is needed and missing.
+    pub(super) fn join(
+        self: &Arc<Self>,
+        id: SubscriptionId,
+        watch: &Watch,
+        wakeups: &Arc<Wakeups>,
+        start: Option<Origin>,
+    ) -> Option<Membership> {
+        let mut running = self.running.lock();
+        let subscription = match running.entry(id) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(unknown) => {
+                let fan_out = Mutex::new(FanOut::new(id, start?));
+                let new = unknown.insert(Arc::new(Subscription { id, fan_out, joined: Notify::new() }));
+                tokio::spawn(self.clone().run(new.clone(), watch.service.dispatch.clone(), watch.keyspace.clone()));
+                new.clone()
+            }
+        };
+        let member = subscription.fan_out.lock().join(&watch.selection, wakeups.clone());
+        subscription.joined.notify_waiters();
+        Some(Membership { subscription, member })
+    }
+
+    async fn run(self: Arc<Self>, subscription: Arc<Subscription>, dispatch: Arc<Dispatch>, keyspace: Arc<Keyspace>) {
+        if let Err(error) = self.follow(&subscription, &dispatch, &keyspace).await {
+            self.running.lock().remove(&subscription.id);
+            subscription.fan_out.lock().fail(error);
+        }
+    }
+
+    /// Polls the group until the last watch has left.
+    ///
+    /// A new watch needs a new poll, with its selection. The node keeps the abandoned poll until its wait ends. During
+    /// that time, the subscription sends short polls and abandons none, so that it advances however many watches open.
+    async fn follow(
+        &self,
+        subscription: &Subscription,
+        dispatch: &Dispatch,
+        keyspace: &Arc<Keyspace>,
+    ) -> Result<(), RequestError> {
+        let mut short_until = Instant::now();
+        loop {
+            let joined = subscription.joined.notified();
+            if self.remove_if_unused(subscription) {
+                return Ok(());
+            }
+            let (cursor, selection) = subscription.fan_out.lock().next_poll();
+            let reader = GroupReader { dispatch, keyspace, group: subscription.id.group, cursor };
+            let now = Instant::now();
+            let is_short = now < short_until;
+            tokio::select! {
+                page = reader.poll(selection, if is_short { SHORT_WAIT } else { WAIT }) => {
+                    let page = self.store(page?);
+                    subscription.fan_out.lock().publish(&page);
+                }
+                () = joined, if !is_short => short_until = now + WAIT,
+            }
+        }
+    }
+
+    fn remove_if_unused(&self, subscription: &Subscription) -> bool {
+        let mut running = self.running.lock();
+        subscription.fan_out.lock().is_empty() && running.remove(&subscription.id).is_some()
+    }
+
+    /// Adds a page to the cache, unless it only advances the cursor.
+    fn store(&self, mut page: WatchPage) -> Arc<WatchPage> {
+        if page.changes.is_empty() && page.ownership.is_none() {
+            return Arc::new(page);
+        }
+        // A slice would keep the whole buffer of the node's stream in memory.
+        for change in &mut page.changes {
+            change.key = Bytes::copy_from_slice(&change.key);
+            if let ChangeKind::Put(put) = &mut change.kind {
+                put.value = Bytes::copy_from_slice(&put.value);
+            }
+        }
+        let bytes = 2 * size_of::<WatchPage>() + page.changes.iter().map(memory_of).sum::<usize>();
+        let page = Arc::new(page);
+
+        let mut cache = self.cache.lock();
+        cache.bytes += bytes;
+        while cache.bytes > CACHE_BYTES
+            && let Some((_, freed)) = cache.pages.pop_front()
+        {
+            cache.bytes -= freed;
+        }
+        cache.pages.push_back((page.clone(), bytes));
+        page
+    }
+}
