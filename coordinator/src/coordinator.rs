@@ -5,6 +5,7 @@ use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientRequest, Event, Wanted};
 use crate::event_loop::EventLoop;
+use crate::load::Load;
 use crate::metrics::Metrics;
 use crate::plan::plan;
 use crate::read_locks::ReadLocks;
@@ -16,6 +17,7 @@ use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_server::routing::GroupClient;
+use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{Options, Plan, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Locking, Participant, Priority, Receipt,
@@ -53,7 +55,9 @@ const MAP_WAIT: Duration = Duration::from_millis(10);
 pub struct Coordinator(Arc<Inner>);
 
 struct Inner {
-    events: mpsc::Sender<Event>,
+    event_loops: PerThread<RunningLoop>,
+    load: Arc<Load>,
+    transactions_max: usize,
     groups: Arc<dyn GroupClient>,
     table: Arc<RoutingTable>,
     clock: Arc<dyn Clock>,
@@ -61,6 +65,12 @@ struct Inner {
     counters: CounterQueues,
     slot_history: SlotHistory,
     last: AtomicU64,
+    start_loop: Box<dyn Fn() -> RunningLoop + Send + Sync>,
+}
+
+/// The event loop of one serving thread. The loops are as independent as the coordinators of different routers.
+struct RunningLoop {
+    events: mpsc::Sender<Event>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -91,7 +101,6 @@ impl Coordinator {
         transactions_max: usize,
         metrics: Metrics,
     ) -> Self {
-        let (events, inbox) = mpsc::channel(INBOX);
         let options = Options {
             open_max: transactions_max,
             failed_validations_max: Some(VALIDATIONS_WITHOUT_LOCKS),
@@ -99,10 +108,22 @@ impl Coordinator {
             ..Options::default()
         };
         let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
-        let effects = Effects::new(groups.clone(), Arc::new(metrics), calls_max);
-        let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone());
+        let load = Arc::<Load>::default();
+        let shared = (groups.clone(), Arc::new(metrics), load.clone(), clock.clone());
+        let start_loop = move || {
+            let (groups, metrics, load, clock) = shared.clone();
+            let (events, inbox) = mpsc::channel(INBOX);
+            let effects = Effects::new(groups, metrics, load, calls_max);
+            let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock);
+            RunningLoop { events, _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())) }
+        };
+        // The first loop exports the gauges before any request arrives.
+        let event_loops = PerThread::default();
+        event_loops.local(&start_loop);
         Self(Arc::new(Inner {
-            events,
+            event_loops,
+            load,
+            transactions_max,
             groups,
             table,
             clock,
@@ -110,7 +131,7 @@ impl Coordinator {
             counters: CounterQueues::default(),
             slot_history: SlotHistory::default(),
             last: AtomicU64::new(0),
-            _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())),
+            start_loop: Box::new(start_loop),
         }))
     }
 
@@ -316,9 +337,13 @@ impl Coordinator {
             account: Account::current(),
             trace,
         };
-        let sent = self.0.events.try_send(Event::Request(client_request));
+        if self.0.load.is_full(self.0.transactions_max) {
+            return Err(RequestError::Overloaded);
+        }
+        let events = &self.0.event_loops.local(&self.0.start_loop).events;
+        let sent = events.try_send(Event::Request(client_request));
         sent.map_err(|_| RequestError::Overloaded)?;
-        let mut guard = CancelGuard { events: &self.0.events, request: Some(request) };
+        let mut guard = CancelGuard { events, request: Some(request) };
         let result = answer.await;
         guard.request = None;
         result.unwrap_or_else(|_| Err(RequestError::Unknown { reason: "the coordinator is shutting down".into() }))

@@ -1,6 +1,7 @@
 //! Executes the core's effects. No other module performs I/O for the core.
 
 use crate::event::{ClientRequest, Event};
+use crate::load::Load;
 use crate::metrics::Metrics;
 use crate::traces::Traces;
 use foldhash::fast::RandomState;
@@ -24,6 +25,7 @@ struct WaitingClient {
 pub(crate) struct Effects {
     groups: Arc<dyn GroupClient>,
     metrics: Arc<Metrics>,
+    load: Arc<Load>,
     /// Channel that carries the groups' responses to the event loop. It holds at most one response per call in flight.
     ends: mpsc::UnboundedSender<Event>,
     ended: mpsc::UnboundedReceiver<Event>,
@@ -36,11 +38,12 @@ pub(crate) struct Effects {
 }
 
 impl Effects {
-    pub(crate) fn new(groups: Arc<dyn GroupClient>, metrics: Arc<Metrics>, calls_max: usize) -> Self {
+    pub(crate) fn new(groups: Arc<dyn GroupClient>, metrics: Arc<Metrics>, load: Arc<Load>, calls_max: usize) -> Self {
         let (ends, ended) = mpsc::unbounded_channel();
         Self {
             groups,
             metrics,
+            load,
             ends,
             ended,
             calls_in_flight: 0,
@@ -83,9 +86,10 @@ impl Effects {
     }
 
     /// Updates the metrics of work in flight, and drops expired traces.
-    pub(crate) fn show(&mut self, now: Mono, status: &Status) {
+    pub(crate) fn show(&mut self, now: Mono, status: Status) {
         self.traces.expire(now);
-        self.metrics.status(status, self.calls_in_flight);
+        let (total, calls) = self.load.update(status, self.calls_in_flight);
+        self.metrics.status(&total, calls);
     }
 
     pub(crate) fn run(&mut self, now: Mono, effect: Effect) {
@@ -170,7 +174,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_fails_at_its_deadline_and_a_call_above_the_limit_fails_at_once() {
         let metrics = Arc::new(Metrics::new(&Registry::new()));
-        let mut effects = Effects::new(Arc::new(Silent), metrics, 1);
+        let mut effects = Effects::new(Arc::new(Silent), metrics, Arc::default(), 1);
         for number in 1..=2 {
             let call = Effect::Call {
                 call: CallId(number),

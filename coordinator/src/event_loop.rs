@@ -54,7 +54,7 @@ impl EventLoop {
             self.effects.run(now, effect);
         }
         if is_tick {
-            self.effects.show(now, &self.core.status());
+            self.effects.show(now, self.core.status());
         }
     }
 

@@ -26,6 +26,7 @@ mod effects;
 mod event;
 mod event_loop;
 mod in_doubt;
+mod load;
 mod look_up;
 mod lost_home;
 mod metrics;

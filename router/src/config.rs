@@ -51,6 +51,9 @@ pub struct RouterConfig {
     /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
     /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
+    /// Number of serving threads, from 1 to 256. Each connection uses one. Default: the cores of the machine or
+    /// container.
+    pub threads: Option<u32>,
     /// Maximum number of client connections, and the timeouts after which dead ones are closed.
     pub connections: ConnectionsConfig,
     /// Authentication of clients. Operators configure it in the separate section `auth`.
@@ -83,6 +86,7 @@ impl Default for RouterConfig {
             requests_max: 20_000,
             transactions_max: 4_000,
             memory: None,
+            threads: None,
             connections: ConnectionsConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
@@ -102,6 +106,7 @@ impl RouterConfig {
             default_deadline: self.default_deadline,
             transactions_max: self.transactions_max,
             memory: self.memory,
+            threads: self.threads,
             connections: self.connections.clone(),
             auth: self.auth.clone(),
             audit: self.audit.clone(),

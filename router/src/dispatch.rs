@@ -5,6 +5,8 @@
 //!
 //! Requests of a keyspace that floods the router wait in a [`FairQueue`] before their first attempt.
 
+mod released;
+
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
@@ -18,10 +20,12 @@ use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_server::fair_queue::{FairQueue, Response, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
+use fulcrum_server::threads::PerThread;
 use fulcrum_types::{
     Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Slot, TraceContext, WriteRequest,
 };
 use parking_lot::Mutex;
+use released::ReleasedRequests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,6 +38,7 @@ pub(crate) struct Dispatch {
     pub(crate) backends: Backends,
     pub(crate) key_issuer: Arc<KeyIssuer>,
     pub(crate) metrics: Arc<Metrics>,
+    released: PerThread<Arc<ReleasedRequests>>,
     rotation: AtomicU64,
     in_flight_max: u32,
     paced: Mutex<Paced>,
@@ -45,8 +50,8 @@ pub(crate) struct Dispatch {
     log_limiter: Mutex<LogRateLimiter>,
 }
 
-/// Sends a request that has waited.
-type Start = Box<dyn FnOnce(&RoutingView, Instant, Ticket) + Send>;
+/// Passes a request that has waited to its thread.
+type Start = Box<dyn FnOnce(Instant, Ticket) + Send>;
 
 /// The requests that wait before their first attempt.
 #[derive(Default)]
@@ -303,6 +308,7 @@ impl Dispatch {
             backends,
             key_issuer,
             metrics: Arc::new(metrics),
+            released: PerThread::default(),
             rotation: AtomicU64::new(0),
             in_flight_max,
             paced: Mutex::default(),
@@ -353,13 +359,19 @@ impl Dispatch {
         let mut paced = self.paced.lock();
         if paced.queue.start(&mut submitted.in_flight.ticket) {
             drop(paced);
+            if let Some(released) = self.released.existing() {
+                released.send_all();
+            }
             return InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
         }
-        let start = move |view: &RoutingView, later: Instant, started: Ticket| {
+        let released = self.released.local(ReleasedRequests::new).clone();
+        let start = move |later: Instant, started: Ticket| {
             submitted.in_flight.ticket = started;
             let dispatch = submitted.in_flight.dispatch.clone();
             submitted.earlier_time = later - now;
-            InFlightRequest::submit(&dispatch.backends, view, later, attempts, submitted);
+            released.push(move || {
+                InFlightRequest::submit(&dispatch.backends, &dispatch.table.view(), later, attempts, submitted)
+            });
         };
         paced.queue.push(&ticket, deadline, Box::new(start));
         if !std::mem::replace(&mut paced.has_task, true) {
@@ -371,12 +383,12 @@ impl Dispatch {
     /// Sends the waiting requests when their time has come. Ends when none is left.
     async fn release_paced(self: Arc<Self>) {
         loop {
-            let (view, now) = (self.table.view(), Instant::now());
-            // The lock must be free while a request starts, because the request can complete at once.
-            let next = || self.paced.lock().queue.pop(self.mono(now));
-            std::iter::from_fn(next).for_each(|(ticket, start)| start(&view, now, ticket));
+            let now = Instant::now();
             let pause = {
                 let mut paced = self.paced.lock();
+                while let Some((ticket, start)) = paced.queue.pop(self.mono(now)) {
+                    start(now, ticket);
+                }
                 let pause = paced.queue.idle_for(self.mono(now));
                 paced.has_task = pause.is_some();
                 pause

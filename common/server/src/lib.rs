@@ -27,4 +27,5 @@ pub mod process;
 pub mod routing;
 pub mod server;
 pub mod telemetry;
+pub mod threads;
 pub mod tls;

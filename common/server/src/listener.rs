@@ -20,9 +20,14 @@ pub use memory_layer::MemoryLayer;
 pub use preface::PrefaceTimeout;
 pub use stream_messages::{Batches, StreamMessages};
 
-use crate::tls::{Acceptor, connections};
+use crate::tls::{Acceptor, accepted, connections};
 use fulcrum_api::wire::DESCRIPTORS;
+use futures::StreamExt;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
@@ -59,16 +64,51 @@ impl GrpcPort {
         names: &'static [&'static str],
         stop: impl Future<Output = ()>,
     ) -> Result<(), String> {
+        self.serve_on(&[Handle::current()], routes, names, stop).await
+    }
+
+    /// Like [`Self::serve`], but assigns the connections to `runtimes` in turn.
+    pub(crate) async fn serve_on(
+        self,
+        runtimes: &[Handle],
+        routes: Routes,
+        names: &'static [&'static str],
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), String> {
         let (health, health_service) = Health::serving(names).await;
         let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
         let services = DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes));
-        let incoming = connections(self.listener, self.acceptor, self.limits);
-        let stop = async {
-            stop.await;
-            health.stops().await;
-        };
-        let serving = self.config.server(self.window_bytes).serve_with_incoming_shutdown(services, incoming, stop);
-        serving.await.map_err(|error| error.to_string())
+        let mut servers = JoinSet::new();
+        let mut queues = Vec::new();
+        for runtime in runtimes {
+            // The limit of connections bounds this queue. When it closes, its server shuts down gracefully.
+            let (queue, assigned) = mpsc::unbounded_channel();
+            let incoming = connections(UnboundedReceiverStream::new(assigned), self.acceptor.clone(), runtimes.len());
+            let server = self.config.server(self.window_bytes);
+            servers.spawn_on(
+                server.serve_with_incoming_shutdown(services.clone(), incoming, std::future::pending()),
+                runtime,
+            );
+            queues.push(queue);
+        }
+
+        let turns = futures::stream::iter((0..queues.len()).cycle());
+        let assigning = accepted(self.listener, self.limits).zip(turns).for_each(|(connection, turn)| {
+            drop(queues[turn].send(connection));
+            std::future::ready(())
+        });
+        tokio::select! {
+            () = assigning => {}
+            () = stop => {}
+            Some(ended) = servers.join_next() => return Err(format!("a thread has stopped serving: {ended:?}")),
+        }
+
+        health.stops().await;
+        drop(queues);
+        while let Some(ended) = servers.join_next().await {
+            ended.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 }
 
@@ -119,7 +159,6 @@ fn with_reflection(routes: Routes, services: &[&str]) -> Result<Routes, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::StreamExt;
     use tonic::{Code, Request};
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus as OnWire;

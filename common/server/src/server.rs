@@ -1,7 +1,7 @@
 //! Starts and stops a service that stores no data: a router or a coordinator.
 //!
-//! The service runs on its own thread, with a `current_thread` runtime. Keeping each request on one thread halves its
-//! CPU time. The metrics server stays on the caller's runtime, so it answers probes while the service is busy.
+//! The service runs on [its own threads](crate::threads). The first one also accepts connections and runs the background
+//! tasks. The metrics server stays on the caller's runtime, so it answers probes while the service is busy.
 
 mod config;
 
@@ -15,6 +15,7 @@ use crate::memory;
 use crate::metrics::{Metrics, register_metadata, register_release};
 use crate::metrics_server::MetricsServer;
 use crate::routing::{Backends, ClusterClock, RequestTap, StreamedGroupClient, follow};
+use crate::threads::ServingThreads;
 use crate::tls::{Dialer, Port, Tls};
 use fulcrum_api::Clock;
 use fulcrum_api::routing::RoutingTable;
@@ -112,6 +113,7 @@ impl<T: Send + 'static> Server<T> {
         let crash = CancellationToken::new();
         let (crashed, backends) = (crash.clone(), context.backends.clone());
         let open = move || async move {
+            let threads = ServingThreads::start(name, config.threads, DRAIN).await?;
             let listener = reserved.listen().map_err(cannot_bind)?;
             let port =
                 GrpcPort { listener, acceptor, config: config.connections, limits, window_bytes: CLIENT_WINDOW_BYTES };
@@ -123,7 +125,7 @@ impl<T: Send + 'static> Server<T> {
                 cluster_clock.refreshed().await;
                 lifecycle.serves();
                 let served = tokio::select! {
-                    served = port.serve(routes, service_names, lifecycle.stopped()) => served,
+                    served = port.serve_on(threads.runtimes(), routes, service_names, lifecycle.stopped()) => served,
                     () = drain_timeout(&lifecycle) => Ok(()),
                     () = crashed.cancelled() => Ok(()),
                 };

@@ -31,4 +31,5 @@ pub use connect::{Detour, Dialer};
 pub use live::Tls;
 pub use material::Port;
 pub use role::{ConnectionInfo, OnlyServices, PeerRole};
-pub use serve::{Acceptor, Connection, connections};
+pub use serve::{Acceptor, Connection};
+pub(crate) use serve::{accepted, connections};

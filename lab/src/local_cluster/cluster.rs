@@ -426,6 +426,8 @@ fn router_in(zone: Zone, zone_network: Option<&ZoneNetwork>) -> RouterConfig {
     RouterConfig {
         zone: zone_network.map(|_| zone.to_string()),
         detour: zone_network.map(|zone_network| zone_network.detour(zone, zone == Zone::A)),
+        // Each further thread would open its own connections across the delays, which distorts the first latencies.
+        threads: zone_network.map(|_| 1),
         ..RouterConfig::default()
     }
 }

@@ -11,6 +11,7 @@ mod placement;
 mod readiness;
 mod restored_metadata;
 mod support;
+mod threads;
 mod tokens;
 mod traces;
 mod trouble;

@@ -163,7 +163,7 @@ impl ConnectionLimits {
 mod tests {
     use super::*;
     use crate::listener::Health;
-    use crate::tls::connections;
+    use crate::tls::{accepted, connections};
     use futures::StreamExt;
     use std::sync::mpsc;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -193,7 +193,7 @@ mod tests {
         let (listener, address) = listening().await;
         let limits = ConnectionLimits::of(&one(), crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let refused = limits.refused.clone();
-        let mut incoming = std::pin::pin!(connections(listener, None, limits));
+        let mut incoming = std::pin::pin!(connections(accepted(listener, limits), None, 1));
         let _first = TcpStream::connect(address).await.unwrap();
         let held = incoming.next().await.unwrap().unwrap();
         let mut second = TcpStream::connect(address).await.unwrap();
@@ -219,7 +219,7 @@ mod tests {
         let (listener, address) = listening().await;
         let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let (_health, service) = Health::serving(&[]).await;
-        let incoming = connections(listener, None, limits.clone());
+        let incoming = connections(accepted(listener, limits.clone()), None, 1);
         let routes = Routes::new(service).prepare();
         tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
 
@@ -253,7 +253,7 @@ mod tests {
                 let config = ConnectionsConfig::default();
                 let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
                 let (_health, service) = Health::serving(&[]).await;
-                let incoming = connections(listener, None, limits);
+                let incoming = connections(accepted(listener, limits), None, 1);
                 let routes = Routes::new(service).prepare();
                 let serving = tokio::spawn(
                     config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming),

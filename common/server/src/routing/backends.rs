@@ -13,6 +13,7 @@ mod tap;
 pub use liveness::OnSilence;
 pub use tap::{AttemptEnded, RequestTap};
 
+use crate::threads::PerThread;
 use crate::tls::Dialer;
 use foldhash::fast::RandomState;
 use fulcrum_api::budget::Allowance;
@@ -114,12 +115,11 @@ impl ResponseHandler for Call {
 
 /// Connections to all shard-nodes, each created on first use. `Backends::default` uses unencrypted connections.
 ///
-/// Each connection's task runs on the runtime that first uses the connection. Do not share a `Backends` between
-/// runtimes.
+/// Each [serving thread](crate::threads) has its own connections. Do not share a `Backends` between other runtimes.
 #[derive(Clone, Default)]
 pub struct Backends {
     dialer: Dialer,
-    nodes: Arc<Mutex<HashMap<NodeId, Backend, RandomState>>>,
+    nodes: Arc<PerThread<Mutex<HashMap<NodeId, Backend, RandomState>>>>,
     secret: Internal,
     tap: Arc<OnceLock<Arc<dyn RequestTap>>>,
 }
@@ -180,7 +180,7 @@ impl Backends {
             None => handler,
         };
         let outbox = {
-            let mut nodes = self.nodes.lock();
+            let mut nodes = self.nodes.local(Mutex::default).lock();
             self.backend(&mut nodes, node, address).map(|backend| backend.outbox.clone())
         };
         match outbox {
@@ -192,15 +192,17 @@ impl Backends {
     /// Returns those of `replicas` that seem to be down or unreachable, and has them probed again.
     #[must_use]
     pub fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
-        let nodes = self.nodes.lock();
+        let nodes = self.nodes.local(Mutex::default).lock();
         let is_suspected = |node: &NodeId| nodes.get(node).is_some_and(|known| known.outbox.liveness.is_suspected());
         replicas.iter().copied().filter(is_suspected).collect()
     }
 
     /// Sets the round-trip time to a node, so that a far node is not suspected.
     pub(super) fn set_round_trip(&self, node: NodeId, round_trip: Duration) {
-        if let Some(known) = self.nodes.lock().get(&node) {
-            *known.outbox.liveness.round_trip.lock() = round_trip;
+        for nodes in self.nodes.all() {
+            if let Some(known) = nodes.lock().get(&node) {
+                *known.outbox.liveness.round_trip.lock() = round_trip;
+            }
         }
     }
 
@@ -209,7 +211,7 @@ impl Backends {
     /// # Errors
     /// The address is invalid.
     pub fn client(&self, node: NodeId, address: &str) -> Result<NodeClient, AttemptError> {
-        let mut nodes = self.nodes.lock();
+        let mut nodes = self.nodes.local(Mutex::default).lock();
         let channel = self.backend(&mut nodes, node, address)?.channel.clone();
         Ok(node_client(channel, self.secret.clone()))
     }

@@ -12,8 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Implements [`GroupClient`] over streams to the shard-nodes. Do not share it between Tokio runtimes, because each
-/// connection in its [`Backends`] runs on the runtime that first uses the connection.
+/// Implements [`GroupClient`] over the streams of [`Backends`].
 pub struct StreamedGroupClient {
     table: Arc<RoutingTable>,
     backends: Backends,

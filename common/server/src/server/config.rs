@@ -5,6 +5,7 @@ use crate::auth::AuthConfig;
 use crate::config::{check_most, check_ports};
 use crate::listener::ConnectionsConfig;
 use crate::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
+use crate::threads::THREADS_MAX;
 use crate::tls::{Detour, TlsConfig};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,9 @@ pub struct ServerConfig {
     /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
     /// of the machine or container, from 64 MiB to 256 MiB.
     pub memory: Option<ByteSize>,
+    /// Number of serving threads, from 1 to 256. Each connection uses one. Default: the cores of the machine or
+    /// container.
+    pub threads: Option<u32>,
     /// Limits and timeouts of client connections.
     pub connections: ConnectionsConfig,
     /// Authentication and authorization. Operators set it in the separate section `auth`.
@@ -56,6 +60,7 @@ impl Default for ServerConfig {
             default_deadline: Duration::from_secs(5),
             transactions_max: 4_000,
             memory: None,
+            threads: None,
             connections: ConnectionsConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
@@ -70,6 +75,9 @@ impl Validate for ServerConfig {
         check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
         self.connections.validate()?;
         memory::check_setting(self.memory, REQUEST_MEMORY_MIN)?;
+        if self.threads.is_some_and(|threads| !(1..=THREADS_MAX).contains(&(threads as usize))) {
+            return Err(invalid("threads", format!("use 1 to {THREADS_MAX}")));
+        }
         if self.default_deadline.is_zero() {
             return Err(invalid("default_deadline", "with 0, every request expires at once; use 1s or more"));
         }

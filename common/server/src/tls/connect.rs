@@ -170,7 +170,7 @@ mod tests {
     use super::*;
     use crate::listener::{ConnectionLimits, ConnectionsConfig, Health};
     use crate::metrics::Metrics;
-    use crate::tls::{Port, TlsConfig, connections};
+    use crate::tls::{Port, TlsConfig, accepted, connections};
     use fulcrum_test_support::certificates::{Authority, Holds};
     use tonic::service::Routes;
 
@@ -189,7 +189,7 @@ mod tests {
         let config = ConnectionsConfig::default();
         let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new());
         let (_health, service) = Health::serving(&[]).await;
-        let incoming = connections(listener, Some(tls.acceptor(Port::Clients)), limits);
+        let incoming = connections(accepted(listener, limits), Some(tls.acceptor(Port::Clients)), 1);
         let routes = Routes::new(service).prepare();
         tokio::spawn(config.server(crate::listener::CLIENT_WINDOW_BYTES).serve_with_incoming(routes, incoming));
         endpoint

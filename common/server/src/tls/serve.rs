@@ -10,7 +10,8 @@ use crate::listener::{ConnectionLimits, Place, PrefaceTimeout};
 use fulcrum_api::budget::TICK;
 use fulcrum_api::sockets;
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
-use futures::Stream;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -106,55 +107,87 @@ struct Handshake {
     task: AbortHandle,
 }
 
+/// A connection within the limit of its port. No runtime has registered its socket, so any thread can serve it.
+pub(crate) struct Accepted {
+    stream: std::net::TcpStream,
+    peer: SocketAddr,
+    place: Place,
+}
+
+/// Returns a stream of accepted connections, up to the connection limit. The stream also drives the memory budget.
+pub(crate) fn accepted(listener: TcpListener, limits: ConnectionLimits) -> impl Stream<Item = Accepted> {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    futures::stream::unfold((listener, limits, ticks), |(listener, limits, mut ticks)| async {
+        let accepted = accept(&listener, &limits, &mut ticks).await;
+        Some((accepted, (listener, limits, ticks)))
+    })
+}
+
+async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut Interval) -> Accepted {
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((stream, peer)) => {
+                    let Some(place) = limits.place(&stream, peer) else { continue };
+                    sockets::without_delay(&stream);
+                    let Ok(stream) = stream.into_std() else { continue };
+                    return Accepted { stream, peer, place };
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection; retrying");
+                    tokio::time::sleep(PAUSE_AFTER_ACCEPT_ERROR).await;
+                }
+            },
+            _ = ticks.tick() => limits.tick(),
+        }
+    }
+}
+
 struct Accepting {
-    listener: TcpListener,
+    accepted: BoxStream<'static, Accepted>,
     acceptor: Option<Acceptor>,
-    limits: ConnectionLimits,
-    /// Drives the memory budget in `limits`.
-    ticks: Interval,
     handshakes: JoinSet<Option<Connection>>,
+    handshakes_max: usize,
     /// The handshakes, oldest first. Completed ones are removed later.
     order: VecDeque<Handshake>,
 }
 
-/// Returns a stream of accepted connections, up to the connection limit. Disables Nagle's algorithm on each connection,
-/// and encrypts it if `acceptor` is set. A connection fails if its client does not send the HTTP/2 preface in time.
-/// Dropping the stream cancels the TLS handshakes in flight.
-pub fn connections(
-    listener: TcpListener,
+/// Returns the connections of one of `threads` threads, encrypted if `acceptor` is set. A connection fails if its client
+/// does not send the HTTP/2 preface in time. The end of either stream cancels the TLS handshakes in flight.
+pub(crate) fn connections(
+    accepted: impl Stream<Item = Accepted> + Send + 'static,
     acceptor: Option<Acceptor>,
-    limits: ConnectionLimits,
+    threads: usize,
 ) -> impl Stream<Item = io::Result<Connection>> {
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let accepting = Accepting { listener, acceptor, limits, ticks, handshakes: JoinSet::new(), order: VecDeque::new() };
+    let handshakes_max = HANDSHAKES_MAX.div_ceil(threads);
+    let accepting = Accepting {
+        accepted: accepted.boxed(),
+        acceptor,
+        handshakes: JoinSet::new(),
+        handshakes_max,
+        order: VecDeque::new(),
+    };
     futures::stream::unfold(accepting, |mut accepting| async {
-        let connection = accepting.next().await;
+        let connection = accepting.next().await?;
         Some((Ok(connection), accepting))
     })
 }
 
 impl Accepting {
-    async fn next(&mut self) -> Connection {
+    async fn next(&mut self) -> Option<Connection> {
         loop {
             tokio::select! {
-                accepted = self.listener.accept() => match accepted {
-                    Ok((stream, peer)) => {
-                        let Some(place) = self.limits.place(&stream, peer) else { continue };
-                        sockets::without_delay(&stream);
-                        match self.acceptor.clone() {
-                            None => return Connection::new(Either::Left(stream), PeerRole::Unencrypted, place),
-                            Some(acceptor) => self.handshake(acceptor, stream, peer, place),
-                        }
+                accepted = self.accepted.next() => {
+                    let Accepted { stream, peer, place } = accepted?;
+                    let Ok(stream) = TcpStream::from_std(stream) else { continue };
+                    match self.acceptor.clone() {
+                        None => return Some(Connection::new(Either::Left(stream), PeerRole::Unencrypted, place)),
+                        Some(acceptor) => self.handshake(acceptor, stream, peer, place),
                     }
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot accept a connection; retrying");
-                        tokio::time::sleep(PAUSE_AFTER_ACCEPT_ERROR).await;
-                    }
-                },
-                _ = self.ticks.tick() => self.limits.tick(),
+                }
                 Some(completed) = self.handshakes.join_next() => if let Ok(Some(connection)) = completed {
-                    return connection;
+                    return Some(connection);
                 },
             }
         }
@@ -174,7 +207,7 @@ impl Accepting {
     fn make_room(&mut self, acceptor: &Acceptor) {
         while let Some(oldest) = self.order.front() {
             if !oldest.task.is_finished() {
-                if self.handshakes.len() < HANDSHAKES_MAX {
+                if self.handshakes.len() < self.handshakes_max {
                     return;
                 }
                 oldest.task.abort();
