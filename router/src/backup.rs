@@ -233,12 +233,14 @@ impl v1::backup_server::Backup for BackupService {
         let work = async {
             let cut = cut_of(wire)?;
             charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
+            let map = self.table.view().map.clone();
             let requests = all_of(&cut, CutStep::Keep { id: cut.id })
                 .into_iter()
+                .filter(|(at, _)| !map.is_removed(at.group))
                 .map(|(at, keep)| ask(&*self.groups, at, keep, READ_WITHIN));
             // Wait for all groups, even if one fails.
             let answers = join_all(requests).await.into_iter();
-            // A scale may have removed a group whose snapshot is empty or already read.
+            // A drop may have removed a group meanwhile.
             let answers = answers.filter(|answer| !matches!(answer, Err(RequestError::WrongGroup { .. })));
             answers.collect::<Result<Vec<_>, _>>().map_err(to_status)?;
             Ok(Response::new(v1::KeepCutResponse {}))
@@ -485,4 +487,4 @@ impl BackupService {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -3,6 +3,7 @@
 //! A retired group stays for its keyspace's `idempotency_retention`, because watches resume from its log and late
 //! lookups of transactions still reach it. It also stays until all participants have resolved the transactions that it
 //! committed, and until an operator has closed its losses, because the lost entries are deleted with the group.
+//! A running backup keeps it too, because its snapshot can hold the slots that it has released since.
 //! Unlike a dropped group, it needs no pause, because a group without slots prepares nothing.
 //!
 //! The router measures the retention from the moment when it first sees the group as retired. A restart of all routers
@@ -56,9 +57,12 @@ async fn remove(
     if losses.has_open(group).await? {
         return Ok(false);
     }
+    let participant = Participant { keyspace: keyspace.id, group };
+    if !keyspace.is_leaderless() && drops.is_pinned(participant).await? {
+        return Ok(false);
+    }
     if keyspace.may_hold_transactions() {
-        let keyspace = keyspace.id;
-        drops.check_resolved(Participant { keyspace, group }).await?;
+        drops.check_resolved(participant).await?;
     }
     Ok(drops.store.remove_retired(group).await?)
 }
@@ -75,26 +79,37 @@ mod tests {
     use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_metadata::{ClusterStore, Revision};
     use fulcrum_server::routing::GroupClient;
-    use fulcrum_types::{Answered, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic};
+    use fulcrum_types::{
+        Answer, Answered, CutAnswer, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic,
+    };
 
-    struct SilentGroups;
+    /// Answers only the probes for backups.
+    struct FakeGroups {
+        pinned: GroupId,
+    }
 
     #[async_trait::async_trait]
-    impl GroupClient for SilentGroups {
-        async fn ask(&self, _: Participant, _: Operation, _: Duration) -> Result<Answered, RequestError> {
-            Err(RequestError::DeadlineExceeded)
+    impl GroupClient for FakeGroups {
+        async fn ask(&self, to: Participant, operation: Operation, _: Duration) -> Result<Answered, RequestError> {
+            if !matches!(operation, Operation::Cut(_)) {
+                return Err(RequestError::DeadlineExceeded);
+            }
+            let answer = if to.group == self.pinned { CutAnswer::Pinned } else { CutAnswer::Done };
+            Ok(Answered { answer: Answer::Cut(answer), receipt: crate::backup::tests::receipt(to.group) })
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retired_group_stays_for_the_retention_and_while_it_has_unknown_commits_or_an_open_loss() {
+    async fn a_retired_group_stays_for_the_retention_and_while_it_has_unknown_commits_an_open_loss_or_a_backup() {
         let id = ClusterId::new("test").unwrap();
         let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(ManualClock::default()));
         let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
         let (node, ttl) = (NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60));
         store.register_node(NodeId(1), node, ttl).await.unwrap();
         let mut retired: Vec<GroupId> = Vec::new();
-        for (name, mode) in [("plain", Mode::Async), ("commits", Mode::Sync), ("loss", Mode::Async)] {
+        for (name, mode) in
+            [("plain", Mode::Async), ("commits", Mode::Sync), ("loss", Mode::Async), ("backup", Mode::Async)]
+        {
             let options = KeyspaceOptions::of(mode, 1);
             let (id, _) = store.create_keyspace(name, options).await.unwrap();
             store.begin_scale(name, 9, Traffic::default(), 0).await.unwrap();
@@ -115,7 +130,7 @@ mod tests {
         let stored = store.replace_losses(retired[2], Revision::ABSENT, Some(&losses));
         stored.await.unwrap();
         let drops = KeyspaceDrops {
-            groups: Arc::new(SilentGroups),
+            groups: Arc::new(FakeGroups { pinned: retired[3] }),
             table: Arc::new(RoutingTable::new(store.load_map().await.unwrap())),
             store: store.clone(),
         };
@@ -125,9 +140,9 @@ mod tests {
             let map = store.load_map().await.unwrap();
             Vec::from_iter(retired.iter().map(|group| map.is_drained(*group)))
         };
-        assert_eq!(removed_after(599).await, [false, false, false]);
-        assert_eq!(removed_after(10).await, [true, false, false]);
+        assert_eq!(removed_after(599).await, [false; 4]);
+        assert_eq!(removed_after(10).await, [true, false, false, false]);
         assert_eq!(LossLedger::new(store.clone()).close(retired[2], &[7]).await, Ok(true));
-        assert_eq!(removed_after(10).await, [true, false, true]);
+        assert_eq!(removed_after(10).await, [true, false, true, false]);
     }
 }

@@ -4,7 +4,7 @@
 //! probes it by writing and syncing a small file in the data directory. The probe detects a silent disk failure before
 //! the next write.
 
-use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Fullness, Reader, RecordIter, StorageError};
+use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Fullness, PinId, Reader, RecordIter, StorageError};
 use bytes::Bytes;
 use fulcrum_api::Clock;
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
@@ -178,6 +178,18 @@ impl<B: Backend> Backend for Watched<B> {
 
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
         self.backend.snapshot(group)
+    }
+
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        self.backend.pin(id, newer);
+    }
+
+    fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.backend.unpin(group, label);
+    }
+
+    fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
+        self.backend.pins(group)
     }
 
     fn fullness(&self) -> Fullness {

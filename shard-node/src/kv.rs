@@ -139,6 +139,7 @@ impl KeyValueService {
     /// Runs the first step of the replication core after the replica was opened. The core records the start on disk,
     /// and the service applies the entries that are known to be committed.
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        self.cuts.recover(&mut node.io.store, self.id, now.mono);
         self.resume_watches(node, now);
         self.control(node, now, Input::Tick { disk_healthy: true })?;
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
@@ -169,7 +170,7 @@ impl KeyValueService {
             self.tick_expiry(node, now)?;
         }
         self.end_overdue_polls(node, now)?;
-        self.cuts.expire(now.mono);
+        self.cuts.expire(&mut node.io.store, now.mono);
         self.log.clear_leftovers(&mut node.io);
         Ok(())
     }

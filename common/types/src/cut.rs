@@ -106,6 +106,8 @@ pub enum CutOperation {
         /// Ids of the transactions.
         transactions: Vec<TransactionId>,
     },
+    /// Asks whether a backup still needs the group. The response is [`CutAnswer::Pinned`] or [`CutAnswer::Done`].
+    Probe,
 }
 
 impl CutOperation {
@@ -119,6 +121,7 @@ impl CutOperation {
             CutOperation::Step(CutStep::End { .. }) => "cut_end",
             CutOperation::Read { .. } => "cut_read",
             CutOperation::LookUp { .. } => "cut_look_up",
+            CutOperation::Probe => "cut_probe",
         }
     }
 }
@@ -131,12 +134,14 @@ pub enum CutAnswer {
     Paused(CutPoint),
     /// The pause for this cut has already ended, or the group is paused for another cut.
     Lapsed,
-    /// The step was applied.
+    /// The step was applied. In response to `Probe`: the replica pins no snapshot.
     Done,
     /// One page of the pinned snapshot, in key order.
     Page(CutPage),
     /// One verdict per transaction, in the order of the request.
     Verdicts(Vec<CutVerdict>),
+    /// The replica pins the snapshot of at least one cut.
+    Pinned,
 }
 
 /// One page of a pinned snapshot, in key order.

@@ -111,7 +111,7 @@ async fn ask_snapshot(groups: &dyn GroupClient, at: Participant, cut: CutOperati
             Err(RequestError::BackupCutExpired { .. }) if round < ROUNDS => {
                 tokio::time::sleep(ROUND_PAUSE * round).await
             }
-            // A scale has removed the group, together with its snapshot.
+            // A drop has removed the group, together with its snapshot.
             Err(RequestError::WrongGroup { .. }) => return Err(RequestError::BackupCutExpired { group: at.group }),
             answer => return answer,
         }

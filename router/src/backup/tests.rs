@@ -78,7 +78,7 @@ fn intent_of(home: GroupId) -> CutIntent {
     }
 }
 
-fn receipt(group: GroupId) -> Receipt {
+pub(crate) fn receipt(group: GroupId) -> Receipt {
     Receipt {
         mode: Mode::Sync,
         asked: Level::Linearizable,

@@ -9,8 +9,8 @@
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas pin and release the same snapshots.
 //! `state_machine/cut.rs` describes their effect on the group. A read carries the cut's id and the position of the
-//! pause, and any replica with that snapshot can answer. A replica that has not applied the pause yet, or has restarted
-//! since the pause, answers that the cut is gone.
+//! pause, and any replica with that snapshot can answer. A replica that has not applied the pause yet, or was rebuilt
+//! since the pause, answers that the cut is gone. Snapshots survive a restart, which renews their lease.
 //!
 //! **Out of scope.** Combining pages and transaction decisions is the job of the backup reader
 //! (`fulcrum_two_phase::cut`).
@@ -20,10 +20,10 @@ use super::transactions::{Arrival, check_ids};
 use crate::context::NodeContext;
 use crate::kv::state_machine::{Command, page, verdicts};
 use crate::log::ReplicaFault;
-use crate::storage::{Generation, StoreSnapshot};
+use crate::storage::{Generation, PinId, Store, StoreSnapshot};
 use fulcrum_types::{
-    Answer, Answered, CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, LogPosition, Mono, PAUSE_FOREVER,
-    Payload, RequestError,
+    Answer, Answered, CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, GroupId, LogPosition, Mono,
+    PAUSE_FOREVER, Payload, RequestError, codec,
 };
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ pub(super) struct Cuts {
 struct PinnedSnapshot {
     id: CutId,
     point: CutPoint,
+    /// Its label holds `id`, `point` and `generation`.
+    pin: PinId,
     state: StoreSnapshot,
     generation: Generation,
     until: Mono,
@@ -55,9 +57,15 @@ impl Cuts {
         self.snapshots.len()
     }
 
-    fn add(&mut self, snapshot: PinnedSnapshot) {
-        if self.snapshots.len() < SNAPSHOTS_MAX {
-            self.snapshots.push(snapshot);
+    /// Takes over the snapshots that the replica had pinned before its start.
+    pub(super) fn recover(&mut self, store: &mut Store, group: GroupId, now: Mono) {
+        let until = now + SNAPSHOT_LEASE;
+        for (pin, state) in store.pins(group) {
+            let Ok((id, point, generation)) = codec::decode(&pin.label) else {
+                store.unpin(group, Some(&pin.label));
+                continue;
+            };
+            self.snapshots.push(PinnedSnapshot { id, point, pin, state, generation: Generation(generation), until });
         }
     }
 
@@ -71,8 +79,14 @@ impl Cuts {
     }
 
     /// Releases the snapshots that have expired.
-    pub(super) fn expire(&mut self, now: Mono) {
-        self.snapshots.retain(|snapshot| snapshot.until > now);
+    pub(super) fn expire(&mut self, store: &mut Store, now: Mono) {
+        self.release(store, |snapshot| snapshot.until <= now);
+    }
+
+    fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedSnapshot) -> bool) {
+        for PinnedSnapshot { pin, .. } in self.snapshots.extract_if(.., |snapshot| is_over(snapshot)) {
+            store.unpin(pin.group, Some(&pin.label));
+        }
     }
 }
 
@@ -106,6 +120,11 @@ impl KeyValueService {
     ) -> Result<Result<(CutPoint, CutAnswer), RequestError>, ReplicaFault> {
         match operation {
             CutOperation::Step(_) => Ok(Err(RequestError::BackupCutExpired { group: self.id })),
+            CutOperation::Probe => {
+                let applied = self.machine.applied();
+                let answer = if self.cuts.snapshots.is_empty() { CutAnswer::Done } else { CutAnswer::Pinned };
+                Ok(Ok((CutPoint { position: applied.position, time: applied.time }, answer)))
+            }
             CutOperation::Read { id, at, start, max_bytes } => {
                 self.read_cut(*id, *at, start, (*max_bytes).clamp(1, PAGE_BYTES_MAX) as usize)
             }
@@ -130,7 +149,7 @@ impl KeyValueService {
                 format!("the pause for a backup must be longer than 0 s and at most {} s", PAUSE_MAX.as_secs());
             return node.reply(arrival.id, Err(RequestError::Invalid { reason }));
         }
-        self.cuts.expire(arrival.now.mono);
+        self.cuts.expire(&mut node.io.store, arrival.now.mono);
         if let CutStep::Pause { id, .. } = step
             && !closes
             && self.log.is_primary()
@@ -182,7 +201,7 @@ impl KeyValueService {
 
     /// Handles an applied step of a backup cut. Right after a pause entry is applied, the state is exactly the state of
     /// the cut, so the replica pins a snapshot of it.
-    pub(super) fn note_cut(&mut self, node: &NodeContext, now: Mono, entry: &Entry, answer: &CutAnswer) {
+    pub(super) fn note_cut(&mut self, node: &mut NodeContext, now: Mono, entry: &Entry, answer: &CutAnswer) {
         let Payload::Command(command) = &entry.payload else {
             return;
         };
@@ -192,21 +211,21 @@ impl KeyValueService {
         let until = now + SNAPSHOT_LEASE;
         match (step, answer) {
             (CutStep::Pause { id, .. }, CutAnswer::Paused(point)) if point.position == entry.position => {
-                let snapshot = PinnedSnapshot {
-                    id,
-                    point: *point,
-                    state: node.io.store.snapshot_of(self.id),
-                    generation: self.log.generation(),
-                    until,
-                };
-                self.cuts.expire(now);
-                self.cuts.add(snapshot);
+                self.cuts.expire(&mut node.io.store, now);
+                // A restart can replay the pause of a recovered snapshot.
+                if self.cuts.len() >= SNAPSHOTS_MAX || self.cuts.find(id, point.position).is_some() {
+                    return;
+                }
+                let generation = self.log.generation();
+                let pin = PinId { group: self.id, label: codec::encode(&(id, point, generation.0)) };
+                let state = node.io.store.pin(pin.clone());
+                self.cuts.snapshots.push(PinnedSnapshot { id, point: *point, pin, state, generation, until });
             }
             (CutStep::Keep { id }, _) => {
                 let kept = self.cuts.snapshots.iter_mut().filter(|snapshot| snapshot.id == id);
                 kept.for_each(|snapshot| snapshot.until = until);
             }
-            (CutStep::End { id }, _) => self.cuts.snapshots.retain(|snapshot| snapshot.id != id),
+            (CutStep::End { id }, _) => self.cuts.release(&mut node.io.store, |snapshot| snapshot.id == id),
             (CutStep::Pause { .. } | CutStep::Resume { .. }, _) => {}
         }
     }

@@ -3,6 +3,7 @@
 use super::batch::Batch;
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
+use super::pins::PinId;
 use super::reader::Reader;
 use super::space::Space;
 use fulcrum_types::{GroupId, KeyRange};
@@ -70,6 +71,18 @@ pub trait Backend: Reader + Send {
     /// Returns a read view that later batches do not change. If `group` is set, the caller may read only that group's
     /// state.
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send>;
+
+    /// Keeps the current state of a group across restarts. `newer` has the changes above the backend, newest first.
+    /// A backend may lose a pin, for example on a full disk. By default, it keeps none.
+    fn pin(&mut self, _: PinId, _newer: Vec<Batch>) {}
+
+    /// Releases one pin of a group, or all of them if `label` is `None`.
+    fn unpin(&mut self, _: GroupId, _label: Option<&[u8]>) {}
+
+    /// Returns the pins of a group.
+    fn pins(&self, _: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
+        Vec::new()
+    }
 
     /// How much room the disk has.
     fn fullness(&self) -> Fullness;

@@ -13,6 +13,7 @@ use super::directory::{DataDirectoryOwner, Directory};
 use super::engine::{DiskOptions, Engine};
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
+use super::pins::{Pin, PinId};
 use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use super::tables::Tables;
@@ -148,6 +149,26 @@ impl Backend for DiskBackend {
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
         let copy = |layer: &Batch| group.map_or_else(|| layer.clone(), |group| layer.state_of(group));
         Box::new(DiskSnapshot { layers: self.layers().map(copy).collect(), tables: self.tables.of(group) })
+    }
+
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        let own = self.layers().map(|layer| layer.state_of(id.group));
+        let layers = newer.into_iter().chain(own).map(Arc::new).collect();
+        let trees = self.tables.of(Some(id.group)).trees;
+        self.engine.pins.lock().insert(id, Pin { layers, trees });
+    }
+
+    fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.engine.pins.lock().retain(|id, _| id.group != group || label.is_some_and(|label| id.label != label));
+    }
+
+    fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
+        let open = |pin: &Pin| -> Box<dyn Reader + Send> {
+            let layers = pin.layers.iter().map(|layer| Batch::clone(layer)).collect();
+            Box::new(DiskSnapshot { layers, tables: self.engine.tables(pin.trees.clone()) })
+        };
+        let pins = self.engine.pins.lock();
+        pins.iter().filter(|(id, _)| id.group == group).map(|(id, pin)| (id.clone(), open(pin))).collect()
     }
 
     fn fullness(&self) -> Fullness {

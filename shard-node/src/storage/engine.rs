@@ -4,10 +4,12 @@ use super::directory::Directory;
 use super::error::StorageError;
 use super::fetch::Pool;
 use super::pace::Urgency;
+use super::pins::{Pin, PinId};
 use super::reserve::Reserve;
-use super::tables::{TableFiles, Tables};
+use super::tables::{TableFiles, Tables, Trees};
 use parking_lot::Mutex;
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -45,6 +47,8 @@ pub(super) struct Engine {
     pub(super) idle_after: Duration,
     /// The tables of the manifest, unless the event loop has taken them.
     pub(super) published: Mutex<Option<Tables>>,
+    /// The pins that the manifest should list.
+    pub(super) pins: Mutex<BTreeMap<PinId, Pin>>,
     /// Number of checkpoints that were finished since the start. Their tables are published.
     pub(super) checkpoints: AtomicU64,
     /// Size of the table files that were written since the start.
@@ -65,6 +69,7 @@ impl Engine {
             pool: Pool::new(options.cache_bytes, wake),
             idle_after: options.idle_after,
             published: Mutex::default(),
+            pins: Mutex::default(),
             checkpoints: AtomicU64::default(),
             written_bytes: AtomicU64::default(),
             checkpoint_urgency: Urgency::default(),
@@ -72,6 +77,10 @@ impl Engine {
             is_stopping: AtomicBool::default(),
             failure: OnceLock::new(),
         }
+    }
+
+    pub(super) fn tables(&self, trees: Trees) -> Tables {
+        Tables { trees, files: self.files.clone(), pool: self.pool.clone() }
     }
 
     pub(super) fn directory(&self) -> &Directory {

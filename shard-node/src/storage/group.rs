@@ -128,6 +128,7 @@ impl GroupStore {
     pub fn remove(store: &mut Store, group: GroupId, kept: Kept) {
         let goes = |space: &Space| *space != Space::Certificates || kept == Kept::Nothing;
         Space::ALL.into_iter().filter(goes).for_each(|space| store.clear(space, group_range(group)));
+        store.unpin(group, None);
         store.require(Durability::Synced);
     }
 

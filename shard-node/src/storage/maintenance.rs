@@ -15,7 +15,8 @@ use super::batch::Batch;
 use super::deleter::UnusedFile;
 use super::engine::Engine;
 use super::error::StorageError;
-use super::tables::{FileWriter, Manifest, Tables, TreeId};
+use super::pins::Pin;
+use super::tables::{FileSummary, FileWriter, Manifest, TreeId, Trees};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use garbage::Growth;
@@ -46,10 +47,10 @@ pub(super) struct Maintenance {
     engine: Arc<Engine>,
     manifest: Manifest,
     next_file: u64,
-    /// For each file of the manifest: when it was written or found, and the size of the tables that still use it.
+    /// For each file of the live trees: when it was written or found, and the size of the tables that still use it.
     usage: BTreeMap<u64, (Mono, u64)>,
     /// Files that only snapshots and running reads still use.
-    obsolete: Vec<(u64, Arc<()>)>,
+    obsolete: Vec<(u64, FileSummary)>,
     deleter: Sender<UnusedFile>,
     /// The trees that have changed since their garbage was last estimated while they were idle.
     growth: BTreeMap<TreeId, Growth>,
@@ -79,6 +80,7 @@ impl Maintenance {
         if listed.len() == manifest.files.len() {
             unlisted.iter().for_each(|file| engine.files.delete(*file));
         }
+        engine.pins.lock().extend(manifest.pins.iter().map(|(id, trees)| (id.clone(), Pin::durable(trees))));
         let now = SystemClock.now().mono;
         let mut maintenance = Self {
             next_file: unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1),
@@ -119,6 +121,7 @@ impl Maintenance {
 
     /// Does one step of background work. Returns whether more may be due.
     fn tidy(&mut self) -> Result<bool, StorageError> {
+        self.store_pins()?;
         self.delete_obsolete();
         self.engine.reserve.keep_ballast();
         let now = SystemClock.now().mono;
@@ -131,7 +134,7 @@ impl Maintenance {
     }
 
     fn delete_obsolete(&mut self) {
-        for (file, _) in self.obsolete.extract_if(.., |(_, users)| Arc::strong_count(users) == 1) {
+        for (file, _) in self.obsolete.extract_if(.., |(_, summary)| Arc::strong_count(&summary.users) == 1) {
             // If the thread has ended, the next start deletes the file.
             let _ = self.deleter.send((file, SystemClock.now().mono));
         }
@@ -153,7 +156,9 @@ impl Maintenance {
             change(self, &mut edit)?;
             let Edit { mut manifest, file } = edit;
             manifest.trees.retain(|_, tree| tree.tables().next().is_some());
-            let used = used_bytes(&manifest);
+            let used = used_bytes(manifest.pins.values().chain([&manifest.trees]));
+            // A new pin can need a file that a merge has replaced since.
+            manifest.files.extend(self.obsolete.iter().cloned());
             manifest.files.retain(|file, _| used.contains_key(file));
             if used.contains_key(&number) {
                 let (file, summary) = file.finish().map_err(failed)?;
@@ -178,20 +183,21 @@ impl Maintenance {
     fn publish(&mut self, manifest: Manifest) {
         let (now, engine) = (SystemClock.now().mono, &self.engine);
         let written = |file: &u64| self.usage.get(file).map_or(now, |(written, _)| *written);
-        self.usage = used_bytes(&manifest).into_iter().map(|(file, bytes)| (file, (written(&file), bytes))).collect();
-        let tables = Tables { trees: manifest.trees.clone(), files: engine.files.clone(), pool: engine.pool.clone() };
+        self.usage =
+            used_bytes([&manifest.trees]).into_iter().map(|(file, bytes)| (file, (written(&file), bytes))).collect();
+        let tables = engine.tables(manifest.trees.clone());
         let untaken = engine.published.lock().replace(tables);
         drop(untaken);
         let before = std::mem::replace(&mut self.manifest, manifest).files.into_iter();
-        let unused = before.filter(|(file, _)| !self.manifest.files.contains_key(file));
-        self.obsolete.extend(unused.map(|(file, summary)| (file, summary.users)));
+        self.obsolete.extend(before);
+        self.obsolete.retain(|(file, _)| !self.manifest.files.contains_key(file));
     }
 }
 
 /// Returns the size of the tables in each file.
-fn used_bytes(manifest: &Manifest) -> BTreeMap<u64, u64> {
+fn used_bytes<'a>(trees: impl IntoIterator<Item = &'a Trees>) -> BTreeMap<u64, u64> {
     let mut used = BTreeMap::new();
-    for table in manifest.trees.values().flat_map(|tree| tree.tables()) {
+    for table in trees.into_iter().flat_map(Trees::values).flat_map(|tree| tree.tables()) {
         *used.entry(table.file).or_default() += table.bytes();
     }
     used

@@ -6,6 +6,7 @@ use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
 use super::keys::StatePrefix;
+use super::pins::PinId;
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
@@ -293,6 +294,25 @@ impl Store {
     pub fn snapshot_of(&self, group: GroupId) -> StoreSnapshot {
         let layers = self.layers().map(|layer| layer.state_of(group)).collect();
         StoreSnapshot { layers, backend: self.backend.snapshot(Some(group)) }
+    }
+
+    /// Like [`Store::snapshot_of`]. Until [`Store::unpin`], [`Store::pins`] returns the snapshot even after a restart.
+    pub fn pin(&mut self, id: PinId) -> StoreSnapshot {
+        let snapshot = self.snapshot_of(id.group);
+        self.backend.pin(id, snapshot.layers.clone());
+        snapshot
+    }
+
+    /// See [`Backend::unpin`].
+    pub fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.backend.unpin(group, label);
+    }
+
+    /// Returns the pinned snapshots of a group.
+    #[must_use]
+    pub fn pins(&self, group: GroupId) -> Vec<(PinId, StoreSnapshot)> {
+        let pins = self.backend.pins(group).into_iter();
+        pins.map(|(id, backend)| (id, StoreSnapshot { layers: Vec::new(), backend })).collect()
     }
 
     /// Returns a view of all groups that later changes do not affect.

@@ -13,7 +13,7 @@ mod manifest;
 mod table;
 mod tree;
 
-pub(super) use file::FileWriter;
+pub(super) use file::{FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::Manifest;
 pub(super) use table::{Table, TableWriter};

@@ -91,9 +91,9 @@ impl RequestKind {
                 Self::ReadAtPrimary(Level::Linearizable)
             }
             // The group detects duplicates by the id of the transaction, the cut or the move.
-            Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_)) | Operation::Move(_) => {
-                Self::Write { idempotent: true }
-            }
+            Operation::Transaction(_)
+            | Operation::Cut(CutOperation::Step(_) | CutOperation::Probe)
+            | Operation::Move(_) => Self::Write { idempotent: true },
         }
     }
 

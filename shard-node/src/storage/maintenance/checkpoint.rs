@@ -1,12 +1,13 @@
 //! Checkpoints: the changes in memory become one new table in each tree that they concern.
 
+use super::Maintenance;
 use super::garbage::Growth;
-use super::{Edit, Maintenance};
 use crate::storage::batch::{Batch, records_through};
 use crate::storage::error::StorageError;
+use crate::storage::pins::Pin;
 use crate::storage::reader::{Reader, Record, RecordIter};
 use crate::storage::space::Space;
-use crate::storage::tables::{TableWriter, TreeId};
+use crate::storage::tables::{FileWriter, TableWriter, TreeId, Trees};
 use bytes::Bytes;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_types::Direction;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
     pub(in crate::storage) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
+        self.store_pins()?;
         self.delete_obsolete();
         while self.merges_lag() && self.merge() == Ok(true) {
             self.delete_obsolete();
@@ -22,8 +24,11 @@ impl Maintenance {
         let mut changed = Vec::new();
         self.edit(|this, edit| {
             edit.manifest.through = through;
-            clear(edit, changes, &mut changed);
-            Space::ALL.into_iter().try_for_each(|space| this.write_space(edit, space, changes, &mut changed))
+            let trees = &mut edit.manifest.trees;
+            clear(trees, changes, &mut changed);
+            Space::ALL
+                .into_iter()
+                .try_for_each(|space| this.write_space(trees, &mut edit.file, space, changes, &mut changed))
         })?;
         let now = SystemClock.now().mono;
         for id in changed {
@@ -33,9 +38,36 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Adds new pins to the manifest and removes released ones, in one edit. On a full disk, a later call does it.
+    pub(super) fn store_pins(&mut self) -> Result<(), StorageError> {
+        if self.engine.pins.lock().keys().eq(self.manifest.pins.keys()) {
+            return Ok(());
+        }
+        let wanted = self.engine.pins.lock().clone();
+        let stored = self.edit(|this, edit| {
+            edit.manifest.pins.clear();
+            for (id, Pin { layers, mut trees }) in wanted {
+                clear(&mut trees, &layers, &mut Vec::new());
+                this.write_space(&mut trees, &mut edit.file, Space::State, &layers, &mut Vec::new())?;
+                edit.manifest.pins.insert(id, trees);
+            }
+            Ok(())
+        });
+        for (id, trees) in &self.manifest.pins {
+            // The event loop shares the lock, so free the layers outside it.
+            let replaced = self.engine.pins.lock().get_mut(id).map(|pin| std::mem::replace(pin, Pin::durable(trees)));
+            drop(replaced);
+        }
+        match stored {
+            Err(StorageError::Full { .. }) => Ok(()),
+            other => other,
+        }
+    }
+
     fn write_space(
         &self,
-        edit: &mut Edit,
+        trees: &mut Trees,
+        file: &mut FileWriter,
         space: Space,
         changes: &[Arc<Batch>],
         changed: &mut Vec<TreeId>,
@@ -45,13 +77,13 @@ impl Maintenance {
         let (mut pacer, directory) = (self.engine.checkpoint_urgency.pacer(), self.engine.directory());
         while let Some(id) = records.peek().map(|first| TreeId::of(space, &first.key)) {
             // A later merge rewrites these tables soon, so compressing them would waste CPU time.
-            let mut table = TableWriter::new(&mut edit.file, false);
+            let mut table = TableWriter::new(file, false);
             while let Some(record) = records.next_if(|record: &Record| TreeId::of(space, &record.key) == id) {
                 pacer.pace();
                 table.add(&record).map_err(|error| directory.io_error(error))?;
             }
             if let Some(table) = table.finish().map_err(|error| directory.io_error(error))? {
-                Arc::make_mut(edit.manifest.trees.entry(id).or_default()).add(table);
+                Arc::make_mut(trees.entry(id).or_default()).add(table);
             }
             changed.push(id);
         }
@@ -60,9 +92,9 @@ impl Maintenance {
 }
 
 /// Removes the cleared ranges from the tables.
-fn clear(edit: &mut Edit, changes: &[Arc<Batch>], changed: &mut Vec<TreeId>) {
+fn clear(trees: &mut Trees, changes: &[Arc<Batch>], changed: &mut Vec<TreeId>) {
     for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
-        for (id, tree) in edit.manifest.trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
+        for (id, tree) in trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
             let tree = Arc::make_mut(tree);
             tree.runs.iter_mut().for_each(|run| run.clear(range));
             tree.prune();

@@ -7,6 +7,7 @@ use super::file::FileSummary;
 use super::{Tree, TreeId, Trees};
 use crate::storage::directory::Directory;
 use crate::storage::error::StorageError;
+use crate::storage::pins::PinId;
 use crate::storage::record::{seal_bytes, unseal_bytes};
 use bytes::Bytes;
 use fulcrum_metadata::durable_file;
@@ -26,6 +27,8 @@ pub(in crate::storage) struct Manifest {
     /// By number.
     pub(in crate::storage) files: BTreeMap<u64, FileSummary>,
     pub(in crate::storage) trees: Trees,
+    /// The trees of each pin. Merges do not change them. In the file, they follow the other fields.
+    pub(in crate::storage) pins: BTreeMap<PinId, Trees>,
 }
 
 impl Manifest {
@@ -44,9 +47,9 @@ impl Manifest {
     }
 
     fn decode(record: &Bytes) -> Option<Self> {
-        let content = lz4_flex::decompress_size_prepended(&unseal_bytes(record).ok()?).ok()?;
+        let mut content = Bytes::from(lz4_flex::decompress_size_prepended(&unseal_bytes(record).ok()?).ok()?);
         let (through, files, trees): (u64, BTreeMap<u64, FileSummary>, Vec<(TreeId, Tree)>) =
-            codec::decode(&content).ok()?;
+            codec::take(&mut content).ok()?;
         let link = |(id, mut tree): (TreeId, Tree)| {
             for table in tree.runs.iter_mut().flat_map(|run| &mut run.tables) {
                 table.users = files.get(&table.file)?.users.clone();
@@ -54,16 +57,28 @@ impl Manifest {
             Some((id, Arc::new(tree)))
         };
         let trees = trees.into_iter().map(link).collect::<Option<_>>()?;
-        Some(Self { through, files, trees })
+        let mut pins = BTreeMap::new();
+        while !content.is_empty() {
+            let (id, trees): (PinId, Vec<(TreeId, Tree)>) = codec::take(&mut content).ok()?;
+            pins.insert(id, trees.into_iter().map(link).collect::<Option<_>>()?);
+        }
+        Some(Self { through, files, trees, pins })
     }
 
     /// Replaces the file durably. After [`StorageError::Full`], the file is unchanged.
     pub(in crate::storage) fn store(&self, directory: &Directory) -> Result<(), StorageError> {
-        let trees: Vec<(&TreeId, &Tree)> = self.trees.iter().map(|(id, tree)| (id, &**tree)).collect();
-        let content = codec::encode(&(self.through, &self.files, trees));
+        let mut content = Vec::new();
+        codec::put(&mut content, &(self.through, &self.files, listed(&self.trees)));
+        for (id, trees) in &self.pins {
+            codec::put(&mut content, &(id, listed(trees)));
+        }
         let record = seal_bytes(&lz4_flex::compress_prepend_size(&content));
         let drafted = durable_file::write_draft(directory.path(), NAME, &[&record, &record]);
         drafted.map_err(|error| directory.io_error(error))?;
         durable_file::publish_draft(directory.path(), NAME).map_err(|error| directory.write_failed(error))
     }
+}
+
+fn listed(trees: &Trees) -> Vec<(&TreeId, &Tree)> {
+    trees.iter().map(|(id, tree)| (id, &**tree)).collect()
 }

@@ -121,6 +121,28 @@ fn a_snapshot_keeps_one_copy_until_it_ends() {
 }
 
 #[test]
+fn a_pin_survives_merges_and_crashes_until_it_is_released() {
+    let content = |state: &StoreSnapshot| Vec::from_iter(state.range(Space::State, &[], &[]).map(Result::unwrap));
+    let (directory, mut store, mut done) = filled();
+    store.delete(Space::State, key(GONE, 0));
+    store.deferring(|store| store.put(Space::State, key(GONE, RECORDS), "only in memory".into()));
+    let id = PinId { group: GONE, label: "cut".into() };
+    let expected = content(&store.pin(id.clone()));
+    for _ in 0..2 {
+        overwrite(&mut store, &done, GONE, (0..2 * RECORDS).rev().map(|record| record % RECORDS));
+        drop(store);
+        (store, done) = open_eager(directory.path(), 256 * KIB);
+        let (found, state) = store.pins(GONE).pop().unwrap();
+        assert!(found == id && content(&state) == expected);
+    }
+    GroupStore::remove(&mut store, GONE, Kept::Nothing);
+    settle(&mut store, &done);
+    eventually(&mut store, |_| tables(directory.path()) < 3 * GROUP_BYTES);
+    drop(store);
+    assert!(open_eager(directory.path(), 256 * KIB).0.pins(GONE).is_empty());
+}
+
+#[test]
 fn the_journal_stays_within_its_size_limit() {
     let directory = files::temporary();
     let sizes = || files::JOURNALS.map(|name| directory.path().join(name).metadata().unwrap().len());
