@@ -17,6 +17,7 @@ pub mod check;
 pub mod file;
 pub mod local;
 pub mod manifest;
+pub mod order;
 pub mod reader;
 #[cfg(feature = "s3")]
 mod s3;

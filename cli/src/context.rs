@@ -164,6 +164,11 @@ pub fn note(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
+/// Announces a step that can overwrite or destroy data. Every command does so before it changes anything.
+pub fn show_plan(step: impl Display) {
+    note(format!("plan: {step}"));
+}
+
 /// Asks a question on standard error. Returns whether the answer on standard input is yes.
 pub fn confirm(question: &str) -> Result<bool, CliError> {
     let what = "cannot ask for confirmation";

@@ -1,28 +1,27 @@
 //! Writes many records in concurrent batches and retries failed records.
 //!
-//! The writes are unconditional, so a write with an unknown outcome can be retried safely. If several records have the
-//! same key, the last one wins, because a key is never in two concurrent batches. Records arrive through a bounded
-//! channel, which applies backpressure to the sender and limits memory.
+//! If several records have the same key, the last one wins, because a key is never in two concurrent batches. Another
+//! thread produces the batches with a [`BatchSender`]. Its channel is bounded, which limits memory.
 //!
 //! In a leaderless keyspace, a record replaces all values of its key. [`LoadedValues`] describes siblings and counters.
 
+mod batches;
+
+pub use batches::BatchSender;
+
 use crate::records::KeyValueRecord;
-use crate::render::ProgressDisplay;
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
-use fulcrum_types::{Conflicts, ErrorAction, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use fulcrum_types::{Condition, Conflicts, ErrorAction, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use futures::stream::{FuturesOrdered, StreamExt};
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
-use tokio::task::JoinSet;
+use tokio::sync::mpsc;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of attempts for a record, including the first.
 const ROUNDS: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(200);
-/// Maximum size of a batch in bytes. It is far below the servers' limit, so that no batch takes long. A single larger
-/// record is still sent.
-const BATCH_BYTES: u64 = 512 * 1024;
 
 /// A record with its line number in the input.
 #[derive(Clone, Debug)]
@@ -36,12 +35,26 @@ pub struct NumberedRecord {
 /// Options for loading.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
-    /// Maximum number of records per batch.
-    pub batch: usize,
     /// Maximum number of batches in flight.
     pub parallel: usize,
     /// How the records are stored.
     pub values: LoadedValues,
+    /// Which existing values the records replace.
+    pub overwrite: Overwrite,
+    /// Whether further batches start after a record could not be written.
+    pub keep_going: bool,
+}
+
+/// Which existing values the loader replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overwrite {
+    /// Every value.
+    All,
+    /// In an ordered keyspace: the keys that were neither set nor deleted after this version.
+    UpToVersion(Version),
+    /// In a leaderless keyspace: the values from before this time in milliseconds. The loader reads them first, so it
+    /// can miss a concurrent write.
+    BeforeTime(u64),
 }
 
 /// How the loader stores records.
@@ -94,139 +107,85 @@ pub struct RejectedRecord {
 pub struct LoadResult {
     /// Number of records written.
     pub written: u64,
+    /// Number of records that were not written because of [`LoadOptions::overwrite`].
+    pub kept: u64,
     /// Records that could not be written, by line number.
     pub refused: Vec<RejectedRecord>,
 }
 
-/// Writes all records from `source`, and counts them in `progress`.
+/// Writes all batches from `source`, and returns once none is in flight.
 ///
-/// Unless `keep_going` is true, `load` starts no further batches after a record could not be written. It returns once
-/// the batches in flight have completed.
+/// After each batch, `report` receives the number of its records that have not failed, and the line up to which all
+/// records are done.
 pub async fn load(
     keyspace: &Keyspace,
-    source: mpsc::Receiver<NumberedRecord>,
+    source: mpsc::Receiver<Vec<NumberedRecord>>,
     options: LoadOptions,
-    progress: &ProgressDisplay,
-    keep_going: bool,
+    report: impl FnMut(u64, u64),
 ) -> LoadResult {
-    let batches = Arc::new(Batches {
-        keeps_siblings: options.values == LoadedValues::Siblings,
-        ..Batches::new(source, options.batch)
-    });
-    // A worker writes one batch. It returns `None` at the end of the input.
-    let worker = || {
-        let (keyspace, batches) = (keyspace.clone(), Arc::clone(&batches));
-        async move {
-            let batch = batches.next().await;
-            let keys: Vec<Bytes> = batch.iter().map(|numbered| numbered.record.key.clone()).collect();
-            let result = write_batch(&keyspace, &batch, options.values).await;
-            batches.release(&keys);
-            (!batch.is_empty()).then_some(result)
-        }
-    };
-    let mut workers: JoinSet<_> = (0..options.parallel).map(|_| worker()).collect();
+    run_batches(source, options, |batch| write_batch(keyspace, batch, options), report).await
+}
+
+async fn run_batches<F: Future<Output = LoadResult>>(
+    mut source: mpsc::Receiver<Vec<NumberedRecord>>,
+    options: LoadOptions,
+    send: impl Fn(Vec<NumberedRecord>) -> F,
+    mut report: impl FnMut(u64, u64),
+) -> LoadResult {
     let mut loaded = LoadResult::default();
-    while let Some(ended) = workers.join_next().await {
-        // Workers neither panic nor are cancelled, so this is always `Ok`.
-        let Ok(Some((written, refused))) = ended else { continue };
-        progress.add(written);
-        loaded.written += written;
-        loaded.refused.extend(refused);
-        if keep_going || loaded.refused.is_empty() {
-            workers.spawn(worker());
+    let mut done_line = 0;
+    let mut in_flight = FuturesOrdered::new();
+    // The hashes of the keys in flight. A collision only delays a batch.
+    let mut busy = HashSet::new();
+    let mut next: Option<(Vec<u64>, Vec<NumberedRecord>)> = None;
+    loop {
+        let may_start = in_flight.len() < options.parallel && (options.keep_going || loaded.refused.is_empty());
+        if may_start && let Some((keys, batch)) = next.take_if(|(keys, _)| !keys.iter().any(|key| busy.contains(key))) {
+            busy.extend(keys.iter().copied());
+            let last_line = batch.last().map_or(0, |last| last.line);
+            let sending = send(batch);
+            in_flight.push_back(async move { (keys, last_line, sending.await) });
+            continue;
+        }
+        tokio::select! {
+            Some(batch) = source.recv(), if may_start && next.is_none() => {
+                next = Some((batch.iter().map(|one| xxh3_64(&one.record.key)).collect(), batch));
+            }
+            Some((keys, last_line, result)) = in_flight.next() => {
+                for key in keys {
+                    busy.remove(&key);
+                }
+                loaded.written += result.written;
+                loaded.kept += result.kept;
+                loaded.refused.extend(result.refused);
+                if loaded.refused.is_empty() {
+                    done_line = last_line;
+                }
+                report(result.written + result.kept, done_line);
+            }
+            else => break,
         }
     }
     loaded.refused.sort_by_key(|refused| refused.line);
     loaded
 }
 
-/// Divides the records into batches and keeps their order.
-struct Batches {
-    source: tokio::sync::Mutex<RecordSource>,
-    /// Maximum number of records per batch.
-    most: usize,
-    /// Whether consecutive records with the same key stay in one batch, even if the batch then exceeds its limits.
-    keeps_siblings: bool,
-    /// Keys of the batches in flight.
-    in_flight: Mutex<HashSet<Bytes>>,
-    released: Notify,
-}
-
-struct RecordSource {
-    records: mpsc::Receiver<NumberedRecord>,
-    /// A record that was taken from the channel but held back for the next batch.
-    held: Option<NumberedRecord>,
-}
-
-impl Batches {
-    fn new(records: mpsc::Receiver<NumberedRecord>, most: usize) -> Self {
-        Self {
-            source: tokio::sync::Mutex::new(RecordSource { records, held: None }),
-            most,
-            keeps_siblings: false,
-            in_flight: Mutex::default(),
-            released: Notify::new(),
+/// Removes the records of the keys to which another client has written since `time_ms`. A value from the batch itself
+/// does not count, because an earlier attempt may have written only some siblings of its key.
+async fn drop_superseded(keyspace: &Keyspace, batch: &mut Vec<NumberedRecord>, time_ms: u64) -> Result<(), Error> {
+    let own: HashSet<_> = batch.iter().map(|one| (&one.record.key, &one.record.value)).collect();
+    let mut keys: Vec<&Bytes> = batch.iter().map(|one| &one.record.key).collect();
+    keys.dedup();
+    let found = keyspace.batch_get(keys.iter().copied()).at(Level::Session).siblings().await?;
+    let mut superseded = HashSet::new();
+    for (key, found) in keys.into_iter().zip(found.items) {
+        let values = found.map_err(Error::Request)?.values;
+        if values.iter().any(|one| one.written_at_ms >= time_ms && !own.contains(&(key, &one.value))) {
+            superseded.insert(key.clone());
         }
     }
-
-    /// Returns the next batch, or an empty one at the end of the input.
-    ///
-    /// A batch ends before the first record whose key is in another batch in flight. If the batch would then be empty,
-    /// this method waits for the other batch to complete. One batch can contain a key several times, because a group
-    /// applies the writes of a batch in order.
-    async fn next(&self) -> Vec<NumberedRecord> {
-        let mut source = self.source.lock().await;
-        let mut batch: Vec<NumberedRecord> = Vec::with_capacity(self.most);
-        let mut bytes = 0;
-        while batch.len() < self.most || self.keeps_siblings {
-            let next = match source.held.take() {
-                Some(held) => Some(held),
-                None => source.records.recv().await,
-            };
-            let Some(next) = next else { break };
-            bytes += next.record.bytes();
-            let is_full = bytes > BATCH_BYTES || batch.len() >= self.most;
-            let is_sibling = self.keeps_siblings && batch.last().is_some_and(|last| last.record.key == next.record.key);
-            if !batch.is_empty() && !is_sibling && (is_full || self.is_in_flight(&next.record.key)) {
-                source.held = Some(next);
-                break;
-            }
-            if batch.is_empty() {
-                self.wait_for(&next.record.key).await;
-            }
-            batch.push(next);
-        }
-        let keys = batch.iter().map(|numbered| numbered.record.key.clone());
-        self.keys().extend(keys);
-        batch
-    }
-
-    async fn wait_for(&self, key: &Bytes) {
-        loop {
-            let released = self.released.notified();
-            if !self.is_in_flight(key) {
-                return;
-            }
-            released.await;
-        }
-    }
-
-    fn is_in_flight(&self, key: &Bytes) -> bool {
-        self.keys().contains(key)
-    }
-
-    fn release(&self, keys: &[Bytes]) {
-        let mut in_flight = self.keys();
-        for key in keys {
-            in_flight.remove(key);
-        }
-        drop(in_flight);
-        self.released.notify_waiters();
-    }
-
-    fn keys(&self) -> MutexGuard<'_, HashSet<Bytes>> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+    batch.retain(|one| !superseded.contains(&one.record.key));
+    Ok(())
 }
 
 /// What a request does with its records.
@@ -320,59 +279,68 @@ async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
     Ok(written)
 }
 
-/// Sends the requests of a batch. Returns the number of records written, and the records that failed.
+/// Sends the requests of a batch.
 ///
 /// Repeating one sibling could store it twice. After such a failure, the whole batch starts again, and its first
 /// request replaces the siblings that were stored.
-async fn write_batch(
-    keyspace: &Keyspace,
-    batch: &[NumberedRecord],
-    values: LoadedValues,
-) -> (u64, Vec<RejectedRecord>) {
+pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, options: LoadOptions) -> LoadResult {
+    let records = batch.len();
+    if let Overwrite::BeforeTime(time_ms) = options.overwrite
+        && let Err(error) = drop_superseded(keyspace, &mut batch, time_ms).await
+    {
+        return LoadResult { refused: sort_out(batch, Err(error), false).1, ..LoadResult::default() };
+    }
     let mut round = 1;
     'again: loop {
-        let (mut count, mut failed) = (0, Vec::new());
-        for (kind, records) in requests(batch.to_vec(), values, &mut failed) {
-            let known = failed.len();
-            count += write(keyspace, kind, records, &mut failed).await;
-            let is_temporary = failed[known..].iter().any(|one| worth_repeating(&one.error));
+        let mut result = LoadResult { kept: (records - batch.len()) as u64, ..LoadResult::default() };
+        for (kind, records) in requests(batch.clone(), options.values, &mut result.refused) {
+            let known = result.refused.len();
+            write(keyspace, kind, options.overwrite, records, &mut result).await;
+            let is_temporary = result.refused[known..].iter().any(|one| worth_repeating(&one.error));
             if kind == WriteKind::AddSiblings && is_temporary && round < ROUNDS {
                 tokio::time::sleep(PAUSE * round).await;
                 round += 1;
                 continue 'again;
             }
         }
-        return (count, failed);
+        return result;
     }
 }
 
-/// Sends one request, and retries the failed records that replace a value. Returns the number of records written.
+/// Sends one request, and retries the failed records that replace a value.
 async fn write(
     keyspace: &Keyspace,
     kind: WriteKind,
+    overwrite: Overwrite,
     mut batch: Vec<NumberedRecord>,
-    refused: &mut Vec<RejectedRecord>,
-) -> u64 {
-    let mut count = 0;
+    result: &mut LoadResult,
+) {
+    let replace = |record: &NumberedRecord| match overwrite {
+        Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put(record) },
+        Overwrite::All | Overwrite::BeforeTime(_) => put(record),
+    };
     for round in 1.. {
         if batch.is_empty() {
             break;
         }
         let answer = match kind {
-            WriteKind::Replace | WriteKind::ReplaceOnce => keyspace.batch_write(batch.iter().map(put)).await,
+            WriteKind::Replace | WriteKind::ReplaceOnce => keyspace.batch_write(batch.iter().map(replace)).await,
             WriteKind::AddSiblings => add_siblings(keyspace, &batch).await,
             WriteKind::SetCounters => set_counters(keyspace, &batch).await,
         };
+        let outcomes = answer.iter().flat_map(|answer| &answer.items);
+        let kept =
+            outcomes.filter(|outcome| matches!(outcome, Ok(WriteOutcome::ConditionFailed { .. }))).count() as u64;
         let sent = batch.len() as u64;
         let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind == WriteKind::Replace);
-        count += sent - (again.len() + lost.len()) as u64;
-        refused.extend(lost);
+        result.kept += kept;
+        result.written += sent - kept - (again.len() + lost.len()) as u64;
+        result.refused.extend(lost);
         batch = again;
         if !batch.is_empty() {
             tokio::time::sleep(PAUSE * round).await;
         }
     }
-    count
 }
 
 fn put(numbered: &NumberedRecord) -> WriteOp {
@@ -431,61 +399,57 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn batches_are_bounded_in_records_and_bytes() {
-        let (sender, records) = mpsc::channel(100);
-        for line in 0..10 {
-            sender.send(numbered(line, 1)).await.unwrap();
-        }
-        for line in 10..13 {
-            sender.send(numbered(line, BATCH_BYTES as usize / 2)).await.unwrap();
-        }
-        drop(sender);
-        let batches = Batches::new(records, 8);
-        let mut sizes = Vec::new();
-        loop {
-            let batch = batches.next().await;
-            if batch.is_empty() {
-                break;
-            }
-            sizes.push(batch.len());
-        }
-        assert_eq!(sizes, [8, 3, 1, 1]);
+    fn batches_of(records: Vec<NumberedRecord>, most: usize, values: LoadedValues) -> Vec<Vec<NumberedRecord>> {
+        let (mut sender, mut source) = BatchSender::new(most, values);
+        std::thread::spawn(move || records.into_iter().all(|record| sender.send(record)));
+        std::iter::from_fn(|| source.blocking_recv()).collect()
+    }
+
+    #[test]
+    fn batches_are_bounded_in_records_and_bytes() {
+        let records = (0..13).map(|line| numbered(line, if line < 10 { 1 } else { batches::BATCH_BYTES as usize / 2 }));
+        let batches = batches_of(records.collect(), 8, LoadedValues::Single);
+        assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [8, 3, 1, 1]);
     }
 
     #[tokio::test]
-    async fn a_key_is_in_one_batch_at_a_time() {
-        let (sender, records) = mpsc::channel(100);
-        for line in [1, 2, 2, 3, 1, 4] {
-            sender.send(numbered(line, 1)).await.unwrap();
+    async fn a_key_is_in_one_batch_at_a_time_and_the_position_passes_no_unfinished_batch() {
+        let (sender, source) = mpsc::channel(4);
+        for lines in [[1, 2], [3, 4], [1, 6], [7, 8]] {
+            sender.try_send(lines.map(|line| numbered(line, 1)).into()).unwrap();
         }
         drop(sender);
-        let batches = Batches::new(records, 3);
-        let lines = |batch: &[NumberedRecord]| batch.iter().map(|numbered| numbered.line).collect::<Vec<_>>();
-        let keys = |batch: &[NumberedRecord]| batch.iter().map(|n| n.record.key.clone()).collect::<Vec<_>>();
-        let (first, second) = (batches.next().await, batches.next().await);
-        assert_eq!((lines(&first), lines(&second)), (vec![1, 2, 2], vec![3]));
-        let mut third = std::pin::pin!(batches.next());
-        assert!(futures::poll!(&mut third).is_pending(), "the first batch is still writing k1");
-        batches.release(&keys(&second));
-        assert!(futures::poll!(&mut third).is_pending());
-        batches.release(&keys(&first));
-        assert_eq!(lines(&third.await), [1, 4]);
+        let started = std::cell::RefCell::new(Vec::new());
+        let send = |_| {
+            let (finish, finished) = tokio::sync::oneshot::channel();
+            started.borrow_mut().push(Some(finish));
+            async { LoadResult { refused: finished.await.unwrap(), ..LoadResult::default() } }
+        };
+        let finish = |batch: usize, refused| started.borrow_mut()[batch].take().unwrap().send(refused).unwrap();
+        let position = std::cell::Cell::new(0);
+        let options =
+            LoadOptions { parallel: 4, values: LoadedValues::Single, overwrite: Overwrite::All, keep_going: false };
+        let mut loading = std::pin::pin!(run_batches(source, options, send, |_, line| position.set(line)));
+        assert!(futures::poll!(&mut loading).is_pending());
+        finish(1, Vec::new());
+        assert!(futures::poll!(&mut loading).is_pending());
+        assert_eq!((started.borrow().len(), position.get()), (2, 0), "the first batch is still writing k1");
+        finish(0, Vec::new());
+        assert!(futures::poll!(&mut loading).is_pending());
+        assert_eq!((started.borrow().len(), position.get()), (4, 4));
+        finish(2, vec![RejectedRecord { line: 6, error: Error::Request(RequestError::Overloaded) }]);
+        finish(3, Vec::new());
+        assert_eq!((loading.await.refused.len(), position.get()), (1, 4));
     }
 
-    #[tokio::test]
-    async fn siblings_stay_in_one_batch_and_are_sent_in_separate_requests() {
-        let (sender, records) = mpsc::channel(100);
-        for line in [1, 2, 2, 2, 3] {
-            sender.send(numbered(line, 1)).await.unwrap();
-        }
-        drop(sender);
-        let batches = Batches { keeps_siblings: true, ..Batches::new(records, 2) };
-        let sent = requests(batches.next().await, LoadedValues::Siblings, &mut Vec::new());
+    #[test]
+    fn siblings_stay_in_one_batch_and_are_sent_in_separate_requests() {
+        let batches = batches_of([1, 2, 2, 2, 3].map(|line| numbered(line, 1)).into(), 2, LoadedValues::Siblings);
+        let sent = requests(batches[0].clone(), LoadedValues::Siblings, &mut Vec::new());
         let sizes: Vec<_> = sent.iter().map(|(kind, records)| (*kind, records.len())).collect();
         let added = (WriteKind::AddSiblings, 1);
         assert_eq!(sizes, [(WriteKind::Replace, 2), added, added]);
-        assert_eq!(batches.next().await.len(), 1);
+        assert_eq!(batches[1].len(), 1);
     }
 
     #[test]

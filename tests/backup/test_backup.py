@@ -10,7 +10,7 @@ import time
 import unittest
 from pathlib import Path
 
-from processes import BUCKET, Cluster, ObjectStorage, until
+from processes import BUCKET, Cluster, ObjectStorage, http, until
 
 RUNBOOK = Path(__file__).parents[2] / "docs/guides/lost-cluster.md"
 VERIFIED = "fulcrum_router_last_verified_backup_timestamp_seconds"
@@ -172,6 +172,26 @@ class Faults(WithCluster):
         self.cluster.start("r1")
         self.cluster.start("n2")
         self.assert_restores(name)
+
+    def test_a_backup_keeps_its_cut_through_restarts_and_changes_of_keyspaces(self):
+        self.cluster.load("shrunk", "--groups 2", noise(20, 10))
+        self.cluster.load("unwanted", "--groups 2", noise(20, 10))
+        process, name = self.begin_slowly(self.RATE, "--verify")
+        process.send_signal(signal.SIGSTOP)
+        for change in ("drop unwanted --yes", "create unwanted", "scale shrunk --groups 1", "alter shrunk --mode raft"):
+            self.cluster.run(f"keyspace {change}")
+        for restarted in ("n1", "n2", "n3", "r1", "r2"):
+            self.cluster.running[restarted].terminate()
+            self.cluster.running[restarted].wait()
+            self.cluster.start(restarted)
+            until("it is ready", lambda: http(self.cluster.metrics[restarted], "/readyz") is not None)
+        process.send_signal(signal.SIGCONT)
+        errors = self.cluster.finish(process).stderr
+        self.assertNotIn("new cut", errors)
+        self.assertIn("'unwanted' was dropped", errors)
+        self.assert_restores(name)
+        for keyspace in ("shrunk", "unwanted"):
+            self.cluster.run(f"keyspace drop {keyspace} --yes")
 
     def test_a_backup_survives_a_slot_move(self):
         for groups in (7, 4):

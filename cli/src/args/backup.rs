@@ -18,8 +18,8 @@ Examples:
 
 /// End of `fulcrum backup restore --help`.
 const RESTORE_HELP: &str = "\
-The command first checks the whole backup. If Ctrl-C or SIGTERM stops it, it prints how far it got.
-Repeat the command with --over-existing to continue.
+With --keyspace or --as, the command restores only the keyspaces that they name. It first shows its
+plan and checks the whole backup. After any interruption, the same command continues where it stopped.
 
 Examples:
   fulcrum backup restore ./backup --as users=users-restored
@@ -85,7 +85,7 @@ pub struct BackupRestoreArgs {
     /// Restore only this keyspace (may be repeated)
     #[arg(long, value_name = "NAME")]
     pub keyspace: Vec<String>,
-    /// Restore a keyspace under another name (may be repeated)
+    /// Restore only this keyspace, under another name (may be repeated)
     #[arg(long = "as", value_name = "OLD=NEW", value_parser = renaming)]
     pub renamed: Vec<(String, String)>,
     /// Number of shard groups for keyspaces that the command creates [default: as in the backup]
@@ -94,10 +94,12 @@ pub struct BackupRestoreArgs {
     /// Replicas per shard group for keyspaces that the command creates [default: as in the backup]
     #[arg(long, value_name = "N")]
     pub replication_factor: Option<u32>,
-    /// Also restore into keyspaces that contain data. Keys in the backup are overwritten, other keys stay. Use it to
-    /// continue an interrupted restore
+    /// Also restore into named keyspaces that contain data. Keys in the backup are overwritten, other keys stay
     #[arg(long)]
     pub over_existing: bool,
+    /// Only show the plan
+    #[arg(long)]
+    pub dry_run: bool,
     /// After the data, also restore the tokens and the placement timeouts. Tokens that were revoked after the backup
     /// become valid again
     #[arg(long)]
@@ -106,7 +108,7 @@ pub struct BackupRestoreArgs {
     #[arg(long)]
     pub no_verify: bool,
     /// Maximum number of batches in flight
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u64).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u64).range(1..=64))]
     pub parallel: u64,
 }
 

@@ -21,11 +21,11 @@ pub struct ImportArgs {
     /// Leaderless keyspaces: store consecutive records with the same key as siblings [default: the last record wins]
     #[arg(long)]
     pub siblings: bool,
-    /// Records per batch
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = value_parser!(u64).range(1..=1024))]
-    pub batch: u64,
+    /// Records per batch [default: 1024, or 256 in a leaderless keyspace]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=1024))]
+    pub batch: Option<u16>,
     /// Maximum number of batches in flight
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u64).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u64).range(1..=64))]
     pub parallel: u64,
 }
 

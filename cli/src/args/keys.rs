@@ -162,6 +162,9 @@ pub struct DeleteRangeArgs {
     /// Delete every key of the keyspace
     #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
     pub all: bool,
+    /// Only show the plan and the number of keys in the range
+    #[arg(long, conflicts_with = "resume")]
+    pub dry_run: bool,
     /// Continue an earlier delete of the same range from the token that it printed
     #[arg(long, value_name = "TOKEN")]
     pub resume: Option<String>,

@@ -2,7 +2,7 @@
 
 use super::KeyValueRecord;
 use super::file::{self, Block, Damage, HEAD};
-use super::manifest::{FileEntry, KeyspaceEntry};
+use super::manifest::{FileEntry, GroupEntry, KeyspaceEntry};
 use super::storage::Directory;
 use bytes::Bytes;
 use std::io::{self, Read};
@@ -112,8 +112,12 @@ impl GroupRecords {
     /// Returns a reader for each group of a keyspace.
     #[must_use]
     pub fn of(directory: &Directory, keyspace: &KeyspaceEntry) -> Vec<Self> {
-        let chunk_bytes = (KEYSPACE_BYTES / keyspace.groups.len().max(1) as u64).clamp(1, CHUNK_BYTES);
-        let groups = keyspace.groups.iter();
+        Self::of_groups(directory, &keyspace.groups)
+    }
+
+    pub(super) fn of_groups(directory: &Directory, groups: &[GroupEntry]) -> Vec<Self> {
+        let chunk_bytes = (KEYSPACE_BYTES / groups.len().max(1) as u64).clamp(1, CHUNK_BYTES);
+        let groups = groups.iter();
         groups.map(|group| Self { chunk_bytes, ..Self::new(directory, group.id, &group.files) }).collect()
     }
 
@@ -127,6 +131,17 @@ impl GroupRecords {
             open: None,
             block: Default::default(),
         }
+    }
+
+    /// Skips the first records of the group. It reads only the file in which they end.
+    pub(super) fn skip_first(&mut self, mut records: u64) -> Result<(), String> {
+        while let Some((_, file)) = self.files.as_slice().first()
+            && file.keys <= records
+        {
+            records -= file.keys;
+            self.files.next();
+        }
+        (0..records).try_for_each(|_| self.next_record().map(drop))
     }
 
     /// Returns the next record, or `None` after the last one. An error names the damaged file.

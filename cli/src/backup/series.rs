@@ -62,7 +62,8 @@ pub struct Pruned {
     pub ignored: Vec<(String, String)>,
 }
 
-/// Keeps the backup `newest` and the `keep - 1` complete backups before it, and removes older ones.
+/// Keeps the backup `newest` and the `keep - 1` complete backups before it, and removes older ones. It passes
+/// all their names to `announce` first.
 ///
 /// Only backups of the same cluster instance and the same selection of keyspaces count, and only those are removed. A
 /// rebuilt cluster therefore cannot displace the backups of a lost one. Backups that started later are not examined,
@@ -70,7 +71,7 @@ pub struct Pruned {
 ///
 /// # Errors
 /// The storage fails. Some old backups may be removed.
-pub fn prune(series: &Directory, newest: &Manifest, keep: u64) -> io::Result<Pruned> {
+pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn(&str)) -> io::Result<Pruned> {
     let own = name_at(newest.begun_at_ms);
     let abandoned = name_at(newest.begun_at_ms.saturating_sub(ABANDONED_AFTER_MS));
     let (mut kept, mut pruned) = (1, Pruned::default());
@@ -96,10 +97,11 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64) -> io::Result<Pru
             },
         };
         if is_removed {
-            writer::remove(&directory)?;
             pruned.removed.push(name);
         }
     }
+    pruned.removed.iter().for_each(|name| announce(name));
+    pruned.removed.iter().try_for_each(|name| writer::remove(&series.child(name)))?;
     Ok(pruned)
 }
 

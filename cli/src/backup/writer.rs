@@ -5,6 +5,7 @@ use super::file::{self, BLOCK_BYTES};
 use super::manifest::{FileEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::storage::{CLAIM, Directory, Entry};
 use bytes::BytesMut;
+use fulcrum_types::GroupId;
 use std::io;
 
 /// The writer closes a data file when it reaches this many bytes. It holds the file in memory until then.
@@ -14,6 +15,14 @@ pub const FILE_BYTES: usize = 8 * 1024 * 1024;
 pub fn remove(directory: &Directory) -> io::Result<()> {
     directory.remove(vec![MANIFEST_SUM.to_owned()])?;
     directory.remove_all()
+}
+
+/// Removes the data files of these groups from an unfinished backup.
+pub fn remove_groups(directory: &Directory, groups: &[GroupId]) -> io::Result<()> {
+    let listing = directory.list()?;
+    let files = |group: GroupId| (1..).map(move |number| file::name(group.0, number));
+    let written = groups.iter().flat_map(|group| files(*group).take_while(|name| listing.contains_key(name)));
+    directory.remove(written.collect())
 }
 
 /// A backup that is being written.

@@ -7,6 +7,8 @@ mod compare;
 mod conclude;
 mod create;
 mod list;
+mod plan;
+mod progress;
 mod restore;
 mod verify;
 mod versions;
@@ -17,7 +19,7 @@ use crate::backup::storage::{self, Directory};
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
-use fulcrum_client::{Error, Keyspace, Level, Range, Row};
+use fulcrum_client::{Error, Keyspace, Range, Row};
 use futures::{Stream, TryStreamExt};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -25,6 +27,8 @@ use std::time::Duration;
 
 /// Maximum number of defects that are listed individually. The others are only counted.
 const NAMED: usize = 20;
+/// A running backup or restore retries a request for at least this time, so that it survives restarts.
+const OUTAGE: Duration = Duration::from_secs(60);
 /// The error code for a backup that cannot be restored.
 const DAMAGED: &str = "DAMAGED";
 
@@ -38,6 +42,11 @@ pub async fn run(context: &Context, command: &BackupCommand) -> CommandResult {
     }
 }
 
+/// Returns the deadline for one page or batch.
+fn page_deadline(context: &Context) -> Duration {
+    context.global.deadline.max(OUTAGE)
+}
+
 fn open(location: &Path) -> Result<Directory, CliError> {
     storage::open(location).map_err(|why| CliError::usage(format!("cannot use {}", location.display()), why))
 }
@@ -48,9 +57,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// Reads all rows of a keyspace, page by page, in the order of a backup: by key, then by value and expiry time. In a
-/// leaderless keyspace, the level `session` reads each key from the read quorum.
+/// leaderless keyspace, the level must be `session`, which reads each key from the read quorum.
 fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
-    let pages = keyspace.scan(Range::all()).at(Level::Session).pages();
+    let pages = keyspace.scan(Range::all()).pages();
     pages.map_ok(|mut page| {
         page.rows.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
         page.rows

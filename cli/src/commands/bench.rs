@@ -11,9 +11,9 @@ mod report;
 mod worker;
 
 use crate::args::BenchArgs;
-use crate::context::{CommandResult, Context, note};
+use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, load};
+use crate::loader::{BatchSender, LoadOptions, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::records::KeyValueRecord;
 use crate::render::{ProgressDisplay, number_of, rate, span};
 use fulcrum_api::clock::{Clock, SystemClock};
@@ -22,7 +22,6 @@ use fulcrum_lab::ycsb::{KeyChooser, key_name, random_stream, random_text};
 use report::BenchReport;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use worker::{BenchPlan, BenchWorker, Measurements};
 
@@ -31,6 +30,7 @@ pub async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     let client = context.client().await?;
     let default_level = prepare(&client, args).await?;
     let keyspace = client.keyspace(&args.keyspace);
+    show_plan(format!("use and overwrite the keys of '{}' that consist of `user` and 20 digits", args.keyspace));
     if !args.skip_load {
         fill(&keyspace, args).await?;
     }
@@ -55,21 +55,21 @@ async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
 }
 
 async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
-    let (sender, source) = mpsc::channel(4096);
+    let (mut sender, source) = BatchSender::new(256, LoadedValues::Single);
     let (records, size, seed) = (args.records, args.value_size as usize, args.seed);
-    let feeding = tokio::spawn(async move {
+    tokio::task::spawn_blocking(move || {
         let mut rng = random_stream(seed, u64::MAX);
         for record in 0..records {
             let record = KeyValueRecord { key: key_name(record), value: random_text(&mut rng, size), expires_at_ms: 0 };
-            if sender.send(NumberedRecord { line: 0, record }).await.is_err() {
+            if !sender.send(NumberedRecord { line: 0, record }) {
                 return;
             }
         }
     });
     let progress = ProgressDisplay::start("load", Some(records));
-    let options = LoadOptions { batch: 256, parallel: 8, values: LoadedValues::Single };
-    let loaded = load(keyspace, source, options, &progress, false).await;
-    feeding.abort();
+    let options =
+        LoadOptions { parallel: 8, values: LoadedValues::Single, overwrite: Overwrite::All, keep_going: false };
+    let loaded = load(keyspace, source, options, |records, _| progress.add(records)).await;
     let took = progress.finish();
     if let Some(refused) = loaded.refused.first() {
         return Err(CliError::client("cannot load the records", &refused.error));

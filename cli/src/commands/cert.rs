@@ -4,7 +4,7 @@
 //! owner can read the key files. Existing files are overwritten only with `--force`.
 
 use crate::args::{CertCommand, CertDevArgs};
-use crate::context::{CommandResult, Context};
+use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, OrFail};
 use crate::output_file;
 use fulcrum_api::tls::check_server_name;
@@ -88,6 +88,9 @@ fn write(args: &CertDevArgs, signed: [PemPair; 3]) -> Result<(), CliError> {
         let what = format!("{} already exists", file.display());
         let why = "processes and clients that use the existing certificates would reject new ones; no file was written";
         return Err(CliError::file(what, why).remedy("use another --dir, or --force to replace the certificates"));
+    }
+    for (file, ..) in files.iter().filter(|(file, ..)| file.exists()) {
+        show_plan(format!("replace {}", file.display()));
     }
     DirBuilder::new()
         .recursive(true)

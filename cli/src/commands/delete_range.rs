@@ -2,8 +2,8 @@
 
 use super::scan::resume_token;
 use crate::args::DeleteRangeArgs;
-use crate::context::{CommandResult, Context};
-use crate::exit::{CliError, Exit};
+use crate::context::{CommandResult, Context, show_plan};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{ProgressDisplay, number_of, receipt_json};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
@@ -19,7 +19,12 @@ const COUNT_WITHIN: Duration = Duration::from_secs(2);
 /// Deletes a range of keys.
 pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     let resume = args.resume.as_deref().map(resume_token).transpose()?;
+    show_plan(plan(args)?);
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
+    if args.dry_run {
+        let keys = keyspace.scan(args.range.range()).count().await.or_fail("cannot count the keys")?;
+        return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
+    }
     let delete = if args.all { keyspace.delete_all() } else { keyspace.delete_range(args.range.range()) };
     let display = ProgressDisplay::start("deleting", count_for_bar(&keyspace, args).await);
     let mut done = DeleteProgress { resume: resume.clone(), ..DeleteProgress::default() };
@@ -44,6 +49,26 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
         None if failure.exit == Exit::Interrupted => failure.remedy("repeat the command"),
         None => failure,
     })
+}
+
+/// Describes the delete. Rejects an empty bound, because an unset variable of a script would widen the range.
+fn plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
+    let range = &args.range;
+    let bounds = [
+        ("--prefix", "with the prefix", &range.prefix),
+        ("--start", "from", &range.start),
+        ("--end", "before", &range.end),
+    ];
+    let mut plan = format!("delete all keys of '{}'", args.keyspace);
+    for (option, words, bound) in bounds {
+        let Some(bound) = bound else { continue };
+        if bound.is_empty() {
+            let failure = CliError::usage("nothing was deleted", format!("{option} is empty"));
+            return Err(failure.remedy(format!("give {option} a value")));
+        }
+        plan += &format!(" {words} '{}'", bound.escape_debug());
+    }
+    Ok(plan)
 }
 
 /// Counts the keys of the range, if a terminal shows the progress bar.

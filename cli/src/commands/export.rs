@@ -5,7 +5,7 @@
 //! pipes and links are written.
 
 use crate::args::ExportArgs;
-use crate::context::{CommandResult, Context, note, scan_at_levels};
+use crate::context::{CommandResult, Context, note, scan_at_levels, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
@@ -109,6 +109,9 @@ impl ExportWriter {
         let name = path.display().to_string();
         let opened = OutputFile::create(path, None).and_then(|file| Ok((file.writer()?, file)));
         let (output, file) = opened.or_fail(format!("cannot write {name}"))?;
+        if file.is_unfinished() && path.exists() {
+            show_plan(format!("replace the file {name} when the export is complete"));
+        }
         Ok(ExportWriter { writer: RecordWriter::new(Box::new(output), format, gzip), name, file: Some(file) })
     }
 

@@ -1,7 +1,7 @@
 //! `fulcrum failover`: shows how long failovers take and what they lost, and changes primaries by hand.
 
 use crate::args::FailoverCommand;
-use crate::context::{CommandResult, Context, note};
+use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::{group_id, node_id};
 use crate::render::{Table, bytes_field, words};
@@ -151,6 +151,7 @@ async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandR
 async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) -> CommandResult {
     let group = group_id(group)?;
     let node = node_id(node)?;
+    show_plan(format!("start {group} with the data of {node}, and discard the writes that only other replicas have"));
     if !accept_loss {
         let why = format!("acknowledged writes that {node} does not have would be lost");
         return Err(

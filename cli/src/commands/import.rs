@@ -2,26 +2,28 @@
 //!
 //! Without `--keep-going`, the first malformed or rejected record stops the import. Records sent before that may have
 //! been written. With `--keep-going`, all other records are written, and the bad ones are listed with line number and
-//! reason. An import can be repeated safely.
+//! reason. A repeated import overwrites the same keys again.
 
 use crate::args::ImportArgs;
-use crate::context::{CommandResult, Context, note};
+use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, load};
+use crate::loader::{BatchSender, LoadOptions, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
-use fulcrum_client::{Client, Keyspace};
+use fulcrum_client::{Error, Keyspace, KeyspaceInfo};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::mpsc;
 
 /// Maximum number of bad records that are listed individually. The others are only counted.
 const NAMED: usize = 20;
-const READ_AHEAD: usize = 4096;
+/// Records per batch if the options of the keyspace cannot be read.
+const FALLBACK_BATCH: usize = 256;
+/// A batch waits for those before it. It gets the deadline once for each so many batches in flight.
+const BATCHES_PER_DEADLINE: u64 = 8;
 
 /// Errors that the reading thread found.
 #[derive(Default)]
@@ -36,22 +38,30 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let ImportInput { bytes, name, size } = open(&args.file)?;
     let format = args.format.or_else(|| Format::of_name(&args.file));
     let (client, session) = context.client_in_session().await?;
-    let values = loaded_values(&client, args).await?;
-    let keyspace = client.keyspace(&args.keyspace);
+    let target = client.admin().show_keyspace(&args.keyspace).await;
+    let values = loaded_values(&target, args)?;
+    let batch = args
+        .batch
+        .map(usize::from)
+        .unwrap_or(target.map_or(FALLBACK_BATCH, |found| BatchSender::records_for(&found.options)));
+    show_plan(format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace));
+    let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
+    let keyspace = client.keyspace(&args.keyspace).within(deadline);
     let keyspace = session.session().into_iter().fold(keyspace, Keyspace::in_session);
-    let (sender, source) = mpsc::channel(READ_AHEAD);
+    let (sender, source) = BatchSender::new(batch, values);
     let keep_going = args.keep_going;
     let progress = Arc::new(ProgressDisplay::of_file(&format!("import {name}"), size));
     let shown = Arc::clone(&progress);
     let reading = tokio::task::spawn_blocking(move || {
-        read(bytes, format, &sender, keep_going, |so_far| shown.read_so_far(so_far))
+        read(bytes, format, sender, keep_going, |so_far| shown.read_so_far(so_far))
     });
     let options = LoadOptions {
-        batch: usize::try_from(args.batch).unwrap_or(1),
         parallel: usize::try_from(args.parallel).unwrap_or(1),
         values,
+        overwrite: Overwrite::All,
+        keep_going,
     };
-    let loaded = load(&keyspace, source, options, &progress, keep_going).await;
+    let loaded = load(&keyspace, source, options, |records, _| progress.add(records)).await;
     let found = reading.await.or_fail("cannot read the input")?;
     let took = progress.finish();
     session.save()?;
@@ -90,10 +100,9 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
 }
 
 /// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
-async fn loaded_values(client: &Client, args: &ImportArgs) -> Result<LoadedValues, CliError> {
-    let found = client.admin().show_keyspace(&args.keyspace).await;
+fn loaded_values(found: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Result<LoadedValues, CliError> {
     let what = || format!("cannot import siblings into '{}'", args.keyspace);
-    match (&found, args.siblings) {
+    match (found, args.siblings) {
         (Ok(keyspace), true) if LoadedValues::of(&keyspace.options) == LoadedValues::Siblings => {
             Ok(LoadedValues::Siblings)
         }
@@ -107,13 +116,7 @@ async fn loaded_values(client: &Client, args: &ImportArgs) -> Result<LoadedValue
     }
 }
 
-fn ending(
-    name: &str,
-    keep_going: bool,
-    failed: Option<ReadError>,
-    refused: Option<&fulcrum_client::Error>,
-    bad: u64,
-) -> CommandResult {
+fn ending(name: &str, keep_going: bool, failed: Option<ReadError>, refused: Option<&Error>, bad: u64) -> CommandResult {
     let what = format!("the import of {name} is not complete");
     if let Some(error) = failed {
         return Err(CliError::file(what, error));
@@ -127,7 +130,7 @@ fn ending(
     match bad {
         0 => Ok(Exit::Ok),
         _ => Err(CliError::new(Exit::Failed, "MALFORMED", what, "a line is malformed")
-            .remedy("correct the line, or skip malformed lines with --keep-going; repeating the import is safe")),
+            .remedy("correct the line, or add --keep-going; a repeated import overwrites the earlier keys again")),
     }
 }
 
@@ -153,7 +156,7 @@ fn open(path: &Path) -> Result<ImportInput, CliError> {
 fn read(
     input: Box<dyn Read + Send>,
     format: Option<Format>,
-    sender: &mpsc::Sender<NumberedRecord>,
+    mut sender: BatchSender,
     keep_going: bool,
     so_far: impl Fn(u64),
 ) -> ReadResult {
@@ -170,7 +173,7 @@ fn read(
         so_far(consumed.load(Ordering::Relaxed));
         match item {
             Ok(Ok(record)) => {
-                if sender.blocking_send(NumberedRecord { line, record }).is_err() {
+                if !sender.send(NumberedRecord { line, record }) {
                     break;
                 }
             }
@@ -197,14 +200,9 @@ mod tests {
     use super::*;
 
     fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, ReadResult) {
-        let (sender, mut source) = mpsc::channel(100);
-        let found = read(Box::new(text.as_bytes()), None, &sender, keep_going, |_| {});
-        drop(sender);
-        let mut lines = Vec::new();
-        while let Some(numbered) = source.blocking_recv() {
-            lines.push(numbered.line);
-        }
-        (lines, found)
+        let (sender, mut source) = BatchSender::new(100, LoadedValues::Single);
+        let found = read(Box::new(text.as_bytes()), None, sender, keep_going, |_| {});
+        (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), found)
     }
 
     #[test]
@@ -223,7 +221,7 @@ mod tests {
         assert_eq!(ending("f", true, None, None, 0), Ok(Exit::Ok));
         assert_eq!(ending("f", true, None, None, 3), Ok(Exit::Partial));
         assert_eq!(ending("f", false, None, None, 1).unwrap_err().code, "MALFORMED");
-        let gone = fulcrum_client::Error::Unreachable { reason: "refused".into() };
+        let gone = Error::Unreachable { reason: "refused".into() };
         assert_eq!(ending("f", false, None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
-use crate::context::{CommandResult, Context, note};
+use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
 use crate::render::{Table, keyspace_json, number_of, words};
 use fulcrum_api::config::duration;
@@ -179,6 +179,12 @@ async fn show(context: &Context, name: &str) -> CommandResult {
 }
 
 async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) -> CommandResult {
+    show_plan(format!("delete keyspace '{name}' with all its keys"));
+    if force {
+        show_plan(
+            "discard its unresolved commits; their keys in other keyspaces stay locked until `fulcrum txn resolve`",
+        );
+    }
     if !yes {
         let why = "dropping it deletes all its data permanently";
         return Err(CliError::usage(format!("keyspace '{name}' was not dropped"), why).remedy("confirm with --yes"));

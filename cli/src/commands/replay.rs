@@ -2,7 +2,7 @@
 //! A complete replay closes the loss. `fulcrum failover dismiss` closes it without a replay.
 
 use crate::args::ReplayArgs;
-use crate::context::{CommandResult, Context, note, print};
+use crate::context::{CommandResult, Context, note, print, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::group_id;
 use crate::render::{ProgressDisplay, count, number_of, visible, words};
@@ -97,6 +97,11 @@ async fn replay(
     };
     let lost = lost_keys(certificate, args.never_acknowledged);
     let label = format!("{} {} -> {}", certificate.group, certificate.old_epoch, certificate.new_epoch);
+    let keys = number_of(lost.len() as u64, "key");
+    show_plan(format!(
+        "replay the lost writes of {label} to {keys} of '{}', unless written since",
+        certificate.keyspace
+    ));
     let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
     let mut ended = stream::iter(lost)
         .map(|lost| async {
@@ -118,6 +123,8 @@ pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -
     let mut dismissed = 0;
     for group in groups {
         for certificate in of_group(context, group, epoch, false).await?.iter().filter(|one| is_open(one)) {
+            let writes = number_of(certificate.acknowledged_lost, "lost write");
+            show_plan(format!("dismiss {writes} of {group} in keyspace '{}'", certificate.keyspace));
             close(context, certificate).await?;
             dismissed += certificate.acknowledged_lost;
         }

@@ -174,8 +174,8 @@ fn a_changed_byte(dev: &DevProcess, backup: &Path) {
     bytes[middle] ^= 1;
     std::fs::write(&data, bytes).unwrap();
     let name = data.file_name().unwrap().to_str().unwrap();
-    for command in ["verify", "restore"] {
-        let reported = dev.run(&["backup", command, &shown(backup)]);
+    for command in [&["verify"][..], &["restore", "--as", "even=unwritten"]] {
+        let reported = dev.run(&[&["backup"], command, &[&shown(backup)]].concat());
         assert_eq!(reported.status.code(), Some(1), "{reported:?}");
         assert!(text(&reported.stderr).contains(name), "{reported:?}");
     }

@@ -6,9 +6,7 @@
 //! immediately.
 
 use crate::support::{DevProcess, FULCRUM, begin, text};
-use fulcrum_client::{Client, Config, Range};
 use fulcrum_test_support::{http, wait};
-use futures::TryStreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::io::{self, Read};
@@ -16,7 +14,6 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The timeout is long because test machines can be overloaded.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -198,21 +195,34 @@ fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
 }
 
 #[test]
-fn an_interrupted_restore_can_be_continued() {
+fn a_killed_restore_continues_and_keeps_newer_writes() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), MANY);
+    dev.ok(&["keyspace", "create", "tags", "--groups", "1", "--mode", "leaderless"]);
+    dev.ok(&["put", "tags", "a", "saved"]);
+    dev.ok(&["put", "tags", "b", "saved"]);
     let backup = shown(&folder.path().join("backup"));
     dev.ok(&["backup", "create", &backup]);
-    let restore = ["backup", "restore", &backup, "--as", "orders=again", "--groups", "5", "--parallel", "1"];
-    let child = begin(&dev.router, &restore);
-    first_key(&dev, "again");
-    let stopped = signalled(child, Signal::INT);
-    reported(&stopped, 130, &["interrupted", "--over-existing"]);
-    dev.ok(&["put", "again", "order 0000", "another"]);
+    dev.ok(&["put", "tags", "a", "before the restore"]);
+    let restore = ["backup", "restore", &backup, "--as", "orders=again", "--keyspace", "tags", "--parallel", "1"];
+    let router = stalling(&dev.router, MANY * VALUE as u64 / 2, u64::MAX);
+    let child = begin(&router, &[&restore[..], &["--over-existing"]].concat());
+    until("the restore has stored a position", WITHIN, || {
+        let plan = text(&dev.run(&[&restore[..], &["--dry-run"]].concat()).stderr);
+        plan.contains("continue keyspace 'again'") && !plan.contains("'again' after 0 ")
+    });
+    signalled(child, Signal::KILL);
+    let live = [("again", "order 0000"), ("again", "order 0599"), ("tags", "b")];
+    for (keyspace, key) in live {
+        dev.ok(&["put", keyspace, key, "live"]);
+    }
+    let restored = dev.json(&restore);
+    let orders = &restored["keyspaces"][0];
+    assert_eq!([&orders["verified"]["same"], &orders["verified"]["newer"]], [MANY - 2, 2], "{restored}");
+    assert!(orders["written"].as_u64().unwrap() + orders["kept"].as_u64().unwrap() < MANY, "{restored}");
+    assert_eq!(live.map(|(keyspace, key)| dev.ok(&["get", keyspace, key])), ["live\n"; 3]);
+    assert_eq!(dev.ok(&["get", "tags", "a"]), "saved\n");
     reported(&dev.run(&restore), 1, &["has data", "--over-existing"]);
-    let over: Vec<&str> = restore.iter().copied().chain(["--over-existing"]).collect();
-    let restored = dev.json(&over);
-    assert_eq!(restored["keyspaces"][0]["verified"]["same"], MANY, "{restored}");
     // Interrupt a restore before it has written anything.
     dev.process.signal(Signal::STOP);
     let child = begin(&dev.router, &["backup", "restore", &backup, "--as", "orders=third"]);
@@ -220,24 +230,6 @@ fn an_interrupted_restore_can_be_continued() {
     let stopped = signalled(child, Signal::TERM);
     dev.process.signal(Signal::CONT);
     reported(&stopped, 130, &["interrupted", "nothing was written"]);
-}
-
-/// Waits until a keyspace contains a key.
-fn first_key(dev: &DevProcess, keyspace: &str) {
-    runtime().block_on(async {
-        let client = Client::connect(Config::new(dev.router.clone())).await.unwrap();
-        let end = Instant::now() + WITHIN;
-        loop {
-            let rows = client.keyspace(keyspace).scan(Range::all()).limit(1).rows();
-            // The scan fails until the restore has created the keyspace, so ignore errors.
-            let found: Result<Vec<_>, _> = rows.try_collect().await;
-            if found.is_ok_and(|rows| !rows.is_empty()) {
-                return;
-            }
-            assert!(Instant::now() < end, "'{keyspace}' has no key after {WITHIN:?}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    });
 }
 
 /// Runs the shell commands in `before`, then `fulcrum backup create` in the same shell. If `unshared` is true, the
@@ -322,18 +314,18 @@ fn unusable_directories_are_reported() {
     drop(dev);
 }
 
-/// Returns the address of a proxy that stops forwarding responses after this many bytes. It forwards all requests.
-fn stalling(router: &str, bytes: u64) -> String {
+/// Returns the address of a proxy that stops forwarding requests and responses after these numbers of bytes.
+fn stalling(router: &str, request_bytes: u64, response_bytes: u64) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let router = router.to_owned();
     std::thread::spawn(move || {
         for client in listener.incoming() {
             let (client, server) = (client.unwrap(), TcpStream::connect(&router).unwrap());
-            let (mut requests, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-            std::thread::spawn(move || io::copy(&mut requests, &mut to_server));
+            let (requests, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            std::thread::spawn(move || io::copy(&mut requests.take(request_bytes), &mut to_server));
             std::thread::spawn(move || {
-                let _ = io::copy(&mut (&server).take(bytes), &mut &client);
+                let _ = io::copy(&mut (&server).take(response_bytes), &mut &client);
                 std::thread::park();
             });
         }
@@ -345,7 +337,7 @@ fn stalling(router: &str, bytes: u64) -> String {
 fn an_interrupted_export_leaves_no_partial_file() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
-    let router = stalling(&dev.router, 64 * 1024);
+    let router = stalling(&dev.router, u64::MAX, 64 * 1024);
     let out = folder.path().join("out");
     fs::create_dir(&out).unwrap();
     let files = || fs::read_dir(&out).unwrap().count();

@@ -297,6 +297,8 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     let last = dev.json(&["scan", "copy", "--prefix", "key/", "--end", "key/0100", "--reverse", "--keys-only"]);
     assert!(last["rows"][0]["key"] == "key/0099" && last["rows"][0]["value"].is_null(), "{last}");
     assert_eq!(dev.exit(&["delete-range", "copy"]), Some(2));
+    assert_eq!(dev.exit(&["delete-range", "copy", "--start", "key/", "--end", ""]), Some(2));
+    assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--dry-run"]), "would delete 500 keys\n");
     let token = scanned["resume"].as_str().unwrap();
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--resume", token]), "deleted 200 keys\n");
     assert_eq!(dev.ok(&["scan", "copy", "--prefix", "key/", "--count"]), "300\n");

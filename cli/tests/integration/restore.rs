@@ -47,6 +47,33 @@ fn siblings_beyond_the_limits_are_restored_and_a_failed_keyspace_does_not_stop_t
 }
 
 #[test]
+fn a_restore_changes_only_the_keyspaces_that_it_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    let run = |line: &str| dev.ok(&words(line));
+    for name in ["dropped", "orders", "users"] {
+        run(&format!("keyspace create {name} --groups 1"));
+        run(&format!("put {name} k old"));
+    }
+    let backup = folder.path().join("backup").display().to_string();
+    run(&format!("backup create {backup}"));
+    run("keyspace drop dropped --yes");
+    run("put users k new");
+    for (flags, code, said) in [
+        ("--as orders=copy", 0, "plan: create keyspace 'copy'"),
+        ("--as orders=copy --over-existing", 0, "plan: overwrite data in keyspace 'copy'"),
+        ("--over-existing", 1, "--keyspace orders --over-existing"),
+        ("--keyspace dropped --keyspace users", 1, "'users' has data"),
+        ("--keyspace dropped --keyspace users --over-existing --dry-run", 0, "plan: overwrite"),
+    ] {
+        let output = dev.run(&words(&format!("backup restore {backup} {flags}")));
+        assert!(output.status.code() == Some(code) && text(&output.stderr).contains(said), "{flags}: {output:?}");
+    }
+    assert_eq!([run("get copy k"), run("get users k")], ["old\n", "new\n"]);
+    assert!(!run("keyspace list").contains("dropped"));
+}
+
+#[test]
 fn versions_rise_across_restores_and_drops() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));

@@ -158,7 +158,13 @@ impl Cut {
     /// Reads one group in key order, starting at `start`.
     #[must_use]
     pub fn pages(&self, group: GroupId, start: Bytes) -> CutPages {
-        CutPages { pages: Pages::new(self.client.inner.until(None)), cut: self.clone(), group, start: Some(start) }
+        CutPages {
+            pages: Pages::new(self.client.inner.until(None)),
+            cut: self.clone(),
+            group,
+            start: Some(start),
+            deadline: None,
+        }
     }
 
     /// Extends the lifetime of the cut to 60 s from now.
@@ -186,10 +192,17 @@ pub struct CutPages {
     group: GroupId,
     /// First key of the next page. `None` after the last page.
     start: Option<Bytes>,
+    deadline: Option<Duration>,
     pages: Pages<v1::CutPage>,
 }
 
 impl CutPages {
+    /// Sets the time limit for each page, including its retries.
+    #[must_use]
+    pub fn within(self, deadline: Duration) -> Self {
+        Self { deadline: Some(deadline), ..self }
+    }
+
     /// Returns the next rows, or `None` after the last page. A page may be empty. The deadline limits the wait for each
     /// page.
     ///
@@ -200,7 +213,7 @@ impl CutPages {
             return Ok(None);
         };
         let inner = &self.cut.client.inner;
-        self.pages.renew(inner.until(None));
+        self.pages.renew(inner.until(self.deadline));
         let open = |router, _| {
             let request =
                 v1::ReadCutRequest { cut: Some(self.cut.wire.clone()), group: self.group.0, start: start.clone() };

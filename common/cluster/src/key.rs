@@ -4,8 +4,8 @@ use crate::limits::{
     MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
     MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
 };
-use crate::lock_queue;
 use crate::partitioning::{Partitioning, slot_of_range};
+use crate::{lock_queue, restore_progress};
 use bytes::Bytes;
 use fulcrum_types::{Condition, KeyRange, Mutation, RangeQuery, RequestError, Slot, WriteOp};
 use thiserror::Error;
@@ -109,7 +109,8 @@ pub fn bytes_of(op: &WriteOp) -> usize {
 /// checks that a renewal is complete, and that a reserved key gets no data.
 pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     validate_key(&op.key)?;
-    if lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) {
+    if lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) && !restore_progress::is_update(op)
+    {
         return Err(LimitError::ReservedKey);
     }
     if op.context.len() > MAX_CONTEXT_BYTES {

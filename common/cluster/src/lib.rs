@@ -15,6 +15,7 @@ pub mod lock_queue;
 pub mod map;
 pub mod partitioning;
 pub mod placement;
+pub mod restore_progress;
 pub mod rights;
 pub mod ring;
 mod slot_table;

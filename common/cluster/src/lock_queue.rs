@@ -10,7 +10,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The reserved prefix. It is not valid UTF-8, and it contains no brace and no delimiter, which are ASCII.
-const RESERVED: &[u8] = b"\xff\xff\xe6\xf5\xec\xe3\xf2\xf5\xed\xff";
+pub(crate) const RESERVED: &[u8] = b"\xff\xff\xe6\xf5\xec\xe3\xf2\xf5\xed\xff";
 
 /// Time to live of an entry. A killed router delays the queue by at most this time.
 pub const ENTRY_TTL: Duration = Duration::from_secs(3);

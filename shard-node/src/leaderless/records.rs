@@ -194,6 +194,10 @@ impl leaderless::Store for Tables<'_> {
         self.records.set(self.store, table, key, value);
     }
 
+    fn is_reserved(&self, key: &[u8]) -> bool {
+        fulcrum_cluster::lock_queue::is_entry(key)
+    }
+
     fn slot_of(&self, key: &[u8]) -> Slot {
         self.keyspace.slot_of(key)
     }

@@ -41,7 +41,7 @@ fn only_complete_backups_of_the_same_source_count_and_are_removed() {
     backup_at(series, 10, |_| {});
     fs::rename(backup_at(series, 0, |_| {}).0, series.join("0-by-hand")).unwrap();
 
-    let pruned = prune(&LocalDirectory::at(series), &newest, 2).unwrap();
+    let pruned = prune(&LocalDirectory::at(series), &newest, 2, |_| {}).unwrap();
     assert_eq!(pruned.removed, at(&[3, 2]));
     assert_eq!(Vec::from_iter(pruned.ignored.into_iter().map(|(name, _)| name)), at(&[7, 6, 5, 1]));
     assert_eq!(names(series), [vec!["0-by-hand".to_owned()], at(&[1, 4, 5, 6, 7, 8, 9, 10])].concat());
@@ -66,7 +66,7 @@ fn foreign_files_with_similar_names_stay() {
         fs::write(path, "precious").unwrap();
     }
     let (_, newest) = backup_at(series, 99, |_| {});
-    prune(&LocalDirectory::at(series), &newest, 1).unwrap();
+    prune(&LocalDirectory::at(series), &newest, 1, |_| {}).unwrap();
     assert_eq!(names(series), at(&[1, 2, 3, 99]));
 }
 
@@ -82,6 +82,6 @@ fn an_unfinished_backup_is_removed_after_a_day() {
         group(create(&series.join(name_at(hour * HOUR))).unwrap().directory(), 4, 0..2);
     }
     let (_, newest) = backup_at(series, 28, |_| {});
-    prune(&LocalDirectory::at(series), &newest, 5).unwrap();
+    prune(&LocalDirectory::at(series), &newest, 5, |_| {}).unwrap();
     assert_eq!(names(series), [name_at(HOUR), name_at(5 * HOUR) + ".partial", name_at(28 * HOUR)]);
 }

@@ -11,7 +11,8 @@ use crate::backup::storage::Directory;
 use crate::exit::CliError;
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
-use fulcrum_client::{Client, Keyspace, Versioned};
+use fulcrum_client::{Client, Keyspace, Row, Versioned};
+use fulcrum_types::Version;
 use futures::{Stream, TryStreamExt, stream};
 use serde::Serialize;
 use std::cmp::Ordering;
@@ -32,6 +33,8 @@ pub(super) struct Differences {
     pub(super) changed: u64,
     /// Number of keys that only the keyspace has.
     pub(super) more: u64,
+    /// Number of keys that clients have changed while the restore was interrupted.
+    pub(super) newer: u64,
     /// The first differences in readable form, at most `NAMED`.
     #[serde(skip)]
     pub(super) named: Vec<String>,
@@ -45,14 +48,15 @@ impl Differences {
     }
 
     pub(super) fn in_words(&self) -> String {
-        if self.agree(false) {
+        if self.agree(false) && self.newer == 0 {
             return format!("compared {} with the backup: no differences", number_of(self.same, "key"));
         }
         format!(
-            "compared with the backup: {} identical, {} missing, {} changed, {} not in the backup",
+            "compared with the backup: {} identical, {} missing, {} changed, {} newer, {} not in the backup",
             number_of(self.same, "key"),
             count(self.missing),
             count(self.changed),
+            count(self.newer),
             count(self.more)
         )
     }
@@ -75,10 +79,14 @@ impl Differences {
         self.name(key, "is not in the backup");
     }
 
-    fn in_both(&mut self, record: &KeyValueRecord, found: &Versioned) {
+    fn in_both(&mut self, record: &KeyValueRecord, found: &Versioned, continued: Option<Version>) {
         let expiry = record.expires_at_ms == found.expires_at_ms;
         if record.value == found.value && expiry {
             self.same += 1;
+            return;
+        }
+        if continued.is_some_and(|start| found.version > start) {
+            self.newer += 1;
             return;
         }
         self.changed += 1;
@@ -90,13 +98,15 @@ impl Differences {
 /// Compares a keyspace with its backup.
 ///
 /// The restore skips records that had expired when it began (`began_ms`). If the keyspace contains such a key, the key
-/// counts as not in the backup.
+/// counts as not in the backup. `continued` is the start of a restore that was interrupted. Later values then count as
+/// newer. In a leaderless keyspace, all other values of a saved key do.
 pub(super) async fn compare(
     directory: &Directory,
     entry: &KeyspaceEntry,
     client: &Client,
     keyspace: &Keyspace,
     began_ms: u64,
+    continued: Option<Version>,
 ) -> Result<Differences, CliError> {
     let name = keyspace.name();
     let damaged = |why: String| CliError::file(format!("cannot compare '{name}' with its backup"), why);
@@ -112,6 +122,7 @@ pub(super) async fn compare(
     let mut differences = Differences::default();
     let mut expected = merged.try_next().await.map_err(damaged)?;
     let mut found = rows.try_next().await.map_err(refused)?;
+    let mut previous: Option<Row> = None;
     loop {
         let order = match (&expected, &found) {
             (None, None) => break,
@@ -123,13 +134,17 @@ pub(super) async fn compare(
             }
             (Some(record), Some(row)) => record.key.cmp(&row.key),
         };
+        let has_key = |key: &Bytes| previous.iter().chain(&found).any(|row| row.key == *key);
         match (&expected, &found) {
+            (Some(record), _) if order == Ordering::Less && continued.is_some() && has_key(&record.key) => {
+                differences.newer += 1;
+            }
             (Some(record), _) if order == Ordering::Less => {
                 differences.only_in_backup(record, client.time_ms().await.map_err(refused)?);
             }
             (_, Some(row)) if order == Ordering::Greater => differences.only_in_keyspace(&row.key),
             (Some(record), Some(row)) if record.is_over(began_ms) => differences.only_in_keyspace(&row.key),
-            (Some(record), Some(row)) => differences.in_both(record, &row.value),
+            (Some(record), Some(row)) => differences.in_both(record, &row.value, continued),
             _ => {}
         }
         if order != Ordering::Greater {
@@ -137,6 +152,7 @@ pub(super) async fn compare(
             expected = merged.try_next().await.map_err(damaged)?;
         }
         if order != Ordering::Less {
+            previous = found;
             found = rows.try_next().await.map_err(refused)?;
         }
     }

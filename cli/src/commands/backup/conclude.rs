@@ -4,7 +4,7 @@ use super::{blocking, verify};
 use crate::args::BackupCreateArgs;
 use crate::backup::storage::Directory;
 use crate::backup::{Manifest, series, writer};
-use crate::context::note;
+use crate::context::{note, show_plan};
 use crate::exit::{CliError, OrFail};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::Client;
@@ -43,7 +43,8 @@ pub(super) async fn prune(
     let Some(keep) = args.keep else { return Ok(Vec::new()) };
     let what = format!("the new backup is complete, but old backups in {directory} could not be removed");
     let (directory, newest) = (directory.clone(), newest.clone());
-    let pruned = blocking(move || series::prune(&directory, &newest, keep)).await;
+    let announce = |name: &str| show_plan(format!("remove the old backup {name}"));
+    let pruned = blocking(move || series::prune(&directory, &newest, keep, announce)).await;
     let pruned = pruned.map_err(|error| CliError::file(what, error))?;
     for (name, reason) in &pruned.ignored {
         note(format!("warning: --keep neither counts nor removes {name}: {reason}"));

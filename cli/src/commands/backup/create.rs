@@ -1,30 +1,31 @@
 //! `fulcrum backup create`: makes a consistent cut and writes it to a directory, one shard group after another.
 //!
 //! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C arrives while the
-//! cut is being made. The cut can be lost early if nodes restart or miss the renewals. The command then starts again
+//! cut is being made. The cut can be lost early if all replicas of a group lose it. The command then starts again
 //! with a new cut, for up to `TRIES` attempts in total. Reading runs a few pages ahead of compression and writing.
 //!
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
-use super::{blocking, conclude, open, sorted_pages, summary};
+mod copier;
+
+use super::{blocking, conclude, open, page_deadline, summary};
 use crate::args::BackupCreateArgs;
 use crate::backup::manifest::{FORMAT, GroupEntry, KeyspaceEntry};
 use crate::backup::storage::Directory;
-use crate::backup::writer::{BackupWriter, GroupWriter};
-use crate::backup::{KeyValueRecord, Manifest, series};
+use crate::backup::writer::BackupWriter;
+use crate::backup::{Manifest, series};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{ProgressDisplay, number_of, span};
+use crate::render::{number_of, span};
 use crate::stop_signals::StopSignals;
+use copier::CutCopier;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_api::entropy::random_u64;
-use fulcrum_client::{Client, Cut, CutGroup, Error, Keyspace, KeyspaceInfo, RequestError, Row, v1};
-use fulcrum_types::{CutId, ErrorAction, LogPosition, Mode, Now};
-use futures::{Stream, TryStreamExt, stream};
+use fulcrum_client::{Client, Cut, Error, KeyspaceInfo, RequestError, v1};
+use fulcrum_types::{CutId, ErrorAction, Mode, Now};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
@@ -36,12 +37,13 @@ const PAUSE_MIN: Duration = Duration::from_millis(300);
 const PAUSE_SPREAD_MS: u64 = 2_000;
 /// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
 const KEEP_EVERY: Duration = Duration::from_secs(15);
+/// Pause after a failed renewal.
+const KEEP_AGAIN: Duration = Duration::from_secs(2);
 /// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
 /// the cut, then for the file writers to finish.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for removing an unfinished backup. Kubernetes kills a process 30 s after SIGTERM.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(15);
-const PAGES_AHEAD: usize = 4;
 
 const INTERRUPTED: &str = "the command was interrupted";
 
@@ -167,7 +169,7 @@ async fn make(
     let client = context.client().await?;
     let mut tried = 1;
     let manifest = loop {
-        match attempt(&client, args, target.directory(), begun_at_ms, background).await {
+        match attempt(context, &client, args, target.directory(), begun_at_ms, background).await {
             Err(BackupError::Temporary(failure)) if tried < TRIES => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
                 tried += 1;
@@ -291,13 +293,13 @@ impl CutGuard {
     }
 }
 
+/// Renews the cut forever. If no renewal arrives within 60 s, reading the cut fails.
 async fn keep(cut: Cut) {
     loop {
         tokio::time::sleep(KEEP_EVERY).await;
-        if let Err(error) = cut.keep().await {
-            // One failed renewal is not fatal, because the next one can still arrive in time. If none does, reading the
-            // cut fails.
-            note(format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), KEEP_EVERY.as_secs()));
+        while let Err(error) = cut.keep().await {
+            note(format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), KEEP_AGAIN.as_secs()));
+            tokio::time::sleep(KEEP_AGAIN).await;
         }
     }
 }
@@ -336,6 +338,7 @@ fn not_cut(error: &Error) -> BackupError {
 }
 
 async fn attempt(
+    context: &Context,
     client: &Client,
     args: &BackupCreateArgs,
     directory: &Directory,
@@ -350,32 +353,20 @@ async fn attempt(
     if !all_keyspaces {
         metadata = v1::BackupMetadata { instance: metadata.instance, ..Default::default() };
     }
-    let parts_of = |keyspace: &KeyspaceInfo| {
-        if keyspace.options.mode.is_ordered() {
-            cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count()
-        } else {
-            1
-        }
-    };
-    let parts: usize = cut.keyspaces.iter().map(parts_of).sum();
-    let mut copier = CutCopier {
-        cut,
-        directory,
-        background,
-        throttle: ReadThrottle::new(args.rate),
-        progress: ProgressDisplay::of_parts("back up (groups)", parts as u64),
-        done: 0,
-    };
+    let mut copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
     let mut keyspaces = Vec::new();
     for keyspace in &cut.keyspaces {
-        let groups = if keyspace.options.mode.is_ordered() {
-            copier.save_cut(keyspace).await?
-        } else {
-            copier.save_scan(keyspace, &client.keyspace(&keyspace.name)).await?
-        };
-        keyspaces.push(entry(keyspace, groups));
+        let what = format!("keyspace '{}' was dropped before it was saved", keyspace.name);
+        match copier.save_keyspace(client, keyspace).await? {
+            Some(groups) => keyspaces.push(entry(keyspace, groups)),
+            None if all_keyspaces => note(format!("warning: {what}; the backup continues without it")),
+            None => return Err(dropped(&what)),
+        }
     }
-    copier.progress.finish();
+    copier.finish();
+    if keyspaces.is_empty() {
+        return Err(dropped("all keyspaces were dropped before they were saved"));
+    }
     Ok(Manifest {
         format: FORMAT,
         fulcrum: env!("CARGO_PKG_VERSION").to_owned(),
@@ -407,139 +398,9 @@ fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
     }
 }
 
-/// Copies the data of each shard group in a consistent cut to backup files.
-struct CutCopier<'a> {
-    cut: &'a Cut,
-    directory: &'a Directory,
-    background: &'a BackgroundTasks,
-    throttle: ReadThrottle,
-    progress: ProgressDisplay,
-    /// Number of groups written so far.
-    done: u64,
-}
-
-/// A page of rows for the file writer. `None` marks the end of the group, so that the writer can distinguish a complete
-/// read from an aborted one.
-type NextPage = Option<Vec<Row>>;
-
-impl CutCopier<'_> {
-    /// Saves each group of an ordered keyspace as of the cut.
-    async fn save_cut(&mut self, keyspace: &KeyspaceInfo) -> Result<Vec<GroupEntry>, BackupError> {
-        let (cut, mut groups) = (self.cut, Vec::new());
-        for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
-            let pages = cut.pages(group.group, bytes::Bytes::new());
-            let rows =
-                stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
-            let what = format!("cannot read group {} of {}", group.group, cut.name());
-            groups.push(self.save(*group, &what, rows).await?);
-        }
-        Ok(groups)
-    }
-
-    /// Saves all keys of a leaderless keyspace under the id of its first group. A scan, unlike a read of each group,
-    /// returns every key once while slots move.
-    async fn save_scan(&mut self, keyspace: &KeyspaceInfo, handle: &Keyspace) -> Result<Vec<GroupEntry>, BackupError> {
-        let what = format!("cannot read keyspace '{}'", keyspace.name);
-        let first = keyspace.groups.first().copied();
-        let no_groups = || CliError::new(Exit::Failed, "ANSWER", &what, "the router reported no groups");
-        let group = CutGroup {
-            keyspace: keyspace.id,
-            group: first.ok_or_else(no_groups)?,
-            position: LogPosition::default(),
-            time_ms: 0,
-        };
-        Ok(vec![self.save(group, &what, sorted_pages(handle)).await?])
-    }
-
-    async fn save(
-        &mut self,
-        group: CutGroup,
-        what: &str,
-        rows: impl Stream<Item = Result<Vec<Row>, Error>>,
-    ) -> Result<GroupEntry, BackupError> {
-        let (pages, source) = mpsc::channel(PAGES_AHEAD);
-        let writer = GroupWriter::new(self.directory, group.group.0);
-        let writing = self.background.write(move || write(group, writer, source));
-        let read = self.read(what, rows, pages).await;
-        let written = writing.await;
-        read?;
-        let entry = written.map_err(|error| of_file(&format!("cannot write to {}", self.directory), &error))?;
-        self.done += 1;
-        self.progress.read_so_far(self.done);
-        Ok(entry)
-    }
-
-    /// Reads all pages of a group and passes them to the writer. If the writer has failed, this returns `Ok`, because
-    /// the writer reports the error.
-    async fn read(
-        &mut self,
-        what: &str,
-        source: impl Stream<Item = Result<Vec<Row>, Error>>,
-        pages: mpsc::Sender<NextPage>,
-    ) -> Result<(), BackupError> {
-        let mut source = std::pin::pin!(source);
-        loop {
-            let page = source.try_next().await.map_err(|error| BackupError::of(what, &error))?;
-            let is_last = page.is_none();
-            let rows = page.as_ref().map_or(0, Vec::len);
-            let sizes = page.iter().flatten().map(|row| row.key.len() + row.value.value.len());
-            let bytes: usize = sizes.sum();
-            if pages.send(page).await.is_err() || is_last {
-                return Ok(());
-            }
-            self.progress.add(rows as u64);
-            self.throttle.wait(bytes as u64).await;
-        }
-    }
-}
-
-fn write(group: CutGroup, mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Result<GroupEntry> {
-    let mut highest_version = 0;
-    loop {
-        let Some(page) = pages.blocking_recv() else {
-            return Err(io::Error::other("the group was not read completely"));
-        };
-        let Some(rows) = page else { break };
-        for row in rows {
-            highest_version = row.value.version.0.max(highest_version);
-            writer.add(&KeyValueRecord {
-                key: row.key,
-                value: row.value.value,
-                expires_at_ms: row.value.expires_at_ms,
-            })?;
-        }
-    }
-    Ok(GroupEntry {
-        id: group.group.0,
-        epoch: group.position.epoch.0,
-        index: group.position.index.0,
-        time_ms: group.time_ms,
-        keys: writer.keys,
-        bytes: writer.bytes,
-        highest_version,
-        files: writer.finish()?,
-    })
-}
-
-/// Limits the read rate in bytes per second.
-struct ReadThrottle {
-    rate: Option<u64>,
-    began: fulcrum_types::Mono,
-    bytes: u64,
-}
-
-impl ReadThrottle {
-    fn new(rate: Option<u64>) -> Self {
-        ReadThrottle { rate, began: SystemClock.now().mono, bytes: 0 }
-    }
-
-    async fn wait(&mut self, bytes: u64) {
-        let Some(rate) = self.rate else { return };
-        self.bytes += bytes;
-        let due = Duration::from_secs_f64(self.bytes as f64 / rate as f64);
-        let spent = SystemClock.now().mono.since(self.began);
-        tokio::time::sleep(due.saturating_sub(spent)).await;
-    }
+fn dropped(why: &str) -> BackupError {
+    let failure = CliError::new(Exit::Failed, "UNKNOWN_KEYSPACE", "cannot complete the backup", why);
+    failure.remedy("see `fulcrum keyspace list`").into()
 }
 
 #[cfg(test)]

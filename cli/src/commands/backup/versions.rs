@@ -6,8 +6,9 @@
 use crate::backup::manifest::KeyspaceEntry;
 use bytes::Bytes;
 use fulcrum_client::{Error, Keyspace};
+use fulcrum_cluster::restore_progress::reserved_key;
 use fulcrum_cluster::{Partitioning, slot_of};
-use fulcrum_types::{Condition, Mutation, SLOTS, Version, WriteOp};
+use fulcrum_types::{Mutation, SLOTS, Version, WriteOp, WriteOutcome};
 use std::collections::BTreeMap;
 
 /// Returns a version that the source has not reached at the cluster's time `now_ms`.
@@ -19,28 +20,37 @@ pub(super) fn floor(entry: &KeyspaceEntry, now_ms: u64) -> Version {
     Version::bound_at(now_ms.max(cut_ms)).max(Version(saved.unwrap_or(0).saturating_add(since.0)))
 }
 
-/// Gives all later writes of an ordered keyspace versions above `floor`, even in groups without a restored key.
-pub(super) async fn raise(keyspace: &Keyspace, partitioning: Partitioning, floor: Version) -> Result<(), Error> {
+/// Gives all later writes of an ordered keyspace versions above `floor`, even in groups without a restored key. Returns
+/// a version that no earlier write exceeds, and every later one does.
+pub(super) async fn raise(keyspace: &Keyspace, partitioning: Partitioning, floor: Version) -> Result<Version, Error> {
+    // An earlier restore can have raised the versions beyond `floor`.
+    let floor = floor.max(write_to_each_slot(keyspace, partitioning, Version(0)).await?);
+    write_to_each_slot(keyspace, partitioning, floor).await?;
+    Ok(floor)
+}
+
+/// Deletes a reserved key in each slot, with the restore context `floor`. Returns the highest version of these writes.
+async fn write_to_each_slot(keyspace: &Keyspace, partitioning: Partitioning, floor: Version) -> Result<Version, Error> {
     let context = WriteOp::restore_context(floor);
-    // No value has version 0, so these deletes change no key.
-    let delete = |key| WriteOp {
-        condition: Condition::VersionIs(Version(0)),
-        ..WriteOp::new(key, Mutation::Delete).with_context(context.clone())
-    };
-    let written = keyspace.batch_write(key_of_each_slot(partitioning).map(delete)).await?;
-    let failure = written.items.into_iter().find_map(Result::err);
-    failure.map_or(Ok(()), |error| Err(Error::Request(error)))
+    let delete = |key| WriteOp::new(key, Mutation::Delete).with_context(context.clone());
+    let mut highest = Version(0);
+    for outcome in keyspace.batch_write(key_of_each_slot(partitioning).map(delete)).await?.items {
+        if let WriteOutcome::Applied { version, .. } = outcome.map_err(Error::Request)? {
+            highest = highest.max(version);
+        }
+    }
+    Ok(highest)
 }
 
 fn key_of_each_slot(partitioning: Partitioning) -> impl Iterator<Item = Bytes> {
     let mut keys = BTreeMap::new();
     for number in 0_u32.. {
         // Bytes above 127 are never a delimiter or a part of a hash tag.
-        let key = number.to_be_bytes().map(|byte| byte | 0x80);
+        let key = reserved_key(&number.to_be_bytes().map(|byte| byte | 0x80));
         keys.insert(slot_of(&key, partitioning), key);
         if keys.len() == usize::from(SLOTS) {
             break;
         }
     }
-    keys.into_values().map(|key| Bytes::copy_from_slice(&key))
+    keys.into_values()
 }

@@ -171,6 +171,11 @@ pub trait Store {
     /// Stages a record. `None` deletes it.
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>);
 
+    /// Whether a key holds no data of clients, so that their scans skip it.
+    fn is_reserved(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// The slot of a key.
     fn slot_of(&self, key: &[u8]) -> Slot;
 }

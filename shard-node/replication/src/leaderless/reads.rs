@@ -395,7 +395,7 @@ impl Core {
         let (mut rows, next) = (Vec::new(), next.or_else(|| read.cut.clone()));
         for (key, record) in records {
             let slots = read.request.slots.as_deref();
-            if slots.is_some_and(|slots| !slots.contains(step.store.slot_of(&key))) {
+            if step.store.is_reserved(&key) || slots.is_some_and(|slots| !slots.contains(step.store.slot_of(&key))) {
                 continue;
             }
             // The router asks many groups at once. It gets a large row only by asking for it.

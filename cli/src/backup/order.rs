@@ -1,0 +1,106 @@
+//! The order in which a restore writes the records of a keyspace.
+//!
+//! Several groups take turns, so that the batches in flight reach several nodes, and most batches become one log
+//! entry. The order depends only on the manifest. One number therefore says how far a restore has come.
+
+use super::KeyValueRecord;
+use super::manifest::GroupEntry;
+use super::reader::GroupRecords;
+use super::storage::Directory;
+
+/// Identifies the order. Raise it with any change, because the positions of unfinished restores then mean nothing.
+pub const VERSION: u32 = 1;
+/// Number of groups that take turns. Each needs a read buffer.
+const GROUPS_AT_ONCE: usize = 8;
+/// Average size of the keys and values of one turn.
+const TURN_BYTES: u64 = 512 * 1024;
+
+/// Passes the records after the first `done` ones to `visit`, until it returns false. Positions start at 1.
+pub fn read(
+    directory: &Directory,
+    groups: &[GroupEntry],
+    done: u64,
+    mut visit: impl FnMut(u64, KeyValueRecord) -> bool,
+) -> Result<(), String> {
+    let mut position = 0;
+    for groups in groups.chunks(GROUPS_AT_ONCE) {
+        let mut readers = GroupRecords::of_groups(directory, groups);
+        let mut skipped = [0; GROUPS_AT_ONCE];
+        for (group, records) in turns(groups) {
+            let known = records.min(done.saturating_sub(position));
+            skipped[group] += known;
+            position += known;
+            if known < records && skipped[group] > 0 {
+                readers[group].skip_first(std::mem::take(&mut skipped[group]))?;
+            }
+            for _ in known..records {
+                let short = || format!("group {} has fewer records than the manifest lists", groups[group].id);
+                position += 1;
+                if !visit(position, readers[group].next_record()?.ok_or_else(short)?) {
+                    return Ok(());
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns each turn as an index into `groups` and a number of records.
+fn turns(groups: &[GroupEntry]) -> impl Iterator<Item = (usize, u64)> {
+    let rounds = groups.iter().map(|group| group.bytes / TURN_BYTES).max().unwrap_or(0) + 1;
+    (0..rounds).flat_map(move |round| {
+        let records = move |group: &GroupEntry| {
+            let turn = group.keys.div_ceil(rounds);
+            turn.min(group.keys.saturating_sub(round.saturating_mul(turn)))
+        };
+        groups.iter().map(records).enumerate()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::local::LocalDirectory;
+    use crate::backup::writer::GroupWriter;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn reading_continues_at_every_position_and_opens_no_finished_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let directory = LocalDirectory::at(folder.path());
+        let group = |id: u64| {
+            let mut writer = GroupWriter::with_blocks(&directory, id, 30, 40);
+            for number in 0..id {
+                let key = format!("{id}/{number}").into();
+                writer.add(&KeyValueRecord { key, value: "v".into(), expires_at_ms: 0 }).unwrap();
+            }
+            let files = writer.finish().unwrap();
+            GroupEntry {
+                id,
+                epoch: 0,
+                index: 0,
+                time_ms: 0,
+                keys: id,
+                bytes: 2 * TURN_BYTES,
+                highest_version: 0,
+                files,
+            }
+        };
+        let groups = Vec::from_iter((0..10).map(group));
+        let after = |done| {
+            let mut found = Vec::new();
+            let visit = |position, record: KeyValueRecord| {
+                found.push((position, record.key));
+                true
+            };
+            read(&directory, &groups, done, visit).map(|()| found).unwrap()
+        };
+        let all = after(0);
+        assert_eq!(BTreeSet::from_iter(all.iter().map(|(_, key)| key)).len(), 45);
+        for done in 0..=45 {
+            assert_eq!(after(done), all[done as usize..]);
+        }
+        directory.remove(groups[1..].iter().map(|group| group.files[0].name.clone()).collect()).unwrap();
+        assert_eq!(after(40), all[40..]);
+    }
+}

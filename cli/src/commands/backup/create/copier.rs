@@ -1,0 +1,210 @@
+//! Copies the keyspaces of a cut to data files.
+
+use super::{BackgroundTasks, BackupError, of_file};
+use crate::backup::KeyValueRecord;
+use crate::backup::manifest::GroupEntry;
+use crate::backup::storage::Directory;
+use crate::backup::writer::{GroupWriter, remove_groups};
+use crate::commands::backup::sorted_pages;
+use crate::exit::{CliError, Exit};
+use crate::render::ProgressDisplay;
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_client::{Client, Cut, CutGroup, Error, Keyspace, KeyspaceInfo, Level, RequestError, Row};
+use fulcrum_types::LogPosition;
+use futures::{Stream, TryStreamExt, stream};
+use std::io;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+const PAGES_AHEAD: usize = 4;
+
+/// Copies the data of each shard group in a consistent cut to backup files.
+pub(super) struct CutCopier<'a> {
+    cut: &'a Cut,
+    directory: &'a Directory,
+    background: &'a BackgroundTasks,
+    /// Time limit for each page.
+    deadline: Duration,
+    throttle: ReadThrottle,
+    progress: ProgressDisplay,
+    /// Number of groups written so far.
+    done: u64,
+}
+
+/// A page of rows for the file writer. `None` marks the end of the group, so that the writer can distinguish a complete
+/// read from an aborted one.
+type NextPage = Option<Vec<Row>>;
+
+impl<'a> CutCopier<'a> {
+    pub(super) fn new(
+        cut: &'a Cut,
+        directory: &'a Directory,
+        background: &'a BackgroundTasks,
+        rate: Option<u64>,
+        deadline: Duration,
+    ) -> Self {
+        let parts_of = |keyspace: &KeyspaceInfo| {
+            if keyspace.options.mode.is_ordered() {
+                cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count()
+            } else {
+                1
+            }
+        };
+        let parts: usize = cut.keyspaces.iter().map(parts_of).sum();
+        let progress = ProgressDisplay::of_parts("back up (groups)", parts as u64);
+        Self { cut, directory, background, deadline, throttle: ReadThrottle::new(rate), progress, done: 0 }
+    }
+
+    pub(super) fn finish(self) {
+        self.progress.finish();
+    }
+
+    /// Saves a keyspace. Returns `None` and leaves no files if the keyspace is dropped meanwhile.
+    pub(super) async fn save_keyspace(
+        &mut self,
+        client: &Client,
+        keyspace: &KeyspaceInfo,
+    ) -> Result<Option<Vec<GroupEntry>>, BackupError> {
+        let is_ordered = keyspace.options.mode.is_ordered();
+        let saved = if is_ordered {
+            self.save_cut(keyspace).await
+        } else {
+            self.save_scan(keyspace, &client.keyspace(&keyspace.name).at(Level::Session).within(self.deadline)).await
+        };
+        // A successful scan may have read a new keyspace with the same name.
+        if (is_ordered && saved.is_ok()) || !is_dropped(client, keyspace).await {
+            return saved.map(Some);
+        }
+        let directory = self.directory.clone();
+        let groups = keyspace.groups.clone();
+        let removed = self.background.write(move || remove_groups(&directory, &groups)).await;
+        removed.map_err(|error| of_file("cannot remove the files of a dropped keyspace", &error))?;
+        Ok(None)
+    }
+
+    /// Saves each group of an ordered keyspace as of the cut.
+    async fn save_cut(&mut self, keyspace: &KeyspaceInfo) -> Result<Vec<GroupEntry>, BackupError> {
+        let (cut, mut groups) = (self.cut, Vec::new());
+        for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
+            let pages = cut.pages(group.group, bytes::Bytes::new()).within(self.deadline);
+            let rows =
+                stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
+            let what = format!("cannot read group {} of {}", group.group, cut.name());
+            groups.push(self.save(*group, &what, rows).await?);
+        }
+        Ok(groups)
+    }
+
+    /// Saves all keys of a leaderless keyspace under the id of its first group. A scan, unlike a read of each group,
+    /// returns every key once while slots move.
+    async fn save_scan(&mut self, keyspace: &KeyspaceInfo, handle: &Keyspace) -> Result<Vec<GroupEntry>, BackupError> {
+        let what = format!("cannot read keyspace '{}'", keyspace.name);
+        let first = keyspace.groups.first().copied();
+        let no_groups = || CliError::new(Exit::Failed, "ANSWER", &what, "the router reported no groups");
+        let group = CutGroup {
+            keyspace: keyspace.id,
+            group: first.ok_or_else(no_groups)?,
+            position: LogPosition::default(),
+            time_ms: 0,
+        };
+        Ok(vec![self.save(group, &what, sorted_pages(handle)).await?])
+    }
+
+    async fn save(
+        &mut self,
+        group: CutGroup,
+        what: &str,
+        rows: impl Stream<Item = Result<Vec<Row>, Error>>,
+    ) -> Result<GroupEntry, BackupError> {
+        let (pages, source) = mpsc::channel(PAGES_AHEAD);
+        let writer = GroupWriter::new(self.directory, group.group.0);
+        let writing = self.background.write(move || write(group, writer, source));
+        let read = self.read(what, rows, pages).await;
+        let written = writing.await;
+        read?;
+        let entry = written.map_err(|error| of_file(&format!("cannot write to {}", self.directory), &error))?;
+        self.done += 1;
+        self.progress.read_so_far(self.done);
+        Ok(entry)
+    }
+
+    /// Reads all pages of a group and passes them to the writer. If the writer has failed, this returns `Ok`, because
+    /// the writer reports the error.
+    async fn read(
+        &mut self,
+        what: &str,
+        source: impl Stream<Item = Result<Vec<Row>, Error>>,
+        pages: mpsc::Sender<NextPage>,
+    ) -> Result<(), BackupError> {
+        let mut source = std::pin::pin!(source);
+        loop {
+            let page = source.try_next().await.map_err(|error| BackupError::of(what, &error))?;
+            let is_last = page.is_none();
+            let rows = page.as_ref().map_or(0, Vec::len);
+            let sizes = page.iter().flatten().map(|row| row.key.len() + row.value.value.len());
+            let bytes: usize = sizes.sum();
+            if pages.send(page).await.is_err() || is_last {
+                return Ok(());
+            }
+            self.progress.add(rows as u64);
+            self.throttle.wait(bytes as u64).await;
+        }
+    }
+}
+
+/// Whether the keyspace is known to be dropped.
+async fn is_dropped(client: &Client, keyspace: &KeyspaceInfo) -> bool {
+    match client.admin().show_keyspace(&keyspace.name).await {
+        Ok(found) => found.dropping || found.id != keyspace.id,
+        Err(error) => matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })),
+    }
+}
+
+fn write(group: CutGroup, mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Result<GroupEntry> {
+    let mut highest_version = 0;
+    loop {
+        let Some(page) = pages.blocking_recv() else {
+            return Err(io::Error::other("the group was not read completely"));
+        };
+        let Some(rows) = page else { break };
+        for row in rows {
+            highest_version = row.value.version.0.max(highest_version);
+            writer.add(&KeyValueRecord {
+                key: row.key,
+                value: row.value.value,
+                expires_at_ms: row.value.expires_at_ms,
+            })?;
+        }
+    }
+    Ok(GroupEntry {
+        id: group.group.0,
+        epoch: group.position.epoch.0,
+        index: group.position.index.0,
+        time_ms: group.time_ms,
+        keys: writer.keys,
+        bytes: writer.bytes,
+        highest_version,
+        files: writer.finish()?,
+    })
+}
+
+/// Limits the read rate in bytes per second.
+struct ReadThrottle {
+    rate: Option<u64>,
+    began: fulcrum_types::Mono,
+    bytes: u64,
+}
+
+impl ReadThrottle {
+    fn new(rate: Option<u64>) -> Self {
+        ReadThrottle { rate, began: SystemClock.now().mono, bytes: 0 }
+    }
+
+    async fn wait(&mut self, bytes: u64) {
+        let Some(rate) = self.rate else { return };
+        self.bytes += bytes;
+        let due = Duration::from_secs_f64(self.bytes as f64 / rate as f64);
+        let spent = SystemClock.now().mono.since(self.began);
+        tokio::time::sleep(due.saturating_sub(spent)).await;
+    }
+}

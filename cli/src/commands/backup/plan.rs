@@ -1,0 +1,222 @@
+//! Decides what `fulcrum backup restore` does to each keyspace. Making the plan changes nothing.
+
+use super::page_deadline;
+use super::progress::{Progress, ProgressStore};
+use crate::args::BackupRestoreArgs;
+use crate::backup::Manifest;
+use crate::backup::manifest::KeyspaceEntry;
+use crate::commands::keyspace::options_of;
+use crate::context::{Context, note, show_plan};
+use crate::exit::{CliError, Exit, OrFail};
+use crate::loader::LoadedValues;
+use crate::render::{count, number_of};
+use fulcrum_client::{Admin, Client, Keyspace, Range, Session};
+use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_types::{Level, RequestError};
+use futures::TryStreamExt;
+use serde_json::{Value, json};
+
+/// What the restore does to a keyspace.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action {
+    Create,
+    /// The keyspace exists and is empty.
+    Fill,
+    Overwrite,
+    Continue(Progress),
+}
+
+/// A keyspace that the restore writes to.
+pub(super) struct Target<'a> {
+    pub(super) entry: &'a KeyspaceEntry,
+    pub(super) keyspace: Keyspace,
+    pub(super) options: KeyspaceOptions,
+    pub(super) progress: ProgressStore,
+    pub(super) action: Action,
+}
+
+/// Examines the keyspaces that the arguments select. Fails if one is unsuitable, or must not be overwritten.
+pub(super) async fn make<'a>(
+    context: &Context,
+    client: &Client,
+    args: &BackupRestoreArgs,
+    manifest: &'a Manifest,
+) -> Result<Vec<Target<'a>>, CliError> {
+    let mut targets = Vec::new();
+    for (entry, name) in choose(manifest, args)? {
+        let existing = existing_options(&client.admin(), args, entry, &name).await?;
+        let exists = existing.is_some();
+        let options = existing.map_or_else(|| entry.spec(args.groups, args.replication_factor).resolve(), Ok);
+        let options =
+            options.map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
+        // The comparison must see all restored writes, whatever the keyspace's default level is.
+        let level = if options.mode.is_strict() { Level::Linearizable } else { Level::Session };
+        let keyspace = client.keyspace(&name).in_session(&Session::new()).at(level).within(page_deadline(context));
+        let progress = ProgressStore::new(keyspace.clone(), LoadedValues::of(&options), manifest, entry);
+        let action = if exists { examine(&keyspace, &progress).await? } else { Action::Create };
+        let target = Target { entry, keyspace, options, progress, action };
+        target.check_consent(args, manifest)?;
+        targets.push(target);
+    }
+    Ok(targets)
+}
+
+impl Target<'_> {
+    pub(super) fn is_continued(&self) -> bool {
+        matches!(self.action, Action::Continue(_))
+    }
+
+    /// Prints this step of the plan, and returns it as JSON.
+    pub(super) fn show(&self, args: &BackupRestoreArgs) -> Value {
+        let name = self.keyspace.name();
+        let saved = format!("{} of '{}' in the backup", number_of(self.entry.keys, "key"), self.entry.name);
+        let (action, rest) = match self.action {
+            Action::Create => ("create", format!("keyspace '{name}' with {saved}")),
+            Action::Fill => ("fill", format!("the empty keyspace '{name}' with {saved}")),
+            Action::Overwrite => ("overwrite", format!("data in keyspace '{name}' with {saved}; other keys stay")),
+            Action::Continue(Progress { position, .. }) => {
+                ("continue", format!("keyspace '{name}' after {} of {saved}; newer writes stay", count(position)))
+            }
+        };
+        show_plan(format!("{action} {rest}"));
+        warn_of_other_options(args, self.entry, name, &self.options);
+        json!({"name": name, "from": self.entry.name, "action": action, "keys": self.entry.keys})
+    }
+
+    /// Creates the keyspace, if the plan says so.
+    pub(super) async fn create(&self, admin: &Admin, args: &BackupRestoreArgs) -> Result<(), CliError> {
+        let Action::Create = self.action else { return Ok(()) };
+        let name = self.keyspace.name();
+        let mut spec = self.entry.spec(args.groups, args.replication_factor);
+        if let Some(zone) = spec.primary_zone.take() {
+            spec.primary_zone = known_zone(admin, name, zone).await?;
+        }
+        admin.create_keyspace(name, spec).await.map(drop).or_fail(format!("cannot create keyspace '{name}'"))
+    }
+
+    /// Data is overwritten only with `--over-existing`, and only if the command names its keyspace. A backup of one
+    /// keyspace names it too.
+    fn check_consent(&self, args: &BackupRestoreArgs, manifest: &Manifest) -> Result<(), CliError> {
+        let is_named = !names_none(args) || manifest.keyspaces.len() == 1;
+        if !matches!(self.action, Action::Overwrite) || (args.over_existing && is_named) {
+            return Ok(());
+        }
+        let name = self.keyspace.name();
+        let saved = &self.entry.name;
+        let only = if name == saved { format!("--keyspace {name}") } else { format!("--as {saved}={name}") };
+        let what = format!("keyspace '{name}' has data");
+        let failure =
+            CliError::new(Exit::Failed, "NOT_EMPTY", what, "the restore would overwrite it; nothing was changed");
+        Err(failure.remedy(format!(
+            "restore beside it with `--as {saved}=NEW`, or overwrite its newer values with `{only} --over-existing`, \
+             which applies to every keyspace that you name"
+        )))
+    }
+}
+
+async fn examine(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, CliError> {
+    let what = format!("cannot read keyspace '{}'", keyspace.name());
+    let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
+    let has_data = rows.try_next().await.or_fail(&what)?.is_some();
+    Ok(match progress.load().await.or_fail(&what)? {
+        // A range delete leaves the progress behind, so an emptied keyspace starts again.
+        Some(progress) if has_data || progress.is_compared || progress.position == 0 => Action::Continue(progress),
+        _ if has_data => Action::Overwrite,
+        _ => Action::Fill,
+    })
+}
+
+fn names_none(args: &BackupRestoreArgs) -> bool {
+    args.keyspace.is_empty() && args.renamed.is_empty()
+}
+
+/// Selects the keyspaces to restore, with their new names.
+fn choose<'a>(manifest: &'a Manifest, args: &BackupRestoreArgs) -> Result<Vec<(&'a KeyspaceEntry, String)>, CliError> {
+    let has = |name: &String| manifest.keyspaces.iter().any(|entry| entry.name == *name);
+    let named = args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old));
+    if let Some(name) = named.clone().find(|name| !has(name)) {
+        let all: Vec<&str> = manifest.keyspaces.iter().map(|entry| entry.name.as_str()).collect();
+        let why = format!("the backup contains {}", all.join(", "));
+        return Err(CliError::usage(format!("keyspace '{name}' is not in the backup"), why));
+    }
+    let renamed_before = |number: usize, old: &String| args.renamed[..number].iter().any(|(before, _)| before == old);
+    if let Some((_, (name, _))) =
+        (args.renamed.iter().enumerate()).find(|(number, (old, _))| renamed_before(*number, old))
+    {
+        let why = "a keyspace can be restored under only one name";
+        return Err(CliError::usage(format!("keyspace '{name}' is renamed twice"), why));
+    }
+    let wanted =
+        manifest.keyspaces.iter().filter(|entry| names_none(args) || named.clone().any(|name| *name == entry.name));
+    let renamed = |entry: &&KeyspaceEntry| args.renamed.iter().find(|(old, _)| *old == entry.name);
+    let targets = wanted.map(|entry| (entry, renamed(&entry).map_or(entry.name.clone(), |(_, new)| new.clone())));
+    let chosen: Vec<(&KeyspaceEntry, String)> = targets.collect();
+    for (number, (_, name)) in chosen.iter().enumerate() {
+        if chosen[..number].iter().any(|(_, before)| before == name) {
+            let why = "each keyspace needs a different name; choose one with --as";
+            return Err(CliError::usage(format!("two keyspaces would be restored as '{name}'"), why));
+        }
+    }
+    Ok(chosen)
+}
+
+/// Returns the options of the keyspace if it exists. Fails if they do not suit the backup.
+async fn existing_options(
+    admin: &Admin,
+    args: &BackupRestoreArgs,
+    entry: &KeyspaceEntry,
+    name: &str,
+) -> Result<Option<KeyspaceOptions>, CliError> {
+    let found = match admin.show_keyspace(name).await {
+        Err(error) if matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })) => return Ok(None),
+        found => found.or_fail(format!("cannot read the options of keyspace '{name}'"))?,
+    };
+    let Some((why, remedy)) = unfit(args, entry, &found.options) else { return Ok(Some(found.options)) };
+    Err(CliError::usage(format!("cannot restore into the existing keyspace '{name}'"), why).remedy(remedy))
+}
+
+/// Names the options in which an existing keyspace differs from its backup. The restore does not change them.
+fn warn_of_other_options(args: &BackupRestoreArgs, entry: &KeyspaceEntry, name: &str, found: &KeyspaceOptions) {
+    let Ok(saved) = entry.spec(args.groups, args.replication_factor).resolve() else { return };
+    // Both have the same mode, and therefore the same list of options.
+    for ((option, kept), (_, saved)) in options_of(found).into_iter().zip(options_of(&saved)) {
+        if kept != saved {
+            note(format!("warning: the existing keyspace '{name}' keeps {option} {kept}; the backup has {saved}"));
+        }
+    }
+}
+
+/// Returns the primary zone of a saved keyspace, unless no node is in it. The backup may be needed because that zone
+/// was lost.
+async fn known_zone(admin: &Admin, name: &str, zone: String) -> Result<Option<String>, CliError> {
+    let status = admin.status(None).await.or_fail("cannot list the zones of the cluster")?;
+    if status.nodes.iter().any(|node| node.zone == zone) {
+        return Ok(Some(zone));
+    }
+    note(format!("warning: no node is in zone '{zone}', so keyspace '{name}' is restored without a primary_zone"));
+    Ok(None)
+}
+
+/// Returns why the backup cannot be restored into an existing keyspace, and a remedy. The keyspace must have the
+/// replication mode recorded in the backup, because the backup's guarantees depend on the mode.
+fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOptions) -> Option<(String, &'static str)> {
+    let (mode, groups, replicas) = (found.mode, found.groups, found.replication_factor);
+    if mode.name() != entry.settings.mode() {
+        let why = format!("its mode is {mode}, but the mode in the backup is {}", entry.settings.mode());
+        return Some((why, "restore under another name with --as"));
+    }
+    let conflicts = found.conflicts.to_string();
+    if let Some(saved) = entry.settings.conflicts.as_ref().filter(|saved| **saved != conflicts) {
+        let why = format!("its option `conflicts` is {conflicts}, but in the backup it is {saved}");
+        return Some((why, "restore under another name with --as"));
+    }
+    if args.groups.is_some_and(|wanted| wanted != groups) {
+        let remedy = "omit --groups, or restore under another name with --as";
+        return Some((format!("it has {}", number_of(groups.into(), "group")), remedy));
+    }
+    if args.replication_factor.is_some_and(|wanted| wanted != replicas) {
+        let remedy = "omit --replication-factor, or restore under another name with --as";
+        return Some((format!("it has {}", number_of(replicas.into(), "replica")), remedy));
+    }
+    None
+}

@@ -1,0 +1,71 @@
+//! Reads and writes the progress of a restore. `fulcrum_cluster::restore_progress` defines its keys.
+//!
+//! The fields can lie in different groups. `Source` makes the others valid, so it is written last and removed first.
+
+use crate::backup::manifest::KeyspaceEntry;
+use crate::backup::{KeyValueRecord, Manifest, order};
+use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, Overwrite, write_batch};
+use fulcrum_client::{Error, Keyspace};
+use fulcrum_cluster::restore_progress::Field;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How far the restore of one keyspace has come. See [`Field`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    pub(super) start: u64,
+    pub(super) position: u64,
+    pub(super) is_compared: bool,
+}
+
+/// The stored progress of one saved keyspace in one target.
+pub(super) struct ProgressStore {
+    keyspace: Keyspace,
+    values: LoadedValues,
+    source: u64,
+}
+
+impl ProgressStore {
+    pub(super) fn new(keyspace: Keyspace, values: LoadedValues, manifest: &Manifest, entry: &KeyspaceEntry) -> Self {
+        // 48 bits, so that the increments of a counter cannot overflow.
+        let source = xxh3_64(format!("{} {} {}", manifest.cut, entry.id, order::VERSION).as_bytes()) >> 16;
+        Self { keyspace, values, source }
+    }
+
+    /// Returns the progress of an unfinished restore from the same source.
+    pub(super) async fn load(&self) -> Result<Option<Progress>, Error> {
+        let found = self.keyspace.batch_get(Field::ALL.map(Field::key)).siblings().await?;
+        let mut numbers = Vec::new();
+        for item in found.items {
+            let values = item.map_err(Error::Request)?.values;
+            // Among siblings, the lowest position is safe.
+            numbers.push(values.iter().filter_map(|one| str::from_utf8(&one.value).ok()?.parse::<u64>().ok()).min());
+        }
+        let [Some(source), Some(start), Some(position), Some(compared)] = numbers[..] else { return Ok(None) };
+        Ok((source == self.source).then_some(Progress { start, position, is_compared: compared == 1 }))
+    }
+
+    /// Records a new restore in place of any other.
+    pub(super) async fn begin(&self, start: u64) -> Result<Progress, Error> {
+        self.set(&[(Field::Source, 0)]).await?;
+        self.set(&[(Field::Start, start), (Field::Position, 0), (Field::Compared, 0)]).await?;
+        self.set(&[(Field::Source, self.source)]).await?;
+        Ok(Progress { start, ..Progress::default() })
+    }
+
+    pub(super) async fn set(&self, fields: &[(Field, u64)]) -> Result<(), Error> {
+        let record = |(field, number): &(Field, u64)| NumberedRecord {
+            line: 0,
+            record: KeyValueRecord { key: field.key(), value: number.to_string().into(), expires_at_ms: 0 },
+        };
+        let options = LoadOptions { parallel: 1, values: self.values, overwrite: Overwrite::All, keep_going: false };
+        let mut written = write_batch(&self.keyspace, fields.iter().map(record).collect(), options).await;
+        written.refused.pop().map_or(Ok(()), |refused| Err(refused.error))
+    }
+
+    pub(super) async fn remove(&self) -> Result<(), Error> {
+        for field in Field::ALL {
+            self.keyspace.delete(field.key()).await?;
+        }
+        Ok(())
+    }
+}

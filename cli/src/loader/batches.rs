@@ -1,0 +1,70 @@
+//! Divides records into batches, in the thread that reads them. A hand-over of each record would wake a thread.
+
+use super::{LoadedValues, NumberedRecord};
+use fulcrum_client::KeyspaceOptions;
+use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use tokio::sync::mpsc;
+
+/// Maximum size of a batch. It fits into a router's HTTP/2 window of 128 KiB, so it needs one round trip. A single
+/// larger record is still sent.
+pub(super) const BATCH_BYTES: u64 = 120 * 1024;
+/// Approximate size of an encoded write without its key and value.
+const FRAMING_BYTES: u64 = 32;
+/// Records per batch in a leaderless keyspace. Its writes hold the event loop longer.
+const LEADERLESS_RECORDS: usize = 256;
+const BATCHES_AHEAD: usize = 4;
+
+/// Passes records to the loader. Dropping it sends the last batch. Both block, so it needs a thread of its own.
+pub struct BatchSender {
+    batches: mpsc::Sender<Vec<NumberedRecord>>,
+    open: Vec<NumberedRecord>,
+    open_bytes: u64,
+    most: usize,
+    /// Whether consecutive records with the same key stay in one batch, even if the batch then exceeds its limits.
+    keeps_siblings: bool,
+}
+
+impl BatchSender {
+    /// Returns a sender of batches with at most `most` records, and the source for [`load`](super::load).
+    #[must_use]
+    pub fn new(most: usize, values: LoadedValues) -> (Self, mpsc::Receiver<Vec<NumberedRecord>>) {
+        let (batches, source) = mpsc::channel(BATCHES_AHEAD);
+        let keeps_siblings = values == LoadedValues::Siblings;
+        (Self { batches, open: Vec::new(), open_bytes: 0, most, keeps_siblings }, source)
+    }
+
+    /// Returns the default number of records per batch.
+    #[must_use]
+    pub fn records_for(options: &KeyspaceOptions) -> usize {
+        if options.mode.is_ordered() { MAX_BATCH_OPS } else { LEADERLESS_RECORDS }
+    }
+
+    /// Adds a record. Returns false if the loader has stopped.
+    pub fn send(&mut self, next: NumberedRecord) -> bool {
+        let bytes = next.record.bytes() + FRAMING_BYTES;
+        let is_full = self.open_bytes + bytes > BATCH_BYTES || self.open.len() >= self.most;
+        let is_sibling = self.keeps_siblings && self.open.last().is_some_and(|last| last.record.key == next.record.key);
+        if is_full && !is_sibling && !self.flush() {
+            return false;
+        }
+        self.open_bytes += bytes;
+        self.open.push(next);
+        self.open.len() < self.most || self.keeps_siblings || self.flush()
+    }
+
+    /// Drops the records that were not sent yet.
+    pub fn abandon(mut self) {
+        self.open.clear();
+    }
+
+    fn flush(&mut self) -> bool {
+        self.open_bytes = 0;
+        self.open.is_empty() || self.batches.blocking_send(std::mem::take(&mut self.open)).is_ok()
+    }
+}
+
+impl Drop for BatchSender {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
