@@ -373,8 +373,8 @@ impl v1::admin_server::Admin for AdminService {
         let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
         let answers = join_all(asked).await.into_iter().collect();
         let mut response = status_response(&view, only.as_deref(), &answers);
-        (response.placement, response.processes) =
-            tokio::join!(self.placement_status(&mut response.nodes), self.processes());
+        (response.placement, response.processes, response.metadata_space) =
+            tokio::join!(self.placement_status(&mut response.nodes), self.processes(), self.metadata_space());
         response.metadata_rollback = self.store.rollback();
         visible::status(&caller, &view.map, &mut response);
         Ok(Response::new(response))

@@ -36,6 +36,15 @@ impl AdminService {
         found.into_iter().flatten().map(|one| Process { name: one.name, release: Some(one.release.into()) }).collect()
     }
 
+    /// Returns how full the metadata store is. Returns `None` if it has no quota or does not answer.
+    pub(crate) async fn metadata_space(&self) -> Option<v1::DiskSpace> {
+        let space = tokio::time::timeout(LOOK_WITHIN, self.store.space()).await.ok()?.ok()??;
+        Some(v1::DiskSpace {
+            free_bytes: space.quota_bytes.saturating_sub(space.used_bytes),
+            size_bytes: space.quota_bytes,
+        })
+    }
+
     /// Starts or cancels the drain of a node.
     pub(crate) async fn drain(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, Status> {
         let node = NodeId(request.node);

@@ -42,6 +42,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a call that the store could not take.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How often an idle node checks that the store still has its disk version. A restored store has an older one.
+const DISK_VERSION_CHECK: Duration = Duration::from_secs(10);
 
 /// A call to the metadata store.
 #[derive(Debug)]
@@ -310,7 +312,7 @@ async fn record_disk_versions(
     let Some(store) = when_open(&mut store).await else {
         return;
     };
-    while versions.changed().await.is_ok() {
+    while !matches!(tokio::time::timeout(DISK_VERSION_CHECK, versions.changed()).await, Ok(Err(_))) {
         let version = *versions.borrow_and_update();
         let result = within(deadline, store.record_disk_version(node, version)).await;
         metrics.metadata_call("record_disk_version", outcome_of(&result));

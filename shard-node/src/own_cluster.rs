@@ -25,15 +25,15 @@ use fulcrum_api::entropy::random_u64;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::durable_file;
 use fulcrum_metadata::{
-    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
-    WatchStream,
+    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace,
+    TxnOutcome, WatchStream,
 };
 use fulcrum_types::NodeId;
 use parking_lot::Mutex;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
@@ -62,6 +62,8 @@ pub struct OwnCluster {
     /// When this process first and last found the lease of another process that has the same directory id.
     lease_seen: Mutex<Option<(Instant, Instant)>>,
     checked: OnceCell<Compare>,
+    /// The instance that the data directory belongs to. It is set before `checked`.
+    joined: OnceLock<ClusterInstanceId>,
     refused: watch::Sender<Option<String>>,
 }
 
@@ -87,6 +89,7 @@ impl OwnCluster {
             lease,
             lease_seen: Mutex::default(),
             checked: OnceCell::new(),
+            joined: OnceLock::new(),
             refused: watch::Sender::new(None),
         }
     }
@@ -112,6 +115,11 @@ impl OwnCluster {
         self.checked.get_or_try_init(|| self.check()).await
     }
 
+    /// Adds the instance id to the name of a counter. Counters remain if an operator deletes the keys of a cluster.
+    fn counter_name(&self, name: &str) -> String {
+        format!("{name}/{}", self.joined.get().map_or("", String::as_str))
+    }
+
     fn refuse(&self, reason: String) -> MetadataError {
         self.refused.send_replace(Some(reason.clone()));
         MetadataError::Unavailable(reason)
@@ -131,6 +139,7 @@ impl OwnCluster {
                 self.cluster
             )));
         }
+        self.joined.get_or_init(|| joined);
         let directory = self.kept_or(DIRECTORY, random_id)?;
         let place = Place::of(&self.data_dir)
             .map_err(|error| self.refuse(format!("cannot read {}: {error}", self.data_dir.display())))?;
@@ -238,6 +247,21 @@ impl Metadata for OwnCluster {
             self.still_ours(claimed).await.map_err(not_applied)?;
         }
         Ok(outcome)
+    }
+
+    async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
+        let store = self.own().await?;
+        store.counter(&self.counter_name(name)).await
+    }
+
+    async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
+        let claimed = self.claimed().await.map_err(not_applied)?;
+        self.still_ours(claimed).await.map_err(not_applied)?;
+        self.metadata.raise_counter(&self.counter_name(name), value).await
+    }
+
+    async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
+        self.metadata.space().await
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
@@ -363,6 +387,7 @@ mod tests {
         register(&other).await.unwrap();
         let put = one.txn(Vec::new(), vec![Op::put("/a", "1")]).await;
         assert!(matches!(put, Err(MetadataError::Unavailable(_))), "{put:?}");
+        assert!(one.raise_counter("/c", 1).await.is_err());
         assert_eq!(metadata.get("/a").await, Ok(None));
         assert!(one.refused().await.contains("n1"));
         other.txn(Vec::new(), vec![Op::put("/a", "2")]).await.unwrap();

@@ -90,6 +90,9 @@ impl Placer {
                     view.cluster_state.measured = survey.measurements();
                     self.act(&store, &backends, placement, leader, &view).await;
                     self.survey(survey, &view.cluster_state).await;
+                    if let Ok(Some(space)) = self.within(store.space()).await {
+                        self.metrics.measured_store(space);
+                    }
                 }
                 Ok(None) => acting = self.rest(),
                 // Skip this check, because placement cannot act without the cluster state. The placement core needs no

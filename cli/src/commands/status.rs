@@ -36,7 +36,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     let unreadable = status.unreadable_keyspaces.iter().map(|UnreadableKeyspace { name, reason }| {
         format!("keyspace {name} is unreadable: {reason}; repair that key, or run `fulcrum keyspace drop {name}`")
     });
-    for problem in status.metadata_rollback.clone().into_iter().chain(unreadable) {
+    for problem in status.metadata_rollback.clone().into_iter().chain(metadata_space(status)).chain(unreadable) {
         text.push_str(&paint.red(&problem));
         text.push_str("\n\n");
     }
@@ -51,6 +51,17 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     text.push_str(&hot_slots::render(status, paint));
     text.push_str(&placement(status, paint));
     text
+}
+
+/// Returns a warning if etcd is more than half full. The alert `FulcrumMetadataFillsUp` uses the same limit.
+fn metadata_space(status: &ClusterStatus) -> Option<String> {
+    let space = status.metadata_space.filter(|space| space.free_bytes < space.size_bytes / 2)?;
+    Some(format!(
+        "etcd has used {} of {}, and a full etcd blocks failovers; compact and defragment it (see \
+         docs/runbooks/metadata-fills-up.md)",
+        bytes(space.size_bytes - space.free_bytes),
+        bytes(space.size_bytes)
+    ))
 }
 
 fn nodes(status: &ClusterStatus, paint: Paint) -> String {
@@ -400,6 +411,14 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let shown = render(&status, Paint::plain());
         assert!(shown.lines().nth(2).unwrap().contains("fulcrum metadata repair"), "{shown}");
         assert_eq!(as_json(&status)["metadata_rollback"], status.metadata_rollback.unwrap());
+    }
+
+    #[test]
+    fn an_etcd_that_is_more_than_half_full_causes_a_warning() {
+        for (free_bytes, warns) in [(50, false), (49, true), (0, true)] {
+            let status = ClusterStatus { metadata_space: Some(DiskSpace { free_bytes, size_bytes: 100 }), ..sample() };
+            assert_eq!(render(&status, Paint::plain()).contains("compact and defragment"), warns);
+        }
     }
 
     #[test]

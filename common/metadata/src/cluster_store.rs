@@ -4,7 +4,7 @@
 //! - `map` and `map/keyspaces/<id>`: the cluster map (`stored_map`).
 //! - `groups/<id>/configuration`: the configuration of a group.
 //! - `nodes/<id>`: exists while the node's lease is valid. It holds the node's release, like `processes/<id>` (`upgrade`).
-//! - `disks/<id>`: the disk version of a node.
+//! - `disks/<id>`: the disk version of a node. It is a [counter](Metadata::raise_counter).
 //! - `placement/...` (module `placing`), `tokens` (module `tokens`), `founding` and `directories/<id>` (`shard-node/src/own_cluster.rs`).
 //! - `backups/verified`: the time of the last verified backup (module `backups`).
 //! - `losses/<id>`: the acknowledged writes that a group has lost (module `losses`).
@@ -20,7 +20,7 @@ use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use crate::TokenTable;
+use crate::{StoreSpace, TokenTable};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use fulcrum_types::{
@@ -340,24 +340,18 @@ impl ClusterStore {
     /// Returns the highest disk version that a node has recorded, or 0. If the node's disk has a lower version, the
     /// node was started on an older copy of its disk.
     pub async fn disk_version(&self, node: NodeId) -> Result<u64, StoreError> {
-        let found = self.metadata.get(&self.disk_key(node)).await?;
-        found.map_or(Ok(0), |kv| disk_version_from(&kv))
+        Ok(self.metadata.counter(&self.disk_key(node)).await?)
     }
 
     /// Records the disk version of a node, unless a version at least as high is recorded. The version must already be
     /// durable on the node's disk.
     pub async fn record_disk_version(&self, node: NodeId, version: u64) -> Result<(), StoreError> {
-        let key = self.disk_key(node);
-        let found = self.metadata.get(&key).await?;
-        if let Some(found) = &found
-            && disk_version_from(found)? >= version
-        {
-            return Ok(());
-        }
-        let unchanged = Compare::new(key.clone(), found.map_or(Revision::ABSENT, |found| found.mod_revision));
-        // Ignore a failed comparison. If a concurrent write wins, the node records its next disk version later anyway.
-        self.metadata.txn(vec![unchanged], vec![Op::put(key, version.to_string())]).await?;
-        Ok(())
+        Ok(self.metadata.raise_counter(&self.disk_key(node), version).await?)
+    }
+
+    /// Returns how full the store is. `None` if it has no quota.
+    pub async fn space(&self) -> Result<Option<StoreSpace>, StoreError> {
+        Ok(self.metadata.space().await?)
     }
 
     /// Returns the current configuration of a group. `None` if the group does not exist.
@@ -411,14 +405,6 @@ impl ClusterStore {
 
 pub(super) fn map_is_busy() -> StoreError {
     StoreError::Unavailable("the change was not applied, because the cluster map kept changing; retry".to_owned())
-}
-
-fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
-    let version = std::str::from_utf8(&found.value).ok().and_then(|text| text.parse().ok());
-    version.ok_or_else(|| StoreError::Corrupt {
-        key: found.key.clone(),
-        detail: "the disk version is not a decimal number".to_owned(),
-    })
 }
 
 pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {

@@ -10,11 +10,12 @@
 //! - [`config`] - the settings.
 //! - [`errors`] - classifies errors.
 //! - `store`: maps the trait's calls to requests.
+//! - `counter`: numbers that leave no history.
 //! - `members`: selects a member for each request and renews tokens.
 //! - `tls`: certificates.
 //! - `watch`: streams of changes.
 //!
-//! Each call is one request to one member of etcd. The request goes to the next member only if the connection attempt
+//! Each request goes to one member of etcd. It goes to the next member only if the connection attempt
 //! failed, so that nothing was sent. Nothing is cached.
 //!
 //! A watch ends if its connection breaks, if its member loses the leader, or if etcd has compacted the next change. The
@@ -26,6 +27,7 @@
 pub mod config;
 pub mod errors;
 
+mod counter;
 mod members;
 mod store;
 mod tls;

@@ -11,6 +11,9 @@
 //! This is the model of etcd's v3 API (revisions, `Txn`, `Watch`, `Lease`), so the module `etcd` implements the trait
 //! without translation. It needs the feature `etcd`. [`EmbeddedMetadata`] serves a single process.
 //!
+//! By default, etcd keeps every revision until it is full. No timer and no client request may therefore cause a
+//! transaction. A number that rises often belongs in a [counter](Metadata::raise_counter).
+//!
 //! Errors distinguish transactions that were certainly not applied ([`MetadataError::Unavailable`]) from those that may
 //! have been ([`MetadataError::Unknown`]). Replication relies on this difference: a primary must still respect a
 //! configuration that may have taken effect.
@@ -286,6 +289,22 @@ pub enum WatchError {
 /// error.
 pub type WatchStream = BoxStream<'static, Result<WatchEvent, WatchError>>;
 
+/// The size of a store, including its history, and the size at which it rejects writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreSpace {
+    /// The current size.
+    pub used_bytes: u64,
+    /// The limit.
+    pub quota_bytes: u64,
+}
+
+/// Decodes a counter that is stored as a key.
+fn counter_in(found: Option<&KeyValue>) -> Result<u64, MetadataError> {
+    let Some(found) = found else { return Ok(0) };
+    let value = std::str::from_utf8(&found.value).ok().and_then(|text| text.parse().ok());
+    value.ok_or_else(|| MetadataError::Invalid(format!("{} is not a decimal number", found.key)))
+}
+
 /// A metadata store.
 #[async_trait]
 pub trait Metadata: Send + Sync + 'static {
@@ -310,6 +329,32 @@ pub trait Metadata: Send + Sync + 'static {
 
     /// Ends a lease now and deletes its keys.
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError>;
+
+    /// Reads a counter. Returns 0 if it was never raised. Counters are named like keys.
+    async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
+        counter_in(self.get(name).await?.as_ref())
+    }
+
+    /// Raises a counter durably to `value`, unless it is at least as high. Only one process may raise a counter.
+    ///
+    /// The default uses a key, which suits a store that bounds its history. etcd does not, so every store that can wrap
+    /// etcd must forward both calls.
+    async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
+        let found = self.get(name).await?;
+        if counter_in(found.as_ref())? >= value {
+            return Ok(());
+        }
+        let unchanged = Compare::new(name, found.map_or(Revision::ABSENT, |found| found.mod_revision));
+        match self.txn(vec![unchanged], vec![Op::put(name, value.to_string())]).await? {
+            TxnOutcome::Succeeded { .. } => Ok(()),
+            TxnOutcome::Failed { .. } => Err(MetadataError::Unavailable(format!("{name} has just changed; retry"))),
+        }
+    }
+
+    /// Returns how full the store is. `None` if it has no quota.
+    async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
+        Ok(None)
+    }
 
     /// Returns an explanation if the store was restored from an older state. In that case, reads return the newest
     /// known state, and most keys cannot be changed. Only [`GuardedMetadata`] detects such a rollback.

@@ -7,8 +7,8 @@
 //! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`keeper`).
 //!    Processes that cannot reach the store take newer copies from each other (`exchange`).
 //! 2. It compares every listing with the copy. A lower revision, an older value or a lower *witness* proves a rollback.
-//!    A witness is a counter in the store. Each shard-node increments its own witness after every change that it has
-//!    seen. A witness reveals a rollback even if later writes have raised the store's revision above the revision
+//!    A witness is a counter in the store. Each shard-node has one, and several nodes increment theirs after every
+//!    change. A witness reveals a rollback even if later writes have raised the store's revision above the revision
 //!    before the rollback, or if the node was down in the meantime.
 //! 3. When a process detects a rollback, it saves its copy in the store and marks the store as rolled back (`saved`).
 //!    All processes then use the saved copy (`frozen`). Groups can fail over and nodes can start, but everything else
@@ -153,7 +153,7 @@ impl Keys {
     /// during a rollback.
     fn change(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.root)?;
-        let can_change = ["groups/", "directories/", "disks/"].iter().any(|kind| key.starts_with(kind));
+        let can_change = ["groups/", "directories/"].iter().any(|kind| key.starts_with(kind));
         can_change.then(|| format!("{}{key}", self.changes()))
     }
 
@@ -164,11 +164,8 @@ impl Keys {
     }
 
     /// Whether the node must save its copy of the metadata to disk soon after this key changes.
-    ///
-    /// False for internal keys and disk versions. An outdated disk version in the copy is harmless: if a repair puts it
-    /// back into the store, the node soon records a higher one. A node that writes does so every 500 ms.
     fn is_important(&self, key: &str) -> bool {
-        !self.is_internal(key) && !key.starts_with(&format!("{}disks/", self.root))
+        !self.is_internal(key)
     }
 
     /// Whether only this module uses the key.

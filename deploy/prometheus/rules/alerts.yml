@@ -300,6 +300,15 @@ groups:
           summary: "processes of {{ $labels.cluster }} cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
           runbook_url: docs/runbooks/metadata-unreachable.md
 
+      - alert: FulcrumMetadataFillsUp
+        expr: >-
+          max by (cluster) (fulcrum_placement_metadata_used_bytes / (fulcrum_placement_metadata_quota_bytes > 0)) > 0.5
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the etcd of {{ $labels.cluster }} has used {{ $value | humanizePercentage }} of its quota"
+          runbook_url: docs/runbooks/metadata-fills-up.md
+
       - alert: FulcrumMetadataRolledBack
         expr: max by (cluster) (fulcrum_metadata_rolled_back) > 0
         labels: { severity: page }

@@ -49,6 +49,21 @@ tests:
               summary: "no router of d responds: the cluster does not serve its clients"
               runbook_url: docs/runbooks/process-down.md
 
+  - name: fires if etcd is more than half full
+    interval: 1m
+    input_series:
+      - { series: 'fulcrum_placement_metadata_used_bytes{cluster="c",instance="n1"}', values: "40x20 60x20" }
+      - { series: 'fulcrum_placement_metadata_quota_bytes{cluster="c",instance="n1"}', values: "100x41" }
+    alert_rule_test:
+      - { eval_time: 20m, alertname: FulcrumMetadataFillsUp }
+      - eval_time: 40m
+        alertname: FulcrumMetadataFillsUp
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: the etcd of c has used 60% of its quota
+              runbook_url: docs/runbooks/metadata-fills-up.md
+
   - name: fires if replicas keep sharing a zone, but not if placement separates them
     interval: 1m
     input_series:

@@ -25,6 +25,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "invalid-aborts",
     "latency-budget-burns",
     "majority-lost",
+    "metadata-fills-up",
     "metadata-rolled-back",
     "metadata-unreachable",
     "move-stuck",

@@ -1,6 +1,7 @@
 //! Prometheus metrics of placement. The gauges are zero on all nodes except the one where placement is active.
 
 use fulcrum_cluster::placement::{Assessment, Placement};
+use fulcrum_metadata::StoreSpace;
 use fulcrum_server::metrics::{NO_LABELS, gauge};
 
 fulcrum_server::declare_metrics! {
@@ -15,6 +16,8 @@ fulcrum_server::declare_metrics! {
         rebuild_blocked: IntGauge =
             "1 while groups are under-replicated and cannot be rebuilt. The log gives the reason.",
         unbalanced: IntGauge = "1 while relocating replicas would even out the nodes or widen the spread over zones.",
+        metadata_used_bytes: IntGauge = "Size of etcd's database, including its history.",
+        metadata_quota_bytes: IntGauge = "Size at which etcd rejects writes.",
         rebuilds_done_total: IntCounterVec = "Rebuilt replicas that joined the in-sync set.",
         changes_total: IntCounterVec[change] =
             "Changes that placement made, by kind: rebuild (add a replica), rebalance (add a replica for balance), \
@@ -34,6 +37,8 @@ impl PlacementMetrics {
             &self.draining_nodes,
             &self.rebuild_blocked,
             &self.unbalanced,
+            &self.metadata_used_bytes,
+            &self.metadata_quota_bytes,
         ];
         gauges.into_iter().for_each(|gauge| gauge.set(0));
     }
@@ -49,6 +54,11 @@ impl PlacementMetrics {
         self.unbalanced.set(i64::from(placement.is_unbalanced()));
         let rebuilt = self.rebuilds_done_total.with_label_values(NO_LABELS);
         rebuilt.inc_by(placement.rebuilt().len() as u64);
+    }
+
+    pub(crate) fn measured_store(&self, space: StoreSpace) {
+        self.metadata_used_bytes.set(gauge(space.used_bytes));
+        self.metadata_quota_bytes.set(gauge(space.quota_bytes));
     }
 
     pub(crate) fn changed(&self, change: &str) {

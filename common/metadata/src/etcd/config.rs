@@ -39,6 +39,9 @@ pub struct EtcdConfig {
     /// Time limit for one call. A write that exceeds it has an unknown outcome.
     #[serde(with = "duration")]
     pub request_timeout: Duration,
+    /// The value of etcd's `--quota-backend-bytes`, for the warning that etcd fills up. Ignored if etcd reports its
+    /// quota, as version 3.6 does.
+    pub quota_bytes: u64,
 }
 
 impl Default for EtcdConfig {
@@ -54,6 +57,7 @@ impl Default for EtcdConfig {
             server_name: None,
             connect_timeout: Duration::from_secs(1),
             request_timeout: Duration::from_secs(2),
+            quota_bytes: 2 << 30,
         }
     }
 }
@@ -71,6 +75,7 @@ impl fmt::Debug for EtcdConfig {
             .field("server_name", &self.server_name)
             .field("connect_timeout", &self.connect_timeout)
             .field("request_timeout", &self.request_timeout)
+            .field("quota_bytes", &self.quota_bytes)
             .finish_non_exhaustive()
     }
 }
@@ -135,6 +140,9 @@ impl Validate for EtcdConfig {
             (Some(_), None) => return Err(invalid("etcd.password", "missing; etcd.user needs a password")),
             (None, Some(_)) => return Err(invalid("etcd.user", "missing; etcd.password needs a user")),
             _ => {}
+        }
+        if self.quota_bytes == 0 {
+            return Err(invalid("etcd.quota_bytes", "must be 1 or more"));
         }
         let times = [("etcd.connect_timeout", self.connect_timeout), ("etcd.request_timeout", self.request_timeout)];
         match times.into_iter().find(|(_, time)| time.is_zero()) {

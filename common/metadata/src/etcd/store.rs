@@ -1,13 +1,14 @@
 //! Maps the calls of the [`Metadata`] trait to etcd requests.
 
 use crate::etcd::config::EtcdConfig;
+use crate::etcd::counter::Counter;
 use crate::etcd::errors::watch_refused;
 use crate::etcd::members::{Answer, Members};
 use crate::etcd::watch;
 use crate::secret_files::warn_if_open;
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, MAX_TXN_COMPARISONS, Metadata, MetadataError, Op, Revision, TxnOutcome,
-    WatchStream, check_txn,
+    Compare, KeyValue, LeaseId, Listing, MAX_TXN_COMPARISONS, Metadata, MetadataError, Op, Revision, StoreSpace,
+    TxnOutcome, WatchStream, check_txn,
 };
 use async_trait::async_trait;
 use etcd_client::{Client, Error, GetOptions, ResponseHeader, Txn, TxnOp, WatchOptions};
@@ -154,6 +155,28 @@ impl Metadata for EtcdMetadata {
         let revision = revision(answer.header())
             .ok_or_else(|| MetadataError::Unknown("etcd's response has no revision".to_owned()))?;
         Ok(if answer.succeeded() { TxnOutcome::Succeeded { revision } } else { TxnOutcome::Failed { revision } })
+    }
+
+    async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
+        // A deposed leader of etcd still reports its leases. A linearizable read first selects a current member.
+        self.get(name).await?;
+        Counter::new(&self.members, &self.key(name)).read().await
+    }
+
+    async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
+        Counter::new(&self.members, &self.key(name)).raise(value).await
+    }
+
+    async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
+        let status = |client: Client| async move { client.maintenance_client().status().await };
+        let status = self.members.ask(status).await.of_read()?;
+        let used_bytes = u64::try_from(status.db_size()).unwrap_or(0);
+        // After this alarm, etcd rejects writes whatever its size is.
+        if status.errors().iter().any(|error| error.contains("NOSPACE")) {
+            return Ok(Some(StoreSpace { used_bytes, quota_bytes: used_bytes }));
+        }
+        let reported = u64::try_from(status.db_size_quota()).ok().filter(|quota| *quota > 0);
+        Ok(Some(StoreSpace { used_bytes, quota_bytes: reported.unwrap_or(self.config().quota_bytes) }))
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {

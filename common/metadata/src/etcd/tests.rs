@@ -112,3 +112,17 @@ async fn a_watch_reports_a_compacted_delete_at_its_first_revision() {
     assert_eq!(next(&mut changes).await, compacted);
     assert_eq!(changes.next().await, None);
 }
+
+#[tokio::test]
+async fn a_counter_only_rises_and_leaves_no_history() {
+    let Some(etcd) = Etcd::start() else { return };
+    let store = store_in(&etcd);
+    let before = store.list("").await.unwrap();
+    for (value, expected) in [(1, 1), (2, 2), (9, 9), (3, 9), (10, 10), (4_000_000_000, 4_000_000_000)] {
+        store.raise_counter("/a", value).await.unwrap();
+        assert_eq!(store.counter("/a").await, Ok(expected));
+    }
+    assert_eq!(store.counter("/b").await, Ok(0));
+    assert_eq!(store.list("").await.unwrap(), before);
+    assert_eq!(plain_client(&etcd).await.leases().await.unwrap().leases().len(), 2);
+}

@@ -4,7 +4,8 @@
 
 use super::Peer;
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
+    WatchStream,
 };
 use async_trait::async_trait;
 use fulcrum_api::entropy::random_u64;
@@ -142,6 +143,9 @@ pub(super) enum Call {
     GrantLease(Duration),
     KeepAlive(LeaseId),
     RevokeLease(LeaseId),
+    Counter(String),
+    RaiseCounter(String, u64),
+    Space,
 }
 
 pub(super) fn relayed(value: &impl Serialize) -> Relayed {
@@ -151,7 +155,7 @@ pub(super) fn relayed(value: &impl Serialize) -> Relayed {
 impl Peer {
     /// Relays one call. If the response is lost, a write has an unknown outcome.
     async fn call<T: DeserializeOwned>(mut self, call: Call) -> Result<T, MetadataError> {
-        let is_read = matches!(call, Call::Get(_) | Call::List(_));
+        let is_read = matches!(call, Call::Get(_) | Call::List(_) | Call::Counter(_) | Call::Space);
         let lost = |reason: &str| {
             let reason = format!("no response from the relay {}: {reason}", self.address);
             if is_read { MetadataError::Unavailable(reason) } else { MetadataError::Unknown(reason) }
@@ -199,6 +203,27 @@ impl Metadata for Relay {
             return self.direct.txn(compare, ops).await;
         };
         peer.call(Call::Txn(compare, ops)).await
+    }
+
+    async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.counter(name).await;
+        };
+        peer.call(Call::Counter(name.to_owned())).await
+    }
+
+    async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.raise_counter(name, value).await;
+        };
+        peer.call(Call::RaiseCounter(name.to_owned(), value)).await
+    }
+
+    async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
+        let Route::Through(peer) = self.route() else {
+            return self.direct.space().await;
+        };
+        peer.call(Call::Space).await
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {

@@ -90,6 +90,12 @@ impl MetadataPeerService {
                 ops.iter().try_for_each(|op| self.check_writable(key_of(op)))?;
                 success(store.txn(compare, ops).await?)
             }
+            Call::Counter(name) => success(self.store_for([&name])?.counter(&name).await?),
+            Call::RaiseCounter(name, value) => {
+                self.check_writable(&name)?;
+                self.store_for([&name])?.raise_counter(&name, value).await.map(success)?
+            }
+            Call::Space => success(direct.space().await?),
             Call::GrantLease(ttl) => success(self.grant_lease(ttl).await?),
             Call::KeepAlive(lease) => direct.keep_alive(self.granted(lease)?).await.map(success)?,
             Call::RevokeLease(lease) => direct.revoke_lease(self.granted(lease)?).await.map(success)?,

@@ -237,6 +237,9 @@ async fn a_node_without_a_connection_reads_and_changes_the_metadata_through_a_pe
         let put = relay.txn(Vec::new(), vec![Op::put(format!("/fulcrum/{key}"), "")]).await;
         assert!(matches!(put, Err(MetadataError::Invalid(_))), "{key}: {put:?}");
     }
+    relay.raise_counter("/fulcrum/test/counter", 7).await.unwrap();
+    assert_eq!(relay.counter("/fulcrum/test/counter").await, Ok(7));
+    assert!(relay.raise_counter("/fulcrum/other/counter", 7).await.is_err());
     let lease = store.grant_lease(LONG).await.unwrap();
     let unknown = Err(MetadataError::NoSuchLease { lease });
     assert_eq!(relay.keep_alive(lease).await, unknown);
@@ -387,6 +390,7 @@ fn encodings_match_the_golden_file() {
         .with::<crate::snapshot::MetadataSnapshot>("MetadataSnapshot")
         .with::<super::relay::Call>("Call")
         .with::<Result<crate::Listing, crate::MetadataError>>("Listing")
+        .with::<crate::StoreSpace>("StoreSpace")
         .with::<crate::TxnOutcome>("TxnOutcome")
         .with::<crate::WatchEvent>("WatchEvent")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");

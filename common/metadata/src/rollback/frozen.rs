@@ -1,8 +1,8 @@
 //! Serves the metadata while the store is rolled back. Callers see the newest metadata copy that a process has saved in
 //! the store, plus later changes.
 //!
-//! Groups must be able to fail over, and nodes must be able to start. Group configurations, claims of data directories
-//! and disk versions can therefore change. The store keeps the new values under `rollback/changes/`, and the repair
+//! Groups must be able to fail over, and nodes must be able to start. Group configurations and claims of data
+//! directories can therefore change. The store keeps the new values under `rollback/changes/`, and the repair
 //! writes them back. Everything else is frozen: the cluster map, tokens and placement.
 //!
 //! A group's configuration can change only after all members of its in-sync set have reported their copies of the

@@ -2,8 +2,8 @@
 
 use super::super::peers::Relay;
 use super::super::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
-    WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
+    WatchEvent, WatchStream,
 };
 use super::copy::StoreCopy;
 use super::frozen::Rollback;
@@ -155,6 +155,14 @@ impl GuardState {
                 Checked::Current(_) => Ok(None),
                 Checked::RolledBack(rollback) => Ok(Some(rollback)),
             },
+        }
+    }
+
+    /// Returns the store, unless it belongs to another cluster. Counters stay usable during a rollback.
+    async fn own_store(&self) -> Result<&Relay, MetadataError> {
+        match self.rollback().await? {
+            Some(other) if other.is_other_cluster => Err(MetadataError::RolledBack(other.explain())),
+            _ => Ok(&self.store),
         }
     }
 
@@ -316,8 +324,7 @@ impl GuardState {
     /// Adds a value that was written during a rollback to this process's copy of the metadata.
     fn learn_change(&self, found: &KeyValue) {
         let mut memory = self.memory.lock();
-        if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) && self.keys.is_important(&found.key)
-        {
+        if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) {
             self.note_change(&mut memory);
         }
     }
@@ -478,6 +485,18 @@ impl Metadata for GuardedMetadata {
             shared.claim.lock().wrote(claimed, revision);
         }
         Ok(outcome)
+    }
+
+    async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
+        self.shared.own_store().await?.counter(name).await
+    }
+
+    async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
+        self.shared.own_store().await?.raise_counter(name, value).await
+    }
+
+    async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
+        self.shared.store.space().await
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {

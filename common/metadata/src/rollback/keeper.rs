@@ -1,8 +1,9 @@
 //! Writes a shard-node's copy of the metadata to its disk, and increments the node's witness counter in the store.
 
-use super::super::{Metadata, MetadataError, Op, TxnOutcome};
+use super::super::{Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::guard::GuardState;
 use super::{count, file};
+use fulcrum_api::entropy::random_u64;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -12,6 +13,14 @@ use tokio_util::task::AbortOnDropHandle;
 const SAVE_PAUSE: Duration = Duration::from_millis(50);
 /// Time from a change to the increment of the witness. After a slow increment, it is ten times as long as that took.
 const WITNESS_PAUSE: Duration = Duration::from_millis(200);
+/// A node does not increment its witness for a change that this many others have witnessed. Each increment stays in
+/// the history of the store, so their number must not grow with the cluster.
+const WITNESSES_PER_CHANGE: usize = 5;
+/// A node with an older witness increments it in any case. The others could all lose their disks with the store.
+const WITNESS_AGE_MAX: Duration = Duration::from_secs(3600);
+/// Range of the random delay of an increment, for each node beyond [`WITNESSES_PER_CHANGE`].
+const SPREAD_PER_NODE_MS: u64 = 100;
+const SPREAD_MAX_MS: u64 = 10_000;
 
 /// Owns the background task.
 pub(super) struct Keeper {
@@ -50,16 +59,42 @@ async fn keep_copy(shared: &Arc<GuardState>) {
 
 async fn keep_witness(shared: &GuardState) {
     let mut pause = WITNESS_PAUSE;
+    let mut incremented: Option<Instant> = None;
     loop {
         shared.changed.notified().await;
-        sleep(pause).await;
+        let seen = shared.memory.lock().copy.revision;
+        sleep(pause + random_delay(shared)).await;
+
+        let is_recent = incremented.is_some_and(|at| at.elapsed() < WITNESS_AGE_MAX);
+        if is_recent && witnesses_after(shared, seen) >= WITNESSES_PER_CHANGE {
+            // The copy on disk must contain these witnesses. A store that lacks the change has older ones.
+            shared.memory.lock().is_unsaved = true;
+            shared.unsaved.notify_one();
+            continue;
+        }
+
         let begun = Instant::now();
-        if let Err(error) = write_witness(shared).await {
-            tracing::debug!(%error, "cannot write this node's witness; retrying");
-            shared.changed.notify_one();
+        match write_witness(shared).await {
+            Ok(()) => incremented = Some(begun),
+            Err(error) => {
+                tracing::debug!(%error, "cannot write this node's witness; retrying");
+                shared.changed.notify_one();
+            }
         }
         pause = WITNESS_PAUSE.max(begun.elapsed() * 10);
     }
+}
+
+/// Number of witnesses that were incremented after this revision.
+fn witnesses_after(shared: &GuardState, revision: Revision) -> usize {
+    let prefix = shared.keys.witnesses();
+    shared.memory.lock().copy.with_prefix(&prefix).filter(|witness| witness.mod_revision > revision).count()
+}
+
+/// Spreads the increments of a large cluster over time, so that the later nodes see those of the earlier ones.
+fn random_delay(shared: &GuardState) -> Duration {
+    let spare = witnesses_after(shared, Revision::ABSENT).saturating_sub(WITNESSES_PER_CHANGE) as u64;
+    Duration::from_millis(random_u64() % (spare * SPREAD_PER_NODE_MS).clamp(1, SPREAD_MAX_MS))
 }
 
 /// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every

@@ -434,19 +434,32 @@ async fn keys_of_an_earlier_rollback_have_no_effect() {
     assert_eq!(metadata.list(&keys.rollback()).await.unwrap().entries, []);
 }
 
-#[tokio::test]
-async fn disk_versions_cause_no_further_writes() {
-    let (directory, data_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+#[tokio::test(start_paused = true)]
+async fn a_few_nodes_witness_a_change_and_all_detect_its_loss() {
+    let directory = tempfile::tempdir().unwrap();
     let metadata = open(directory.path());
-    let node = Node::start(&metadata, NODE, data_dir.path()).await;
-    kept(&metadata, data_dir.path()).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    let before = metadata.list("/").await.unwrap().revision;
-    for version in 1..=5 {
-        node.store.record_disk_version(NODE, version).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    let data_dirs: Vec<TempDir> = (0..20).map(|_| tempfile::tempdir().unwrap()).collect();
+    let mut nodes = Vec::new();
+    for (id, data_dir) in (1..).zip(&data_dirs) {
+        nodes.push(Node::start(&metadata, NodeId(id), data_dir.path()).await);
     }
-    assert_eq!(metadata.list("/").await.unwrap().revision.0, before.0 + 5);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let old = snapshot(directory.path());
+    let before = metadata.list("/").await.unwrap().revision;
+
+    nodes[0].store.record_verified_backup(1).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let writes = metadata.list("/").await.unwrap().revision.0 - before.0;
+    assert!((6..=10).contains(&writes), "{writes} writes");
+
+    // Other applications have raised the revision of the restored store, so only witnesses reveal the rollback.
+    let keys = Keys::of(&cluster());
+    let restored = Listing { revision: Revision(1000), ..open(old.path()).list(&keys.root).await.unwrap() };
+    for (id, data_dir) in (1..).zip(&data_dirs) {
+        let guarded = GuardedMetadata::of_node(Arc::new(metadata.clone()), &cluster(), NodeId(id), data_dir.path());
+        let known = guarded.shared.memory.lock().clone();
+        assert!(guarded.shared.proof(&known, &restored).is_some(), "n{id}");
+    }
 }
 
 #[tokio::test]

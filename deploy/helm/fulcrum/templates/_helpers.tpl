@@ -122,7 +122,9 @@ labels:
 - {name: FULCRUM__TELEMETRY__OTLP_ENDPOINT, value: {{ . | quote }}}
 - {name: FULCRUM__TELEMETRY__TRACE_RATIO, value: {{ $.root.Values.traces.ratio | quote }}}
 {{- end }}
-{{- if not .root.Values.etcd.enabled }}
+{{- if .root.Values.etcd.enabled }}
+- {name: FULCRUM__ETCD__QUOTA_BYTES, value: {{ .root.Values.etcd.quotaBytes | int64 | quote }}}
+{{- else }}
 {{- with .root.Values.externalEtcd }}
 {{- with .prefix }}
 - {name: FULCRUM__ETCD__PREFIX, value: {{ . | quote }}}

@@ -148,3 +148,28 @@ async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
     assert_eq!((get(&world, "old"), get(&world, "late")), ("2".into(), "2".into()));
     repair(&mut world).await;
 }
+
+#[tokio::test]
+async fn writes_raise_the_disk_version_and_leave_no_history_in_etcd() {
+    let Some(mut world) = World::new() else { return };
+    world.start(1);
+    world.wait_for_nodes().await;
+    world.ok(&["keyspace", "create", "only", "--groups", "1", "--replication-factor", "1"]);
+    let etcd = world.metadata();
+    let instance = etcd.get("/fulcrum/test/founding").await.unwrap().unwrap().value;
+    let counter = format!("/fulcrum/test/disks/1/{}", String::from_utf8_lossy(&instance));
+
+    // The disk version at the last change of a key, and the revision of that change.
+    let mut quiet_since = (0, None);
+    eventually!("the disk version rises three times within one revision", {
+        put(&world, "only", "1");
+        let version = etcd.counter(&counter).await.unwrap();
+        let revision = Some(etcd.list("/").await.unwrap().revision);
+        if revision != quiet_since.1 {
+            quiet_since = (version, revision);
+        }
+        version >= quiet_since.0 + 3
+    });
+    let space = &world.ok(&["status"])["metadata_space"];
+    assert!(space["free_bytes"].as_u64() < space["size_bytes"].as_u64(), "{space}");
+}

@@ -1,0 +1,71 @@
+//! Counters that leave no history in etcd.
+//!
+//! Every put adds a revision, which etcd keeps until an operator compacts it. Leases are replicated and durable like
+//! keys, but have no history. A counter is therefore stored in the duration of a lease without keys: [`BASE_SECONDS`]
+//! plus its value.
+//!
+//! The duration of a lease cannot change. A counter has two leases and replaces the lower one, so an interrupted change
+//! keeps the previous value. Their ids are fixed, because etcd's leader can remember a revoked id until it would expire.
+
+use crate::etcd::members::Members;
+use crate::{LeaseId, MetadataError};
+use etcd_client::{Client, LeaseGrantOptions};
+use ring::digest::{SHA256, digest};
+
+/// How long a counter lasts at least after its last change: 10 years.
+const BASE_SECONDS: u64 = 10 * 365 * 24 * 3600;
+/// The highest value. etcd cannot represent an expiry after the year 2262. Two increments per second last 63 years.
+const VALUE_MAX: u64 = 4_000_000_000;
+
+pub(super) struct Counter<'a> {
+    members: &'a Members,
+    leases: [i64; 2],
+}
+
+impl<'a> Counter<'a> {
+    /// Derives the lease ids with a cryptographic hash, so that no caller can select a lease of another application.
+    pub(super) fn new(members: &'a Members, name: &[u8]) -> Self {
+        let hash = digest(&SHA256, name);
+        let bits = hash.as_ref().iter().take(8).fold(0, |bits, byte| (bits << 8) | i64::from(*byte));
+        let id = (bits & i64::MAX).max(2);
+        Self { members, leases: [id, id ^ 1] }
+    }
+
+    pub(super) async fn read(&self) -> Result<u64, MetadataError> {
+        let (first, second) = self.values().await?;
+        Ok(first.max(second).unwrap_or(0))
+    }
+
+    pub(super) async fn raise(&self, value: u64) -> Result<(), MetadataError> {
+        if value > VALUE_MAX {
+            return Err(MetadataError::Invalid(format!("a counter cannot exceed {VALUE_MAX}")));
+        }
+        let (first, second) = self.values().await?;
+        if first.max(second).unwrap_or(0) >= value {
+            return Ok(());
+        }
+
+        let lower = self.leases[usize::from(second < first)];
+        if first.min(second).is_some() {
+            let revoke = |client: Client| async move { client.lease_client().revoke(lower).await };
+            self.members.ask(revoke).await.of_write(&[LeaseId(lower.unsigned_abs())])?;
+        }
+
+        let seconds = (BASE_SECONDS + value).cast_signed();
+        let grant = |client: Client| async move {
+            client.lease_client().grant(seconds, Some(LeaseGrantOptions::new().with_id(lower))).await
+        };
+        self.members.ask(grant).await.of_write(&[]).map(drop)
+    }
+
+    async fn values(&self) -> Result<(Option<u64>, Option<u64>), MetadataError> {
+        tokio::try_join!(self.value_of(self.leases[0]), self.value_of(self.leases[1]))
+    }
+
+    /// Returns `None` if the lease does not exist. etcd then reports a duration of 0.
+    async fn value_of(&self, lease: i64) -> Result<Option<u64>, MetadataError> {
+        let read = |client: Client| async move { client.lease_client().time_to_live(lease, None).await };
+        let granted = self.members.ask(read).await.of_read()?.granted_ttl();
+        Ok(u64::try_from(granted).ok().and_then(|seconds| seconds.checked_sub(BASE_SECONDS)))
+    }
+}
