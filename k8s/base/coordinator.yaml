@@ -186,6 +186,8 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.namespace
+        - name: FULCRUM__ETCD__QUOTA_BYTES
+          value: '2147483648'
         ports:
         - name: grpc
           containerPort: 7450

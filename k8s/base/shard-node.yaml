@@ -195,12 +195,18 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: spec.nodeName
+        - name: FULCRUM__SHARD_NODE__MACHINE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
         - name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER
           value: 3s
         - name: POD_NAMESPACE
           valueFrom:
             fieldRef:
               fieldPath: metadata.namespace
+        - name: FULCRUM__ETCD__QUOTA_BYTES
+          value: '2147483648'
         ports:
         - name: grpc
           containerPort: 7401

@@ -120,8 +120,8 @@ mod testing {
     /// A keyspace with two groups.
     pub(super) fn keyspace() -> Arc<Keyspace> {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-        let address = "127.0.0.1:1".into();
-        map.set_node(NodeId(1), NodeInfo { address, zone: None });
+        let address = "127.0.0.1:1";
+        map.set_node(NodeId(1), NodeInfo::new(address));
         let options = KeyspaceOptions { groups: 2, ..KeyspaceOptions::of(Mode::Sync, 1) };
         map.add_keyspace("k", options).unwrap();
         map.keyspace_by_name("k").unwrap().clone()

@@ -177,8 +177,8 @@ mod tests {
         let id = ClusterId::new("test").unwrap();
         let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(SystemClock));
         let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
-        let address = "127.0.0.1:1".into();
-        let node = NodeInfo { address, zone: None };
+        let address = "127.0.0.1:1";
+        let node = NodeInfo::new(address);
         let ttl = Duration::from_secs(60);
         store.register_node(NodeId(1), node, ttl).await.unwrap();
         let options = KeyspaceOptions::of(Mode::Sync, 1);

@@ -50,12 +50,13 @@ impl AdminService {
         let node = NodeId(request.node);
         let view = self.store.placement_view().await.map_err(store_error)?;
         let others = view.cluster_state.nodes.iter().filter(|(id, n)| **id != node && n.alive && !n.draining);
-        let (others, wanted) = (others.count(), assess(&view.cluster_state).wanted);
+        let others = view.cluster_state.machines(others.map(|(id, _)| *id));
+        let wanted = assess(&view.cluster_state).wanted;
         // The drain of a dead node only gives it up. Its groups may need that to accept writes on fewer nodes.
         if !request.abort && others < wanted && view.cluster_state.is_alive(node) {
             return Err(invalid(format!(
                 "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
-                 but the cluster has only {others}; start more nodes"
+                 on different machines, but the cluster has only {others}; start more nodes"
             )));
         }
         self.store.set_drained(node, !request.abort).await.map_err(store_error)?;
@@ -109,6 +110,7 @@ fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Place
         under_replicated: found.under_replicated.iter().map(|group| group.0).collect(),
         rebuilds: rebuilds.collect(),
         narrow: found.narrow.iter().map(|group| group.0).collect(),
+        sharing_machine: found.sharing_machine.iter().map(|group| group.0).collect(),
         zones: count(found.zones),
         wanted: count(found.wanted),
         draining: draining.collect(),

@@ -38,6 +38,7 @@ pub(crate) fn status(caller: &Caller, map: &ClusterMap, response: &mut v1::Statu
         return;
     };
     placement.under_replicated.retain(|group| seen(*group));
+    placement.sharing_machine.retain(|group| seen(*group));
     placement.narrow.retain(|group| seen(*group));
     placement.rebuilds.retain(|rebuild| seen(rebuild.group));
 }

@@ -1,12 +1,13 @@
 //! Settings of a shard-node, from `shard_node.toml`, `FULCRUM__...` variables and flags.
 //!
 //! A node runs only one event loop, on one thread, because several loops would compete for the lock of the node's
-//! journal (its write-ahead log). To use more cores, run more nodes.
+//! journal (its write-ahead log). To use more cores, run more nodes (`nodes_per_machine`).
 
 use crate::inbox::Bounds;
 use crate::memory::{MEMORY_MIN, MemoryShares, default_memory};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use fulcrum_cluster::ClusterId;
+use fulcrum_cluster::limits::MAX_LOCATION_BYTES;
 use fulcrum_replication::SlowLimits;
 use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::config::check_ports;
@@ -40,8 +41,16 @@ pub struct ShardNodeConfig {
     pub data_dir: PathBuf,
     /// Failure zone of the node. Replicas of one group are placed in different zones.
     pub zone: Option<String>,
+    /// Name of the machine. Placement keeps the replicas of a group on different machines. Default: the host name if
+    /// `nodes_per_machine` is above 1. Otherwise the node counts as a machine of its own.
+    pub machine: Option<String>,
+    /// Number of nodes that run on this machine with these settings, each with its own `index`.
+    pub nodes_per_machine: u16,
+    /// Position of this node on its machine, from 0. It is added to `node` and to all ports. Above 0, `-INDEX` is
+    /// appended to `data_dir`.
+    pub index: u16,
     /// Memory for caches, logs and recent changes, at least 32 MiB. Default: a quarter of the memory of the machine or
-    /// container. The process needs up to a quarter more, plus 64 MiB. Set it if several nodes share a machine.
+    /// container, divided by `nodes_per_machine`. The process needs up to a quarter more, plus 64 MiB.
     pub memory: Option<ByteSize>,
     /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
     /// use it with data that matters.
@@ -146,6 +155,9 @@ impl Default for ShardNodeConfig {
             metrics_listen: None,
             data_dir: PathBuf::from("data/shard-node"),
             zone: None,
+            machine: None,
+            nodes_per_machine: 1,
+            index: 0,
             memory: None,
             failpoints: None,
             limits: LimitsConfig::default(),
@@ -214,7 +226,7 @@ impl ShardNodeConfig {
     }
 
     pub(crate) fn memory_shares(&self) -> MemoryShares {
-        MemoryShares::of(self.memory.unwrap_or_else(|| default_memory(1)))
+        MemoryShares::of(self.memory.unwrap_or_else(|| default_memory(self.nodes_per_machine.into())))
     }
 
     pub(crate) fn bounds(&self) -> Bounds {
@@ -247,6 +259,9 @@ impl Validate for ShardNodeConfig {
                 self.listen
             );
             return Err(invalid("listen", reason));
+        }
+        if self.machine.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_LOCATION_BYTES) {
+            return Err(invalid("machine", format!("must have 1 to {MAX_LOCATION_BYTES} bytes")));
         }
         check_setting(self.memory, MEMORY_MIN)?;
         self.limits.validate()?;

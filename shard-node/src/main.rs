@@ -30,14 +30,14 @@ fn main() -> ExitCode {
 /// Returns the telemetry settings. Traces name a node by its number, unless the settings give another name.
 fn telemetry(settings: &ShardNodeSettings) -> TelemetryConfig {
     let mut telemetry = settings.telemetry.clone();
-    telemetry.instance.get_or_insert_with(|| settings.shard_node.node().to_string());
+    telemetry.instance = telemetry.instance.or_else(|| Some(settings.shard_node().ok()?.node().to_string()));
     telemetry
 }
 
 /// Serves until a signal stops the process or the node cannot continue. While etcd is down, a node starts from its last
 /// copy of the metadata. Without a copy, it opens its port and reports that it is not ready.
 async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), ExitReason> {
-    let shard_node = settings.shard_node();
+    let shard_node = settings.shard_node()?;
     let etcd = settings.etcd;
     tracing::info!(cluster = %shard_node.cluster_id, etcd = %etcd.shown(), "using etcd as the metadata store");
     let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);

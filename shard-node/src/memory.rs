@@ -14,7 +14,7 @@ const DEFAULT_SHARE: u64 = 4;
 /// Upper limit for the changes between two checkpoints. A restart replays up to four times this amount.
 const CHECKPOINT_MAX: u64 = 64 * MIB;
 
-/// Default of the setting `memory` for each of `nodes` nodes in this process.
+/// Default of the setting `memory` for each of `nodes` nodes on this machine.
 #[must_use]
 pub fn default_memory(nodes: u64) -> ByteSize {
     ByteSize(available() / DEFAULT_SHARE / nodes.max(1)).max(MEMORY_MIN)

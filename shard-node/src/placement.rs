@@ -225,7 +225,7 @@ fn log_blocked(blocked: &RebuildBlocked) {
             tracing::warn!(
                 gone,
                 of,
-                "rebuilds paused: at least half of the nodes have no lease; restart them, start new nodes, or give \
+                "rebuilds paused: at least half of the machines are down; restart them, start new nodes, or give \
                  them up with `fulcrum node drain`"
             );
         }
@@ -233,7 +233,8 @@ fn log_blocked(blocked: &RebuildBlocked) {
             let groups: Vec<String> = groups.iter().map(GroupId::to_string).collect();
             tracing::warn!(
                 groups = groups.join(" "),
-                "cannot rebuild under-replicated groups because no live node can take another replica; add nodes"
+                "cannot rebuild under-replicated groups because no live node can take another replica; add nodes on \
+                 other machines"
             );
         }
         RebuildBlocked::OnlyCopies { nodes } => {

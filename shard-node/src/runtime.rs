@@ -261,6 +261,7 @@ pub(crate) async fn start(
         info: NodeInfo {
             address: config.advertise.clone().unwrap_or_else(|| address.to_string()),
             zone: config.zone.clone(),
+            machine: config.machine.clone(),
         },
         lease: config.times.node_lease,
         deadline: config.times.metadata_deadline,

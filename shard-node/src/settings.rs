@@ -33,6 +33,12 @@ pub struct ShardNodeArguments {
     /// Failure zone of this node; the replicas of a group are placed in different zones
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
+    /// Machine of this node; the replicas of a group are placed on different machines
+    #[arg(long, value_name = "NAME")]
+    pub machine: Option<String>,
+    /// Position among the nodes that share a settings file, from 0; selects the node number, ports and data directory
+    #[arg(long, value_name = "N")]
+    pub index: Option<u16>,
     /// Arguments that all processes have.
     #[command(flatten)]
     pub common: CommonArgs,
@@ -49,6 +55,8 @@ impl ShardNodeArguments {
             .set("shard_node.listen", self.listen)
             .set("shard_node.advertise", self.advertise.as_ref())
             .set("shard_node.zone", self.zone.as_ref())
+            .set("shard_node.machine", self.machine.as_ref())
+            .set("shard_node.index", self.index)
     }
 }
 
@@ -90,18 +98,57 @@ impl Validate for ShardNodeSettings {
         }
         self.auth.validate()?;
         self.tls.validate()?;
-        in_section("shard_node", self.shard_node().validate())?;
+        in_section("shard_node", self.shard_node()?.validate())?;
         self.etcd.validate()?;
         self.telemetry.validate()
     }
 }
 
 impl ShardNodeSettings {
-    /// Returns the `shard_node` section, with the shared sections `tls` and `auth` copied into it.
-    #[must_use]
-    pub fn shard_node(&self) -> ShardNodeConfig {
-        ShardNodeConfig { tls: self.tls.clone(), auth: self.auth.clone(), ..self.shard_node.clone() }
+    /// Returns the `shard_node` section for this process's `index`, with the shared sections `tls` and `auth`.
+    pub fn shard_node(&self) -> Result<ShardNodeConfig, ConfigError> {
+        let mut config = ShardNodeConfig { tls: self.tls.clone(), auth: self.auth.clone(), ..self.shard_node.clone() };
+        if config.index >= config.nodes_per_machine {
+            let reason = format!("must be above the index of this node, which is {}", config.index);
+            return Err(invalid("shard_node.nodes_per_machine", reason));
+        }
+        if config.nodes_per_machine > 1 && config.machine.is_none() {
+            config.machine = Some(host_name()?);
+        }
+        let reason = "cannot be applied; use lower ports, a port in advertise, and a data_dir that ends with a name";
+        with_index(config).ok_or_else(|| invalid("shard_node.index", reason))
     }
+}
+
+fn host_name() -> Result<String, ConfigError> {
+    match std::fs::read_to_string("/proc/sys/kernel/hostname") {
+        Ok(name) => Ok(name.trim().to_owned()),
+        Err(error) => Err(invalid("shard_node.machine", format!("cannot read the host name ({error}); set a name"))),
+    }
+}
+
+/// Gives a node its own number, ports and data directory. The first node keeps the configured ones, so that more nodes
+/// can join it later.
+fn with_index(mut config: ShardNodeConfig) -> Option<ShardNodeConfig> {
+    let index = config.index;
+    if index == 0 {
+        return Some(config);
+    }
+    config.node = config.node.checked_add(index.into())?;
+
+    let addresses = config.metrics_listen.iter_mut().chain([&mut config.listen]);
+    for address in addresses.filter(|address| address.port() != 0) {
+        address.set_port(address.port().checked_add(index)?);
+    }
+    if let Some(advertise) = &mut config.advertise {
+        let (host, port) = advertise.rsplit_once(':')?;
+        *advertise = format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(index)?);
+    }
+
+    let mut name = config.data_dir.file_name()?.to_owned();
+    name.push(format!("-{index}"));
+    config.data_dir.set_file_name(name);
+    Some(config)
 }
 
 #[cfg(test)]
@@ -144,7 +191,7 @@ mod tests {
         let listens = |flags: &[&[&str]], file: &str| node(file, &[], &flags.concat());
         assert!(listens(&[&everywhere], "").unwrap_err().contains("shard_node.listen"));
         let settings = listens(&[&everywhere, &encrypted], "").unwrap();
-        assert!(settings.shard_node().tls.is_on());
+        assert!(settings.shard_node().unwrap().tls.is_on());
         let probed = ["--metrics-listen", "0.0.0.0:2"];
         let refused = listens(&[&everywhere, &encrypted, &probed], "").unwrap_err();
         assert!(
@@ -178,5 +225,24 @@ mod tests {
     #[test]
     fn the_command_line_definition_is_valid() {
         <ShardNodeArguments as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
+    fn nodes_with_one_settings_file_share_only_their_machine() {
+        let file = "[shard_node]\nnode = 100\nnodes_per_machine = 3\ndata_dir = '/data/node/'\n\
+                    advertise = 'a:8000'\nmetrics_listen = '127.0.0.1:9401'";
+        let at = |index| node(file, &[], &["--index", index, "--machine", "m"]);
+        let describe = |index| {
+            let ShardNodeConfig { node, listen, advertise, metrics_listen, data_dir, .. } =
+                at(index).unwrap().shard_node().unwrap();
+            format!("{node} {listen} {} {} {}", advertise.unwrap(), metrics_listen.unwrap(), data_dir.display())
+        };
+        assert_eq!(describe("0"), "100 127.0.0.1:7401 a:8000 127.0.0.1:9401 /data/node/");
+        assert_eq!(describe("2"), "102 127.0.0.1:7403 a:8002 127.0.0.1:9403 /data/node-2");
+        assert!(at("3").unwrap_err().contains("nodes_per_machine"));
+
+        let machine = |file| node(file, &[], &["--node", "1"]).ok()?.shard_node().unwrap().machine;
+        assert_eq!(machine(file), host_name().ok());
+        assert_eq!(machine(""), None);
     }
 }

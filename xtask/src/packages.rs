@@ -108,8 +108,10 @@ fn lay_out(tree: &Path, programs: &Path) -> Result<()> {
     let unit = sources.join("fulcrum.service");
     let unit = std::fs::read_to_string(&unit).with_context(|| format!("cannot read {}", unit.display()))?;
     for service in SERVICES {
-        let path = format!("lib/systemd/system/fulcrum-{service}.service");
-        write(&tree.join(path), &unit.replace("@SERVICE@", service))?;
+        // A machine runs several shard-nodes, so their unit is a template.
+        let (suffix, arguments) = if service == "shard-node" { ("@", " --index %i") } else { ("", "") };
+        let path = format!("lib/systemd/system/fulcrum-{service}{suffix}.service");
+        write(&tree.join(path), &unit.replace("@SERVICE@", service).replace("@ARGUMENTS@", arguments))?;
         let settings = format!("{service}.toml");
         copy(&sources.join(&settings), &tree.join("etc/fulcrum").join(&settings))?;
     }

@@ -27,6 +27,9 @@ pub enum NodeCommand {
     CanStop {
         /// The node, for example n2 [default: each node, one at a time]
         node: Option<String>,
+        /// Check that all nodes of this machine can stop together
+        #[arg(long, value_name = "NAME", conflicts_with = "node")]
+        machine: Option<String>,
     },
     /// Remove a node from the cluster map. The node must be drained and stopped
     #[command(after_help = "Example:\n  fulcrum node remove n2")]

@@ -41,6 +41,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
         text.push_str("\n\n");
     }
     text.push_str(&nodes(status, paint));
+    text.push_str(&machines(status, paint));
     if status.groups.is_empty() {
         return text + "\nno groups; create a keyspace with `fulcrum keyspace create NAME`\n";
     }
@@ -82,6 +83,25 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
         ]);
     }
     table.render(paint)
+}
+
+/// Table of the machines with their nodes. Empty if no node names its machine.
+fn machines(status: &ClusterStatus, paint: Paint) -> String {
+    let mut machines: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    for node in &status.nodes {
+        if let Some(machine) = &node.machine {
+            machines.entry(machine).or_default().push(node.id);
+        }
+    }
+    if machines.is_empty() {
+        return String::new();
+    }
+
+    let mut table = Table::new(&["machine", "nodes"]);
+    for (machine, nodes) in machines {
+        table.row([machine.to_owned(), names('n', &nodes)]);
+    }
+    format!("\n{}", table.render(paint))
 }
 
 /// Total data size of a node's replicas. Includes only keyspaces that the caller may see.
@@ -155,6 +175,9 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
         let (zones, wanted) =
             (number_of(placement.zones.into(), "zone"), number_of(placement.wanted.into(), "replica"));
         lines.push(format!("only {zones} for {wanted}: some replicas of a group share a zone"));
+    }
+    if !placement.sharing_machine.is_empty() {
+        lines.push(paint.red(&format!("replicas share a machine: {}", names('g', &placement.sharing_machine))));
     }
     if !placement.narrow.is_empty() {
         lines.push(format!("could use more zones: {}", names('g', &placement.narrow)));

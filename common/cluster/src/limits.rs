@@ -60,7 +60,7 @@ pub const MAX_CLUSTER_GROUPS: usize = 10_000;
 pub const MAX_KEYSPACES: usize = 4_000;
 /// Maximum number of nodes of a cluster, alive or not.
 pub const MAX_NODES: usize = 1_000;
-/// Maximum length of a node's address, and of its zone, in bytes. One metadata value lists all nodes.
+/// Maximum length of a node's address, zone and machine, in bytes each. One metadata value lists all nodes.
 pub const MAX_LOCATION_BYTES: usize = 300;
 /// Maximum length of the name of a keyspace or cluster, in bytes.
 pub const MAX_NAME_BYTES: usize = 63;

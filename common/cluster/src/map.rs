@@ -13,7 +13,7 @@ pub use scaling::ScaleRequest;
 
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_NODES};
-use crate::placement::{Load, place};
+use crate::placement::{Load, count_machines, place};
 use crate::ring::propose_slots;
 use crate::slot_table::SlotTable;
 use fulcrum_types::{
@@ -60,7 +60,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// The address and zone of a node.
+/// The address and the location of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeInfo {
@@ -68,13 +68,16 @@ pub struct NodeInfo {
     pub address: String,
     /// The failure zone. Replicas of a group are placed in different zones if possible.
     pub zone: Option<String>,
+    /// The machine. Replicas of a group are placed on different machines. `None` counts as a machine of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
 }
 
 impl NodeInfo {
-    /// A node without a zone.
+    /// A node without a zone and a machine.
     #[must_use]
     pub fn new(address: impl Into<String>) -> Self {
-        Self { address: address.into(), zone: None }
+        Self { address: address.into(), zone: None, machine: None }
     }
 }
 
@@ -155,13 +158,13 @@ pub enum MapError {
     },
     /// There are fewer nodes than replicas.
     #[error(
-        "replication_factor = {replication_factor} needs that many nodes, but only {nodes} are registered and \
-         not drained; nothing was changed; start more nodes or use fewer replicas"
+        "replication_factor = {replication_factor} needs that many nodes on different machines, but only {nodes} are \
+         registered and not drained; nothing was changed; start more nodes or use fewer replicas"
     )]
     TooFewNodes {
         /// The requested number of replicas.
         replication_factor: u32,
-        /// The number of registered nodes that are not drained.
+        /// The number of machines with registered nodes that are not drained.
         nodes: usize,
     },
     /// No node is in the `primary_zone` of a keyspace.
@@ -174,13 +177,13 @@ pub enum MapError {
     },
     /// Too few nodes are running for the new groups of a scale.
     #[error(
-        "each new group needs {replication_factor} nodes, but only {nodes} are running and not drained; nothing was \
-         changed; start more nodes (see `fulcrum status`)"
+        "each new group needs {replication_factor} nodes on different machines, but only {nodes} are running and not \
+         drained; nothing was changed; start more nodes (see `fulcrum status`)"
     )]
     TooFewLiveNodes {
         /// The number of replicas per group.
         replication_factor: u32,
-        /// The number of nodes that have a lease and are not drained.
+        /// The number of machines with nodes that have a lease and are not drained.
         nodes: usize,
     },
     /// A scale is in progress.
@@ -379,6 +382,13 @@ impl ClusterMap {
         self.nodes.get(&node)?.zone.as_deref()
     }
 
+    /// Returns the number of machines that have a node outside `excluded`.
+    #[must_use]
+    pub fn machines_without(&self, excluded: &BTreeSet<NodeId>) -> usize {
+        let nodes = self.nodes.iter().filter(|(id, _)| !excluded.contains(id));
+        count_machines(nodes.map(|(_, info)| info.machine.as_deref()))
+    }
+
     /// Returns an error if the options have a primary zone that no registered node is in.
     pub fn check_primary_zone(&self, options: &KeyspaceOptions) -> Result<(), MapError> {
         let zones: BTreeSet<&str> = self.nodes.values().filter_map(|info| info.zone.as_deref()).collect();
@@ -419,10 +429,10 @@ impl ClusterMap {
         self.nodes.insert(id, info.clone()) != Some(info)
     }
 
-    /// Returns an error if the node's address or zone is too long, or if the node is new and the map is full.
+    /// Returns an error if the node's address, zone or machine is too long, or if the node is new and the map is full.
     pub fn check_node(&self, id: NodeId, info: &NodeInfo) -> Result<(), MapError> {
-        if info.address.len().max(info.zone.as_ref().map_or(0, String::len)) > MAX_LOCATION_BYTES {
-            let reason = format!("the address and the zone of a node can have at most {MAX_LOCATION_BYTES} bytes each");
+        if info.zone.iter().chain(&info.machine).chain([&info.address]).any(|text| text.len() > MAX_LOCATION_BYTES) {
+            let reason = format!("a node's address, zone and machine can have at most {MAX_LOCATION_BYTES} bytes each");
             return Err(MapError::Unstorable(reason));
         }
         if self.nodes.len() < MAX_NODES || self.nodes.contains_key(&id) {
@@ -512,7 +522,7 @@ impl ClusterMap {
         let (replication_factor, primary_zone) = (options.replication_factor, options.primary_zone.as_deref());
         let groups: Vec<GroupId> = (self.next_group.0..).take(count).map(GroupId).collect();
         let mut loads = self.loads(unfit);
-        let nodes = loads.len();
+        let nodes = self.machines_without(&unfit.drained);
         let too_few = || MapError::TooFewNodes { replication_factor, nodes };
         let mut placed = Vec::with_capacity(count);
         for group in &groups {
@@ -630,7 +640,15 @@ impl ClusterMap {
             .iter()
             .filter(|(id, _)| !unfit.drained.contains(id))
             .map(|(id, info)| {
-                (*id, Load { zone: info.zone.clone(), unfit: unfit.dead.contains(id), ..Load::default() })
+                (
+                    *id,
+                    Load {
+                        zone: info.zone.clone(),
+                        machine: info.machine.clone(),
+                        unfit: unfit.dead.contains(id),
+                        ..Load::default()
+                    },
+                )
             })
             .collect();
         for (_, group) in self.groups.iter().filter(|(id, _)| !self.is_retired(**id)) {

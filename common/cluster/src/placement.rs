@@ -3,6 +3,8 @@
 //!
 //! # Guarantees
 //! - A group that has permanently lost replicas gets new ones on live nodes, spread over as many zones as possible.
+//! - No two replicas of a group are placed on one machine, except a replica and its replacement. If nodes come to share
+//!   a machine, their replicas count as one, and the group gets a new replica elsewhere.
 //! - Replicas and primaries are spread over the nodes by number, size and load. A new node receives its share.
 //! - No change loses a committed write that a live node has. No change triggers an endless series of further changes.
 //! - In a healthy, balanced cluster nothing moves.
@@ -22,7 +24,7 @@
 //!    it from the in-sync set. A lost replica outside the in-sync set goes earlier if the group has two extra replicas
 //!    and needs another one.
 //! 3. *Limit the load.* Each node receives at most one rebuild, and the cluster runs at most `rebuilds` at a time.
-//!    While at least half of the nodes have no lease, no rebuild starts. Dead nodes count only if they hold replicas
+//!    While at least half of the machines are down, no rebuild starts. Dead nodes count only if they hold replicas
 //!    and are not draining.
 //! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. Transfers are at least
 //!    `rebalance_interval` apart. No transfer starts within `failover_cooldown` of a failover, or while a group is
@@ -74,7 +76,7 @@ mod turn;
 mod weights;
 
 pub use assessment::{Assessment, Draining, Rebuild, assess};
-pub use choose::{Load, place};
+pub use choose::{Load, count_machines, place};
 pub use cluster_state::{ClusterState, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, Usage};
 pub use core::Placement;
 pub use effect::{Effect, Reason, RebuildBlocked};

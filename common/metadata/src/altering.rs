@@ -21,7 +21,7 @@ impl ClusterStore {
                 map.check_primary_zone(&keyspace.options)?;
             }
             let replication_factor = keyspace.target().replication_factor;
-            let nodes = map.nodes().keys().filter(|node| !drained.contains(node)).count();
+            let nodes = map.machines_without(&drained);
             if replication_factor > before.target().replication_factor && replication_factor as usize > nodes {
                 return Err(MapError::TooFewNodes { replication_factor, nodes }.into());
             }

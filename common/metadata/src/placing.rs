@@ -228,7 +228,12 @@ fn fill(
     (alive, drained): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
 ) {
     for (id, info) in map.nodes() {
-        let entry = NodeEntry { zone: info.zone.clone(), alive: alive.contains(id), draining: drained.contains(id) };
+        let entry = NodeEntry {
+            zone: info.zone.clone(),
+            machine: info.machine.clone(),
+            alive: alive.contains(id),
+            draining: drained.contains(id),
+        };
         cluster_state.nodes.insert(*id, entry);
     }
     for (id, group) in map.groups() {
@@ -240,6 +245,7 @@ fn fill(
         for node in group.replicas.iter().chain(&configuration.replicas) {
             cluster_state.nodes.entry(*node).or_insert_with(|| NodeEntry {
                 zone: None,
+                machine: None,
                 alive: alive.contains(node),
                 draining: drained.contains(node),
             });

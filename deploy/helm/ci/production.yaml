@@ -1,10 +1,10 @@
-# Three zones, and more machines than pods, as in k8s/overlays/production.
+# Three zones, and 4 shard-nodes on each of 6 machines, as in k8s/overlays/production.
 shardNode:
-  replicas: 6
+  replicas: 24
   spread: hard
   zoneFrom: podLabel
-  persistence: {size: 200Gi, storageClass: fast}
-  resources: {requests: {cpu: "4", memory: 16Gi}, limits: {memory: 16Gi}}
+  persistence: {size: 50Gi, storageClass: fast}
+  resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
   priorityClassName: fulcrum-data
 router:
   spread: hard

@@ -11,7 +11,7 @@ clusterDomain: cluster.local
 clusterId: fulcrum
 # -- Listen address of all processes: `0.0.0.0`, or `[::]` in clusters with IPv6
 listenAddress: 0.0.0.0
-# -- The first this many pods of shard-nodes never share a machine, and stay pending instead. The same holds for etcd. Use 1 on a single machine
+# -- The first this many pods of shard-nodes never share a machine, and stay pending instead. The same holds for etcd. Use 1 on a single machine. Below 3, replicas of a group can share a machine
 distinctMachines: 3
 # -- Keyspaces by name, with the options of `fulcrum apply`, for example `{orders: {mode: raft, groups: 4}}`. Removing an entry drops nothing
 keyspaces: {}
@@ -93,7 +93,7 @@ serviceAccount:
   annotations: {}
 
 shardNode:
-  # -- Number of shard-nodes. New nodes receive their share of the replicas. A hook drains the nodes that a smaller number removes
+  # -- Number of shard-nodes. Each uses about one core, so run several per machine. New nodes receive their share of the replicas. A hook drains the nodes that a smaller number removes
   replicas: 3
   resize:
     # -- Runs hooks if an upgrade changes `shardNode.replicas`. They use the certificate and the token of `helm test`
@@ -134,7 +134,7 @@ shardNode:
   resources:
     requests: {cpu: "1", memory: 2Gi}
     limits: {memory: 2Gi}
-  # -- Distribution of pods over zones and machines: `soft` (preferred) or `hard` (required; pods that cannot be placed stay pending)
+  # -- Distribution of pods over zones: `soft` (preferred) or `hard` (required; pods that cannot be placed stay pending). Pods prefer the machine with the fewest shard-nodes
   spread: soft
   podDisruptionBudget:
     # -- Maximum number of pods that can be evicted at once. With more than 1, groups can lose their majority

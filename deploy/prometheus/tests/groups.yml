@@ -64,12 +64,22 @@ tests:
               summary: the etcd of c has used 60% of its quota
               runbook_url: docs/runbooks/metadata-fills-up.md
 
-  - name: fires if replicas keep sharing a zone, but not if placement separates them
+  - name: fires if replicas keep sharing a zone or a machine, but not if placement separates them
     interval: 1m
     input_series:
       - series: fulcrum_placement_concentrated_groups{cluster="c",instance="n1"}
         values: "4x10 0x5 2x20"
+      - series: fulcrum_placement_groups_sharing_machine{cluster="c",instance="n1"}
+        values: "4x10 0x5 2x20"
     alert_rule_test:
+      - { eval_time: 20m, alertname: FulcrumReplicasShareMachine }
+      - eval_time: 35m
+        alertname: FulcrumReplicasShareMachine
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: 2 groups of c have two replicas on one machine
+              runbook_url: docs/runbooks/replicas-share-zone.md
       - { eval_time: 20m, alertname: FulcrumReplicasShareZone }
       - eval_time: 35m
         alertname: FulcrumReplicasShareZone

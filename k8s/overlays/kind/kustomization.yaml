@@ -12,3 +12,7 @@ patches:
     patch: |-
       - {op: replace, path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage, value: 1Gi}
       - {op: remove, path: /spec/template/spec/topologySpreadConstraints/1}
+  - target: {kind: StatefulSet, name: fulcrum-shard-node}
+    patch: |-
+      - {op: test, path: /spec/template/spec/containers/0/env/2/name, value: FULCRUM__SHARD_NODE__MACHINE}
+      - {op: remove, path: /spec/template/spec/containers/0/env/2}

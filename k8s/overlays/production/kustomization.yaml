@@ -1,4 +1,4 @@
-# Three zones, and more machines than pods. Pods must run on different machines, and routers are scaled by CPU. Zones
+# Three zones, and 4 shard-nodes on each of 6 machines. Routers run on different machines and are scaled by CPU. Zones
 # come from a pod label, which Kubernetes sets since 1.35. In older versions, set the label yourself. The chart renders
 # the same objects with deploy/helm/ci/production.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
@@ -17,7 +17,7 @@ patches:
       - op: replace
         path: /spec/template/spec/containers/0/env/1
         value: {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
-      - {op: replace, path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage, value: 200Gi}
+      - {op: replace, path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage, value: 50Gi}
       - {op: add, path: /spec/volumeClaimTemplates/0/spec/storageClassName, value: fast}
   - target: {kind: Deployment, name: fulcrum-router}
     patch: |-

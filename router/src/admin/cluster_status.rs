@@ -54,6 +54,7 @@ fn merge_node(id: NodeId, info: &NodeInfo, answers: &NodeAnswers) -> Node {
         id: id.0,
         address: info.address.clone(),
         zone: info.zone.clone().unwrap_or_default(),
+        machine: info.machine.clone(),
         commit_waits: commit_waits.copied().fold(0, u64::saturating_add),
         ..reported
     }

@@ -111,8 +111,8 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
     let id = ClusterId::new("test").unwrap();
     let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(SystemClock));
     let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
-    let address = "127.0.0.1:1".into();
-    let node = NodeInfo { address, zone: None };
+    let address = "127.0.0.1:1";
+    let node = NodeInfo::new(address);
     store.register_node(NodeId(1), node, Duration::from_secs(60)).await.unwrap();
     create(&store, "orders").await;
     let groups = Arc::new(FakeGroupClient {

@@ -13,8 +13,8 @@ use fulcrum_types::{
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-    let address = "127.0.0.1:1".into();
-    map.set_node(NodeId(1), NodeInfo { address, zone: None });
+    let address = "127.0.0.1:1";
+    map.set_node(NodeId(1), NodeInfo::new(address));
     map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     let keyspace = map.keyspace_by_name("k").unwrap().clone();
     let metrics = Metrics::new(&fulcrum_server::metrics::Metrics::default());

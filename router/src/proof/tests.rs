@@ -33,7 +33,7 @@ fn map(mode: Mode, address: &str) -> (ClusterMap, Arc<Keyspace>) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap()).with_version(MapVersion(1));
     for node in 1..=3 {
         let address = address.to_owned();
-        map.set_node(NodeId(node), NodeInfo { address, zone: None });
+        map.set_node(NodeId(node), NodeInfo::new(address));
     }
     let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(mode, 3) };
     map.add_keyspace("k", options).unwrap();

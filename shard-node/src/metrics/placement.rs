@@ -11,6 +11,8 @@ fulcrum_server::declare_metrics! {
             "Groups with fewer live in-sync replicas than the replication factor of their keyspace.",
         concentrated_groups: IntGauge =
             "Groups with two or more replicas in one zone, if these are at least half of their replicas.",
+        groups_sharing_machine: IntGauge =
+            "Groups with two replicas on one machine, other than a replica and its replacement.",
         rebuilds_running: IntGauge = "Replicas that are being built to replace others.",
         draining_nodes: IntGauge = "Draining nodes that still hold replicas.",
         rebuild_blocked: IntGauge =
@@ -33,6 +35,7 @@ impl PlacementMetrics {
             &self.active,
             &self.under_replicated_groups,
             &self.concentrated_groups,
+            &self.groups_sharing_machine,
             &self.rebuilds_running,
             &self.draining_nodes,
             &self.rebuild_blocked,
@@ -47,6 +50,7 @@ impl PlacementMetrics {
         self.active.set(1);
         self.under_replicated_groups.set(gauge(assessment.under_replicated.len()));
         self.concentrated_groups.set(gauge(assessment.concentrated.len()));
+        self.groups_sharing_machine.set(gauge(assessment.sharing_machine.len()));
         self.rebuilds_running.set(gauge(assessment.rebuilds.len()));
         let draining = assessment.draining.values().filter(|left| left.replicas > 0);
         self.draining_nodes.set(gauge(draining.count()));

@@ -117,7 +117,7 @@ fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
         succeeds(Command::new("cp").args(["-r", "/usr/lib/systemd/system"]).arg(units))?;
         let mut verify = Command::new("systemd-analyze");
         verify.args(["verify", "--man=no"]).arg(format!("--root={}", system.display()));
-        succeeds(verify.args(SERVICES.map(|service| format!("fulcrum-{service}.service"))))?;
+        succeeds(verify.args(["shard-node@1", "router", "coordinator"].map(|unit| format!("fulcrum-{unit}.service"))))?;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use super::file::Declaration;
 use crate::commands::keyspace::{options_of, state, summary, target_of, weakenings};
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
+use fulcrum_cluster::placement::count_machines;
 use fulcrum_cluster::{
     ClusterId, ClusterMap, Keyspace, KeyspaceOptions, KeyspaceSpec, MapError, NodeInfo, OptionsError, SlotTable,
 };
@@ -145,11 +146,12 @@ impl<'a> Step<'a> {
         }
         let (old, replication_factor) = (before.map(target_of), self.target.replication_factor);
         let usable = || status.nodes.iter().filter(|node| !node.draining);
-        let nodes = usable().count();
+        let nodes = count_machines(usable().map(|node| node.machine.as_deref()));
         if old.is_none_or(|old| old.replication_factor < replication_factor) && nodes < replication_factor as usize {
             return Err(MapError::TooFewNodes { replication_factor, nodes }.to_string());
         }
-        let nodes = usable().filter(|node| node.leased != Some(false)).count();
+        let nodes =
+            count_machines(usable().filter(|node| node.leased != Some(false)).map(|node| node.machine.as_deref()));
         if before.is_some() && self.added_groups(before) > 0 && nodes < replication_factor as usize {
             return Err(MapError::TooFewLiveNodes { replication_factor, nodes }.to_string());
         }
@@ -158,7 +160,10 @@ impl<'a> Step<'a> {
         }
         let mut map = ClusterMap::new(ClusterId::of_number(0));
         for node in status.nodes.iter().filter(|node| !node.zone.is_empty()) {
-            map.set_node(NodeId(node.id), NodeInfo { address: node.address.clone(), zone: Some(node.zone.clone()) });
+            map.set_node(
+                NodeId(node.id),
+                NodeInfo { address: node.address.clone(), zone: Some(node.zone.clone()), machine: None },
+            );
         }
         map.check_primary_zone(&self.target).map_err(|error| error.to_string())
     }

@@ -128,7 +128,7 @@ impl FakeServer {
         let mut map = ClusterMap::new(ClusterId::new("fake").unwrap());
         for (id, address) in nodes {
             let address = address.to_string();
-            map.set_node(NodeId(*id), NodeInfo { address, zone: None });
+            map.set_node(NodeId(*id), NodeInfo::new(address));
         }
         let mut options = KeyspaceOptions::of(self.mode(), u32::try_from(nodes.len()).unwrap());
         options.groups = 1;

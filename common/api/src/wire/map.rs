@@ -219,7 +219,8 @@ pub fn view_from_wire(wire: v1::ClusterMap) -> Result<RoutingView, Malformed> {
     let cluster_id = ClusterId::new(wire.cluster_id).map_err(|error| Malformed(error.to_string()))?;
     let mut map = ClusterMap::new(cluster_id).with_version(MapVersion(wire.version));
     for node in wire.nodes {
-        let info = NodeInfo { address: node.address, zone: Some(node.zone).filter(|zone| !zone.is_empty()) };
+        let info =
+            NodeInfo { address: node.address, zone: Some(node.zone).filter(|zone| !zone.is_empty()), machine: None };
         map.set_node(NodeId(node.id), info);
     }
     let mut primaries = Vec::new();
@@ -278,7 +279,7 @@ mod tests {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
         for id in 1..=3 {
             let address = format!("127.0.0.1:{id}");
-            map.set_node(NodeId(id), NodeInfo { address, zone: None });
+            map.set_node(NodeId(id), NodeInfo::new(address));
         }
         map.add_keyspace("orders", KeyspaceOptions::of(Mode::Async, 2)).unwrap();
         let primary = Primary { node: NodeId(2), epoch: Epoch(5) };

@@ -85,7 +85,7 @@ impl ClusterMap {
         let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
         check(what, present.count(), MAX_GROUPS_WITH_RETIRED, advice)?;
         let replication_factor = keyspace.options.replication_factor;
-        let nodes = self.loads(unfit).values().filter(|load| !load.unfit).count();
+        let nodes = self.machines_without(&(&unfit.dead | &unfit.drained));
         if nodes < replication_factor as usize {
             return Err(MapError::TooFewLiveNodes { replication_factor, nodes });
         }

@@ -6,7 +6,9 @@ use fulcrum_types::Mode;
 fn map(nodes: u64) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
     for i in 1..=nodes {
-        assert!(map.set_node(NodeId(i), NodeInfo { address: format!("127.0.0.1:{}", 7000 + i), zone: None }));
+        assert!(
+            map.set_node(NodeId(i), NodeInfo { address: format!("127.0.0.1:{}", 7000 + i), zone: None, machine: None })
+        );
     }
     map
 }

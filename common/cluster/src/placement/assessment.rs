@@ -16,6 +16,8 @@ pub struct Assessment {
     pub narrow: Vec<GroupId>,
     /// Groups with two or more replicas in one zone, if these are at least half of their replicas.
     pub concentrated: Vec<GroupId>,
+    /// Groups with two replicas on one machine, other than a replica and its replacement.
+    pub sharing_machine: Vec<GroupId>,
     /// Groups whose primary is not in their primary zone.
     pub outside_primary_zone: Vec<GroupId>,
     /// Number of distinct zones among the nodes.
@@ -63,6 +65,9 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         found.rebuilds.extend(rebuilt);
         if is_narrow(cluster_state, group, zones.len()) {
             found.narrow.push(*id);
+        }
+        if cluster_state.lacks_machines(group) {
+            found.sharing_machine.push(*id);
         }
         if is_concentrated(cluster_state, group) {
             found.concentrated.push(*id);

@@ -4,7 +4,7 @@
 //! placement node records it. If that node changes, the next one sees a surplus replica and removes it.
 
 use crate::placement::assessment::{learners, living_members};
-use crate::placement::choose::{Load, crowding};
+use crate::placement::choose::{Load, crowding, shares_machine};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::weights::{Totals, Weights};
 use fulcrum_types::{GroupId, Mono, NodeId};
@@ -50,7 +50,9 @@ impl Balancer {
                 let replicas = &group.configuration.replicas;
                 let running = replicas.contains(&shift.from) && replicas.contains(&shift.to);
                 let healthy = replicas.len() == group.wanted + 1 && replicas.iter().all(|n| self.fit.contains(n));
-                running && healthy && cluster_state.settings.relocates()
+                let staying = replicas.iter().copied().filter(|node| *node != shift.from);
+                let apart = cluster_state.machines(staying) == group.wanted;
+                running && healthy && apart && cluster_state.settings.relocates()
             })
         });
     }
@@ -115,7 +117,10 @@ impl Balancer {
             }
         }
         let (loads, lightest) = (cluster_state.loads(), totals.lightest(self.fit.iter().copied())?);
-        let groups = cluster_state.groups.iter().filter(|(id, group)| self.is_free(**id, group));
+        let groups = cluster_state
+            .groups
+            .iter()
+            .filter(|(id, group)| self.is_free(**id, group) && !cluster_state.lacks_machines(group));
         let best = groups.filter_map(|(id, _)| self.best_of_group(cluster_state, &loads, &totals, lightest, *id));
         best.max().map(|(_, Reverse(shift))| shift)
     }
@@ -138,7 +143,7 @@ impl Balancer {
             if crowded == 0 && totals.gain(weight, from, lightest).is_none() {
                 continue;
             }
-            for to in self.fit.iter().copied() {
+            for to in self.fit.iter().copied().filter(|to| !shares_machine(loads, &others, *to)) {
                 let gain = totals.gain(weight, from, to);
                 if (gain.is_none() && crowded == 0) || group.involves(to) || !cluster_state.measured.fits(id, to) {
                     continue;

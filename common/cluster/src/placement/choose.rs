@@ -1,5 +1,7 @@
 //! Chooses the nodes for the replicas of a group.
 //!
+//! A machine that has a replica of the group is never chosen.
+//!
 //! Placement prefers healthy nodes first, then zones with the fewest replicas of the group, then nodes with the fewest
 //! replicas overall. A rendezvous hash breaks ties, so that two groups that share one node do not always share their
 //! other nodes too. The first node in the resulting list becomes the primary. Placement gives this position to the
@@ -8,13 +10,15 @@
 //! A group with a primary zone gets one replica and its first primary in that zone, if a healthy node is there.
 
 use fulcrum_types::{GroupId, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The load of a node: its numbers of replicas and primaries, its zone and its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Failure zone, if the node names one.
     pub zone: Option<String>,
+    /// The machine, if the node names one.
+    pub machine: Option<String>,
     /// Whether the node is dead or draining. Such a node is chosen only if no other is available.
     pub unfit: bool,
     /// Number of replicas on the node.
@@ -25,7 +29,7 @@ pub struct Load {
 }
 
 /// Chooses `count` nodes for `group` and counts the new replicas in `loads`. Returns `None` if `loads` has fewer than
-/// `count` nodes.
+/// `count` machines.
 #[must_use]
 pub fn place(
     group: GroupId,
@@ -63,12 +67,24 @@ pub(crate) fn best(
     beside: &[NodeId],
     may: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let candidates = loads.iter().filter(|(node, _)| may(**node));
+    let candidates = loads.iter().filter(|(node, _)| may(**node) && !shares_machine(loads, beside, **node));
     let best = candidates.min_by_key(|(node, load)| {
         let crowding = crowding(primary_zone, loads, beside, **node);
         (load.unfit, crowding, load.replicas, load.firsts, weight(group, **node))
     });
     best.map(|(node, _)| *node)
+}
+
+/// Whether `node` runs on the machine of one of the nodes in `beside`.
+pub(crate) fn shares_machine(loads: &BTreeMap<NodeId, Load>, beside: &[NodeId], node: NodeId) -> bool {
+    let machine = |node: &NodeId| loads.get(node)?.machine.as_deref();
+    machine(&node).is_some_and(|own| beside.iter().any(|other| machine(other) == Some(own)))
+}
+
+/// Counts the distinct machines of some nodes. A node that names no machine has one of its own.
+pub fn count_machines<'a>(machines: impl IntoIterator<Item = Option<&'a str>>) -> usize {
+    let mut seen = BTreeSet::new();
+    machines.into_iter().filter(|machine| machine.is_none_or(|name| seen.insert(name))).count()
 }
 
 /// Number of nodes in `beside` that share the zone of `node`, plus 1 if none of all these nodes is in the primary zone.
@@ -115,7 +131,6 @@ const fn mix(mut x: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
 
     fn nodes(n: u64, zones: u64) -> BTreeMap<NodeId, Load> {
         (1..=n)
@@ -186,6 +201,21 @@ mod tests {
         }
         let all = place(GroupId(9), 4, None, &mut loads).unwrap();
         assert!(all.contains(&NodeId(2)) && all[0] != NodeId(2), "{all:?}");
+    }
+
+    #[test]
+    fn replicas_never_share_a_machine_even_if_the_others_are_down() {
+        let mut loads = nodes(12, 0);
+        for (node, load) in &mut loads {
+            load.machine = Some(format!("m{}", node.0 % 3));
+            load.unfit = node.0 % 3 == 1;
+        }
+        for group in 1..=20 {
+            let chosen = place(GroupId(group), 3, None, &mut loads).unwrap();
+            assert_eq!(chosen.iter().map(|node| node.0 % 3).collect::<BTreeSet<_>>().len(), 3, "{chosen:?}");
+        }
+        assert!(loads.values().all(|load| load.replicas == 5), "{loads:?}");
+        assert_eq!(place(GroupId(21), 4, None, &mut loads), None);
     }
 
     #[test]

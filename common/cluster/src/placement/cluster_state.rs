@@ -1,6 +1,6 @@
 //! State of the whole cluster at one revision of the metadata store: the input of placement.
 
-use crate::placement::choose::Load;
+use crate::placement::choose::{Load, count_machines};
 use fulcrum_types::codec::millis;
 use fulcrum_types::{GroupConfiguration, GroupId, NodeId, Rate};
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,8 @@ impl Measurements {
 pub struct NodeEntry {
     /// Failure zone, if the node names one.
     pub zone: Option<String>,
+    /// The machine, if the node names one.
+    pub machine: Option<String>,
     /// Whether the node's lease in the metadata store is valid.
     pub alive: bool,
     /// Whether an operator is draining the node.
@@ -188,6 +190,17 @@ impl ClusterState {
         self.nodes.get(&node)?.zone.as_deref()
     }
 
+    /// Number of machines on which these nodes run.
+    pub fn machines(&self, nodes: impl IntoIterator<Item = NodeId>) -> usize {
+        count_machines(nodes.into_iter().map(|node| self.nodes.get(&node)?.machine.as_deref()))
+    }
+
+    /// Whether the replicas of the group are on too few machines. A replacement beside the old replica does not count.
+    pub(crate) fn lacks_machines(&self, group: &GroupEntry) -> bool {
+        let replicas = &group.configuration.replicas;
+        self.machines(replicas.iter().copied()) < group.wanted.min(replicas.len())
+    }
+
     /// Whether the group has a primary zone, and the node is in it.
     pub(crate) fn is_in_primary_zone(&self, group: &GroupEntry, node: NodeId) -> bool {
         group.primary_zone.is_some() && self.zone(node) == group.primary_zone.as_deref()
@@ -202,7 +215,12 @@ impl ClusterState {
     /// Number of replicas and primaries on each node.
     #[must_use]
     pub fn loads(&self) -> BTreeMap<NodeId, Load> {
-        let fresh = |n: &NodeEntry| Load { zone: n.zone.clone(), unfit: !n.alive || n.draining, ..Load::default() };
+        let fresh = |n: &NodeEntry| Load {
+            zone: n.zone.clone(),
+            machine: n.machine.clone(),
+            unfit: !n.alive || n.draining,
+            ..Load::default()
+        };
         let mut loads: BTreeMap<NodeId, Load> = self.nodes.iter().map(|(id, n)| (*id, fresh(n))).collect();
         for group in self.groups.values() {
             for node in &group.configuration.replicas {

@@ -58,12 +58,12 @@ impl Reason {
 /// Why placement cannot start rebuilds for under-replicated groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebuildBlocked {
-    /// At least half of the nodes count as down, because they have no lease at the metadata store.
+    /// At least half of the machines count as down, because none of their nodes has a lease at the metadata store.
     /// This indicates a larger outage, not the loss of individual nodes.
     TooManyGone {
-        /// Number of nodes that are down, hold replicas and are not draining.
+        /// Number of machines that are down, hold replicas and are not draining.
         gone: usize,
-        /// That number plus the number of live nodes.
+        /// That number plus the number of machines with a live node.
         of: usize,
     },
     /// No suitable live node is available for a new replica of these groups.

@@ -2,6 +2,7 @@
 
 mod balancing;
 mod leaderless;
+mod machines;
 mod primary_zone;
 mod world;
 

@@ -2,7 +2,7 @@
 
 use crate::placement::assessment::{learners, living_members};
 use crate::placement::balance::Shift;
-use crate::placement::choose::{Load, best, crowding, zone_counts};
+use crate::placement::choose::{Load, best, crowding, shares_machine, zone_counts};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::effect::{Effect, Reason, RebuildBlocked};
 use fulcrum_types::{GroupId, NodeId};
@@ -112,7 +112,7 @@ impl<'a> Turn<'a> {
         let zones = zone_counts(c.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
         let whole_without = |node: NodeId| {
             let staying = living_members(self.cluster_state, group).filter(|n| *n != node && !self.leaving.contains(n));
-            staying.count() >= group.wanted
+            self.are_enough(group, &Vec::from_iter(staying), node)
         };
         let needed = self.needed_dead(group);
         let can_leave = |node| !needed.contains(&node) && (whole_without(node) || self.is_replaced(group, node));
@@ -126,6 +126,13 @@ impl<'a> Turn<'a> {
             let is_needed_in_zone = crowded == Some(1) && self.cluster_state.is_in_primary_zone(group, *node);
             (leaving, gone, !c.is_in_sync(*node), !is_needed_in_zone, crowded.unwrap_or(0), load, *node)
         })
+    }
+
+    /// Whether the replicas on `nodes` suffice without the one on `removed`, by their number and by their machines.
+    fn are_enough(&self, group: &GroupEntry, nodes: &[NodeId], removed: NodeId) -> bool {
+        let machines = |nodes: &[NodeId]| self.cluster_state.machines(nodes.iter().copied());
+        let are_apart = machines(nodes) >= machines(&group.configuration.replicas).min(group.wanted);
+        nodes.len() >= group.wanted && (are_apart || shares_machine(&self.loads, nodes, removed))
     }
 
     /// Whether placement can remove the voter on `node` even though other voters are dead. `node` must be draining, or
@@ -142,7 +149,7 @@ impl<'a> Turn<'a> {
         let usual = group.wanted.saturating_sub(1) / 2;
         let now = self.survivable(&voters).unwrap_or(0).min(usual);
         voters.retain(|voter| *voter != node);
-        voters.len() >= group.wanted && self.survivable(&voters).is_some_and(|left| left >= now)
+        self.are_enough(group, &voters, node) && self.survivable(&voters).is_some_and(|left| left >= now)
     }
 
     /// The dead members of a leaderless group, if they can have the only copies of acknowledged writes. A node without
@@ -194,9 +201,10 @@ impl<'a> Turn<'a> {
     pub(crate) fn too_many_gone(&self) -> Option<RebuildBlocked> {
         let holds = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
         let nodes = self.cluster_state.nodes.iter();
-        let alive = nodes.clone().filter(|(_, node)| node.alive).count();
-        let gone = nodes.filter(|(id, node)| !node.alive && !node.draining && holds(id)).count();
-        let of = gone + alive;
+        let counted = nodes.filter(|(id, node)| node.alive || (!node.draining && holds(id))).map(|(id, _)| *id);
+        let of = self.cluster_state.machines(counted.clone());
+        let alive = self.cluster_state.machines(counted.filter(|node| self.cluster_state.is_alive(*node)));
+        let gone = of - alive;
         (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of })
     }
 
@@ -269,7 +277,7 @@ impl<'a> Turn<'a> {
         let able = !group.is_voting() || self.survivable(&voters).is_some();
         let led = able && c.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
         let has_source = led || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
-        has_source && self.staying(group).count() < group.wanted
+        has_source && self.cluster_state.machines(self.staying(group)) < group.wanted
     }
 
     /// Whether no group is under-replicated and this step changes no group.

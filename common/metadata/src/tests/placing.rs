@@ -23,7 +23,7 @@ async fn cluster(nodes: u64) -> Here {
     let store = ClusterStore::open(Arc::new(metadata.clone()), cluster_id()).await.unwrap();
     let mut leases = Vec::new();
     for node in 1..=nodes {
-        let info = NodeInfo { address: format!("127.0.0.1:{node}"), zone: Some(format!("z{node}")) };
+        let info = NodeInfo { address: format!("127.0.0.1:{node}"), zone: Some(format!("z{node}")), machine: None };
         leases.push(store.register_node(NodeId(node), info, TTL).await.unwrap());
     }
     Here { store, leases, clock, metadata }

@@ -84,6 +84,14 @@ groups:
           summary: "{{ $value }} groups of {{ $labels.cluster }} have at least half of their replicas in one zone"
           runbook_url: docs/runbooks/replicas-share-zone.md
 
+      - alert: FulcrumReplicasShareMachine
+        expr: max by (cluster) (fulcrum_placement_groups_sharing_machine) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $value }} groups of {{ $labels.cluster }} have two replicas on one machine"
+          runbook_url: docs/runbooks/replicas-share-zone.md
+
       # The limit is 26 hours, unless the Helm chart records another one. The range covers restarts of the routers.
       - alert: FulcrumBackupTooOld
         expr: >-

@@ -308,7 +308,8 @@ topologySpreadConstraints:
   {{- end }}
 affinity:
   podAntiAffinity:
-    {{- if $hard }}
+    {{- /* Shard-nodes can share a machine if they know it, because placement then keeps their replicas apart. */}}
+    {{- if and $hard (or (ne .component "shard-node") (lt $machines 3)) }}
     requiredDuringSchedulingIgnoredDuringExecution:
       - topologyKey: kubernetes.io/hostname
         labelSelector:

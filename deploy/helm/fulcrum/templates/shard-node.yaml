@@ -70,6 +70,11 @@ spec:
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: {{ . | quote }}}}
             {{- end }}
+            {{- /* With fewer machines, the 3 replicas of a group must be allowed to share one. */}}
+            {{- if ge (int .Values.distinctMachines) 3 }}
+            - name: FULCRUM__SHARD_NODE__MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- end }}
             - {name: FULCRUM__SHARD_NODE__TIMES__HAND_OVER, value: {{ .Values.shardNode.handOverSeconds }}s}
             {{- with .Values.shardNode.memory }}
             - {name: FULCRUM__SHARD_NODE__MEMORY, value: {{ . }}}

@@ -16,7 +16,7 @@ fn table() -> (RoutingTable, GroupId) {
 fn table_in(mode: Mode) -> (RoutingTable, GroupId) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
     for node in 1..=3 {
-        let info = NodeInfo { address: format!("127.0.0.1:{node}"), zone: Some(format!("z{node}")) };
+        let info = NodeInfo { address: format!("127.0.0.1:{node}"), zone: Some(format!("z{node}")), machine: None };
         map.set_node(NodeId(node), info);
     }
     let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(mode, 3) };

@@ -38,7 +38,7 @@ impl World {
         let zone = |i: u64| (zones > 0).then(|| format!("z{}", i % zones));
         let mut cluster_state = ClusterState { settings: settings(), ..ClusterState::default() };
         for i in 1..=nodes {
-            let entry = NodeEntry { zone: zone(i), alive: true, draining: false };
+            let entry = NodeEntry { zone: zone(i), machine: None, alive: true, draining: false };
             cluster_state.nodes.insert(NodeId(i), entry);
         }
         let mut loads: BTreeMap<NodeId, Load> = cluster_state.loads();
@@ -109,7 +109,7 @@ impl World {
     /// Adds a live node and returns its number.
     pub fn add_node(&mut self, zone: Option<String>) -> u64 {
         let number = self.cluster_state.nodes.len() as u64 + 1;
-        let entry = NodeEntry { zone, alive: true, draining: false };
+        let entry = NodeEntry { zone, machine: None, alive: true, draining: false };
         self.cluster_state.nodes.insert(NodeId(number), entry);
         number
     }

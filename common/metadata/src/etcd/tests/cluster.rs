@@ -16,7 +16,11 @@ async fn cluster(metadata: impl Metadata) -> ClusterStore {
     let id = ClusterId::new("test").unwrap();
     let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
     for node in 1..=3 {
-        let info = NodeInfo { address: format!("127.0.0.1:{}", 7000 + node), zone: Some(format!("zone-{node}")) };
+        let info = NodeInfo {
+            address: format!("127.0.0.1:{}", 7000 + node),
+            zone: Some(format!("zone-{node}")),
+            machine: None,
+        };
         store.register_node(NodeId(node), info, TTL).await.unwrap();
     }
     store
