@@ -16,6 +16,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const LOCK_PAUSE: Duration = Duration::from_millis(2);
 /// How long the driver waits for the locks in a batch to be released.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
+/// Each attempt of a batch adds a cluster map to the history of the metadata store. A stuck move therefore pauses for
+/// the time that it has waited, divided by this number.
+const STUCK_PAUSE_DIVISOR: u32 = 30;
+const STUCK_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Before a seal, the metadata store must have responded within this time. Slots that were sealed while the store is
 /// down would be unavailable until it returns.
 const STORE_SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -130,6 +134,10 @@ impl Driver {
                 if self.spent_round == Some(self.assignment.record.round) {
                     // Let the slots serve for a while before the next attempt.
                     self.rest = LOCK_WAIT;
+                }
+                let pause = self.progress.waiting_for / STUCK_PAUSE_DIVISOR;
+                if self.spent_round.is_some() && pause > LOCK_WAIT {
+                    self.rest = pause.min(STUCK_PAUSE_MAX);
                 }
             }
             MoveStep::Release { .. } => {

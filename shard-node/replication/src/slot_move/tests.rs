@@ -273,6 +273,17 @@ fn locks_and_expired_values_at_a_source_that_is_ahead_postpone_a_batch() {
 }
 
 #[test]
+fn a_stuck_move_changes_the_cluster_map_less_and_less_often() {
+    let mut world = World::new(false);
+    world.is_locked = true;
+    for _ in 0..200 {
+        world.run_until("CLAIM");
+        world.run_until("seal");
+    }
+    assert!(world.driver.progress().waiting_for > Duration::from_secs(3600));
+}
+
+#[test]
 fn a_move_starts_again_if_the_time_of_its_destination_jumps() {
     let mut world = World::new(false);
     world.destination_lag_ms = 5_000;
