@@ -23,7 +23,7 @@ pub(super) type QueuedMessage = Box<(Result<v1::WatchResponse, Status>, Charge)>
 /// The messages of a watch to its client, and the token that they add up to.
 pub(super) struct WatchOutput {
     pub(super) responses: mpsc::Sender<QueuedMessage>,
-    /// Changes only together with a message, so that a message with the whole token agrees with all earlier messages.
+    /// Passes a change only together with its message, so that the whole token agrees with all earlier messages.
     pub(super) frontier: Mutex<WatchFrontier>,
     /// Set when the token has nothing left to load. Later messages then need not search its groups.
     pub(super) current_complete: AtomicBool,
@@ -47,6 +47,11 @@ impl WatchOutput {
             Ok(permit) => permit,
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// Sends the whole token to the client, and returns its groups.
+    pub(super) async fn send_token(&self) -> Vec<GroupId> {
+        self.start(|frontier| frontier.token.groups.keys().copied().collect()).await
     }
 
     /// Applies `update`, which returns the groups to start. If there are any, sends the whole token to the client.

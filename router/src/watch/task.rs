@@ -9,7 +9,7 @@ use super::follow::{GroupWatcher, StepOutcome};
 use super::poll::{Origin, STALENESS_MAX, WATCH_PAGE_BYTES, WatchPage};
 use super::subscription::{Membership, SubscriptionId};
 use fulcrum_api::budget::{Account, Awaits, Charge};
-use fulcrum_types::{Cursor, GroupId, RequestError};
+use fulcrum_types::{Cursor, GroupId, RequestError, WatchPosition};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,8 @@ struct WatchedGroup {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reason {
     Wakeup,
-    Progress,
+    /// The watch collects its new cursors for one message with the whole token.
+    Token,
     /// The client needs a message, even if the cursor has not advanced.
     Keepalive,
 }
@@ -83,7 +84,7 @@ impl WatchTask {
     ///
     /// The futures of all work are boxed, so that an idle watch does not hold their memory.
     pub(super) async fn follow(&mut self) -> Result<(), RequestError> {
-        let all = self.watch.output.start(|frontier| frontier.token.groups.keys().copied().collect()).await;
+        let all = self.watch.output.send_token().await;
         self.resume(all);
         let mut report_at = Instant::now() + PROGRESS_MIN;
         loop {
@@ -134,7 +135,7 @@ impl WatchTask {
         }
     }
 
-    /// Sends what the group's subscription has for the watch, or queues a step. Returns whether it sent a page.
+    /// Sends what the group's subscription has for the watch, or queues a step. Returns whether it took a page.
     async fn advance(&mut self, group: GroupId, reason: Reason) -> Result<bool, RequestError> {
         self.subscribe(group, None);
         let Some(watched) = self.groups.get_mut(&group).filter(|watched| !watched.is_paused) else {
@@ -155,6 +156,10 @@ impl WatchTask {
                 }
                 return Ok(true);
             }
+            Lookup::Page(page) if page.reached != cursor => {
+                watch.output.frontier().token.groups.insert(group, WatchPosition::at(page.reached));
+                return Ok(true);
+            }
             Lookup::Behind(after) => self.queue_step(group, after),
             // Only a replica can tell whether the cursor exists.
             Lookup::Ahead if reason != Reason::Wakeup => self.queue_step(group, cursor),
@@ -171,16 +176,22 @@ impl WatchTask {
     }
 
     /// Reports the position in each group, and returns the time until the next report. A router with many watches
-    /// omits the groups that have not advanced, except one.
+    /// reports one group, and then the whole token if other groups have advanced.
     async fn report_progress(&mut self) -> Result<Duration, RequestError> {
         let watched = u32::try_from(self.watch.service.dispatch.metrics.watched_groups.get()).unwrap_or(u32::MAX);
         let interval = (PROGRESS_PER_GROUP * watched).clamp(PROGRESS_MIN, PROGRESS_MAX);
         let mut reason = Reason::Keepalive;
+        let mut is_token_due = false;
         for group in self.groups.keys().copied().collect::<Vec<_>>() {
             if self.advance(group, reason).await? && interval > PROGRESS_MIN {
-                reason = Reason::Progress;
+                is_token_due = reason == Reason::Token;
+                reason = Reason::Token;
             }
         }
+        if is_token_due {
+            self.watch.output.send_token().await;
+        }
+
         // Watches that opened together must not report together.
         let early = (interval - PROGRESS_MIN) / 4_000 * (fulcrum_api::entropy::random_u64() % 1_000) as u32;
         Ok(interval - early)
@@ -222,7 +233,7 @@ fn must_send(page: &WatchPage, cursor: Cursor, reason: Reason) -> bool {
     let is_fresh = || page.origin.received.elapsed() < STALENESS_MAX;
     !page.changes.is_empty()
         || page.ownership.is_some()
-        || page.reached != cursor
+        || (reason != Reason::Token && page.reached != cursor)
         || (reason == Reason::Keepalive && is_fresh())
 }
 

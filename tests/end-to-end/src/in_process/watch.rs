@@ -109,6 +109,27 @@ async fn one_connection_holds_ten_thousand_watches() {
 }
 
 #[tokio::test]
+async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches() {
+    let (_cluster, client) = cluster("raft", 4).await;
+    let keys = client.keyspace("k");
+    let mut watches: Vec<_> = (0..70).map(|_| keys.watch().prefix("idle/").events()).collect();
+    futures::future::join_all(watches.iter_mut().map(begin)).await;
+    let mut written = Vec::new();
+    for number in 0..12 {
+        written.push(keys.put(number.to_string(), "x").await.unwrap().receipt);
+    }
+    let events = &mut watches[0];
+    let advancing = async {
+        for receipt in written {
+            while events.token().unwrap().groups[&receipt.group].cursor.position.index < receipt.position().index {
+                begin(events).await;
+            }
+        }
+    };
+    tokio::time::timeout(WITHIN, advancing).await.expect("the token must pass the unwatched writes");
+}
+
+#[tokio::test]
 async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     let (_cluster, client) = cluster("async", 3).await;
     let keys = client.keyspace("k");
