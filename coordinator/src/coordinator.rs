@@ -15,7 +15,7 @@ use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
 use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_cluster::limits::{LARGE_BYTES, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
+use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_server::routing::GroupClient;
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{Options, Plan, Reply, RequestId, TwoPhase};
@@ -62,6 +62,8 @@ struct Inner {
     table: Arc<RoutingTable>,
     clock: Arc<dyn Clock>,
     lists: Semaphore,
+    /// Limits the calls for read locks, which bypass the event loops.
+    lock_calls: Arc<Semaphore>,
     counters: CounterQueues,
     slot_history: SlotHistory,
     last: AtomicU64,
@@ -128,6 +130,7 @@ impl Coordinator {
             table,
             clock,
             lists: Semaphore::new(LISTS),
+            lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
             counters: CounterQueues::default(),
             slot_history: SlotHistory::default(),
             last: AtomicU64::new(0),
@@ -173,7 +176,7 @@ impl Coordinator {
                     Some(TransactionId::new(now_ms, random_u64(), 0_u64))
                 }
             };
-            let locks = lock_id.map(|id| ReadLocks::new(self.groups(), id, &parts));
+            let locks = lock_id.and_then(|id| ReadLocks::admit(self.groups(), &self.0.lock_calls, id, &parts));
             if read.locking == Locking::Release {
                 drop(locks);
                 return Ok(TransactionValues::default());

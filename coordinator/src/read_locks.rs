@@ -9,6 +9,7 @@ use fulcrum_types::{Operation, Participant, Priority, TransactionId};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 /// Time limit for taking the locks, and for releasing them. Writers wait meanwhile for the locks that the read has.
@@ -19,12 +20,21 @@ pub(crate) struct ReadLocks {
     groups: Arc<dyn GroupClient>,
     id: TransactionId,
     participants: Vec<Participant>,
+    /// One permit for each group. The calls that release the locks outlive the request, so they keep the permits.
+    permits: Arc<OwnedSemaphorePermit>,
 }
 
 impl ReadLocks {
-    /// Takes charge of the locks `id`, whether or not the groups have them yet.
-    pub(crate) fn new(groups: Arc<dyn GroupClient>, id: TransactionId, parts: &[PlannedRead]) -> Self {
-        Self { groups, id, participants: parts.iter().map(|part| part.participant).collect() }
+    /// Takes charge of the locks `id`, whether or not the groups have them yet. Returns `None` if `calls` has no room.
+    /// The read then takes no locks, or leaves them to expire.
+    pub(crate) fn admit(
+        groups: Arc<dyn GroupClient>,
+        calls: &Arc<Semaphore>,
+        id: TransactionId,
+        parts: &[PlannedRead],
+    ) -> Option<Self> {
+        let permits = Arc::new(calls.clone().try_acquire_many_owned(u32::try_from(parts.len()).ok()?).ok()?);
+        Some(Self { groups, id, participants: parts.iter().map(|part| part.participant).collect(), permits })
     }
 
     /// Asks the groups for the locks. The read continues without the locks of a group that refuses or is too slow.
@@ -48,7 +58,42 @@ impl Drop for ReadLocks {
     fn drop(&mut self) {
         for to in self.participants.drain(..) {
             let operation = Operation::Transaction(PlannedRead::unlock(self.id));
-            self.groups.clone().submit(GroupCall { to, operation, deadline: WITHIN, trace: None }, Box::new(drop));
+            let call = GroupCall { to, operation, deadline: WITHIN, trace: None };
+            let permits = self.permits.clone();
+            self.groups.clone().submit(call, Box::new(move |_| drop(permits)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{Answered, RequestError};
+
+    struct Silent;
+
+    #[async_trait::async_trait]
+    impl GroupClient for Silent {
+        async fn ask(&self, _: Participant, _: Operation, _: Duration) -> Result<Answered, RequestError> {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_release_counts_against_the_limit_until_its_calls_end() {
+        let calls = Arc::new(Semaphore::new(3));
+        let part = |group: u64| PlannedRead {
+            participant: Participant::new(1, group),
+            seen: None,
+            keys: Vec::new(),
+            ranges: Vec::new(),
+        };
+        let admit = || ReadLocks::admit(Arc::new(Silent), &calls, TransactionId::default(), &[part(1), part(2)]);
+        drop(admit().unwrap());
+        assert!(admit().is_none());
+
+        tokio::time::sleep(2 * WITHIN).await;
+        admit().unwrap().keep();
+        assert_eq!(calls.available_permits(), 3);
     }
 }
