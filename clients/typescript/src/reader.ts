@@ -31,17 +31,17 @@ export class Reader {
   ) {}
 
   /** Repeats the reads of an aborted attempt in one request. After a failure, the function sends its own. */
-  async prefetch(aborted: Reader): Promise<void> {
+  async prefetch(aborted: Reader, consistent: boolean): Promise<void> {
     const keys = [...aborted.keys];
     if (keys.length + aborted.ranges.length === 0) return;
-    const results = await this.send(keys, aborted.ranges, !this.takesLocks).catch(() => undefined);
+    const results = await this.send(keys, aborted.ranges, consistent).catch(() => undefined);
     if (!results) return;
     this.prefetched = {
       keys: new Map(keys.map((key, index) => [nameOfKey(key), results.observed[index]!])),
       ranges: new Map(aborted.ranges.map((range, index) => [nameOfRange(range), results.ranges[index]!])),
       receipts: results.receipts,
     };
-    this.isSnapshot = !this.takesLocks;
+    this.isSnapshot = consistent;
   }
 
   /** Returns prefetched results if all are present, and otherwise asks the servers. */

@@ -343,7 +343,7 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
     const takesLocks = count > ATTEMPTS_WITHOUT_LOCKS && now() >= locksFrom;
     const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks);
     const transaction = new Transaction(core, reader, { deadline, lookUp, options });
-    if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader);
+    if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader, aborted.isReadOnly);
     try {
       return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {

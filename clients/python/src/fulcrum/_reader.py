@@ -27,16 +27,16 @@ class Reader:
         self._prefetched_ranges: list[tuple[txn.RangeRead, txn.RangeRows]] = []
         self._releases: list[txn.TransactionReadRequest] = []
 
-    async def prefetch(self, aborted: "Reader") -> None:
+    async def prefetch(self, aborted: "Reader", consistent: bool) -> None:
         """Repeats the reads of an aborted attempt in one request. After a failure, the function sends its own."""
         keys = list(dict.fromkeys(aborted._keys))
         if not (keys or aborted._ranges):
             return
         with contextlib.suppress(FulcrumError):
-            response = await self._send(keys, aborted._ranges, consistent=not self._takes_locks)
+            response = await self._send(keys, aborted._ranges, consistent=consistent)
             self._prefetched_keys = dict(zip(keys, response.observed, strict=True))
             self._prefetched_ranges = list(zip(aborted._ranges, response.ranges, strict=True))
-            self.is_snapshot = not self._takes_locks
+            self.is_snapshot = consistent
 
     async def get(self, keys: list[Place]) -> list[txn.Observed]:
         self._keys += keys

@@ -310,7 +310,7 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         transaction = Transaction(core, request, reader, attempt, deadline)
         try:
             if aborted and (takes_locks or aborted._is_read_only()):
-                await reader.prefetch(aborted._reader)
+                await reader.prefetch(aborted._reader, consistent=aborted._is_read_only())
             return await transaction._run(function, lookup_deadline)
         except FulcrumError as error:
             if not _may_run_again(error):

@@ -59,7 +59,8 @@ impl AttemptController {
         let begun = Instant::now();
         reader.takes_locks = self.attempts > ATTEMPTS_WITHOUT_LOCKS && begun >= self.began + TIME_WITHOUT_LOCKS;
         if let Some(aborted) = aborted.filter(|aborted| reader.takes_locks || aborted.is_read_only()) {
-            Box::pin(reader.prefetch(aborted.into_read_set())).await;
+            let consistent = aborted.is_read_only();
+            Box::pin(reader.prefetch(aborted.into_read_set(), consistent)).await;
         }
         Ok(Arc::new(Attempt::new(reader, begun)))
     }

@@ -1,7 +1,7 @@
 //! The reads of one attempt. After an abort, they protect the transaction from starving.
 //!
 //! The attempt then begins with one request for everything that the last attempt has read. That request returns a
-//! snapshot, which needs no validation, or takes read locks.
+//! snapshot, which needs no validation, or takes read locks, or both.
 
 use crate::answer::check_count;
 use crate::client::Client;
@@ -52,16 +52,16 @@ pub(super) struct ReaderState {
 
 impl Reader {
     /// Reads what the closure will probably ask for. After a failure, the closure sends its own reads.
-    pub(super) async fn prefetch(&self, expected: ReadSet) {
+    pub(super) async fn prefetch(&self, expected: ReadSet, consistent: bool) {
         if expected.keys.is_empty() && expected.ranges.is_empty() {
             return;
         }
-        let Ok(values) = self.send(expected.clone(), !self.takes_locks).await else { return };
+        let Ok(values) = self.send(expected.clone(), consistent).await else { return };
         let mut state = self.state.lock();
         state.prefetched_keys = expected.keys.into_iter().zip(values.observed).collect();
         state.prefetched_ranges = expected.ranges.into_iter().zip(values.ranges).collect();
         state.prefetched_receipts = values.receipts;
-        state.is_snapshot = !self.takes_locks;
+        state.is_snapshot = consistent;
     }
 
     /// Whether all results came from one consistent read.
