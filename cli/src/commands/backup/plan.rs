@@ -118,12 +118,16 @@ async fn examine(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action
     let what = format!("cannot read keyspace '{}'", keyspace.name());
     let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
     let has_data = rows.try_next().await.or_fail(&what)?.is_some();
-    Ok(match progress.load().await.or_fail(&what)? {
+    Ok(action_for(progress.load().await.or_fail(&what)?, has_data))
+}
+
+fn action_for(progress: Option<Progress>, has_data: bool) -> Action {
+    match progress {
         // A range delete leaves the progress behind, so an emptied keyspace starts again.
-        Some(progress) if has_data || progress.is_compared || progress.position == 0 => Action::Continue(progress),
+        Some(progress) if has_data || (progress.position == 0 && !progress.is_compared) => Action::Continue(progress),
         _ if has_data => Action::Overwrite,
         _ => Action::Fill,
-    })
+    }
 }
 
 fn names_none(args: &BackupRestoreArgs) -> bool {
@@ -219,4 +223,16 @@ fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOption
         return Some((format!("it has {}", number_of(replicas.into(), "replica")), remedy));
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Action, Progress, action_for};
+
+    #[test]
+    fn a_keyspace_that_was_emptied_after_its_comparison_starts_again() {
+        let compared = Some(Progress { start: 1, position: 5, is_compared: true });
+        assert!(matches!(action_for(compared, false), Action::Fill));
+        assert!(matches!(action_for(compared, true), Action::Continue(_)));
+    }
 }

@@ -236,10 +236,10 @@ async fn write(
 ) -> Result<(LoadResult, u64), CliError> {
     let name = target.keyspace.name();
     let values = LoadedValues::of(&target.options);
-    let overwrite = match target.action {
-        _ if target.options.mode.is_ordered() => Overwrite::UpToVersion(Version(progress.start)),
-        Action::Continue(_) => Overwrite::BeforeTime(progress.start),
-        _ => Overwrite::All,
+    let overwrite = if target.options.mode.is_ordered() {
+        Overwrite::UpToVersion(Version(progress.start))
+    } else {
+        Overwrite::BeforeTime(progress.start)
     };
     let options =
         LoadOptions { parallel: usize::try_from(args.parallel).unwrap_or(1), values, overwrite, keep_going: false };
