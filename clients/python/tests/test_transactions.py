@@ -1,5 +1,7 @@
 import asyncio
 import contextlib
+import contextvars
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
@@ -79,3 +81,21 @@ def test_increments_do_not_abort_each_other(fulcrum_db: fulcrum.Client, shared: 
     # A commit stops waiting for the earlier ones after half of its timeout, which a stalled machine can cause.
     with ThreadPoolExecutor(4) as pool:
         assert any(sum(pool.map(add, range(24))) == 0 for _ in range(3))
+
+
+def test_inner_calls_in_threads_lose_no_update(
+    fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    @fulcrum_db.transactional
+    def add(t: fulcrum.Transaction) -> None:
+        before = count(t.get(shared, prefix))
+        time.sleep(0.05)
+        t.put(shared, prefix, str(before + 1))
+
+    def add_twice(_: fulcrum.Transaction) -> None:
+        contexts = [contextvars.copy_context(), contextvars.copy_context()]
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(lambda context: context.run(add), contexts))
+
+    fulcrum_db.transact(add_twice)
+    assert count(shared.get(prefix)) == 2

@@ -185,7 +185,7 @@ class Client(_Wrapper[aio.Client]):
             return result
 
         if outer := Scope.current(self._inner._core):
-            with outer.joined() as t:
+            with outer.joined() as t, outer.inner_sync_call:
                 return attempt(t)
         return run(self._inner.transact(lambda t: in_caller(attempt, t), timeout=timeout))
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import itertools
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Protocol, TypeVar, Unpack
 
@@ -235,6 +236,7 @@ class Scope:
         self.transaction = transaction
         # Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
         self.inner_call = asyncio.Lock()
+        self.inner_sync_call = threading.Lock()
 
     @staticmethod
     def current(core: Core) -> "Scope | None":
