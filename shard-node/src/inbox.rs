@@ -263,7 +263,11 @@ impl Inbox {
         // The requests that the last iteration has answered can have opened a window.
         let more_after = if into.has_more { self.queues().requests.idle_for(clock()) } else { None };
         match more_after {
-            None => self.wake.notified().await,
+            None => {
+                self.wake.notified().await;
+                // The other connections that have data can then add their events to this iteration.
+                tokio::task::yield_now().await;
+            }
             Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(pause) => drop(tokio::time::timeout(pause, self.wake.notified()).await),
         }
