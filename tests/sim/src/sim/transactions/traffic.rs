@@ -222,7 +222,7 @@ impl World {
         let call = Call {
             client: number,
             attempt,
-            timeout: self.transactions.rng.range(500 * MS, 2_000 * MS),
+            timeout: self.transactions.rng.range(500 * MS, 2_000 * MS) + self.plan.travel(),
             want: CoordinatorRequest::Commit(commit),
         };
         let coordinators = self.transactions.coordinators.len();
