@@ -52,7 +52,8 @@ export class Retries {
     const isTransient = error instanceof errors.UnavailableError && !FINAL_CODES.includes(error.code);
     if (!isLost && !isTransient) throw this.final(error as Error);
     // The last attempt often just runs out of time, so the one before it tells more.
-    if (!this.deadline.isOver || !this.previous) this.previous = error;
+    const isTimeout = this.deadline.isOver || error.code === 'DEADLINE_EXCEEDED';
+    if (!isTimeout || !this.previous) this.previous = error;
     await this.deadline.sleep(backoffMs(++this.failures));
     const isAllowed = this.deadline.isOver || !isLost || ((await this.mayRepeat?.()) ?? true);
     if (this.deadline.signal?.aborted) throw this.final(this.deadline.error());
