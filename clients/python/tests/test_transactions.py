@@ -99,3 +99,21 @@ def test_inner_calls_in_threads_lose_no_update(
 
     fulcrum_db.transact(add_twice)
     assert count(shared.get(prefix)) == 2
+
+
+@pytest.mark.usefixtures("runner")
+async def test_lock_conflicts_do_not_restart_increments(fulcrum_router: str, shared: Any, prefix: str) -> None:
+    keys = [f"{prefix}{n}" for n in range(12)]
+
+    async def add(t: Any) -> None:
+        assert t.attempt == 1
+        for key in [prefix, *keys]:
+            t.increment(shared, key)
+
+    async def reset(t: Any) -> None:
+        for key in keys:
+            t.delete(shared, key)
+
+    async with await fulcrum.aio.connect(fulcrum_router, timeout=30) as db:
+        await asyncio.gather(*map(db.transact, [reset, add] * 4))
+    assert count(shared.get(prefix)) == 4

@@ -38,7 +38,7 @@ use crate::keyspace::IntoBytes;
 use crate::session::Session;
 use commit::CommitError;
 use controller::AttemptController;
-use fulcrum_types::{InKeyspace, NamedKey, RangeRead, RequestError};
+use fulcrum_types::{CommitRequest, InKeyspace, NamedKey, RangeRead, RequestError};
 use handle::FinishedAttempt;
 use nested::Scope;
 use reader::ReadSet;
@@ -83,6 +83,7 @@ macro_rules! options {
         }
 
         /// Sets the maximum number of attempts, including the first. By default, only the deadline limits them.
+        /// A lock conflict ends no attempt that increments and has no reads.
         pub fn attempts(mut self, attempts: u32) -> Self {
             self.options.attempts = attempts.max(1);
             self
@@ -258,17 +259,28 @@ impl Transactions {
         controller: &mut AttemptController,
         finished: &FinishedAttempt,
     ) -> Result<fulcrum_types::Committed, CommitError> {
-        let Some(request) = finished.request(controller.priority()) else {
+        let Some(mut request) = finished.request(controller.priority()) else {
             return finished.nothing_to_ask();
         };
         if let Some(error) = finished.past_max_age(Instant::now()) {
             return Err(CommitError::Again(error));
         }
-        let begun = Instant::now();
-        let in_session = self.options.session.is_some();
-        let answer = self.client.inner.commit(request, controller.until, in_session).await;
-        controller.took.committing += begun.elapsed();
-        let committed = answer?;
+        let committed = loop {
+            let begun = Instant::now();
+            let in_session = self.options.session.is_some();
+            let answer = self.client.inner.commit(request, controller.until, in_session).await;
+            controller.took.committing += begun.elapsed();
+
+            let lost = match answer {
+                Err(CommitError::Again(error)) if commit::is_lock_conflict(&error) => error,
+                answer => break answer?,
+            };
+            let Some(same) = finished.request(controller.priority()).filter(commit::increments_without_reads) else {
+                return Err(CommitError::Again(lost));
+            };
+            let id = Box::pin(controller.repeat_commit(&self.client, lost)).await.map_err(CommitError::Final)?;
+            request = CommitRequest { id, ..same };
+        };
         if let Some(session) = &self.options.session {
             committed.receipts.iter().for_each(|receipt| session.observe(receipt));
         }

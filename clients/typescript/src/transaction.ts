@@ -88,6 +88,15 @@ function canRestart(error: unknown): boolean {
   );
 }
 
+function isLockConflict(error: unknown): boolean {
+  const kind = hasCode(error, 'ABORTED') && error.details?.abort?.kind;
+  return kind === v1.AbortCause.Kind.KIND_CONFLICT || kind === v1.AbortCause.Kind.KIND_LOCK_TIMEOUT;
+}
+
+function incrementsWithoutReads({ reads, ranges, writes }: v1.ICommitRequest): boolean {
+  return !reads?.length && !ranges?.length && Boolean(writes?.some(({ write }) => write?.increment));
+}
+
 /** The handle that the function of a transaction receives. Reads see the transaction's own writes. */
 export class Transaction {
   private readonly begunAt = now();
@@ -287,6 +296,22 @@ export class Transaction {
     return answer;
   }
 
+  /** Increments without reads stay valid after a lock conflict, so this repeats their commit under a new `id`. */
+  private async sendPastConflicts(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
+    const { deadline } = this.limits;
+    for (let count = 1; ; count++) {
+      try {
+        return await this.send({ ...commit });
+      } catch (error) {
+        if (!isLockConflict(error) || !incrementsWithoutReads(commit)) throw error;
+        await deadline.sleep(backoffMs(count));
+        if (deadline.isOver || deadline.signal?.aborted) throw error;
+      }
+      commit.firstAttempt ??= commit.id;
+      commit.id = (await this.core.clientId(deadline)).beginTransaction();
+    }
+  }
+
   /** A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
   private addToSessions(receipts: v1.Receipt[]): void {
     for (const { session } of this.keyspaces) for (const receipt of receipts) session.observe(receipt);
@@ -302,20 +327,20 @@ export class Transaction {
     if (writes.length + conditions.length === 0 && isConsistent) return;
     if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
     const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, writes };
-    const answer = await this.send(commit).catch((error) => {
+    const answer = await this.sendPastConflicts(commit).catch((error) => {
       // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
       if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
-      return this.settle({ keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);
+      return this.settle(commit, { keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);
     });
     const failed = answer?.commit?.conditionFailed;
     if (failed) throw wire.failedCondition(failed.key.keyspace, failed.key.key, failed);
   }
 
   /** Returns if the transaction has committed although its commit has no response. */
-  private async settle(home: v1.IKeyRef, cause: Error): Promise<undefined> {
+  private async settle({ id }: v1.ICommitRequest, home: v1.IKeyRef, cause: Error): Promise<undefined> {
     // The home group aborts the transaction if it is still undecided.
     const lookUp = async (deadline = this.core.deadline()) => {
-      const request = { id: this.reader.ids.id, firstWritten: home, firstWrittenVerified: true, settle: true };
+      const request = { id, firstWritten: home, firstWrittenVerified: true, settle: true };
       const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, new Retries(deadline));
       for (const { session } of this.keyspaces)
         for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));

@@ -114,6 +114,18 @@ describe('transactions', () => {
     await Promise.all(increments);
   });
 
+  it('does not restart increments after a lock conflict', async () => {
+    const keys = range(12).map((n) => `conflict/${n}`);
+    let runs = 0;
+    const reset = (t: Transaction) => keys.forEach((key) => t.delete(plain, key));
+    const add = (t: Transaction) => {
+      runs++;
+      for (const key of ['conflict', ...keys]) t.increment(plain, key);
+    };
+    await Promise.all(range(4).flatMap(() => [db.transact(reset), db.transact(add)]));
+    assert.deepEqual([runs, await read('conflict')], [4, '4']);
+  });
+
   it('keeps the bound of each increment of a key', async () => {
     await plain.put('bound', '1');
     const take = (t: Transaction, by: number) => t.increment(plain, 'bound', by, { atLeast: 0 });

@@ -25,7 +25,7 @@ pub struct TransactionResult<T> {
     pub receipts: Vec<Receipt>,
     /// Number of attempts.
     pub attempts: u32,
-    /// Number of retries, by the name of their cause.
+    /// Number of retries, by the name of their cause. It includes commits of increments that one attempt repeated.
     pub retries: BTreeMap<&'static str, u32>,
     /// How long each phase took.
     pub took: PhaseTimes,

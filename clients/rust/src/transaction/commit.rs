@@ -12,8 +12,8 @@ use crate::error::Error;
 use crate::retry::{FinalError, Retries};
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
-    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, OutcomeResponse, Receipt, RequestError,
-    TransactionOutcome,
+    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, Mutation, OutcomeResponse, Receipt,
+    RequestError, TransactionOutcome,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -52,6 +52,16 @@ impl From<Error> for CommitError {
 fn may_commit_anew(error: &RequestError) -> bool {
     let for_us = matches!(error, RequestError::Aborted { cause: AbortCause::Client, .. });
     for_us || error.action() == ErrorAction::RestartTransaction
+}
+
+pub(super) fn is_lock_conflict(error: &RequestError) -> bool {
+    matches!(error, RequestError::Aborted { cause: AbortCause::Conflict { .. } | AbortCause::LockTimeout { .. }, .. })
+}
+
+/// Such a commit stays valid after a lock conflict, so the client repeats it without running the closure again.
+pub(super) fn increments_without_reads(request: &CommitRequest) -> bool {
+    let increments = request.writes.iter().any(|write| matches!(write.what.mutation, Mutation::Increment { .. }));
+    increments && request.reads.is_empty() && request.ranges.is_empty()
 }
 
 impl ClientInner {

@@ -91,8 +91,22 @@ impl AttemptController {
 
     /// Handles a failed attempt: pauses before the next one, or gives up.
     pub(super) async fn again(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
-        let pause = client.inner.backoff.pause(self.attempts);
-        if self.attempts >= self.attempts_max || Instant::now() + pause >= self.until {
+        if self.attempts >= self.attempts_max {
+            return Err(self.gave_up(error));
+        }
+        self.pause(client, error).await
+    }
+
+    /// Pauses after an aborted commit. Returns the new id under which the same attempt repeats it.
+    pub(super) async fn repeat_commit(&mut self, client: &Client, error: RequestError) -> Result<TransactionId, Error> {
+        self.pause(client, error).await?;
+        self.last = client.inner.transaction_id(self.until).await?;
+        Ok(self.last)
+    }
+
+    async fn pause(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
+        let pause = client.inner.backoff.pause(self.retries.values().sum::<u32>() + 1);
+        if Instant::now() + pause >= self.until {
             return Err(self.gave_up(error));
         }
         if error == RequestError::OutcomeExpired {
