@@ -21,6 +21,7 @@ pub mod context;
 pub mod exit;
 mod follow;
 mod ids;
+mod outage;
 mod stop_signals;
 
 pub mod commands;

@@ -9,19 +9,17 @@ mod batches;
 
 pub use batches::BatchSender;
 
+use crate::outage::{RetryTimer, is_temporary};
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
-use fulcrum_types::{Condition, Conflicts, ErrorAction, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use fulcrum_types::{Condition, Conflicts, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
 use futures::stream::{FuturesOrdered, StreamExt};
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64;
-
-/// Maximum number of attempts for a record, including the first.
-const ROUNDS: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(200);
 
 /// A record with its line number in the input.
 #[derive(Clone, Debug)]
@@ -43,6 +41,8 @@ pub struct LoadOptions {
     pub overwrite: Overwrite,
     /// Whether further batches start after a record could not be written.
     pub keep_going: bool,
+    /// How long the loader retries a batch after temporary errors.
+    pub retry_for: Duration,
 }
 
 /// Which existing values the loader replaces.
@@ -62,12 +62,12 @@ pub enum Overwrite {
 pub enum LoadedValues {
     /// Each key gets one value: that of its last record.
     Single,
-    /// Like `Single`, without retries. It is for keyspaces in which an abandoned attempt can replace later writes.
+    /// Like `Single`, but an unknown outcome is final, because the abandoned attempt could replace later writes.
     Unrepeated,
     /// Consecutive records with the same key become siblings.
     Siblings,
-    /// The loader reads each counter, and increments it by the difference to the record. It does not retry a failed
-    /// increment.
+    /// The loader reads each counter, and increments it by the difference to the record. An unknown outcome is
+    /// final.
     Counters,
 }
 
@@ -90,6 +90,11 @@ impl LoadedValues {
             _ if options.recognises_late_attempts() => Self::Single,
             _ => Self::Unrepeated,
         }
+    }
+
+    /// Whether the loader may send a record again after this error.
+    fn may_repeat(self, error: &Error) -> bool {
+        is_temporary(error) && (error.nothing_applied() || matches!(self, Self::Single | Self::Siblings))
     }
 }
 
@@ -123,7 +128,16 @@ pub async fn load(
     options: LoadOptions,
     report: impl FnMut(u64, u64),
 ) -> LoadResult {
-    run_batches(source, options, |batch| write_batch(keyspace, batch, options), report).await
+    let retry_for = &Cell::new(options.retry_for);
+    let send = |batch| async move {
+        let result = write_batch(keyspace, batch, LoadOptions { retry_for: retry_for.get(), ..options }).await;
+        // With `keep_going`, each further batch would wait for the same group again.
+        if result.refused.iter().any(|refused| options.values.may_repeat(&refused.error)) {
+            retry_for.set(Duration::ZERO);
+        }
+        result
+    };
+    run_batches(source, options, send, report).await
 }
 
 async fn run_batches<F: Future<Output = LoadResult>>(
@@ -192,7 +206,6 @@ async fn drop_superseded(keyspace: &Keyspace, batch: &mut Vec<NumberedRecord>, t
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteKind {
     Replace,
-    ReplaceOnce,
     AddSiblings,
     SetCounters,
 }
@@ -206,8 +219,7 @@ fn requests(
     refused: &mut Vec<RejectedRecord>,
 ) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
     match values {
-        LoadedValues::Single => vec![(WriteKind::Replace, batch)],
-        LoadedValues::Unrepeated => vec![(WriteKind::ReplaceOnce, batch)],
+        LoadedValues::Single | LoadedValues::Unrepeated => vec![(WriteKind::Replace, batch)],
         LoadedValues::Siblings => {
             let mut requests = vec![(WriteKind::Replace, Vec::new())];
             let mut earlier: HashMap<Bytes, usize> = HashMap::new();
@@ -279,68 +291,73 @@ async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
     Ok(written)
 }
 
-/// Sends the requests of a batch.
-///
-/// Repeating one sibling could store it twice. After such a failure, the whole batch starts again, and its first
-/// request replaces the siblings that were stored.
+/// A record, with the result of its last attempt.
+type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
+
+/// Writes a batch, and retries its failed keys for [`LoadOptions::retry_for`].
 pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, options: LoadOptions) -> LoadResult {
+    let timer = RetryTimer::start(options.retry_for);
+    let mut result = LoadResult::default();
+    while !batch.is_empty() {
+        let mut attempted = attempt(keyspace, std::mem::take(&mut batch), options, &mut result).await;
+        let keys = keys_to_repeat(&attempted, options.values);
+        if !keys.is_empty() && timer.pause().await {
+            batch.extend(attempted.extract_if(.., |(one, _)| keys.contains(&one.record.key)).map(|(one, _)| one));
+        }
+        for (NumberedRecord { line, .. }, outcome) in attempted {
+            match outcome {
+                Ok(WriteOutcome::ConditionFailed { .. }) => result.kept += 1,
+                Ok(_) => result.written += 1,
+                Err(error) => result.refused.push(RejectedRecord { line, error }),
+            }
+        }
+    }
+    result
+}
+
+/// Returns the keys whose records must all be sent again. Repeating one sibling could store it twice, but the first
+/// record of its key replaces the stored siblings.
+fn keys_to_repeat(attempted: &[AttemptedRecord], values: LoadedValues) -> HashSet<Bytes> {
+    let failed = attempted.iter().filter(|(_, outcome)| outcome.as_ref().is_err_and(|error| values.may_repeat(error)));
+    failed.map(|(one, _)| one.record.key.clone()).collect()
+}
+
+/// Sends the requests of a batch once. Counts superseded and invalid records in `result`, and returns the others.
+async fn attempt(
+    keyspace: &Keyspace,
+    mut batch: Vec<NumberedRecord>,
+    options: LoadOptions,
+    result: &mut LoadResult,
+) -> Vec<AttemptedRecord> {
     let records = batch.len();
     if let Overwrite::BeforeTime(time_ms) = options.overwrite
         && let Err(error) = drop_superseded(keyspace, &mut batch, time_ms).await
     {
-        return LoadResult { refused: sort_out(batch, Err(error), false).1, ..LoadResult::default() };
+        return batch.into_iter().map(|one| (one, Err(error.clone()))).collect();
     }
-    let mut round = 1;
-    'again: loop {
-        let mut result = LoadResult { kept: (records - batch.len()) as u64, ..LoadResult::default() };
-        for (kind, records) in requests(batch.clone(), options.values, &mut result.refused) {
-            let known = result.refused.len();
-            write(keyspace, kind, options.overwrite, records, &mut result).await;
-            let is_temporary = result.refused[known..].iter().any(|one| worth_repeating(&one.error));
-            if kind == WriteKind::AddSiblings && is_temporary && round < ROUNDS {
-                tokio::time::sleep(PAUSE * round).await;
-                round += 1;
-                continue 'again;
-            }
-        }
-        return result;
-    }
-}
+    result.kept += (records - batch.len()) as u64;
 
-/// Sends one request, and retries the failed records that replace a value.
-async fn write(
-    keyspace: &Keyspace,
-    kind: WriteKind,
-    overwrite: Overwrite,
-    mut batch: Vec<NumberedRecord>,
-    result: &mut LoadResult,
-) {
-    let replace = |record: &NumberedRecord| match overwrite {
+    let replace = |record: &NumberedRecord| match options.overwrite {
         Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put(record) },
         Overwrite::All | Overwrite::BeforeTime(_) => put(record),
     };
-    for round in 1.. {
-        if batch.is_empty() {
-            break;
-        }
+    let mut attempted = Vec::with_capacity(batch.len());
+    for (kind, records) in requests(batch, options.values, &mut result.refused) {
         let answer = match kind {
-            WriteKind::Replace | WriteKind::ReplaceOnce => keyspace.batch_write(batch.iter().map(replace)).await,
-            WriteKind::AddSiblings => add_siblings(keyspace, &batch).await,
-            WriteKind::SetCounters => set_counters(keyspace, &batch).await,
+            _ if records.is_empty() => continue,
+            WriteKind::Replace => keyspace.batch_write(records.iter().map(replace)).await,
+            WriteKind::AddSiblings => add_siblings(keyspace, &records).await,
+            WriteKind::SetCounters => set_counters(keyspace, &records).await,
         };
-        let outcomes = answer.iter().flat_map(|answer| &answer.items);
-        let kept =
-            outcomes.filter(|outcome| matches!(outcome, Ok(WriteOutcome::ConditionFailed { .. }))).count() as u64;
-        let sent = batch.len() as u64;
-        let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind == WriteKind::Replace);
-        result.kept += kept;
-        result.written += sent - kept - (again.len() + lost.len()) as u64;
-        result.refused.extend(lost);
-        batch = again;
-        if !batch.is_empty() {
-            tokio::time::sleep(PAUSE * round).await;
+        let records = records.into_iter();
+        match answer {
+            Ok(answer) => {
+                attempted.extend(records.zip(answer.items).map(|(one, item)| (one, item.map_err(Error::Request))))
+            }
+            Err(error) => attempted.extend(records.map(|one| (one, Err(error.clone())))),
         }
     }
+    attempted
 }
 
 fn put(numbered: &NumberedRecord) -> WriteOp {
@@ -350,42 +367,6 @@ fn put(numbered: &NumberedRecord) -> WriteOp {
         expires_at_ms => Mutation::PutUntil { value, expires_at_ms },
     };
     WriteOp::new(numbered.record.key.clone(), mutation)
-}
-
-/// Returns the records to retry, and the records that have failed permanently.
-fn sort_out(
-    batch: Vec<NumberedRecord>,
-    answer: Result<BatchWriteResult, Error>,
-    may_repeat: bool,
-) -> (Vec<NumberedRecord>, Vec<RejectedRecord>) {
-    let answers: Vec<Result<WriteOutcome, Error>> = match answer {
-        Ok(written) => written.items.into_iter().map(|item| item.map_err(Error::Request)).collect(),
-        Err(error) => batch.iter().map(|_| Err(error.clone())).collect(),
-    };
-    let (mut again, mut lost) = (Vec::new(), Vec::new());
-    for (numbered, answer) in batch.into_iter().zip(answers) {
-        match answer {
-            Ok(_) => {}
-            Err(error) if may_repeat && worth_repeating(&error) => again.push(numbered),
-            Err(error) => lost.push(RejectedRecord { line: numbered.line, error }),
-        }
-    }
-    (again, lost)
-}
-
-fn worth_repeating(error: &Error) -> bool {
-    // Do not retry if the cluster is unreachable or the group lacks replicas or a quorum. The client has already
-    // retried these errors until its deadline.
-    !matches!(error, Error::Unreachable { .. })
-        && !matches!(
-            error.request_error(),
-            Some(
-                RequestError::NotEnoughReplicas { .. }
-                    | RequestError::NoMajority { .. }
-                    | RequestError::NoQuorum { .. }
-            )
-        )
-        && matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome)
 }
 
 #[cfg(test)]
@@ -427,8 +408,13 @@ mod tests {
         };
         let finish = |batch: usize, refused| started.borrow_mut()[batch].take().unwrap().send(refused).unwrap();
         let position = std::cell::Cell::new(0);
-        let options =
-            LoadOptions { parallel: 4, values: LoadedValues::Single, overwrite: Overwrite::All, keep_going: false };
+        let options = LoadOptions {
+            parallel: 4,
+            values: LoadedValues::Single,
+            overwrite: Overwrite::All,
+            keep_going: false,
+            retry_for: Duration::ZERO,
+        };
         let mut loading = std::pin::pin!(run_batches(source, options, send, |_, line| position.set(line)));
         assert!(futures::poll!(&mut loading).is_pending());
         finish(1, Vec::new());
@@ -454,40 +440,28 @@ mod tests {
 
     #[test]
     fn a_record_without_siblings_is_repeated_only_if_write_quorums_overlap() {
-        for (write_quorum, kind) in [(1, WriteKind::ReplaceOnce), (2, WriteKind::Replace)] {
+        for (write_quorum, is_repeated) in [(1, false), (2, true)] {
             let options = KeyspaceOptions {
                 conflicts: Conflicts::LastWriterWins,
                 write_quorum,
                 ..KeyspaceOptions::of(fulcrum_types::Mode::Leaderless, 3)
             };
             let values = LoadedValues::without_siblings(&options);
-            assert_eq!(requests(vec![numbered(1, 1)], values, &mut Vec::new())[0].0, kind);
+            assert_eq!(values.may_repeat(&Error::Request(RequestError::Unknown { reason: "r".into() })), is_repeated);
         }
     }
 
     #[test]
-    fn retryable_records_are_sent_again_and_the_others_are_reported() {
-        let batch = || (1..=4).map(|line| numbered(line, 1)).collect::<Vec<_>>();
-        let answer = || {
-            Ok(BatchWriteResult {
-                items: vec![
-                    Ok(WriteOutcome::Applied { version: fulcrum_types::Version(1), existed: false }),
-                    Err(RequestError::Overloaded),
-                    Err(RequestError::Unknown { reason: "r".into() }),
-                    Err(RequestError::Invalid { reason: "too long".into() }),
-                ],
-                receipts: Vec::new(),
-                unfinished: Vec::new(),
-            })
-        };
-        let lines = |list: &[RejectedRecord]| list.iter().map(|refused| refused.line).collect::<Vec<_>>();
-        let (again, lost) = sort_out(batch(), answer(), true);
-        assert_eq!(again.iter().map(|n| n.line).collect::<Vec<_>>(), [2, 3]);
-        assert_eq!(lines(&lost), [4]);
-        let (again, lost) = sort_out(batch(), answer(), false);
-        assert!(again.is_empty());
-        assert_eq!(lines(&lost), [2, 3, 4]);
-        let gone = Err(Error::Unreachable { reason: "refused".into() });
-        assert_eq!(sort_out(batch(), gone, true).1.len(), 4);
+    fn temporary_errors_are_retried_unless_an_increment_may_have_been_applied() {
+        let outcomes = [
+            Ok(WriteOutcome::Applied { version: Version(1), existed: false }),
+            Err(RequestError::NotEnoughReplicas { have: 1, need: 2 }),
+            Err(RequestError::Unknown { reason: "r".into() }),
+            Err(RequestError::Invalid { reason: "too long".into() }),
+        ];
+        let records = (1..).map(|line| numbered(line, 1));
+        let attempted = Vec::from_iter(records.zip(outcomes.map(|outcome| outcome.map_err(Error::Request))));
+        assert_eq!(keys_to_repeat(&attempted, LoadedValues::Single), HashSet::from(["k2".into(), "k3".into()]));
+        assert_eq!(keys_to_repeat(&attempted, LoadedValues::Counters), HashSet::from(["k2".into()]));
     }
 }

@@ -19,16 +19,15 @@ use crate::backup::storage::{self, Directory};
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
+use crate::outage::{OUTAGE, RetryTimer, is_temporary};
 use fulcrum_client::{Error, Keyspace, Range, Row};
-use futures::{Stream, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
 /// Maximum number of defects that are listed individually. The others are only counted.
 const NAMED: usize = 20;
-/// A running backup or restore retries a request for at least this time, so that it survives restarts.
-const OUTAGE: Duration = Duration::from_secs(60);
 /// The error code for a backup that cannot be restored.
 const DAMAGED: &str = "DAMAGED";
 
@@ -59,10 +58,19 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 /// Reads all rows of a keyspace, page by page, in the order of a backup: by key, then by value and expiry time. In a
 /// leaderless keyspace, the level must be `session`, which reads each key from the read quorum.
 fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
-    let pages = keyspace.scan(Range::all()).pages();
-    pages.map_ok(|mut page| {
+    let scan = keyspace.scan(Range::all());
+    let pages = scan.clone().pages().boxed();
+    stream::try_unfold((scan, pages), |(scan, mut pages)| async move {
+        let timer = RetryTimer::start(OUTAGE);
+        let page = loop {
+            match pages.try_next().await {
+                Err(error) if is_temporary(&error) && timer.pause().await => pages = scan.clone().pages().boxed(),
+                page => break page?,
+            }
+        };
+        let Some(mut page) = page else { return Ok(None) };
         page.rows.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
-        page.rows
+        Ok(Some((page.rows, (scan.after(page.resume.unwrap_or_default()), pages))))
     })
 }
 

@@ -22,8 +22,12 @@ use fulcrum_lab::ycsb::{KeyChooser, key_name, random_stream, random_text};
 use report::BenchReport;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 use tokio::task::JoinSet;
 use worker::{BenchPlan, BenchWorker, Measurements};
+
+/// How long the load retries a batch. A benchmark does not wait for an outage to end.
+const LOAD_RETRIES: Duration = Duration::from_secs(2);
 
 /// Runs a benchmark.
 pub async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
@@ -67,8 +71,13 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
         }
     });
     let progress = ProgressDisplay::start("load", Some(records));
-    let options =
-        LoadOptions { parallel: 8, values: LoadedValues::Single, overwrite: Overwrite::All, keep_going: false };
+    let options = LoadOptions {
+        parallel: 8,
+        values: LoadedValues::Single,
+        overwrite: Overwrite::All,
+        keep_going: false,
+        retry_for: LOAD_RETRIES,
+    };
     let loaded = load(keyspace, source, options, |records, _| progress.add(records)).await;
     let took = progress.finish();
     if let Some(refused) = loaded.refused.first() {

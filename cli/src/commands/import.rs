@@ -8,6 +8,7 @@ use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{BatchSender, LoadOptions, LoadedValues, NumberedRecord, Overwrite, load};
+use crate::outage::OUTAGE;
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
 use fulcrum_client::{Error, Keyspace, KeyspaceInfo};
@@ -17,6 +18,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Maximum number of bad records that are listed individually. The others are only counted.
 const NAMED: usize = 20;
@@ -40,6 +42,8 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let (client, session) = context.client_in_session().await?;
     let target = client.admin().show_keyspace(&args.keyspace).await;
     let values = loaded_values(&target, args)?;
+    // A router that has never answered probably has another address.
+    let retry_for = if matches!(target, Err(Error::Unreachable { .. })) { Duration::ZERO } else { OUTAGE };
     let batch = args
         .batch
         .map(usize::from)
@@ -60,6 +64,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         values,
         overwrite: Overwrite::All,
         keep_going,
+        retry_for,
     };
     let loaded = load(&keyspace, source, options, |records, _| progress.add(records)).await;
     let found = reading.await.or_fail("cannot read the input")?;

@@ -13,6 +13,7 @@ use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The timeout is long because test machines can be overloaded.
@@ -205,7 +206,7 @@ fn a_killed_restore_continues_and_keeps_newer_writes() {
     dev.ok(&["backup", "create", &backup]);
     dev.ok(&["put", "tags", "a", "before the restore"]);
     let restore = ["backup", "restore", &backup, "--as", "orders=again", "--keyspace", "tags", "--parallel", "1"];
-    let router = stalling(&dev.router, MANY * VALUE as u64 / 2, u64::MAX);
+    let (router, _) = stalling(&dev.router, MANY * VALUE as u64 / 2, u64::MAX);
     let child = begin(&router, &[&restore[..], &["--over-existing"]].concat());
     until("the restore has stored a position", WITHIN, || {
         let plan = text(&dev.run(&[&restore[..], &["--dry-run"]].concat()).stderr);
@@ -230,6 +231,24 @@ fn a_killed_restore_continues_and_keeps_newer_writes() {
     let stopped = signalled(child, Signal::TERM);
     dev.process.signal(Signal::CONT);
     reported(&stopped, 130, &["interrupted", "nothing was written"]);
+}
+
+#[test]
+fn a_restore_that_a_signal_has_stopped_sends_no_record_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = filled(folder.path(), MANY);
+    let backup = shown(&folder.path().join("backup"));
+    dev.ok(&["backup", "create", &backup]);
+    let restore = ["backup", "restore", &backup, "--as", "orders=again", "--parallel", "2"];
+    let (router, resume) = stalling(&dev.router, MANY * VALUE as u64 / 4, u64::MAX);
+    let child = begin(&router, &restore);
+    until("the restore has written a key", WITHIN, || text(&dev.run(&["scan", "again"]).stdout).contains("order"));
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    resume.set(()).unwrap();
+    reported(&child.wait_with_output().unwrap(), 130, &["interrupted"]);
+
+    let restored = &dev.json(&restore)["keyspaces"][0];
+    assert_eq!([&restored["kept"], &restored["verified"]["same"]], [0, MANY], "{restored}");
 }
 
 /// Runs the shell commands in `before`, then `fulcrum backup create` in the same shell. If `unshared` is true, the
@@ -315,29 +334,37 @@ fn unusable_directories_are_reported() {
 }
 
 /// Returns the address of a proxy that stops forwarding requests and responses after these numbers of bytes.
-fn stalling(router: &str, request_bytes: u64, response_bytes: u64) -> String {
+/// Setting the returned cell lets the requests continue.
+fn stalling(router: &str, request_bytes: u64, response_bytes: u64) -> (String, Arc<OnceLock<()>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let router = router.to_owned();
+    let resume = Arc::new(OnceLock::new());
+    let resumed = Arc::clone(&resume);
     std::thread::spawn(move || {
         for client in listener.incoming() {
             let (client, server) = (client.unwrap(), TcpStream::connect(&router).unwrap());
             let (requests, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-            std::thread::spawn(move || io::copy(&mut requests.take(request_bytes), &mut to_server));
+            let resumed = Arc::clone(&resumed);
+            std::thread::spawn(move || {
+                io::copy(&mut (&requests).take(request_bytes), &mut to_server)?;
+                resumed.wait();
+                io::copy(&mut &requests, &mut to_server)
+            });
             std::thread::spawn(move || {
                 let _ = io::copy(&mut (&server).take(response_bytes), &mut &client);
                 std::thread::park();
             });
         }
     });
-    address
+    (address, resume)
 }
 
 #[test]
 fn an_interrupted_export_leaves_no_partial_file() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
-    let router = stalling(&dev.router, u64::MAX, 64 * 1024);
+    let (router, _) = stalling(&dev.router, u64::MAX, 64 * 1024);
     let out = folder.path().join("out");
     fs::create_dir(&out).unwrap();
     let files = || fs::read_dir(&out).unwrap().count();

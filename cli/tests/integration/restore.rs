@@ -1,10 +1,12 @@
 //! Restores unusual states with the real binary, and checks that versions never go back.
 
-use crate::support::{DevProcess, fulcrum, text};
+use crate::backup_trouble::until;
+use crate::support::{DevProcess, begin, fulcrum, text};
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
-use fulcrum_types::{Now, Version};
+use fulcrum_test_support::wait::TIMEOUT;
+use fulcrum_types::{NodeId, Now, Version};
 use std::sync::Arc;
 
 fn words(line: &str) -> Vec<&str> {
@@ -44,6 +46,60 @@ fn siblings_beyond_the_limits_are_restored_and_a_failed_keyspace_does_not_stop_t
     assert!(text(&failed.stderr).contains("not restored: a2\n"), "{failed:?}");
     assert_eq!(text(&failed.stdout).matches("no differences").count(), 2);
     assert_eq!((failed.status.code(), run("get c2 k")), (Some(1), "v\n".into()));
+
+    // The continued restore compares a finished keyspace again, and does not bring its deleted key back.
+    run("delete b2 many");
+    let continued = dev.run(&words(&format!("backup restore {backup} --as b=b2")));
+    assert!(text(&continued.stderr).contains("'many' is missing"), "{continued:?}");
+    assert_eq!((continued.status.code(), dev.exit(&words("get b2 many"))), (Some(1), Some(3)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restores_and_imports_outlast_missing_replicas_and_newer_leaderless_writes_stay() {
+    let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
+    let router = cluster.router_address().to_string();
+    let attempt = |line: &str| fulcrum(&router, &words(line), b"");
+    let run = |line: &str| {
+        let output = attempt(line);
+        assert!(output.status.success(), "{line}: {output:?}");
+        text(&output.stdout)
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let [backup, records] = ["backup", "records.tsv"].map(|name| folder.path().join(name).display().to_string());
+    std::fs::write(&records, "live\t1\nold\t1\n").unwrap();
+    let leaderless = [("counter", "increment"), ("last_writer_wins", "put"), ("siblings", "put")];
+    let mut restore = format!("backup restore {backup} --no-verify --over-existing --keyspace strict");
+    for (name, _) in leaderless {
+        run(&format!("keyspace create {name} --groups 1 --mode leaderless --conflicts {name}"));
+        run(&format!("import {name} {records}"));
+        restore += &format!(" --keyspace {name}");
+    }
+    run("keyspace create strict --groups 1 --mode leaderless --write-quorum 3");
+    run(&format!("backup create {backup}"));
+    for (name, write) in leaderless {
+        run(&format!("{write} {name} old 5"));
+    }
+
+    // The restore begins in all keyspaces before it writes a record, and the last one makes it wait.
+    cluster.crash_node(NodeId(3)).await;
+    let is_rejected = || text(&attempt("put strict k v -o json").stderr).contains("NO_QUORUM");
+    until("writes are rejected", TIMEOUT, is_rejected);
+    let commands = [restore.clone(), format!("import strict {records}")].map(|line| begin(&router, &words(&line)));
+    until("the restore has begun", TIMEOUT, || {
+        text(&attempt(&format!("{restore} --dry-run")).stderr).contains("continue keyspace 'siblings'")
+    });
+    for (name, write) in leaderless {
+        run(&format!("{write} {name} live 7"));
+    }
+    // This write began later than those of the commands, so they have been rejected too.
+    until("writes are still rejected", TIMEOUT, is_rejected);
+    cluster.restart_node(NodeId(3)).await.unwrap();
+
+    for output in commands.map(|command| command.wait_with_output().unwrap()) {
+        assert!(output.status.success(), "{output:?}");
+    }
+    let values = |key| leaderless.map(|(name, _)| run(&format!("get {name} {key}"))).concat();
+    assert_eq!([values("old"), values("live"), run("get strict old")], ["1\n1\n1\n", "8\n7\n7\n", "1\n"]);
 }
 
 #[test]

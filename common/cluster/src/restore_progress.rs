@@ -20,13 +20,13 @@ pub enum Field {
     Start,
     /// Number of records that are done, in the order of the restore.
     Position,
-    /// 1 if the keyspace was compared with the backup and has passed.
-    Compared,
+    /// 1 while records beyond the position may have been written.
+    InFlight,
 }
 
 impl Field {
     /// All fields.
-    pub const ALL: [Self; 4] = [Self::Source, Self::Start, Self::Position, Self::Compared];
+    pub const ALL: [Self; 4] = [Self::Source, Self::Start, Self::Position, Self::InFlight];
 
     /// The key that holds the field.
     #[must_use]

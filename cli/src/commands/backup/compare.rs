@@ -9,6 +9,7 @@ use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::GroupRecords;
 use crate::backup::storage::Directory;
 use crate::exit::CliError;
+use crate::outage::retry;
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
 use fulcrum_client::{Client, Keyspace, Row, Versioned};
@@ -116,7 +117,8 @@ pub(super) async fn compare(
     let groups = GroupRecords::of(directory, entry);
     let merged = blocking(|| MergedRecords::open(groups)).await.map_err(damaged)?;
     let mut merged = std::pin::pin!(merged.into_stream());
-    let pages = sorted_pages(keyspace).map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
+    let pages = sorted_pages(keyspace).inspect_ok(|rows| progress.add(rows.len() as u64));
+    let pages = pages.map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
     let has_siblings = entry.is_leaderless();
     let mut differences = Differences::default();
@@ -140,7 +142,7 @@ pub(super) async fn compare(
                 differences.newer += 1;
             }
             (Some(record), _) if order == Ordering::Less => {
-                differences.only_in_backup(record, client.time_ms().await.map_err(refused)?);
+                differences.only_in_backup(record, retry(|| client.time_ms()).await.map_err(refused)?);
             }
             (_, Some(row)) if order == Ordering::Greater => differences.only_in_keyspace(&row.key),
             (Some(record), Some(row)) if record.is_over(began_ms) => differences.only_in_keyspace(&row.key),
@@ -148,7 +150,6 @@ pub(super) async fn compare(
             _ => {}
         }
         if order != Ordering::Greater {
-            progress.add(1);
             expected = merged.try_next().await.map_err(damaged)?;
         }
         if order != Ordering::Less {

@@ -9,10 +9,12 @@ use crate::commands::keyspace::options_of;
 use crate::context::{Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadedValues;
+use crate::outage::retry;
 use crate::render::{count, number_of};
-use fulcrum_client::{Admin, Client, Keyspace, Range, Session};
+use fulcrum_api::clock::{Clock, SystemClock};
+use fulcrum_client::{Admin, Client, Error, Keyspace, Range, Session};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
-use fulcrum_types::{Level, RequestError};
+use fulcrum_types::{Level, RequestError, Version};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 
@@ -53,7 +55,8 @@ pub(super) async fn make<'a>(
         let level = if options.mode.is_strict() { Level::Linearizable } else { Level::Session };
         let keyspace = client.keyspace(&name).in_session(&Session::new()).at(level).within(page_deadline(context));
         let progress = ProgressStore::new(keyspace.clone(), LoadedValues::of(&options), manifest, entry);
-        let action = if exists { examine(&keyspace, &progress).await? } else { Action::Create };
+        let action = if exists { retry(|| examine(&keyspace, &progress)).await } else { Ok(Action::Create) };
+        let action = action.or_fail(format!("cannot read keyspace '{name}'"))?;
         let target = Target { entry, keyspace, options, progress, action };
         target.check_consent(args, manifest)?;
         targets.push(target);
@@ -79,8 +82,24 @@ impl Target<'_> {
             }
         };
         show_plan(format!("{action} {rest}"));
+        self.warn_of_forgotten_deletes();
         warn_of_other_options(args, self.entry, name, &self.options);
         json!({"name": name, "from": self.entry.name, "action": action, "keys": self.entry.keys})
+    }
+
+    /// Without a tombstone, a key that was restored and then deleted looks like one that was never restored.
+    fn warn_of_forgotten_deletes(&self) {
+        let Action::Continue(Progress { start, was_in_flight: true, .. }) = self.action else { return };
+        let retention_ms = self.options.tombstone_retention.as_millis() as u64;
+        let forgotten = Version::bound_at(SystemClock.now().wall_ms.saturating_sub(retention_ms));
+        if self.options.mode.is_ordered() && Version(start) > forgotten {
+            return;
+        }
+        note(format!(
+            "warning: the last batches of the earlier restore of '{}' have an unknown outcome, and are written again; \
+             if clients have deleted keys of these batches since, delete them again afterwards",
+            self.keyspace.name()
+        ));
     }
 
     /// Creates the keyspace, if the plan says so.
@@ -114,17 +133,16 @@ impl Target<'_> {
     }
 }
 
-async fn examine(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, CliError> {
-    let what = format!("cannot read keyspace '{}'", keyspace.name());
+async fn examine(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, Error> {
     let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
-    let has_data = rows.try_next().await.or_fail(&what)?.is_some();
-    Ok(action_for(progress.load().await.or_fail(&what)?, has_data))
+    let has_data = rows.try_next().await?.is_some();
+    Ok(action_for(progress.load().await?, has_data))
 }
 
 fn action_for(progress: Option<Progress>, has_data: bool) -> Action {
     match progress {
         // A range delete leaves the progress behind, so an emptied keyspace starts again.
-        Some(progress) if has_data || (progress.position == 0 && !progress.is_compared) => Action::Continue(progress),
+        Some(progress) if has_data || progress.position == 0 => Action::Continue(progress),
         _ if has_data => Action::Overwrite,
         _ => Action::Fill,
     }
@@ -230,9 +248,9 @@ mod tests {
     use super::{Action, Progress, action_for};
 
     #[test]
-    fn a_keyspace_that_was_emptied_after_its_comparison_starts_again() {
-        let compared = Some(Progress { start: 1, position: 5, is_compared: true });
-        assert!(matches!(action_for(compared, false), Action::Fill));
-        assert!(matches!(action_for(compared, true), Action::Continue(_)));
+    fn a_keyspace_that_was_emptied_starts_again() {
+        let progress = Some(Progress { start: 1, position: 5, was_in_flight: false });
+        assert!(matches!(action_for(progress, false), Action::Fill));
+        assert!(matches!(action_for(progress, true), Action::Continue(_)));
     }
 }

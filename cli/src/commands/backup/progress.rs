@@ -5,6 +5,7 @@
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::{KeyValueRecord, Manifest, order};
 use crate::loader::{LoadOptions, LoadedValues, NumberedRecord, Overwrite, write_batch};
+use crate::outage::{OUTAGE, retry};
 use fulcrum_client::{Error, Keyspace};
 use fulcrum_cluster::restore_progress::Field;
 use xxhash_rust::xxh3::xxh3_64;
@@ -14,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(super) struct Progress {
     pub(super) start: u64,
     pub(super) position: u64,
-    pub(super) is_compared: bool,
+    pub(super) was_in_flight: bool,
 }
 
 /// The stored progress of one saved keyspace in one target.
@@ -40,14 +41,14 @@ impl ProgressStore {
             // Among siblings, the lowest position is safe.
             numbers.push(values.iter().filter_map(|one| str::from_utf8(&one.value).ok()?.parse::<u64>().ok()).min());
         }
-        let [Some(source), Some(start), Some(position), Some(compared)] = numbers[..] else { return Ok(None) };
-        Ok((source == self.source).then_some(Progress { start, position, is_compared: compared == 1 }))
+        let [Some(source), Some(start), Some(position), Some(in_flight)] = numbers[..] else { return Ok(None) };
+        Ok((source == self.source).then_some(Progress { start, position, was_in_flight: in_flight == 1 }))
     }
 
     /// Records a new restore in place of any other.
     pub(super) async fn begin(&self, start: u64) -> Result<Progress, Error> {
         self.set(&[(Field::Source, 0)]).await?;
-        self.set(&[(Field::Start, start), (Field::Position, 0), (Field::Compared, 0)]).await?;
+        self.set(&[(Field::Start, start), (Field::Position, 0), (Field::InFlight, 0)]).await?;
         self.set(&[(Field::Source, self.source)]).await?;
         Ok(Progress { start, ..Progress::default() })
     }
@@ -57,14 +58,20 @@ impl ProgressStore {
             line: 0,
             record: KeyValueRecord { key: field.key(), value: number.to_string().into(), expires_at_ms: 0 },
         };
-        let options = LoadOptions { parallel: 1, values: self.values, overwrite: Overwrite::All, keep_going: false };
+        let options = LoadOptions {
+            parallel: 1,
+            values: self.values,
+            overwrite: Overwrite::All,
+            keep_going: false,
+            retry_for: OUTAGE,
+        };
         let mut written = write_batch(&self.keyspace, fields.iter().map(record).collect(), options).await;
         written.refused.pop().map_or(Ok(()), |refused| Err(refused.error))
     }
 
     pub(super) async fn remove(&self) -> Result<(), Error> {
         for field in Field::ALL {
-            self.keyspace.delete(field.key()).await?;
+            retry(|| self.keyspace.delete(field.key())).await?;
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ use crate::backup::{Backup, Manifest, order};
 use crate::context::{CommandResult, Context, note, print, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
+use crate::outage::{OUTAGE, retry};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible, words};
 use crate::stop_signals::StopSignals;
 use fulcrum_api::clock::{Clock, SystemClock};
@@ -31,9 +32,11 @@ use serde_json::{Value, json};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-/// Pause between two writes of the position.
-const SAVE_EVERY: Duration = Duration::from_millis(100);
+/// How long an interrupted restore waits for its batches in flight.
+const STOP_WITHIN: Duration = Duration::from_secs(5);
 const CONTINUE: &str = "repeat the same command; it continues where it stopped, and keeps newer writes";
 
 /// Result of restoring one keyspace.
@@ -49,20 +52,49 @@ struct RestoreResult {
     agrees: bool,
 }
 
+/// What a restore shares with its handler of signals.
+#[derive(Default)]
+struct Interruption {
+    has_begun: Cell<bool>,
+    asked: CancellationToken,
+    writes: TaskTracker,
+}
+
+impl Interruption {
+    /// Waits for a signal, and then until the stored position covers every written record. A continued restore would
+    /// otherwise write some records again, which clients may have deleted by then.
+    async fn wait(&self, mut signals: StopSignals) {
+        signals.asked().await;
+        self.asked.cancel();
+        self.writes.close();
+        tokio::select! {
+            _ = tokio::time::timeout(STOP_WITHIN, self.writes.wait()) => {}
+            () = signals.asked() => {}
+        }
+    }
+
+    /// Runs writes for which [`Self::wait`] waits. Never returns after a signal, because they may be incomplete.
+    async fn delay_for<T>(&self, writes: impl Future<Output = T>) -> T {
+        let written = self.writes.track_future(writes).await;
+        if self.asked.is_cancelled() { std::future::pending().await } else { written }
+    }
+}
+
 /// Restores a backup.
 pub async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
-    let mut stopping = StopSignals::listen()?;
-    let has_begun = Cell::new(false);
+    let signals = StopSignals::listen()?;
+    let interruption = Interruption::default();
     tokio::select! {
-        ended = plan_and_restore(context, args, &has_begun) => return ended,
-        () = stopping.asked() => {}
+        ended = plan_and_restore(context, args, &interruption) => return ended,
+        () = interruption.wait(signals) => {}
     }
-    let state = if has_begun.get() { "its keyspaces may be only partly restored" } else { "nothing was written" };
+    let has_begun = interruption.has_begun.get();
+    let state = if has_begun { "its keyspaces may be only partly restored" } else { "nothing was written" };
     let why = format!("the command was interrupted, and {state}");
     Err(CliError::interrupted("the restore is not complete", why).remedy(CONTINUE))
 }
 
-async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, has_begun: &Cell<bool>) -> CommandResult {
+async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interruption: &Interruption) -> CommandResult {
     let directory = open(&args.directory)?;
     let source = directory.clone();
     let backup = blocking(move || Backup::open(&source)).await.map_err(|problem| rejected(&directory, &[problem]))?;
@@ -84,11 +116,11 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, has_begun
         // The check can take minutes, in which a keyspace can get data.
         targets = plan::make(context, &client, args, manifest).await?;
     }
-    has_begun.set(true);
+    interruption.has_begun.set(true);
     for target in &targets {
         target.create(&client.admin(), args).await?;
     }
-    let restored = restore_all(context, args, &directory, &client, &targets).await?;
+    let restored = restore_all(context, args, &directory, &client, &targets, interruption).await?;
     let is_due = args.metadata && restored.iter().all(|one| one.agrees);
     let tokens = if is_due { Some(restore_metadata(&client.admin(), &manifest.metadata).await?) } else { None };
     if args.metadata && !is_due {
@@ -114,6 +146,7 @@ async fn restore_all(
     directory: &Directory,
     client: &Client,
     targets: &[Target<'_>],
+    interruption: &Interruption,
 ) -> Result<Vec<RestoreResult>, CliError> {
     let mut failures = Vec::new();
     // Each further attempt would only wait for its deadline.
@@ -124,7 +157,7 @@ async fn restore_all(
         if is_cut_off(&failures) {
             break;
         }
-        match begin(client, target).await {
+        match retry(|| begin(client, target)).await {
             Ok(progress) => begun.push((target, progress)),
             Err(error) => failures.push(unfinished(target, &error)),
         }
@@ -134,7 +167,7 @@ async fn restore_all(
         if is_cut_off(&failures) {
             break;
         }
-        match restore(args, directory, client, target, progress).await {
+        match restore(args, directory, client, target, progress, interruption).await {
             Ok(result) => restored.push(result),
             Err(failure) => failures.push(failure),
         }
@@ -204,25 +237,26 @@ async fn restore(
     client: &Client,
     target: &Target<'_>,
     progress: Progress,
+    interruption: &Interruption,
 ) -> Result<RestoreResult, CliError> {
     let began = SystemClock.now();
-    let now_ms = client.time_ms().await.map_err(|error| unfinished(target, &error))?;
+    let now_ms = retry(|| client.time_ms()).await.map_err(|error| unfinished(target, &error))?;
     // Either time can be ahead of the target's groups. They expire a value themselves if it is written needlessly.
     let expired_ms = now_ms.min(began.wall_ms);
-    let (LoadResult { written, kept, refused }, over) = write(args, directory, target, progress, expired_ms).await?;
+    let writing = write(args, directory, target, progress, expired_ms, interruption.asked.clone());
+    let (LoadResult { written, kept, refused }, over) = interruption.delay_for(writing).await?;
     if let Some(first) = refused.first() {
         return Err(unfinished(target, &first.error));
     }
     let took = SystemClock.now().mono.since(began.mono);
     let name = target.keyspace.name().to_owned();
     let result = RestoreResult { name, written, kept, over, took, differences: None, agrees: true };
-    if args.no_verify || progress.is_compared {
+    if args.no_verify {
         return Ok(result);
     }
     let continued = target.is_continued().then_some(Version(progress.start));
     let differences = compare(directory, target.entry, client, &target.keyspace, expired_ms, continued).await?;
     let agrees = differences.agree(args.over_existing || target.is_continued());
-    target.progress.set(&[(Field::Compared, agrees.into())]).await.map_err(|error| unfinished(target, &error))?;
     Ok(RestoreResult { differences: Some(differences), agrees, ..result })
 }
 
@@ -233,6 +267,7 @@ async fn write(
     target: &Target<'_>,
     progress: Progress,
     expired_ms: u64,
+    stop: CancellationToken,
 ) -> Result<(LoadResult, u64), CliError> {
     let name = target.keyspace.name();
     let values = LoadedValues::of(&target.options);
@@ -241,42 +276,47 @@ async fn write(
     } else {
         Overwrite::BeforeTime(progress.start)
     };
-    let options =
-        LoadOptions { parallel: usize::try_from(args.parallel).unwrap_or(1), values, overwrite, keep_going: false };
+    let parallel = usize::try_from(args.parallel).unwrap_or(1);
+    let options = LoadOptions { parallel, values, overwrite, keep_going: false, retry_for: OUTAGE };
+    target.progress.set(&[(Field::InFlight, 1)]).await.map_err(|error| unfinished(target, &error))?;
 
     let (sender, source) = BatchSender::new(BatchSender::records_for(&target.options), values);
     let directory = directory.clone();
     let groups = target.entry.groups.clone();
-    let reading = blocking(move || read(&directory, &groups, progress.position, expired_ms, sender));
+    let reading = blocking(move || read(&directory, &groups, progress.position, expired_ms, &stop, sender));
 
     let left = target.entry.keys.saturating_sub(progress.position);
     let display = &ProgressDisplay::start(&format!("restore '{name}'"), Some(left));
     let (position, positions) = watch::channel(progress.position);
     let report = move |records, line: u64| {
         display.add(records);
-        position.send_replace(line.max(progress.position));
+        if line > *position.borrow() {
+            position.send_replace(line);
+        }
     };
-    let (read, loaded, ()) =
+    let (read, loaded, is_saved) =
         tokio::join!(reading, load(&target.keyspace, source, options, report), save_positions(target, positions));
     display.finish();
+    if is_saved && loaded.refused.is_empty() {
+        target.progress.set(&[(Field::InFlight, 0)]).await.map_err(|error| unfinished(target, &error))?;
+    }
     read.map(|over| (loaded, over)).map_err(|why| {
         let failure = CliError::file(format!("keyspace '{name}' is only partly restored"), why);
         failure.remedy(format!("run `fulcrum backup verify`; if it succeeds, {CONTINUE}"))
     })
 }
 
-/// Stores the newest position, until the loader has ended.
-async fn save_positions(target: &Target<'_>, mut positions: watch::Receiver<u64>) {
+/// Stores the newest position, until the loader has ended. Returns whether the last one is stored.
+async fn save_positions(target: &Target<'_>, mut positions: watch::Receiver<u64>) -> bool {
+    let mut is_saved = true;
     while positions.changed().await.is_ok() {
         let position = *positions.borrow_and_update();
-        // An older position only makes a continued restore send more records.
-        let saved = target.progress.set(&[(Field::Position, position)]).await;
-        if saved.is_err() && positions.has_changed().is_err() {
-            return;
+        is_saved = target.progress.set(&[(Field::Position, position)]).await.is_ok();
+        if !is_saved && positions.has_changed().is_err() {
+            break;
         }
-        // This wait ends early only together with the loader.
-        let _ = tokio::time::timeout(SAVE_EVERY, positions.clone().wait_for(|_| false)).await;
     }
+    is_saved
 }
 
 /// Sends the records after the first `done` ones to the loader, until it stops. Skips the records that had expired at
@@ -286,15 +326,16 @@ fn read(
     groups: &[GroupEntry],
     done: u64,
     expired_ms: u64,
+    stop: &CancellationToken,
     mut sender: BatchSender,
 ) -> Result<u64, String> {
     let mut over = 0;
     let read = order::read(directory, groups, done, |line, record| {
         let is_over = record.is_over(expired_ms);
         over += u64::from(is_over);
-        is_over || sender.send(NumberedRecord { line, record })
+        !stop.is_cancelled() && (is_over || sender.send(NumberedRecord { line, record }))
     });
-    if read.is_err() {
+    if read.is_err() || stop.is_cancelled() {
         // The position must not end among the siblings of a key.
         sender.abandon();
     }
@@ -345,7 +386,7 @@ fn judge(restored: &[RestoreResult]) -> CommandResult {
         "the differences are listed above; another client may be writing to the keyspace",
     );
     Err(failure
-        .remedy("if clients have made these changes, nothing is wrong; otherwise restore under another name with --as"))
+        .remedy("if clients have made these changes, nothing is wrong; otherwise restore with --as or --over-existing"))
 }
 
 fn in_words(restored: &[RestoreResult]) -> Result<(), CliError> {
