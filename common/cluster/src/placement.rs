@@ -22,7 +22,7 @@
 //!    are alive and not leaving. Placement never changes the in-sync set, because only the primary may do that. An
 //!    in-sync replica is first removed from `replicas`. Its data can be deleted only after the primary has also removed
 //!    it from the in-sync set. A lost replica outside the in-sync set goes earlier if the group has two extra replicas
-//!    and needs another one.
+//!    and needs another one. So does one of two in-sync members on a machine, if another replica is down.
 //! 3. *Limit the load.* Each node receives at most one rebuild, and the cluster runs at most `rebuilds` at a time.
 //!    While at least half of the machines are down, no rebuild starts. Dead nodes count only if they hold replicas
 //!    and are not draining.

@@ -101,9 +101,10 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Finds a replica that can be removed. A replica qualifies if it [is replaced](Self::is_replaced), or if at least
-    /// `wanted` other replicas are in sync on live nodes that are not draining. During a relocation, only the replica
-    /// that it replaces qualifies. [Needed members](Self::needed_dead) never qualify.
+    /// Finds a replica that can be removed. A replica qualifies if it [is replaced](Self::is_replaced) or
+    /// [a duplicate](Self::is_duplicate), or if at least `wanted` other replicas are in sync on live nodes that are not
+    /// draining. During a relocation, only the replica that it replaces qualifies. [Needed members](Self::needed_dead)
+    /// never qualify.
     fn needless(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let c = &group.configuration;
         if c.replicas.len() <= group.wanted || (c.primary.is_none() && !group.is_leaderless()) {
@@ -115,7 +116,8 @@ impl<'a> Turn<'a> {
             self.are_enough(group, &Vec::from_iter(staying), node)
         };
         let needed = self.needed_dead(group);
-        let can_leave = |node| !needed.contains(&node) && (whole_without(node) || self.is_replaced(group, node));
+        let is_spare = |node| whole_without(node) || self.is_replaced(group, node) || self.is_duplicate(group, node);
+        let can_leave = |node| !needed.contains(&node) && is_spare(node);
         let relocated = self.relocations.get(&id).map(|shift| shift.from);
         let candidates = c.replicas.iter().copied().filter(|node| relocated.is_none_or(|from| from == *node));
         let candidates = candidates.filter(|node| Some(*node) != c.primary && can_leave(*node));
@@ -126,6 +128,17 @@ impl<'a> Turn<'a> {
             let is_needed_in_zone = crowded == Some(1) && self.cluster_state.is_in_primary_zone(group, *node);
             (leaving, gone, !c.is_in_sync(*node), !is_needed_in_zone, crowded.unwrap_or(0), load, *node)
         })
+    }
+
+    /// Whether the member on `node` shares its machine with a member that stays, and no learner can complete the group.
+    /// Both members count towards `min_in_sync`, so they must not wait for a dead replica. Quorums need no such rule,
+    /// because they grow with the members.
+    fn is_duplicate(&self, group: &GroupEntry, node: NodeId) -> bool {
+        if group.is_voting() || group.is_leaderless() || learners(self.cluster_state, group).next().is_some() {
+            return false;
+        }
+        let others = living_members(self.cluster_state, group).filter(|n| *n != node && !self.leaving.contains(n));
+        group.configuration.is_in_sync(node) && shares_machine(&self.loads, &Vec::from_iter(others), node)
     }
 
     /// Whether the replicas on `nodes` suffice without the one on `removed`, by their number and by their machines.

@@ -82,6 +82,20 @@ fn a_lost_machine_is_rebuilt_only_on_a_machine_without_a_replica() {
 }
 
 #[test]
+fn a_move_within_a_machine_ends_although_another_machine_fails() {
+    let mut world = World::new(3, 0, 1, 3);
+    world.add_node(None);
+    set_machines(&mut world, 3);
+    world.cluster_state.nodes.get_mut(&NodeId(1)).unwrap().draining = true;
+    world.run_for(2);
+    assert_eq!([1, 4].map(|node| world.replicas_of(node)), [1, 1]);
+
+    world.set_alive(2, false);
+    run_apart(&mut world, 20);
+    assert_eq!([1, 4].map(|node| world.replicas_of(node)), [0, 1]);
+}
+
+#[test]
 fn replicas_that_come_to_share_a_machine_are_separated() {
     for create in KINDS {
         let mut world = create(9, 0, 12, 3);

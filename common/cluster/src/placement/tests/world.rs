@@ -242,7 +242,11 @@ impl World {
             let enough = if is_voting(c) {
                 left.len() >= entry.wanted && alive * 2 > left.len()
             } else {
-                alive >= entry.wanted || (is_forced && alive > 0)
+                let living = || left.iter().copied().filter(|node| !is_dead(node));
+                let with_removed = self.cluster_state.machines(living().chain(removed.iter().map(|node| **node)));
+                let is_duplicate =
+                    entry.write_quorum.is_none() && self.cluster_state.machines(living()) == with_removed;
+                alive >= entry.wanted || (is_forced && alive > 0) || is_duplicate
             };
             // A dead replica outside the in-sync set may make room for its replacement.
             let makes_room = c.replicas.len() == entry.wanted + 2
