@@ -22,6 +22,7 @@ mod current;
 mod fan_out;
 mod follow;
 mod limiter;
+mod members;
 mod poll;
 mod start;
 mod subscription;
@@ -46,20 +47,25 @@ use limiter::StepLimiter;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use subscription::Subscriptions;
+use subscription::{Memberships, Subscriptions};
 use task::WatchTask;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Maximum number of messages queued for a client. The watch blocks while the queue is full.
 const AHEAD: usize = 4;
+/// A new watch needs one permit of [`Watches::openings`] for so many groups.
+const GROUPS_PER_PERMIT: usize = 16;
 
 /// What the watches of a router share.
 #[derive(Default)]
 pub(crate) struct Watches {
     subscriptions: Arc<Subscriptions>,
+    starts: start::SharedStarts,
+    /// Limits the new watches whose groups are not idle yet, and therefore need more memory.
+    openings: StepLimiter,
     /// Limits the reads that watches send themselves.
     reads: StepLimiter,
     /// Limits the watches that wait in the pool of responses, which searches its waiters in linear time.
@@ -89,22 +95,26 @@ pub(crate) async fn open(
     }
     let selection = selection(request.keys)?;
     let owners = start::owners(&keyspace, &selection).len();
-    let memory = Account::current().admit_watch(task::memory_for(owners))?;
+    let active = if from.is_some() { owners } else { 0 };
+    let memory = Account::current().admit_watch(task::memory_for(owners, active))?;
+    let mut opening = None;
     let (keyspace, mut token) = match from {
         Some(token) => {
             let token = start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?;
             (keyspace, token)
         }
         None => {
-            let new = || start::NewWatch {
+            let new = start::NewWatch {
                 service,
                 name: &request.keyspace,
                 selection: &selection,
                 include_current: request.include_current,
-                until: Instant::now() + service.default_deadline,
                 asked_by,
             };
-            let token = service.watches.reads.run(keyspace.id, owners, || new().token());
+            let token = async {
+                opening = service.watches.openings.begin(keyspace.id, owners / GROUPS_PER_PERMIT).await;
+                Box::pin(new.token(keyspace.id, owners)).await
+            };
             tokio::time::timeout(poll::GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
         }
     };
@@ -115,10 +125,11 @@ pub(crate) async fn open(
     let watch = Watch {
         service: service.clone(),
         keyspace,
+        memberships: Memberships::new(&selection, owners),
         selection,
         output: WatchOutput { responses, frontier, current_complete: AtomicBool::new(false) },
     };
-    Account::current().spawn(Box::pin(Arc::new(watch).run(ends, memory)));
+    Account::current().spawn(Box::pin(Arc::new(watch).run(ends, memory, opening)));
     Ok(ReceiverStream::new(stream).map(|message| message.0))
 }
 
@@ -156,11 +167,12 @@ struct Watch {
     service: KvService,
     keyspace: Arc<Keyspace>,
     selection: Selection,
+    memberships: Memberships,
     output: WatchOutput,
 }
 
 impl Watch {
-    async fn run(self: Arc<Self>, ends: Option<Instant>, memory: Charge) {
+    async fn run(self: Arc<Self>, ends: Option<Instant>, memory: Charge, opening: Option<oneshot::Sender<()>>) {
         let metrics = self.service.dispatch.metrics.clone();
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
@@ -170,8 +182,8 @@ impl Watch {
                 None => std::future::pending().await,
             }
         };
-        let responses = &self.output.responses;
-        let mut task = WatchTask::new(self.clone(), memory);
+        let responses = self.output.responses.clone();
+        let mut task = WatchTask::new(self, memory, opening);
         let (cause, error) = tokio::select! {
             result = task.follow() => (result.as_ref().err().map_or("stopped", cause), result.err()),
             () = time_up => (cause(&RequestError::DeadlineExceeded), Some(RequestError::DeadlineExceeded)),

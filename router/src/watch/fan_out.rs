@@ -5,47 +5,19 @@
 //! **Guarantee.** [`FanOut::read`] returns exactly the selected changes between the watch's cursor and the cursor that
 //! it reports. If it cannot know them, it tells the watch to poll the group itself.
 
+use super::members::{Member, Members, Offset, Offsets, Stage, Subscriber};
 use super::memory_of;
 use super::poll::{Origin, WATCH_PAGE_BYTES, WatchPage};
 use super::subscription::SubscriptionId;
 use fulcrum_cluster::lock_queue::is_watched;
-use fulcrum_types::{Cursor, GroupId, Index, RequestError, Selection, SelectionHash, SelectionIndex};
-use parking_lot::Mutex;
+use fulcrum_types::{Cursor, Index, KeyFilter, RequestError, Selection};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
-use tokio::sync::Notify;
 
 /// A watch becomes a bulk watch if it selects this much of a page while its subscription is behind the group.
 const BULK_BYTES: usize = WATCH_PAGE_BYTES / 8;
 /// One read stops at the next page after it has examined so many changes.
 const EXAMINED_MAX: usize = 4_096;
-
-/// The groups in which one watch has work to do, in the order of their wake-ups.
-#[derive(Default)]
-pub(super) struct Wakeups {
-    groups: Mutex<VecDeque<GroupId>>,
-    added: Notify,
-}
-
-impl Wakeups {
-    pub(super) fn add(&self, group: GroupId) {
-        let mut groups = self.groups.lock();
-        if !groups.contains(&group) {
-            groups.push_back(group);
-            self.added.notify_one();
-        }
-    }
-
-    pub(super) async fn next(&self) -> GroupId {
-        tokio::task::consume_budget().await;
-        loop {
-            if let Some(group) = self.groups.lock().pop_front() {
-                return group;
-            }
-            self.added.notified().await;
-        }
-    }
-}
 
 /// What a subscription has for a watch.
 #[derive(Debug)]
@@ -56,7 +28,7 @@ pub(super) enum Lookup {
     NeedsMemory(usize),
     /// The next poll will include the watch, and wake it.
     Joining,
-    /// The subscription has not reached the watch's cursor.
+    /// The subscription has not reached the watch's cursor. The next page will wake the watch.
     Ahead,
     /// The watch must poll the group itself, after this cursor. It has no changes up to there.
     Behind(Cursor),
@@ -64,32 +36,6 @@ pub(super) enum Lookup {
     Bulk,
     /// The subscription has ended.
     Failed(RequestError),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Joining,
-    Indexed,
-    Bulk,
-}
-
-struct Member {
-    wakeups: Arc<Wakeups>,
-    selection: SelectionHash,
-    stage: Stage,
-    /// The subscription knows the member's changes only after this cursor.
-    known_after: Cursor,
-    /// The member has no changes from `known_after` up to this cursor. `None` stands for the head.
-    unread_after: Option<Cursor>,
-}
-
-impl Member {
-    fn wake(&mut self, group: GroupId, unread_after: Cursor) {
-        if self.unread_after.is_none() {
-            self.unread_after = Some(unread_after);
-            self.wakeups.add(group);
-        }
-    }
 }
 
 pub(super) struct FanOut {
@@ -100,12 +46,14 @@ pub(super) struct FanOut {
     /// The pages after `kept_after` that are not empty, with the cursors that they reached.
     pages: VecDeque<(Cursor, Weak<WatchPage>)>,
     kept_after: Cursor,
-    members: Vec<Option<Member>>,
-    vacant: Vec<usize>,
-    /// The members that the poll in flight includes.
-    index: SelectionIndex,
-    /// The union of all selections. `None` if the members have changed since the last poll.
-    union: Option<Selection>,
+    offsets: Offsets,
+    head_offset: Offset,
+    members: Members,
+    /// The watches that the next page wakes, because their cursors were ahead.
+    ahead: Vec<Arc<Subscriber>>,
+    /// The selections of the poll in flight.
+    union: KeyFilter,
+    is_union_outdated: bool,
     failure: Option<RequestError>,
 }
 
@@ -124,84 +72,106 @@ impl FanOut {
             origin,
             pages: VecDeque::new(),
             kept_after: head,
-            members: Vec::new(),
-            vacant: Vec::new(),
-            index: SelectionIndex::default(),
-            union: None,
+            offsets: Offsets::new(origin.applied),
+            head_offset: Offset::FIRST,
+            members: Members::default(),
+            ahead: Vec::new(),
+            union: KeyFilter::default(),
+            is_union_outdated: false,
             failure: None,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.vacant.len() == self.members.len()
+        self.members.is_empty()
     }
 
-    /// Adds a watch, and returns its id.
-    pub(super) fn join(&mut self, selection: &Selection, wakeups: Arc<Wakeups>) -> usize {
-        let id = self.vacant.pop().unwrap_or_else(|| {
-            self.members.push(None);
-            self.members.len() - 1
-        });
-        let selection = selection.into();
-        self.members[id] =
-            Some(Member { wakeups, selection, stage: Stage::Joining, known_after: self.head, unread_after: None });
-        self.union = None;
-        id
+    /// Adds a watch, which must then read without a wake-up.
+    pub(super) fn join(&mut self, subscriber: Arc<Subscriber>) {
+        let selection = subscriber.selection;
+        let oldest = self.members.with_hash(selection.value()).next();
+        let member = match oldest {
+            // What the subscription knows of one member holds for all members with the same selection.
+            Some((other, member)) if other.selection == selection && member.stage == Stage::Polled => *member,
+            _ => Member { stage: Stage::Joining, known_after: self.head_offset, unread_after: None },
+        };
+        self.members.insert(subscriber, member);
+        self.is_union_outdated |= member.stage == Stage::Joining;
     }
 
-    pub(super) fn leave(&mut self, id: usize) {
-        if let Some(member) = self.members[id].take() {
-            self.index.remove(member.selection, id as u64);
-            self.vacant.push(id);
-            self.union = None;
+    pub(super) fn leave(&mut self, subscriber: &Subscriber) {
+        self.members.remove(subscriber);
+        self.is_union_outdated = true;
+    }
+
+    /// Returns the cursor of a member whose last read returned a page.
+    pub(super) fn cursor_of(&mut self, subscriber: &Subscriber) -> Cursor {
+        self.offsets.cursor(self.members.get(subscriber).known_after)
+    }
+
+    /// Advances [`Self::cursor_of`] over the entries without changes for the member. Returns whether there were any.
+    pub(super) fn skip(&mut self, subscriber: &Subscriber) -> bool {
+        let member = self.members.get(subscriber);
+        let before = member.known_after;
+        if self.failure.is_none() {
+            member.known_after = member.unread_after.unwrap_or(self.head_offset);
         }
+        member.known_after != before
     }
 
     /// Returns the cursor and the selection of the next poll. The response to an earlier poll must not be published
     /// afterwards, because it lacks the changes of new members.
     pub(super) fn next_poll(&mut self) -> (Cursor, Selection) {
-        if let Some(union) = &self.union {
-            return (self.head, union.clone());
-        }
-        for (id, member) in (0..).zip(&mut self.members) {
-            if let Some(member @ Member { stage: Stage::Joining, .. }) = member {
-                member.stage = Stage::Indexed;
-                member.known_after = self.head;
-                member.wakeups.add(self.id.group);
-                self.index.insert(member.selection, id);
+        if std::mem::take(&mut self.is_union_outdated) {
+            for (subscriber, member) in self.members.all().filter(|(_, member)| member.stage == Stage::Joining) {
+                member.stage = Stage::Polled;
+                member.known_after = self.head_offset;
+                subscriber.wake(self.id.group);
             }
+            let polled = self.members.all().filter(|(_, member)| member.stage == Stage::Polled);
+            self.union = polled.map(|(subscriber, _)| subscriber.selection).collect();
         }
-        (self.head, self.union.insert(self.index.union()).clone())
+        (self.head, Selection::Filter(Box::new(self.union.clone())))
     }
 
     /// Records the response to the last poll, and wakes the members that it concerns.
-    pub(super) fn publish(&mut self, page: &Arc<WatchPage>) {
+    ///
+    /// Fails with `Compacted` if the offsets are used up. That error makes the watches start a new subscription.
+    pub(super) fn publish(&mut self, page: &Arc<WatchPage>) -> Result<(), RequestError> {
+        let group = self.id.group;
+        let Some(reached) = self.offsets.record(page.reached) else {
+            let kept_after = page.reached.position.index;
+            return Err(RequestError::Compacted { group, after: self.head.position, kept_after });
+        };
+        let previous = std::mem::replace(&mut self.head_offset, reached);
+        let wake = |subscriber: &Subscriber, member: &mut Member| {
+            if member.stage == Stage::Polled && member.unread_after.is_none() {
+                member.unread_after = Some(previous);
+                subscriber.wake(group);
+            }
+        };
+
         let mut bytes_by_hash = BTreeMap::<u32, usize>::new();
         for change in &page.changes {
-            for hash in self.index.hashes_of(&change.key) {
+            for hash in self.union.hashes_of(&change.key) {
                 *bytes_by_hash.entry(hash).or_default() += memory_of(change);
             }
         }
-        let mut bulk = Vec::new();
         for (hash, bytes) in bytes_by_hash {
-            for id in self.index.ids_of(hash) {
-                let Some(member) = &mut self.members[id as usize] else { continue };
-                member.wake(self.id.group, self.head);
-                if bytes >= BULK_BYTES && page.is_behind() && !self.id.is_bulk {
+            for (subscriber, member) in self.members.with_hash(hash) {
+                wake(subscriber, member);
+                if member.stage == Stage::Polled && bytes >= BULK_BYTES && page.is_behind() && !self.id.is_bulk {
                     member.stage = Stage::Bulk;
-                    bulk.push((member.selection, id));
+                    self.is_union_outdated = true;
                 }
             }
         }
-        for (selection, id) in bulk {
-            self.index.remove(selection, id);
-            self.union = None;
-        }
         if page.ownership.is_some() {
-            let indexed = self.members.iter_mut().flatten().filter(|member| member.stage == Stage::Indexed);
-            indexed.for_each(|member| member.wake(self.id.group, self.head));
+            self.members.all().for_each(|(subscriber, member)| wake(subscriber, member));
         }
+        std::mem::take(&mut self.ahead).iter().for_each(|subscriber| subscriber.wake(group));
         self.append(page);
+        Ok(())
     }
 
     fn append(&mut self, page: &Arc<WatchPage>) {
@@ -224,7 +194,7 @@ impl FanOut {
     /// Ends the subscription, and wakes all members.
     pub(super) fn fail(&mut self, error: RequestError) {
         self.failure = Some(error);
-        self.members.iter().flatten().for_each(|member| member.wakeups.add(self.id.group));
+        self.members.all().for_each(|(subscriber, _)| subscriber.wake(self.id.group));
     }
 
     /// Returns about `max_bytes` of a member's changes after `cursor`, if `reserve` grants their size.
@@ -232,13 +202,13 @@ impl FanOut {
     /// After `Behind` and `NeedsMemory`, the member must read again without a wake-up.
     pub(super) fn read(
         &mut self,
-        id: usize,
+        subscriber: &Arc<Subscriber>,
         cursor: Cursor,
         selection: &Selection,
         max_bytes: usize,
         reserve: impl FnOnce(usize) -> bool,
     ) -> Lookup {
-        let start = match self.skip_unselected(id, cursor) {
+        let start = match self.skip_unselected(subscriber, cursor) {
             Ok(start) => start,
             Err(lookup) => return *lookup,
         };
@@ -248,25 +218,27 @@ impl FanOut {
         if bytes > 0 && !reserve(bytes) {
             return Lookup::NeedsMemory(bytes);
         }
-        if let Some(member) = &mut self.members[id] {
-            member.known_after = page.reached;
-            member.unread_after = None;
-            if page.reached != self.head || self.failure.is_some() {
-                member.wake(self.id.group, page.reached);
-            }
+        let member = self.members.get(subscriber);
+        member.known_after = self.offsets.record(page.reached).expect("a published page has an offset");
+        member.unread_after = None;
+        if page.reached != self.head || self.failure.is_some() {
+            member.unread_after = Some(member.known_after);
+            subscriber.wake(self.id.group);
         }
         Lookup::Page(page)
     }
 
     /// Returns the cursor after which the pages can have changes for a member, or the reason why they cannot serve it.
-    fn skip_unselected(&mut self, id: usize, cursor: Cursor) -> Result<Cursor, Box<Lookup>> {
-        let member = self.members[id].as_mut().expect("a member reads only until it leaves");
+    fn skip_unselected(&mut self, subscriber: &Arc<Subscriber>, cursor: Cursor) -> Result<Cursor, Box<Lookup>> {
+        let member = self.members.get(subscriber);
+        let known_after = self.offsets.cursor(member.known_after);
+        let unread_after = self.offsets.cursor(member.unread_after.unwrap_or(self.head_offset));
         // Two positions of one epoch belong to one history. Only a replica can compare other positions.
-        let is_same_history = cursor == member.known_after || cursor.position.epoch == self.head.position.epoch;
+        let is_same_history = cursor == known_after || cursor.position.epoch == self.head.position.epoch;
         let is_known = member.stage != Stage::Joining
             && is_same_history
-            && (rank(member.known_after)..=rank(self.head)).contains(&rank(cursor));
-        let start = std::cmp::max_by_key(cursor, member.unread_after.unwrap_or(self.head), |cursor| rank(*cursor));
+            && (rank(known_after)..=rank(self.head)).contains(&rank(cursor));
+        let start = std::cmp::max_by_key(cursor, unread_after, |cursor| rank(*cursor));
         let is_ahead = (cursor.position.epoch, rank(cursor)) > (self.head.position.epoch, rank(self.head));
         Err(Box::new(match (&self.failure, member.stage) {
             // The pages can contain lost changes.
@@ -275,13 +247,14 @@ impl FanOut {
             (_, Stage::Joining) => Lookup::Joining,
             (_, Stage::Bulk) if is_known && start != cursor => Lookup::Behind(start),
             (_, Stage::Bulk) => Lookup::Bulk,
-            (_, Stage::Indexed) if is_known => return Ok(start),
-            (_, Stage::Indexed) if is_ahead => {
-                member.known_after = self.head;
+            (_, Stage::Polled) if is_known => return Ok(start),
+            (_, Stage::Polled) if is_ahead => {
+                member.known_after = self.head_offset;
                 member.unread_after = None;
+                self.ahead.push(subscriber.clone());
                 Lookup::Ahead
             }
-            (_, Stage::Indexed) => Lookup::Behind(cursor),
+            (_, Stage::Polled) => Lookup::Behind(cursor),
         }))
     }
 

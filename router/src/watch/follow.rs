@@ -4,18 +4,23 @@
 //! has passed that entry.
 
 use super::Watch;
+use super::fan_out::FanOut;
 use super::poll::{GroupReader, Origin, SHORT_WAIT, WatchPage};
-use fulcrum_api::budget::Charge;
+use fulcrum_api::budget::{Account, Charge};
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
     Change, Cursor, GroupId, LogPosition, OwnershipChange, RequestError, WatchFrontier, WatchPosition, WatchToken,
 };
 use parking_lot::{Mutex, MutexGuard};
+use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Status;
+
+/// The memory of each group in a message with the whole token.
+const TOKEN_GROUP_BYTES: usize = 192;
 
 /// A message, and the memory that is reserved for it. It is boxed, because an empty channel has room for 32 messages.
 pub(super) type QueuedMessage = Box<(Result<v1::WatchResponse, Status>, Charge)>;
@@ -24,6 +29,7 @@ pub(super) type QueuedMessage = Box<(Result<v1::WatchResponse, Status>, Charge)>
 pub(super) struct WatchOutput {
     pub(super) responses: mpsc::Sender<QueuedMessage>,
     /// Passes a change only together with its message, so that the whole token agrees with all earlier messages.
+    /// It lacks the idle groups, whose cursors are in their subscriptions.
     pub(super) frontier: Mutex<WatchFrontier>,
     /// Set when the token has nothing left to load. Later messages then need not search its groups.
     pub(super) current_complete: AtomicBool,
@@ -48,33 +54,64 @@ impl WatchOutput {
             Err(_) => std::future::pending().await,
         }
     }
+}
 
+impl Watch {
     /// Sends the whole token to the client, and returns its groups.
     pub(super) async fn send_token(&self) -> Vec<GroupId> {
         self.start(|frontier| frontier.token.groups.keys().copied().collect()).await
     }
 
-    /// Applies `update`, which returns the groups to start. If there are any, sends the whole token to the client.
-    pub(super) async fn start(&self, update: impl FnOnce(&mut WatchFrontier) -> Vec<GroupId>) -> Vec<GroupId> {
-        let permit = self.reserve().await;
-        let mut frontier = self.frontier();
+    /// Applies `update` to the whole token. If it returns groups to start, sends the token to the client.
+    async fn start(&self, update: impl FnOnce(&mut WatchFrontier) -> Vec<GroupId>) -> Vec<GroupId> {
+        let groups = self.output.frontier().token.groups.len().max(self.memberships.groups().len());
+        // This fails only if the connection is closing.
+        let reserved = self.reserve_response(groups * TOKEN_GROUP_BYTES).await.unwrap_or_default();
+        let permit = self.output.reserve().await;
+
+        let mut frontier = self.output.frontier();
+        let mut idle = self.memberships.groups();
+        idle.retain(|group| self.restore_cursor(&mut frontier.token, *group));
         let groups = update(&mut frontier);
         if !groups.is_empty() {
             let response = v1::WatchResponse {
                 start: Some(frontier.token.clone().into()),
-                current_complete: self.is_current_complete(&frontier.token),
+                current_complete: self.output.is_current_complete(&frontier.token),
                 ..v1::WatchResponse::default()
             };
-            permit.send(Box::new((Ok(response), Charge::default())));
+            permit.send(Box::new((Ok(response), reserved)));
         }
+
+        // A group that has left the token would otherwise count as idle.
+        self.memberships.leave(|group| !frontier.token.groups.contains_key(&group));
+        frontier.token.groups.retain(|group, _| idle.binary_search(group).is_err());
         groups
+    }
+
+    /// Copies the cursor of an idle group from its subscription to `token`. Returns whether the group was idle.
+    pub(super) fn restore_cursor(&self, token: &mut WatchToken, group: GroupId) -> bool {
+        let Entry::Vacant(position) = token.groups.entry(group) else { return false };
+        let Some(cursor) = self.memberships.with(group, FanOut::cursor_of) else { return false };
+        position.insert(WatchPosition::at(cursor));
+        true
+    }
+
+    /// Waits for the memory of a message.
+    pub(super) async fn reserve_response(&self, bytes: usize) -> Result<Charge, RequestError> {
+        let account = Account::current();
+        match account.try_reserve_response(bytes) {
+            Some(charge) => Ok(charge),
+            None => {
+                self.service.watches.reservations.run(self.keyspace.id, 1, || account.reserve_response(bytes)).await
+            }
+        }
     }
 }
 
 /// The part of a watch that follows one group.
 pub(super) struct GroupWatcher<'a> {
     pub(super) watch: &'a Watch,
-    group: GroupId,
+    pub(super) group: GroupId,
     pub(super) position: WatchPosition,
     /// The memory of the next message, if its changes come from a subscription.
     pub(super) reserved: Charge,
@@ -126,7 +163,7 @@ impl<'a> GroupWatcher<'a> {
 
     /// Records that the watch has stopped before an entry. Returns the groups in which it continues.
     pub(super) async fn arrive(&self, (at, change): OwnershipEntry) -> Vec<GroupId> {
-        self.watch.output.start(|frontier| frontier.arrive(self.group, at, *change)).await
+        self.watch.start(|frontier| frontier.arrive(self.group, at, *change)).await
     }
 
     /// Sends the changes of a poll, except those of keys that the initial load has not reached. Returns the entry

@@ -4,8 +4,9 @@
 //! limit, they would fill the queues that other requests need.
 
 use fulcrum_types::KeyspaceId;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 /// Number of queues that the keyspaces share by their ids.
 const QUEUES: usize = 16;
@@ -14,15 +15,30 @@ const PERMITS: usize = 512;
 /// A step returns its permits after this time and continues. Its client may not read, or its group may be down.
 const HOLD_MAX: Duration = Duration::from_secs(1);
 
-pub(super) struct StepLimiter([Semaphore; QUEUES]);
+pub(super) struct StepLimiter([Arc<Semaphore>; QUEUES]);
 
 impl Default for StepLimiter {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| Semaphore::new(PERMITS)))
+        Self(std::array::from_fn(|_| Arc::new(Semaphore::new(PERMITS))))
     }
 }
 
 impl StepLimiter {
+    /// Waits for permits for a step that continues in another task. Dropping the result ends the step.
+    pub(super) async fn begin(&self, keyspace: KeyspaceId, permits: usize) -> Option<oneshot::Sender<()>> {
+        if permits == 0 {
+            return None;
+        }
+        let queue = self.0[keyspace.0 as usize % QUEUES].clone();
+        let permits = queue.acquire_many_owned(permits.min(PERMITS) as u32).await;
+        let (step, ended) = oneshot::channel();
+        tokio::spawn(async move {
+            let _permits = permits;
+            tokio::time::timeout(HOLD_MAX, ended).await
+        });
+        Some(step)
+    }
+
     /// Waits for permits, and runs a step. The step needs no memory while it waits.
     pub(super) async fn run<F: Future>(
         &self,

@@ -4,17 +4,19 @@
 //! release or an adoption that lies before its position.
 
 use super::poll::FRESH;
-use super::request;
+use super::{Watches, request};
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
+use fulcrum_api::budget::Account;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_types::{
-    Answer, ChangesQuery, GroupId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection, SlotSet,
-    TraceContext, WatchPosition, WatchToken,
+    Answer, ChangesQuery, GroupId, KeyspaceId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection,
+    SlotSet, TraceContext, WatchPosition, WatchToken,
 };
 use futures::future::try_join_all;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -80,24 +82,74 @@ pub(super) fn resumed(
     Ok(token)
 }
 
+/// The token of a new watch, and the keyspace to whose slots it belongs.
+type StartResult = Result<(Arc<Keyspace>, WatchToken), RequestError>;
+/// The last result for a keyspace, and the time at which its reads began.
+type LastStart = tokio::sync::Mutex<Option<(Instant, StartResult)>>;
+
+/// Lets the watches that open together share one read of each group.
+#[derive(Default)]
+pub(super) struct SharedStarts(Mutex<HashMap<KeyspaceId, Weak<LastStart>>>);
+
+impl SharedStarts {
+    /// Returns the result of a `read` that began after this call. An earlier one could lack acknowledged writes.
+    async fn read(&self, keyspace: KeyspaceId, read: impl Future<Output = StartResult>) -> StartResult {
+        let called = Instant::now();
+        let last = self.last_start(keyspace);
+        let mut last = last.lock().await;
+        match &*last {
+            Some((began, result)) if *began > called => result.clone(),
+            _ => last.insert((Instant::now(), read.await)).1.clone(),
+        }
+    }
+
+    fn last_start(&self, keyspace: KeyspaceId) -> Arc<LastStart> {
+        let mut opening = self.0.lock();
+        opening.retain(|_, last| last.strong_count() > 0);
+        let last = opening.get(&keyspace).and_then(Weak::upgrade).unwrap_or_default();
+        opening.insert(keyspace, Arc::downgrade(&last));
+        last
+    }
+}
+
 /// A request for the token of a new watch.
 pub(super) struct NewWatch<'a> {
     pub(super) service: &'a KvService,
     pub(super) name: &'a str,
     pub(super) selection: &'a Selection,
     pub(super) include_current: bool,
-    pub(super) until: Instant,
     pub(super) asked_by: Option<TraceContext>,
 }
 
 impl NewWatch<'_> {
+    /// Returns the token of a watch that follows so many groups.
+    pub(super) async fn token(self, keyspace: KeyspaceId, groups: usize) -> StartResult {
+        let Watches { reads, starts, .. } = &*self.service.watches;
+        let (keyspace, mut token) = if groups > 1 {
+            // Shared reads must not wait for the memory of one client.
+            let read = reads.run(keyspace, groups, || Account::default().scope(self.positions()));
+            starts.read(keyspace, read).await?
+        } else {
+            reads.run(keyspace, groups, || self.positions()).await?
+        };
+
+        if self.include_current {
+            let selected = selected_slots(&keyspace, self.selection);
+            for (group, position) in &mut token.groups {
+                position.add_loading(Bytes::new(), keyspace.slots.set_of(*group) & selected);
+            }
+        }
+        Ok((keyspace, token))
+    }
+
     /// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write
     /// that was acknowledged before this call. Starts again if slots move meanwhile.
-    pub(super) async fn token(self) -> Result<(Arc<Keyspace>, WatchToken), RequestError> {
-        while Instant::now() < self.until {
+    async fn positions(&self) -> StartResult {
+        let until = Instant::now() + self.service.default_deadline;
+        while Instant::now() < until {
             let keyspace = self.service.keyspace(self.name)?;
             let groups = owners(&keyspace, self.selection).into_iter();
-            let positions = match try_join_all(groups.map(|group| self.position(&keyspace, group))).await {
+            let positions = match try_join_all(groups.map(|group| self.position(&keyspace, group, until))).await {
                 Err(RequestError::WrongGroup { .. }) => continue,
                 positions => positions?,
             };
@@ -123,22 +175,19 @@ impl NewWatch<'_> {
         &self,
         keyspace: &Arc<Keyspace>,
         group: GroupId,
+        until: Instant,
     ) -> Result<(GroupId, WatchPosition, MapVersion), RequestError> {
         let level = if keyspace.options.mode.may_lose_writes() { FRESH } else { Level::Linearizable };
         let query = ChangesQuery { after: None, selection: Selection::All, max_bytes: 1, wait: Duration::ZERO };
         let slots = keyspace.slots.set_of(group);
         let mut read = ReadRequest::new(level, Query::Changes(query));
         read.slots = Some(Box::new(slots));
-        let request = request(keyspace, group, read, self.until);
+        let request = request(keyspace, group, read, until);
         let answered = self.service.dispatch.ask(request, self.asked_by).await?;
         let Answer::Changes { reached, .. } = answered.answer else {
             return Err(unexpected(&answered.answer));
         };
-        let mut position = WatchPosition::at(reached);
-        if self.include_current {
-            position.add_loading(Bytes::new(), slots & selected_slots(keyspace, self.selection));
-        }
-        Ok((group, position, answered.receipt.map_version))
+        Ok((group, WatchPosition::at(reached), answered.receipt.map_version))
     }
 }
 
@@ -160,6 +209,19 @@ mod tests {
         }
         let keyspace = map.keyspace_by_name("k").unwrap();
         resumed(token.parse().unwrap(), &map, keyspace, selection)
+    }
+
+    #[tokio::test]
+    async fn watches_share_only_the_reads_that_begin_after_their_calls() {
+        let starts = SharedStarts::default();
+        let read = async |number| {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::task::yield_now().await;
+            Err(RequestError::WrongGroup { map_version: MapVersion(number) })
+        };
+        let results = futures::future::join_all((0..4).map(|number| starts.read(KeyspaceId(1), read(number)))).await;
+        let expected = [0, 1, 1, 1].map(|number| RequestError::WrongGroup { map_version: MapVersion(number) });
+        assert!(results.into_iter().filter_map(Result::err).eq(expected));
     }
 
     #[test]

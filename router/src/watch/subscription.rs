@@ -6,13 +6,14 @@
 //! A group has a second subscription for *bulk* watches, which select more than the polls can carry in time. They
 //! would otherwise delay the changes of all other watches.
 
-use super::fan_out::{FanOut, Lookup, Wakeups};
+use super::fan_out::FanOut;
+use super::members::Subscriber;
 use super::poll::{GroupReader, Origin, SHORT_WAIT, WAIT, WatchPage};
 use super::{Watch, memory_of};
 use crate::dispatch::Dispatch;
 use bytes::Bytes;
 use fulcrum_cluster::Keyspace;
-use fulcrum_types::{ChangeKind, Cursor, GroupId, RequestError, Selection};
+use fulcrum_types::{ChangeKind, GroupId, RequestError, Selection};
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -50,54 +51,64 @@ struct Subscription {
     joined: Notify,
 }
 
-/// The place of a watch in a subscription. The watch leaves when this is dropped.
-pub(super) struct Membership {
-    subscription: Arc<Subscription>,
-    member: usize,
+/// The subscriptions of one watch, at most one for each group. The watch leaves them when this is dropped.
+pub(super) struct Memberships {
+    pub(super) subscriber: Arc<Subscriber>,
+    /// Ordered by group. Take this lock after that of the frontier, and before those of the subscriptions.
+    joined: Mutex<Vec<Arc<Subscription>>>,
 }
 
-impl Membership {
-    /// See [`FanOut::read`].
-    pub(super) fn read(
-        &self,
-        cursor: Cursor,
-        selection: &Selection,
-        max_bytes: usize,
-        reserve: impl FnOnce(usize) -> bool,
-    ) -> Lookup {
-        self.subscription.fan_out.lock().read(self.member, cursor, selection, max_bytes, reserve)
+impl Memberships {
+    pub(super) fn new(selection: &Selection, groups: usize) -> Self {
+        Self { subscriber: Subscriber::new(selection), joined: Mutex::new(Vec::with_capacity(groups)) }
+    }
+
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        self.joined.lock().iter().map(|subscription| subscription.id.group).collect()
+    }
+
+    /// Runs `access` on the state of the group's subscription, if the watch has joined one.
+    pub(super) fn with<T>(&self, group: GroupId, access: impl FnOnce(&mut FanOut, &Subscriber) -> T) -> Option<T> {
+        let joined = self.joined.lock();
+        let place = joined.binary_search_by_key(&group, |subscription| subscription.id.group).ok()?;
+        Some(access(&mut joined[place].fan_out.lock(), &self.subscriber))
+    }
+
+    /// Leaves the subscriptions of the groups that match.
+    pub(super) fn leave(&self, matches: impl Fn(GroupId) -> bool) {
+        for subscription in self.joined.lock().extract_if(.., |subscription| matches(subscription.id.group)) {
+            subscription.fan_out.lock().leave(&self.subscriber);
+        }
     }
 }
 
-impl Drop for Membership {
+impl Drop for Memberships {
     fn drop(&mut self) {
-        self.subscription.fan_out.lock().leave(self.member);
+        self.leave(|_| true);
     }
 }
 
 impl Subscriptions {
-    /// Adds a watch to a subscription. Only a response of the group can start a new one, because the position in a
-    /// token may be old or invented. Returns `None` if that `start` is needed and missing.
-    pub(super) fn join(
-        self: &Arc<Self>,
-        id: SubscriptionId,
-        watch: &Watch,
-        wakeups: &Arc<Wakeups>,
-        start: Option<Origin>,
-    ) -> Option<Membership> {
+    /// Adds a watch to a subscription, unless it has one for the group. Only a response of the group can start a new
+    /// subscription, because the position in a token may be old or invented. Does nothing if that `start` is missing.
+    pub(super) fn join(self: &Arc<Self>, id: SubscriptionId, watch: &Watch, start: Option<Origin>) {
+        let mut joined = watch.memberships.joined.lock();
+        let Err(place) = joined.binary_search_by_key(&id.group, |subscription| subscription.id.group) else { return };
         let mut running = self.running.lock();
         let subscription = match running.entry(id) {
             Entry::Occupied(known) => known.get().clone(),
             Entry::Vacant(unknown) => {
-                let fan_out = Mutex::new(FanOut::new(id, start?));
+                let Some(start) = start else { return };
+                let fan_out = Mutex::new(FanOut::new(id, start));
                 let new = unknown.insert(Arc::new(Subscription { id, fan_out, joined: Notify::new() }));
                 tokio::spawn(self.clone().run(new.clone(), watch.service.dispatch.clone(), watch.keyspace.clone()));
                 new.clone()
             }
         };
-        let member = subscription.fan_out.lock().join(&watch.selection, wakeups.clone());
+        subscription.fan_out.lock().join(watch.memberships.subscriber.clone());
         subscription.joined.notify_waiters();
-        Some(Membership { subscription, member })
+        joined.reserve_exact(1);
+        joined.insert(place, subscription);
     }
 
     async fn run(self: Arc<Self>, subscription: Arc<Subscription>, dispatch: Arc<Dispatch>, keyspace: Arc<Keyspace>) {
@@ -130,7 +141,7 @@ impl Subscriptions {
             tokio::select! {
                 page = reader.poll(selection, if is_short { SHORT_WAIT } else { WAIT }) => {
                     let page = self.store(page?);
-                    subscription.fan_out.lock().publish(&page);
+                    subscription.fan_out.lock().publish(&page)?;
                 }
                 () = joined, if !is_short => short_until = now + WAIT,
             }

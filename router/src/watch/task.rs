@@ -2,23 +2,31 @@
 //!
 //! The watch reads from a group itself only to load current values, or to catch up with the subscription. Each such
 //! *step* is a task of its own, so an unavailable group does not delay the others.
+//!
+//! A group is *idle* once the watch has sent what it last read from the subscription. Only the subscription then stores
+//! the cursor, in a few bytes. All other groups are *active*, and have their positions in the watch's token.
 
 use super::Watch;
-use super::fan_out::{Lookup, Wakeups};
+use super::fan_out::{FanOut, Lookup};
 use super::follow::{GroupWatcher, StepOutcome};
+use super::members::MEMBER_BYTES;
 use super::poll::{Origin, STALENESS_MAX, WATCH_PAGE_BYTES, WatchPage};
-use super::subscription::{Membership, SubscriptionId};
+use super::subscription::SubscriptionId;
 use fulcrum_api::budget::{Account, Awaits, Charge};
-use fulcrum_types::{Cursor, GroupId, RequestError, WatchPosition};
+use fulcrum_types::{Cursor, GroupId, RequestError};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 /// Memory of an idle watch without its call, and the memory for each of its groups.
 const WATCH_BYTES: usize = 3 * 1024;
-const GROUP_BYTES: usize = 192;
+const GROUP_BYTES: usize = MEMBER_BYTES + size_of::<usize>();
+/// Further memory of an active group. [`WATCH_BYTES`] includes the first groups, because a map has room for them.
+const ACTIVE_GROUP_BYTES: usize = 160;
+const ACTIVE_INCLUDED: usize = 8;
 /// Memory of a step without its responses.
 const STEP_BYTES: usize = 4 * 1024;
 /// Maximum number of concurrent steps. A step with a page of current values needs more memory for its changes before it
@@ -28,15 +36,16 @@ const STEPS_MAX: usize = 8;
 const PROGRESS_PER_GROUP: Duration = Duration::from_millis(2);
 const PROGRESS_MIN: Duration = Duration::from_millis(500);
 const PROGRESS_MAX: Duration = Duration::from_secs(10);
+/// Reports begin at multiples of this time, so that they share wake-ups of the thread and writes to a connection.
+const PROGRESS_TICK: Duration = Duration::from_millis(128);
 
-/// Returns the memory of an idle watch of so many groups.
-pub(super) fn memory_for(groups: usize) -> usize {
-    WATCH_BYTES + groups * GROUP_BYTES
+/// Returns the memory of a watch of so many groups, of which some are active.
+pub(super) fn memory_for(groups: usize, active: usize) -> usize {
+    WATCH_BYTES + groups * GROUP_BYTES + active.saturating_sub(ACTIVE_INCLUDED) * ACTIVE_GROUP_BYTES
 }
 
 #[derive(Default)]
-struct WatchedGroup {
-    membership: Option<Membership>,
+struct ActiveGroup {
     /// Set during a step, and while the group waits for the other group of a slot move.
     is_paused: bool,
     is_bulk: bool,
@@ -54,8 +63,14 @@ enum Reason {
 
 pub(super) struct WatchTask {
     watch: Arc<Watch>,
-    wakeups: Arc<Wakeups>,
-    groups: BTreeMap<GroupId, WatchedGroup>,
+    active: BTreeMap<GroupId, ActiveGroup>,
+    idle: usize,
+    /// The number of groups in the metric.
+    counted: usize,
+    /// Whether a cursor has advanced without a message.
+    is_token_due: bool,
+    /// The permits of a new watch.
+    opening: Option<oneshot::Sender<()>>,
     steps: JoinSet<Result<StepOutcome, RequestError>>,
     waiting_steps: VecDeque<(GroupId, Cursor)>,
     memory: Charge,
@@ -63,16 +78,19 @@ pub(super) struct WatchTask {
 
 impl Drop for WatchTask {
     fn drop(&mut self) {
-        self.watch.service.dispatch.metrics.watched_groups.sub(self.groups.len() as i64);
+        self.watch.service.dispatch.metrics.watched_groups.sub(self.counted as i64);
     }
 }
 
 impl WatchTask {
-    pub(super) fn new(watch: Arc<Watch>, memory: Charge) -> Self {
+    pub(super) fn new(watch: Arc<Watch>, memory: Charge, opening: Option<oneshot::Sender<()>>) -> Self {
         Self {
             watch,
-            wakeups: Arc::default(),
-            groups: BTreeMap::new(),
+            active: BTreeMap::new(),
+            idle: 0,
+            counted: 0,
+            is_token_due: false,
+            opening,
             steps: JoinSet::new(),
             waiting_steps: VecDeque::new(),
             memory,
@@ -84,13 +102,18 @@ impl WatchTask {
     ///
     /// The futures of all work are boxed, so that an idle watch does not hold their memory.
     pub(super) async fn follow(&mut self) -> Result<(), RequestError> {
-        let all = self.watch.output.send_token().await;
+        let groups = self.watch.output.frontier().token.groups.len();
+        self.memory.renew(memory_for(groups, groups), Awaits::Cluster);
+        let all = Box::pin(self.watch.send_token()).await;
         self.resume(all);
         let mut report_at = Instant::now() + PROGRESS_MIN;
         loop {
             self.start_steps()?;
+            self.account_for_groups();
+            let may_activate = self.may_activate();
+            let accepts = |group: &GroupId| may_activate || self.active.contains_key(group);
             tokio::select! {
-                group = self.wakeups.next() => {
+                group = self.watch.memberships.subscriber.next_wakeup(accepts) => {
                     Box::pin(self.advance(group, Reason::Wakeup)).await?;
                 }
                 Some(joined) = self.steps.join_next() => {
@@ -98,7 +121,7 @@ impl WatchTask {
                 }
                 () = sleep_until(report_at) => {
                     let interval = Box::pin(self.report_progress()).await?;
-                    report_at = Instant::now() + interval;
+                    report_at = next_report(interval, self.counted);
                 }
                 // The client resumes on another router. With a new token, that router has little log to search.
                 () = self.watch.service.lifecycle.stopped() => return Box::pin(self.report_progress()).await.map(drop),
@@ -109,65 +132,101 @@ impl WatchTask {
     /// Continues in `groups`, at their positions in the token. Groups may have joined or left the token.
     fn resume(&mut self, groups: Vec<GroupId>) {
         let token = &self.watch.output.frontier().token;
-        let before = self.groups.len();
         for group in groups {
-            self.groups.entry(group).or_default().is_paused = false;
-            self.wakeups.add(group);
+            self.active.entry(group).or_default().is_paused = false;
+            self.watch.memberships.subscriber.wake(group);
         }
-        self.groups.retain(|group, _| token.groups.contains_key(group));
-        if self.groups.len() != before {
-            self.watch.service.dispatch.metrics.watched_groups.add(self.groups.len() as i64 - before as i64);
-            self.memory.renew(memory_for(self.groups.len()), Awaits::Cluster);
+        self.active.retain(|group, _| token.groups.contains_key(group));
+    }
+
+    /// Updates the metric, the charge and the permits after groups have joined, left or become idle.
+    fn account_for_groups(&mut self) {
+        let groups = self.active.len() + self.idle;
+        if groups != self.counted {
+            self.watch.service.dispatch.metrics.watched_groups.add(groups as i64 - self.counted as i64);
+            self.counted = groups;
         }
+        let bytes = memory_for(groups, self.active.len());
+        if bytes != self.memory.bytes() {
+            self.memory.renew(bytes, Awaits::Cluster);
+        }
+        if self.active.len() <= ACTIVE_INCLUDED {
+            self.opening = None;
+            self.waiting_steps.shrink_to_fit();
+        }
+    }
+
+    /// Whether idle groups may become active. If the pool of watches is full, the watch finishes its steps first.
+    fn may_activate(&self) -> bool {
+        self.active.len() < ACTIVE_INCLUDED
+            || (self.steps.is_empty() && self.waiting_steps.is_empty())
+            || Account::current().admit_watch(0).is_ok()
+    }
+
+    /// Makes a group active if it is idle.
+    fn activate(&mut self, group: GroupId) {
+        if self.watch.restore_cursor(&mut self.watch.output.frontier().token, group) {
+            self.active.insert(group, ActiveGroup::default());
+            self.idle -= 1;
+        }
+    }
+
+    /// Makes a group idle. The watch must have sent all changes of its last read from the subscription.
+    fn deactivate(&mut self, group: GroupId) {
+        self.watch.output.frontier().token.groups.remove(&group);
+        self.active.remove(&group);
+        self.idle += 1;
     }
 
     fn pause(&mut self, group: GroupId) {
-        self.groups.entry(group).and_modify(|watched| watched.is_paused = true);
+        self.active.entry(group).and_modify(|watched| watched.is_paused = true);
     }
 
     /// Joins the group's subscription unless the watch has done so, or has current values to load.
-    fn subscribe(&mut self, group: GroupId, start: Option<Origin>) {
-        if let Some(watched @ WatchedGroup { membership: None, .. }) = self.groups.get_mut(&group)
-            && GroupWatcher::new(&self.watch, group).position.loading.is_empty()
+    fn subscribe(&self, group: GroupId, start: Option<Origin>) {
+        // The lock keeps a step from removing the group meanwhile.
+        let token = &self.watch.output.frontier().token;
+        if let Some(active) = self.active.get(&group)
+            && token.groups.get(&group).is_some_and(|position| position.loading.is_empty())
         {
-            let id = SubscriptionId { group, is_bulk: watched.is_bulk };
-            watched.membership = self.watch.service.watches.subscriptions.join(id, &self.watch, &self.wakeups, start);
+            let id = SubscriptionId { group, is_bulk: active.is_bulk };
+            self.watch.service.watches.subscriptions.join(id, &self.watch, start);
         }
     }
 
-    /// Sends what the group's subscription has for the watch, or queues a step. Returns whether it took a page.
+    /// Sends what the group's subscription has for the watch, or queues a step. Returns whether it sent a page.
     async fn advance(&mut self, group: GroupId, reason: Reason) -> Result<bool, RequestError> {
+        self.activate(group);
         self.subscribe(group, None);
-        let Some(watched) = self.groups.get_mut(&group).filter(|watched| !watched.is_paused) else {
+        let Some(watched) = self.active.get_mut(&group).filter(|watched| !watched.is_paused) else {
             return Ok(false);
         };
         let watch = self.watch.clone();
         let mut watcher = GroupWatcher::new(&watch, group);
         let cursor = watcher.position.cursor;
-        let lookup = match &watched.membership {
-            Some(membership) if watcher.position.loading.is_empty() => watcher.read_shared(membership).await?,
-            _ => Lookup::Behind(cursor),
-        };
+        let lookup = watcher.read_shared().await?;
         match lookup {
             Lookup::Page(page) if must_send(&page, cursor, reason) => {
                 if let Some(stop) = watcher.deliver(page).await {
                     self.pause(group);
                     self.resume(watcher.arrive(stop).await);
+                } else {
+                    self.deactivate(group);
                 }
                 return Ok(true);
             }
-            Lookup::Page(page) if page.reached != cursor => {
-                watch.output.frontier().token.groups.insert(group, WatchPosition::at(page.reached));
-                return Ok(true);
+            Lookup::Page(page) => {
+                self.is_token_due |= page.reached != cursor;
+                self.deactivate(group);
             }
             Lookup::Behind(after) => self.queue_step(group, after),
             // Only a replica can tell whether the cursor exists.
             Lookup::Ahead if reason != Reason::Wakeup => self.queue_step(group, cursor),
-            Lookup::Page(_) | Lookup::Ahead | Lookup::Joining | Lookup::NeedsMemory(_) => {}
+            Lookup::Ahead | Lookup::Joining | Lookup::NeedsMemory(_) => {}
             // These errors concern the subscription's cursor. That of the watch can still be valid.
             Lookup::Bulk | Lookup::Failed(RequestError::HistoryLost { .. } | RequestError::Compacted { .. }) => {
                 watched.is_bulk |= matches!(lookup, Lookup::Bulk);
-                watched.membership = None;
+                watch.memberships.leave(|joined| joined == group);
                 self.queue_step(group, cursor);
             }
             Lookup::Failed(error) => return Err(error),
@@ -175,26 +234,26 @@ impl WatchTask {
         Ok(false)
     }
 
-    /// Reports the position in each group, and returns the time until the next report. A router with many watches
+    /// Reports the position in each group, and returns the interval between reports. A router with many watches
     /// reports one group, and then the whole token if other groups have advanced.
     async fn report_progress(&mut self) -> Result<Duration, RequestError> {
         let watched = u32::try_from(self.watch.service.dispatch.metrics.watched_groups.get()).unwrap_or(u32::MAX);
         let interval = (PROGRESS_PER_GROUP * watched).clamp(PROGRESS_MIN, PROGRESS_MAX);
         let mut reason = Reason::Keepalive;
-        let mut is_token_due = false;
-        for group in self.groups.keys().copied().collect::<Vec<_>>() {
-            if self.advance(group, reason).await? && interval > PROGRESS_MIN {
-                is_token_due = reason == Reason::Token;
+        let mut groups = self.watch.memberships.groups();
+        groups.retain(|group| !self.active.contains_key(group));
+        groups.extend(self.active.keys());
+        for group in groups {
+            if !self.active.contains_key(&group) && (reason == Reason::Token || !self.may_activate()) {
+                self.is_token_due |= self.watch.memberships.with(group, FanOut::skip) == Some(true);
+            } else if self.advance(group, reason).await? && interval > PROGRESS_MIN {
                 reason = Reason::Token;
             }
         }
-        if is_token_due {
-            self.watch.output.send_token().await;
+        if std::mem::take(&mut self.is_token_due) && interval > PROGRESS_MIN {
+            self.watch.send_token().await;
         }
-
-        // Watches that opened together must not report together.
-        let early = (interval - PROGRESS_MIN) / 4_000 * (fulcrum_api::entropy::random_u64() % 1_000) as u32;
-        Ok(interval - early)
+        Ok(interval)
     }
 
     fn queue_step(&mut self, group: GroupId, after: Cursor) {
@@ -209,7 +268,7 @@ impl WatchTask {
         {
             self.steps.spawn(Account::current().scope(step(self.watch.clone(), group, after)));
         }
-        if self.steps.is_empty() && self.groups.values().all(|watched| watched.is_paused) {
+        if self.steps.is_empty() && self.idle == 0 && self.active.values().all(|watched| watched.is_paused) {
             let reason = "the watch token lacks a group from which slots have moved; use a token from a watch on the \
                           same keyspace and keys";
             return Err(RequestError::Invalid { reason: reason.into() });
@@ -228,13 +287,26 @@ impl WatchTask {
     }
 }
 
+/// Returns a random tick in the last quarter of the interval. This spreads the watches that opened together.
+fn next_report(interval: Duration, groups: usize) -> Instant {
+    static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let spread = (interval - PROGRESS_MIN) / 4;
+    let due = Instant::now() + interval - spread / 1_000 * (fulcrum_api::entropy::random_u64() % 1_000) as u32;
+    if spread < PROGRESS_TICK {
+        return due;
+    }
+
+    // The reports of one tick delay requests, and a report of many groups takes longer.
+    let tick = PROGRESS_TICK / (groups / 8).next_power_of_two() as u32;
+    due - Duration::from_nanos((due.duration_since(*FIRST_TICK).as_nanos() % tick.as_nanos()) as u64)
+}
+
 /// A subscription whose group does not respond has no progress to report.
 fn must_send(page: &WatchPage, cursor: Cursor, reason: Reason) -> bool {
     let is_fresh = || page.origin.received.elapsed() < STALENESS_MAX;
     !page.changes.is_empty()
         || page.ownership.is_some()
-        || (reason != Reason::Token && page.reached != cursor)
-        || (reason == Reason::Keepalive && is_fresh())
+        || (reason == Reason::Keepalive && (page.reached != cursor || is_fresh()))
 }
 
 async fn step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOutcome, RequestError> {
@@ -249,15 +321,48 @@ async fn step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOu
 
 impl GroupWatcher<'_> {
     /// Reads from the subscription, and reserves the memory of the changes. Holds no changes while it waits for memory.
-    async fn read_shared(&mut self, membership: &Membership) -> Result<Lookup, RequestError> {
-        let Watch { service, keyspace, selection, .. } = self.watch;
+    async fn read_shared(&mut self) -> Result<Lookup, RequestError> {
+        let Watch { memberships, selection, .. } = self.watch;
+        let cursor = self.position.cursor;
+        if !self.position.loading.is_empty() {
+            return Ok(Lookup::Behind(cursor));
+        }
+        let group = self.group;
+        let read = |max_bytes, reserve: &mut dyn FnMut(usize) -> bool| {
+            let subscriber = &memberships.subscriber;
+            let lookup =
+                memberships.with(group, |fan_out, _| fan_out.read(subscriber, cursor, selection, max_bytes, reserve));
+            lookup.unwrap_or(Lookup::Behind(cursor))
+        };
+
         let account = Account::current();
-        let reserve = |bytes| account.try_reserve_response(bytes).map(|charge| self.reserved = charge).is_some();
-        let bytes = match membership.read(self.position.cursor, selection, WATCH_PAGE_BYTES, reserve) {
+        let mut reserve = |bytes| account.try_reserve_response(bytes).map(|charge| self.reserved = charge).is_some();
+        let bytes = match read(WATCH_PAGE_BYTES, &mut reserve) {
             Lookup::NeedsMemory(bytes) => bytes,
             lookup => return Ok(lookup),
         };
-        self.reserved = service.watches.reservations.run(keyspace.id, 1, || account.reserve_response(bytes)).await?;
-        Ok(membership.read(self.position.cursor, selection, bytes, |_| true))
+        self.reserved = self.watch.reserve_response(bytes).await?;
+        Ok(read(bytes, &mut |_| true))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_watches_report_at_few_times_within_the_interval() {
+        let began = Instant::now();
+        let times: std::collections::BTreeSet<_> = (0..5_000).map(|_| next_report(PROGRESS_MAX, 1)).collect();
+        let ticks = (PROGRESS_MAX / 4 + began.elapsed()).div_duration_f64(PROGRESS_TICK) as usize;
+        assert!((10..=ticks + 2).contains(&times.len()), "{}", times.len());
+        assert!(times.iter().all(|time| *time <= Instant::now() + PROGRESS_MAX));
+    }
+
+    #[test]
+    fn ten_thousand_watches_of_the_largest_keyspace_fit_the_default_memory() {
+        let call_with_headers = 3 * 1024 + 256;
+        let pool = (256 << 20) / 16 * 6;
+        assert!(10_000 * (call_with_headers + memory_for(127, ACTIVE_INCLUDED)) < pool);
     }
 }

@@ -32,10 +32,18 @@ fn hashes_of(key: &[u8], prefix_lengths: impl Iterator<Item = u16>) -> impl Iter
 }
 
 /// What a [`SelectionIndex`] stores of a selection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SelectionHash {
     hash: u32,
     prefix_length: Option<u16>,
+}
+
+impl SelectionHash {
+    /// The hash by which a lookup finds the selection.
+    #[must_use]
+    pub const fn value(self) -> u32 {
+        self.hash
+    }
 }
 
 impl From<&Selection> for SelectionHash {
@@ -49,7 +57,7 @@ impl From<&Selection> for SelectionHash {
     }
 }
 
-/// The ids of watches or polls, by their selections.
+/// The ids of polls, by their selections.
 #[derive(Debug, Default)]
 pub struct SelectionIndex {
     ids: BTreeSet<(u32, u64)>,
@@ -100,30 +108,38 @@ impl SelectionIndex {
     pub fn ids_of(&self, hash: u32) -> impl Iterator<Item = u64> {
         self.ids.range((hash, 0)..=(hash, u64::MAX)).map(|(_, id)| *id)
     }
-
-    /// Returns one selection that contains the keys of all others.
-    #[must_use]
-    pub fn union(&self) -> Selection {
-        let mut hashes: Vec<[u8; 4]> = self.ids.iter().map(|(hash, _)| hash.to_be_bytes()).collect();
-        hashes.dedup();
-        let prefix_lengths = self.prefix_lengths.keys().copied().collect();
-        Selection::Filter(Box::new(KeyFilter { prefix_lengths, hashes: hashes.concat().into() }))
-    }
 }
 
 /// The union of many selections, in 4 bytes for each. A node searches it without decoding it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyFilter {
     prefix_lengths: Vec<u16>,
     /// The hashes in ascending order, big endian.
     hashes: Bytes,
 }
 
+impl FromIterator<SelectionHash> for KeyFilter {
+    fn from_iter<I: IntoIterator<Item = SelectionHash>>(selections: I) -> Self {
+        let mut selections: Vec<_> = selections.into_iter().collect();
+        selections.dedup();
+        selections.sort_unstable_by_key(|selection| selection.hash);
+        let mut prefix_lengths = BTreeSet::new();
+        prefix_lengths.extend(selections.iter().filter_map(|selection| selection.prefix_length));
+        let hashes = selections.iter().flat_map(|selection| selection.hash.to_be_bytes()).collect();
+        Self { prefix_lengths: prefix_lengths.into_iter().collect(), hashes }
+    }
+}
+
 impl KeyFilter {
+    /// Returns the hashes of the selections that can contain `key`.
+    pub fn hashes_of(&self, key: &[u8]) -> impl Iterator<Item = u32> {
+        hashes_of(key, self.prefix_lengths.iter().copied())
+    }
+
     pub(super) fn matches(&self, key: &[u8]) -> bool {
         let (hashes, _) = self.hashes.as_chunks();
         let is_listed = |hash| hashes.binary_search_by_key(&hash, |bytes| u32::from_be_bytes(*bytes)).is_ok();
-        hashes_of(key, self.prefix_lengths.iter().copied()).any(is_listed)
+        self.hashes_of(key).any(is_listed)
     }
 }
 
@@ -145,7 +161,8 @@ mod tests {
                 let matching = (0..).zip(&selections).filter(|(_, selection)| selection.matches(key));
                 let found: BTreeSet<u64> = index.hashes_of(key).flat_map(|hash| index.ids_of(hash)).collect();
                 assert_eq!(found, matching.map(|(id, _)| id).collect());
-                assert_eq!(index.union().matches(key), !found.is_empty());
+                let union: KeyFilter = selections.iter().map(SelectionHash::from).collect();
+                assert_eq!(union.matches(key), !found.is_empty());
             }
             assert!(index.remove(last.into(), selections.len() as u64 - 1));
             selections.pop();

@@ -2,7 +2,7 @@
 
 use super::*;
 use fulcrum_test_support::Rng;
-use fulcrum_types::{Change, ChangeKind, LogPosition, OwnershipChange, SlotSet, Version};
+use fulcrum_types::{Change, ChangeKind, GroupId, LogPosition, OwnershipChange, SlotSet, Version};
 use tokio::time::Instant;
 
 fn origin(applied: LogPosition) -> Origin {
@@ -47,9 +47,9 @@ fn poll(after: Cursor, selection: &Selection, applied: u64) -> WatchPage {
 }
 
 struct Client {
-    id: usize,
     selection: Selection,
-    wakeups: Arc<Wakeups>,
+    subscriber: Arc<Subscriber>,
+    is_idle: bool,
     cursor: Cursor,
     changes: Vec<Change>,
     adoptions: usize,
@@ -57,17 +57,17 @@ struct Client {
 
 impl Client {
     fn new(fan_out: &mut FanOut, selection: Selection) -> Self {
-        let wakeups = Arc::<Wakeups>::default();
-        let id = fan_out.join(&selection, wakeups.clone());
-        Self { id, selection, wakeups, cursor: Cursor::behind(at(0)), changes: Vec::new(), adoptions: 0 }
+        let subscriber = Subscriber::new(&selection);
+        fan_out.join(subscriber.clone());
+        Self { selection, subscriber, cursor: Cursor::behind(at(0)), is_idle: false, changes: Vec::new(), adoptions: 0 }
     }
 
     fn take_wakeup(&self) -> bool {
-        self.wakeups.groups.lock().pop_front().is_some()
+        self.subscriber.take_wakeup(|_| true).is_some()
     }
 
     fn read(&self, fan_out: &mut FanOut) -> Lookup {
-        fan_out.read(self.id, self.cursor, &self.selection, usize::MAX, |_| true)
+        fan_out.read(&self.subscriber, self.cursor, &self.selection, usize::MAX, |_| true)
     }
 
     fn receive(&mut self, page: WatchPage) {
@@ -77,14 +77,20 @@ impl Client {
     }
 
     fn step(&mut self, fan_out: &mut FanOut, applied: u64, rng: &mut Rng) {
-        match fan_out.read(self.id, self.cursor, &self.selection, 1 + rng.index(999), |_| rng.chance(80)) {
-            Lookup::Page(page) => return self.receive(page),
+        if std::mem::take(&mut self.is_idle) {
+            assert_eq!(fan_out.cursor_of(&self.subscriber), self.cursor);
+        }
+        match fan_out.read(&self.subscriber, self.cursor, &self.selection, 1 + rng.index(999), |_| rng.chance(80)) {
+            Lookup::Page(page) => {
+                self.is_idle = true;
+                return self.receive(page);
+            }
             Lookup::Joining | Lookup::Ahead => return,
             Lookup::Behind(after) => self.receive(poll(after, &self.selection, applied)),
             Lookup::NeedsMemory(_) => {}
             other => panic!("{other:?}"),
         }
-        self.wakeups.add(GroupId(1));
+        self.subscriber.wake(GroupId(1));
     }
 
     /// Joins again, from a token that ends within the last entry that the client has received.
@@ -92,8 +98,10 @@ impl Client {
         if let Some(last) = self.changes.pop_if(|last| Cursor::behind(last.position) == self.cursor) {
             self.cursor.part = Some(last.ordinal);
         }
-        fan_out.leave(self.id);
-        self.id = fan_out.join(&self.selection, self.wakeups.clone());
+        fan_out.leave(&self.subscriber);
+        fan_out.join(self.subscriber.clone());
+        self.subscriber.wake(GroupId(1));
+        self.is_idle = false;
     }
 }
 
@@ -102,25 +110,33 @@ fn every_member_gets_its_changes_once_despite_evictions_resumes_and_failovers() 
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
         let mut fan_out = fan_out();
-        let selections = [Selection::Key("1".into()), Selection::Key("x".into()), Selection::Prefix("2".into())];
+        let selections = [
+            Selection::Key("1".into()),
+            Selection::Key("x".into()),
+            Selection::Prefix("2".into()),
+            Selection::Prefix("2".into()),
+        ];
         let mut clients = selections.map(|selection| Client::new(&mut fan_out, selection));
         let mut cache = VecDeque::new();
         let mut applied = 0;
         let mut in_flight = fan_out.next_poll();
-        for step in 0..1_200 {
-            let client = &mut clients[rng.index(3)];
+        for step in 0..1_400 {
+            let client = &mut clients[rng.index(4)];
             // In the last steps, only wake-ups make the clients read.
             match rng.below(if step < 1_000 { 10 } else { 4 }) {
                 0 => {
                     let reached = applied - rng.below(3).min(applied);
                     cache.push_back(Arc::new(poll(in_flight.0, &in_flight.1, reached)));
-                    fan_out.publish(&cache[cache.len() - 1]);
+                    fan_out.publish(&cache[cache.len() - 1]).unwrap();
                     in_flight = fan_out.next_poll();
                 }
                 1..=3 if client.take_wakeup() => client.step(&mut fan_out, applied, &mut rng),
                 4 => client.step(&mut fan_out, applied, &mut rng),
                 5 => drop(cache.pop_front()),
                 6 if rng.chance(20) => client.resume(&mut fan_out),
+                6 if client.is_idle && fan_out.skip(&client.subscriber) => {
+                    client.cursor = fan_out.cursor_of(&client.subscriber);
+                }
                 7.. => applied += 1,
                 _ => {}
             }
@@ -142,8 +158,8 @@ fn a_page_wakes_only_the_members_that_select_one_of_its_keys() {
         (0..1_000).map(|key| Client::new(&mut fan_out, Selection::Key(format!("{key}").into()))).collect();
     let (cursor, union) = fan_out.next_poll();
     assert!(clients.iter().all(Client::take_wakeup));
-    fan_out.publish(&Arc::new(poll(cursor, &union, 1)));
-    assert!(clients.iter().filter(|client| client.take_wakeup()).map(|client| client.id).eq([7, 8]));
+    fan_out.publish(&Arc::new(poll(cursor, &union, 1))).unwrap();
+    assert!((0..clients.len()).filter(|key| clients[*key].take_wakeup()).eq([7, 8]));
     assert!(matches!(clients[7].read(&mut fan_out), Lookup::Behind(_)), "no cache keeps the page");
     assert!(matches!(clients[9].read(&mut fan_out), Lookup::Page(page) if page.reached.position == at(1)));
 }
@@ -156,7 +172,7 @@ fn a_member_that_fills_the_pages_leaves_the_polls_even_if_it_never_reads() {
     fan_out.next_poll();
     let changes = (0..1_000).map(|ordinal| change(1, ordinal, ordinal.to_string())).collect();
     let page = Arc::new(WatchPage { changes, reached: Cursor::behind(at(1)), ownership: None, origin: origin(at(2)) });
-    fan_out.publish(&page);
+    fan_out.publish(&page).unwrap();
     assert!(!fan_out.next_poll().1.matches(b"2"));
     assert!(matches!(broad.read(&mut fan_out), Lookup::Bulk));
     assert!(matches!(narrow.read(&mut fan_out), Lookup::Page(page) if page.changes.len() == 1));
@@ -167,7 +183,7 @@ fn the_pages_serve_no_cursor_of_another_history() {
     let mut fan_out = fan_out();
     let mut client = Client::new(&mut fan_out, Selection::Key("x".into()));
     let (_, union) = fan_out.next_poll();
-    fan_out.publish(&Arc::new(poll(Cursor::behind(at(40)), &union, 60)));
+    fan_out.publish(&Arc::new(poll(Cursor::behind(at(40)), &union, 60))).unwrap();
     for index in [55, 65] {
         client.cursor = Cursor::behind(LogPosition::new(1, index));
         assert!(matches!(client.read(&mut fan_out), Lookup::Behind(cursor) if cursor == client.cursor));
@@ -175,4 +191,17 @@ fn the_pages_serve_no_cursor_of_another_history() {
     client.cursor = Cursor::behind(at(55));
     fan_out.fail(RequestError::HistoryLost { group: GroupId(1), seen: at(60) });
     assert!(matches!(client.read(&mut fan_out), Lookup::Failed(_)));
+}
+
+#[test]
+fn a_subscription_ends_before_its_offsets_overflow() {
+    let mut fan_out = fan_out();
+    let client = Client::new(&mut fan_out, Selection::Key("x".into()));
+    let (_, union) = fan_out.next_poll();
+    let page = |index| Arc::new(poll(Cursor::behind(at(index)), &union, index));
+    let last = (1 << 31) - 1;
+    fan_out.publish(&page(last)).unwrap();
+    assert!(matches!(fan_out.publish(&page(last + 1)), Err(RequestError::Compacted { .. })));
+    assert!(fan_out.skip(&client.subscriber));
+    assert_eq!(fan_out.cursor_of(&client.subscriber), Cursor::behind(at(last)));
 }
