@@ -41,10 +41,10 @@ pub(crate) struct Dispatch {
     released: PerThread<Arc<ReleasedRequests>>,
     rotation: AtomicU64,
     in_flight_max: u32,
-    paced: Mutex<Paced>,
-    /// Wakes [`Dispatch::release_paced`] when a request has left its window.
+    waiting: Mutex<WaitingRequests>,
+    /// Wakes [`Dispatch::release_waiting`] when a request has left its window.
     completed: Notify,
-    /// The origin of the times in `paced`.
+    /// The origin of the times in `waiting`.
     started: Instant,
     /// Limits the log lines about violated receipts.
     log_limiter: Mutex<LogRateLimiter>,
@@ -55,9 +55,9 @@ type Start = Box<dyn FnOnce(Instant, Ticket) + Send>;
 
 /// The requests that wait before their first attempt.
 #[derive(Default)]
-struct Paced {
+struct WaitingRequests {
     queue: FairQueue<Start>,
-    /// Whether [`Dispatch::release_paced`] runs.
+    /// Whether [`Dispatch::release_waiting`] runs.
     has_task: bool,
 }
 
@@ -94,9 +94,9 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.dispatch.metrics.requests_in_flight.sub(self.requests);
         let now = self.dispatch.mono(Instant::now());
-        let mut paced = self.dispatch.paced.lock();
-        paced.queue.complete(now, &self.ticket, self.response);
-        if paced.has_task {
+        let mut waiting = self.dispatch.waiting.lock();
+        waiting.queue.complete(now, &self.ticket, self.response);
+        if waiting.has_task {
             self.dispatch.completed.notify_one();
         }
     }
@@ -311,7 +311,7 @@ impl Dispatch {
             released: PerThread::default(),
             rotation: AtomicU64::new(0),
             in_flight_max,
-            paced: Mutex::default(),
+            waiting: Mutex::default(),
             completed: Notify::new(),
             started: Instant::now(),
             log_limiter: Mutex::default(),
@@ -356,9 +356,9 @@ impl Dispatch {
             done,
         };
         let (ticket, deadline) = (submitted.in_flight.ticket, submitted.request.until - now);
-        let mut paced = self.paced.lock();
-        if paced.queue.start(&mut submitted.in_flight.ticket) {
-            drop(paced);
+        let mut waiting = self.waiting.lock();
+        if waiting.queue.start(&mut submitted.in_flight.ticket) {
+            drop(waiting);
             if let Some(released) = self.released.existing() {
                 released.send_all();
             }
@@ -373,24 +373,24 @@ impl Dispatch {
                 InFlightRequest::submit(&dispatch.backends, &dispatch.table.view(), later, attempts, submitted)
             });
         };
-        paced.queue.push(&ticket, deadline, Box::new(start));
-        if !std::mem::replace(&mut paced.has_task, true) {
-            drop(paced);
-            tokio::spawn(self.clone().release_paced());
+        waiting.queue.push(&ticket, deadline, Box::new(start));
+        if !std::mem::replace(&mut waiting.has_task, true) {
+            drop(waiting);
+            tokio::spawn(self.clone().release_waiting());
         }
     }
 
     /// Sends the waiting requests when their time has come. Ends when none is left.
-    async fn release_paced(self: Arc<Self>) {
+    async fn release_waiting(self: Arc<Self>) {
         loop {
             let now = Instant::now();
             let pause = {
-                let mut paced = self.paced.lock();
-                while let Some((ticket, start)) = paced.queue.pop(self.mono(now)) {
+                let mut waiting = self.waiting.lock();
+                while let Some((ticket, start)) = waiting.queue.pop(self.mono(now)) {
                     start(now, ticket);
                 }
-                let pause = paced.queue.idle_for(self.mono(now));
-                paced.has_task = pause.is_some();
+                let pause = waiting.queue.idle_for(self.mono(now));
+                waiting.has_task = pause.is_some();
                 pause
             };
             let Some(pause) = pause else { return };
@@ -471,15 +471,15 @@ impl Dispatch {
     fn admit(self: &Arc<Self>, now: Instant, request: &RoutedRequest) -> Result<InFlightGuard, RequestError> {
         let (keyspace, requests) = (request.keyspace.id, i64::try_from(request.requests()).unwrap_or(i64::MAX));
         let others = usize::try_from(self.metrics.requests_in_flight.get().saturating_add(requests - 1)).unwrap_or(0);
-        let mut paced = self.paced.lock();
-        if paced.queue.is_full(keyspace, others, self.in_flight_max as usize) {
+        let mut waiting = self.waiting.lock();
+        if waiting.queue.is_full(keyspace, others, self.in_flight_max as usize) {
             return Err(RequestError::Overloaded);
         }
         self.metrics.requests_in_flight.add(requests);
         Ok(InFlightGuard {
             dispatch: self.clone(),
             requests,
-            ticket: paced.queue.arrive(self.mono(now), keyspace, &request.operation),
+            ticket: waiting.queue.arrive(self.mono(now), keyspace, &request.operation),
             response: None,
         })
     }

@@ -102,7 +102,7 @@ async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
         let operation = write(vec![put(1, 1); 1_000]);
         let large = requests::write(flooding.clone(), flooding.group_of(b"k"), operation, Instant::now());
         let mut fills_window = dispatch.admit(Instant::now(), &large).unwrap();
-        assert!(dispatch.paced.lock().queue.start(&mut fills_window.ticket));
+        assert!(dispatch.waiting.lock().queue.start(&mut fills_window.ticket));
         let flood = [(); 3].map(|()| submit(&flooding, 1_000));
         assert_eq!(flood[2].is_empty(), is_shared);
         assert!(!submit(other, 1).is_empty());
