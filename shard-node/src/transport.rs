@@ -1,7 +1,7 @@
-//! Streams between nodes for replication messages. Each pair of nodes has one stream per direction, which all groups
-//! share.
+//! Streams between nodes for replication messages. Each pair of nodes has one connection per direction, which all groups
+//! share. Snapshots have their own stream on it, because they fill the flow-control window of a stream.
 //!
-//! **Guarantees.** While a stream is open, messages to a peer arrive in order. The messages of one event loop iteration
+//! **Guarantees.** While a stream is open, its messages arrive in order. The messages of one event loop iteration
 //! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol
 //! retransmits.
 //!
@@ -29,10 +29,11 @@ use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_replication::Message;
+use fulcrum_replication::ordered::Body;
 use fulcrum_server::tls::Dialer;
 use fulcrum_types::{BootId, GroupId, NodeId, codec};
 use late_votes::LateVotes;
-use queue::Outgoing;
+use queue::LinkQueues;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ pub(crate) struct LocalPeer {
 }
 
 struct Link {
-    queue: Arc<Outgoing>,
+    queues: LinkQueues,
     /// The task ends when the transport is dropped.
     _task: AbortOnDropHandle<()>,
 }
@@ -104,7 +105,7 @@ impl Transport {
         };
         let Some(message) = message else { return };
         let link = self.links.entry(to).or_insert_with(|| {
-            let queue = Outgoing::new(self.bound_bytes);
+            let queues = LinkQueues::new(self.bound_bytes);
             let (from, network, inbox) = (self.local.node, self.network.clone(), self.inbox.clone());
             let report = move || {
                 // A simulated partition also hides the closed connection.
@@ -112,14 +113,18 @@ impl Transport {
                     inbox.event(Event::Disconnected { node: to });
                 }
             };
-            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queue.clone(), report);
-            Link { queue, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
+            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), report);
+            Link { queues, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
         });
-        link.queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });
+        let queue = match message.body {
+            Body::Snapshot { .. } => &link.queues.snapshots,
+            _ => &link.queues.ordinary,
+        };
+        queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });
     }
 
     /// Returns the state of the queue to each peer.
     pub(crate) fn depths(&self) -> impl Iterator<Item = (NodeId, Depth)> {
-        self.links.iter().map(|(peer, link)| (*peer, link.queue.depth()))
+        self.links.iter().map(|(peer, link)| (*peer, link.queues.depth()))
     }
 }

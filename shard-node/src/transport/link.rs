@@ -1,6 +1,6 @@
 //! The task that keeps a link to one peer open.
 
-use super::queue::{Batches, Outgoing};
+use super::queue::{LinkQueues, Outgoing};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::PeerBatch;
@@ -34,19 +34,19 @@ pub(super) async fn run(
     peer: NodeId,
     mut map: watch::Receiver<Arc<ClusterMap>>,
     dialer: Dialer,
-    queue: Arc<Outgoing>,
+    queues: LinkQueues,
     report: impl Fn() + Send,
 ) {
     let mut pause = FIRST_PAUSE;
     while let Some(address) = address_of(peer, &mut map).await {
         let has_failed = tokio::select! {
-            lasted = connection(&local, peer, &address, &dialer, &queue) => lasted < ESTABLISHED_AFTER,
+            lasted = connection(&local, peer, &address, &dialer, &queues) => lasted < ESTABLISHED_AFTER,
             () = moved(peer, &address, &mut map) => {
                 tracing::debug!(%peer, %address, "the address of a peer changed; reconnecting");
                 false
             }
         };
-        queue.set_online(false);
+        queues.set_online(false);
         if !has_failed {
             pause = FIRST_PAUSE;
             continue;
@@ -60,13 +60,7 @@ pub(super) async fn run(
 }
 
 /// Opens one connection and sends messages until it ends. Returns how long it was open.
-async fn connection(
-    local: &LocalPeer,
-    peer: NodeId,
-    address: &str,
-    dialer: &Dialer,
-    queue: &Arc<Outgoing>,
-) -> Duration {
+async fn connection(local: &LocalPeer, peer: NodeId, address: &str, dialer: &Dialer, queues: &LinkQueues) -> Duration {
     let channel = match connect(dialer, address).await {
         Ok(channel) => channel,
         Err(error) => {
@@ -75,9 +69,13 @@ async fn connection(
         }
     };
     tracing::debug!(%peer, %address, "connected to a peer");
-    queue.set_online(true);
+    queues.set_online(true);
     let opened = Instant::now();
-    let reason = stream(channel, local.shows.clone(), hello(local, peer), queue).await;
+    let send = |queue| stream(channel.clone(), local.shows.clone(), hello(local, peer), queue);
+    let reason = tokio::select! {
+        reason = send(&queues.ordinary) => reason,
+        reason = send(&queues.snapshots) => reason,
+    };
     tracing::debug!(%peer, %address, reason, "lost a peer connection; reconnecting");
     opened.elapsed()
 }
@@ -125,7 +123,7 @@ fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
 
 /// Sends messages until the stream ends. Returns the reason.
 async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> String {
-    let batches = Batches { queue: queue.clone(), introduction: Some(hello) };
+    let batches = queue.batches(Some(hello));
     let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     match client.link(batches).await {
         Ok(closed) => closed.into_inner().reason,

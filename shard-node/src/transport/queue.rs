@@ -29,6 +29,8 @@ struct PeerQueue {
     bytes: usize,
     /// `None` until the first attempt to connect has ended.
     online: Option<bool>,
+    /// Number of connections that have ended.
+    connection: u64,
     waker: Option<Waker>,
     dropped: u64,
     sent: u64,
@@ -48,7 +50,38 @@ fn size(body: &Bytes) -> usize {
     MESSAGE_BYTES + body.len()
 }
 
-/// The queue of messages to one peer.
+/// The queues of the two streams to one peer. Clones share them.
+#[derive(Clone)]
+pub(crate) struct LinkQueues {
+    pub(crate) ordinary: Arc<Outgoing>,
+    pub(crate) snapshots: Arc<Outgoing>,
+}
+
+impl LinkQueues {
+    pub(crate) fn new(bound_bytes: usize) -> Self {
+        Self { ordinary: Outgoing::new(bound_bytes), snapshots: Outgoing::new(bound_bytes) }
+    }
+
+    pub(crate) fn set_online(&self, online: bool) {
+        self.ordinary.set_online(online);
+        self.snapshots.set_online(online);
+    }
+
+    /// The sum of both queues.
+    pub(crate) fn depth(&self) -> Depth {
+        let ordinary = self.ordinary.depth();
+        let snapshots = self.snapshots.depth();
+        Depth {
+            messages: ordinary.messages + snapshots.messages,
+            bytes: ordinary.bytes + snapshots.bytes,
+            online: ordinary.online,
+            dropped: ordinary.dropped + snapshots.dropped,
+            sent: ordinary.sent + snapshots.sent,
+        }
+    }
+}
+
+/// The queue of one stream.
 pub(crate) struct Outgoing {
     state: Mutex<PeerQueue>,
     bound_bytes: usize,
@@ -98,7 +131,10 @@ impl Outgoing {
     pub(crate) fn set_online(&self, online: bool) {
         let mut state = self.state.lock();
         state.online = Some(online);
-        state.waker = None;
+        state.connection += u64::from(!online);
+        if let Some(waker) = state.waker.take() {
+            waker.wake();
+        }
         while !online && state.messages.len() > KEPT_OFFLINE {
             state.drop_oldest();
         }
@@ -115,8 +151,16 @@ impl Outgoing {
         }
     }
 
-    fn poll_batch(&self, context: &mut Context<'_>) -> Poll<PeerBatch> {
+    /// Returns the stream for the current connection. It begins with `introduction`.
+    pub(crate) fn batches(self: &Arc<Self>, introduction: Option<PeerBatch>) -> Batches {
+        Batches { queue: self.clone(), connection: self.state.lock().connection, introduction }
+    }
+
+    fn poll_batch(&self, connection: u64, context: &mut Context<'_>) -> Poll<Option<PeerBatch>> {
         let mut state = self.state.lock();
+        if state.connection != connection {
+            return Poll::Ready(None);
+        }
         if state.messages.is_empty() {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
@@ -133,14 +177,16 @@ impl Outgoing {
         }
         state.bytes -= bytes;
         state.sent += batch.messages.len() as u64;
-        Poll::Ready(batch)
+        Poll::Ready(Some(batch))
     }
 }
 
-/// Stream of the queued messages in batches. It never ends. The first batch introduces the sender.
+/// Stream of the queued messages in batches. It ends when the link goes offline, because the HTTP/2 library can keep
+/// an abandoned stream, which would then take the messages of the next connection.
 pub(crate) struct Batches {
-    pub(crate) queue: Arc<Outgoing>,
-    pub(crate) introduction: Option<PeerBatch>,
+    queue: Arc<Outgoing>,
+    connection: u64,
+    introduction: Option<PeerBatch>,
 }
 
 impl Stream for Batches {
@@ -149,7 +195,7 @@ impl Stream for Batches {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PeerBatch>> {
         match self.introduction.take() {
             Some(first) => Poll::Ready(Some(first)),
-            None => self.queue.poll_batch(context).map(Some),
+            None => self.queue.poll_batch(self.connection, context),
         }
     }
 }
@@ -171,7 +217,7 @@ mod tests {
     async fn messages_queued_together_share_a_batch() {
         let queue = Outgoing::new(1 << 20);
         queue.set_online(true);
-        let mut batches = Batches { queue: queue.clone(), introduction: None };
+        let mut batches = queue.batches(None);
         for group in 1..=3 {
             queue.push(message(group, 10));
         }
@@ -186,9 +232,20 @@ mod tests {
         for len in [600 << 10, 600 << 10, 3 << 20, 10] {
             queue.push(message(1, len));
         }
-        let batches = Batches { queue, introduction: None };
+        let batches = queue.batches(None);
         let lengths: Vec<_> = batches.take(4).map(|batch| batch.messages.len()).collect().await;
         assert_eq!(lengths, [1, 1, 1, 1]);
+    }
+
+    #[tokio::test]
+    async fn the_stream_of_an_earlier_connection_takes_no_messages() {
+        let queue = Outgoing::new(1 << 20);
+        let mut earlier = queue.batches(None);
+        queue.set_online(false);
+        queue.set_online(true);
+        queue.push(message(1, 10));
+        assert!(earlier.next().await.is_none());
+        assert_eq!(groups(&queue.batches(None).next().await.unwrap()), [1]);
     }
 
     #[test]
