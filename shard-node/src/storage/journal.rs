@@ -56,6 +56,8 @@ pub(super) struct Journal {
     active: usize,
     /// Offset of the next frame in the active file.
     end: u64,
+    /// The value of `end` at the last sync.
+    synced_end: u64,
     /// Number of the last batch.
     last: u64,
     /// Number of the last batch known to be synced.
@@ -105,7 +107,8 @@ impl Journal {
         let is_whole = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
         let has_dropped_tail = !is_whole(&first, &unread[0]) || !is_whole(&second, &unread[1]);
         directory.sync().map_err(|error| directory.io_error(error))?;
-        let journal = Journal { files: [first, second], active: 0, end: 0, last, synced, tag, frame: Vec::new() };
+        let journal =
+            Journal { files: [first, second], active: 0, end: 0, synced_end: 0, last, synced, tag, frame: Vec::new() };
         Ok(Recovered { changes, has_dropped_tail, journal })
     }
 
@@ -160,9 +163,15 @@ impl Journal {
         Ok(())
     }
 
+    /// Size of the frames that the next sync must write.
+    pub(super) fn unsynced_bytes(&self) -> u64 {
+        self.end - self.synced_end
+    }
+
     /// Makes all batches durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.files[self.active].file.sync_data()?;
+        self.synced_end = self.end;
         self.synced.raise(self.last)
     }
 
@@ -171,7 +180,9 @@ impl Journal {
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.sync()?;
         let enough = (2 * self.end).max(KEPT_BYTES).next_multiple_of(GROWTH_BYTES);
-        (self.active, self.end) = (1 - self.active, 0);
+        self.active = 1 - self.active;
+        self.end = 0;
+        self.synced_end = 0;
         let JournalFile { file, length } = &mut self.files[self.active];
         if *length > 2 * enough {
             file.set_len(enough)?;

@@ -24,6 +24,9 @@ use std::thread::JoinHandle;
 const URGENT_SHARE: u64 = 8;
 /// The thread measures the free space after this many bytes.
 const MEASURE_BYTES: u64 = 256 * 1024;
+/// The thread syncs after this many bytes, even if no batch requires it. A small write would otherwise wait until the
+/// disk has taken megabytes of a snapshot.
+const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Work for the journal's thread. The queue stays short, because a store has at most one batch in flight.
 pub(super) enum Job {
@@ -182,7 +185,8 @@ impl JournalWriter {
         let failed = |error| engine.directory().io_error(error);
         let mut result = engine.guard(|| engine.with_space(|| journal.append(batch).map_err(failed)));
         let written = SystemClock.now().mono;
-        let sync = (sync && result.is_ok()).then(|| {
+        let must_sync = sync || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
+        let sync = (must_sync && result.is_ok()).then(|| {
             result = engine.guard(|| journal.sync().map_err(failed));
             SystemClock.now().mono.since(written)
         });
