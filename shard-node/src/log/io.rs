@@ -6,6 +6,8 @@ use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
 
 const PAGE_BYTES_MIN: usize = 4 * 1024;
+/// Transfers divide the size of one page among themselves, down to this size. Smaller pages cost more than they carry.
+const SHARED_PAGE_BYTES_MIN: usize = 16 * 1024;
 
 /// The parts of a node that its replicated logs use.
 pub(crate) struct NodeIo {
@@ -46,7 +48,8 @@ impl NodeIo {
 
     /// Size limit for a page of a rebuild, if this many transfers run.
     pub(crate) fn page_bytes(&self, transfers: usize) -> usize {
-        (self.transfer_share(transfers) / 4).clamp(PAGE_BYTES_MIN, SNAPSHOT_PART_BYTES)
+        let shared = SHARED_PAGE_BYTES_MIN.max(SNAPSHOT_PART_BYTES / transfers.max(1));
+        (self.transfer_share(transfers) / 4).clamp(PAGE_BYTES_MIN, shared)
     }
 
     /// Whether the memory allows another page for this peer.

@@ -1,7 +1,7 @@
 //! Flow control for snapshots and evicted entries, with the scheduler's [window](fulcrum_types::window).
 
 use fulcrum_types::Mono;
-use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, Window, page_cost};
+use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, WINDOW_MIN, Window, page_cost};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ const URGENT_DELAY: Duration = Duration::from_millis(64);
 const WINDOW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A smaller message counts with this size, so that the window also limits the number of messages.
 const MESSAGE_BYTES_MIN: usize = 1024;
+/// A message of this size fills the smallest window. Many transfers to one node thus add up to a short queue.
+const PAGE_BYTES: usize = 12 * 1024;
 
 /// The messages of one transfer that the peer has not confirmed.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +49,8 @@ impl TransferWindow {
     pub(super) fn add(&mut self, now: Mono, number: u64, bytes: usize) {
         let bytes = bytes.max(MESSAGE_BYTES_MIN);
         self.bytes += bytes;
-        let admitted = self.window.admit(now, page_cost(bytes));
+        let cost = if bytes >= PAGE_BYTES { WINDOW_MIN } else { page_cost(bytes) };
+        let admitted = self.window.admit(now, cost);
         self.messages.push_back(SentMessage { number, bytes, admitted });
     }
 
@@ -89,6 +92,11 @@ mod tests {
     #[test]
     fn a_fast_link_gets_the_largest_window_with_any_size_of_messages() {
         assert_eq!([16 << 10, 256 << 10].map(|bytes| settled(bytes, 100 << 20, false)), [WINDOW_BYTES_MAX; 2]);
+    }
+
+    #[test]
+    fn a_transfer_with_a_small_share_of_a_link_keeps_few_pages_in_flight() {
+        assert!(settled(16 << 10, 200 << 10, false) <= 64 << 10);
     }
 
     #[test]
