@@ -31,6 +31,7 @@ const RESTARTED_NODE: u64 = 3;
 const REPLACED_NODE: u64 = 1;
 const IMPORT_FILE: &str = "records.tsv";
 const BACKUP: &str = "backup";
+const PARTIAL_BACKUP: &str = "backup.partial";
 const PHASE_WITHIN: Duration = Duration::from_secs(1_800);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -154,7 +155,7 @@ impl<'a> Operator<'a> {
         match phase {
             Phase::Import => self.stored_bytes(&imported(0)).await,
             Phase::Scan => Ok(self.scanned_bytes.load(Relaxed)),
-            Phase::Backup => Ok(size_of_files(&self.site.path(BACKUP))),
+            Phase::Backup => Ok([PARTIAL_BACKUP, BACKUP].iter().map(|name| size_of_files(&self.site.path(name))).sum()),
             Phase::Restore => self.stored_bytes(&restored(0)).await,
             Phase::Scale => self.moved_bytes(0).await,
             Phase::Restart => Ok(0),

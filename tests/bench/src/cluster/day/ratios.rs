@@ -1,7 +1,7 @@
 //! Compares the rate of each phase beside a light keyspace with its rate in an idle cluster.
 
 use super::clients::{Clients, Workload};
-use super::ledger::{Sample, summary};
+use super::ledger::{RequestKind, Sample, summary};
 use super::phases::{GROUPS, Operator, Phase, Scope, Throughput};
 use super::site::{REPLICAS, Site};
 use super::{DayOptions, Report, name_of};
@@ -60,10 +60,14 @@ impl<'a> LightKeyspace<'a> {
 
     /// Returns the latency of the requests since the last call.
     pub(super) fn take_row(&mut self, work: &str) -> Row {
+        let gets = summary(self.samples.iter().filter(|sample| sample.kind == RequestKind::Get));
         let load = summary(&std::mem::take(&mut self.samples));
-        let [p50, p99] = [load.p50_us, load.p99_us].map(|us| us / 1e3);
+        let [p50, p99, of_gets] = [load.p50_us, load.p99_us, gets.p99_us].map(|us| us / 1e3);
         let alone = self.p99_alone_ms;
-        let detail = format!("p99 {p99:.1} ms, {alone:.1} ms alone; p50 {p50:.1} ms; {} requests", load.answered);
+        let detail = format!(
+            "p99 {p99:.1} ms, {of_gets:.1} ms of gets, {alone:.1} ms alone; p50 {p50:.1} ms; {} requests",
+            load.answered
+        );
         Row::new(&format!("{work}, added p99"), p99 - alone, "ms", detail).bar(Bar::AtMost(ADDED_P99_MAX_MS))
     }
 }
