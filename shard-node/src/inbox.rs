@@ -166,7 +166,8 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     pub(crate) fn new(bounds: Bounds) -> Self {
-        Self { queues: Mutex::default(), wake: Notify::new(), bounds }
+        let queues = Queues { requests: FairQueue::for_node(), ..Queues::default() };
+        Self { queues: Mutex::new(queues), wake: Notify::new(), bounds }
     }
 
     /// Locks the queues. They stay consistent if another thread panics, so a poisoned lock is ignored.

@@ -24,7 +24,7 @@ pub use cost::{answer_cost, reply_cost};
 
 use cost::{Class, Work};
 use foldhash::fast::RandomState;
-use fulcrum_types::window::Admitted;
+use fulcrum_types::window::{Admitted, TARGET_DELAY};
 use fulcrum_types::{KeyspaceId, Mono, NodeId, Operation};
 use lane::Lane;
 use std::collections::{HashMap, VecDeque};
@@ -39,6 +39,8 @@ const LOAD_PERIOD: Duration = Duration::from_millis(500);
 const SURVEY_EVERY: Duration = Duration::from_millis(10);
 /// Longest delay of a request.
 const DELAY_MAX: Duration = Duration::from_secs(5);
+/// The lowest target at a node. It exceeds that of a router, because a second window would split the router's bursts.
+const NODE_TARGET_DELAY: Duration = Duration::from_millis(14);
 
 type LaneId = (KeyspaceId, Class);
 
@@ -84,6 +86,7 @@ pub struct FairQueue<T> {
     lightest: Option<(u64, LaneId)>,
     /// `None` while no lane is limited.
     target: Option<Target>,
+    target_floor: Duration,
     next_survey: Mono,
     next_period: Mono,
 }
@@ -97,6 +100,7 @@ impl<T> Default for FairQueue<T> {
             unanswered: 0,
             lightest: None,
             target: None,
+            target_floor: TARGET_DELAY,
             next_survey: Mono(0),
             next_period: Mono(0),
         }
@@ -104,6 +108,12 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
+    /// Creates the queue of a shard-node. The default is that of a router.
+    #[must_use]
+    pub fn for_node() -> Self {
+        Self { target_floor: NODE_TARGET_DELAY, ..Self::default() }
+    }
+
     /// Whether a request of `keyspace` must be rejected while `held` of `limit` places are taken. The last eighth of
     /// the places is reserved for keyspaces with little load.
     #[must_use]
@@ -233,7 +243,7 @@ impl<T> FairQueue<T> {
             lane.classify(other_load(self.lightest, *id));
         }
         if self.lanes.values().any(Lane::is_limited) {
-            self.target.get_or_insert_default();
+            self.target.get_or_insert(Target::new(self.target_floor));
         } else {
             self.target = None;
         }

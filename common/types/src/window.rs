@@ -3,12 +3,17 @@
 //! The window compares the latency of its own work with the latency without load. The difference is the queueing delay.
 //! The window grows while that delay is below a target, and shrinks above it (LEDBAT, RFC 6817). Some work therefore
 //! always waits at the slowest core, disk or link, whatever their speed and distance are.
+//!
+//! A full window reopens in bursts, as TCP avoids the silly window syndrome (RFC 813). Requests that start one by one
+//! would share no messages and no fsyncs.
 
 use crate::Mono;
 use std::time::Duration;
 
-/// The queueing delay that background work aims at. A new flood starts with it too.
+/// The shortest queueing delay that keeps the bottleneck busy with batches of a useful size.
 pub const TARGET_DELAY: Duration = Duration::from_millis(8);
+/// A window that was full collects room for this long, or until only a fifth of it is in use.
+const BURST_WAIT: Duration = Duration::from_millis(8);
 /// The smallest window. It equals 24 single puts, 100 puts in a batch, or 256 KiB.
 pub const WINDOW_MIN: u64 = 512;
 /// A new window admits 48 single puts, or 512 KiB. More would delay other requests before the first response.
@@ -69,11 +74,12 @@ pub struct Admitted {
     ahead: u64,
 }
 
-/// Speeds the growth of a window up while the queue at the bottleneck runs empty in each round trip.
+/// Speeds the growth of a window up while some work of each round trip finds a short queue. Brief stalls of the
+/// bottleneck would otherwise keep a far window small.
 #[derive(Clone, Debug, Default)]
 struct Probe {
     round_began: Mono,
-    was_empty: bool,
+    was_short: bool,
     /// The gain is 1, halved this many times.
     halvings: u32,
 }
@@ -81,11 +87,11 @@ struct Probe {
 impl Probe {
     const HALVINGS_MAX: u32 = 6;
 
-    fn observe(&mut self, now: Mono, started: Mono, is_empty: bool) {
-        self.was_empty |= is_empty;
+    fn observe(&mut self, now: Mono, started: Mono, is_short: bool) {
+        self.was_short |= is_short;
         if started >= self.round_began {
-            let halvings = if self.was_empty { self.halvings.saturating_sub(1) } else { Self::HALVINGS_MAX };
-            *self = Self { round_began: now, was_empty: false, halvings };
+            let halvings = if self.was_short { self.halvings.saturating_sub(1) } else { Self::HALVINGS_MAX };
+            *self = Self { round_began: now, was_short: false, halvings };
         }
     }
 
@@ -106,6 +112,10 @@ pub struct Window {
     advanced_at: Mono,
     /// When the window was last full. An unused window must not grow.
     full_at: Option<Mono>,
+    /// Whether no work has ended since then.
+    is_closed: bool,
+    /// When the next burst may start.
+    burst_at: Mono,
     probe: Probe,
 }
 
@@ -117,13 +127,15 @@ impl Default for Window {
             usual: Duration::ZERO,
             advanced_at: Mono(0),
             full_at: None,
+            is_closed: false,
+            burst_at: Mono(0),
             probe: Probe::default(),
         }
     }
 }
 
 impl Window {
-    /// Whether more work may start.
+    /// Whether more work may start, if it gains nothing from bursts.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.in_flight < self.size
@@ -132,7 +144,7 @@ impl Window {
     /// When more work may start, unless other work ends earlier.
     #[must_use]
     pub fn opens_at(&self) -> Mono {
-        if self.has_room() { Mono(0) } else { self.advanced_at + STALL + 2 * self.usual }
+        if self.has_room() { self.burst_at } else { self.advanced_at + STALL + 2 * self.usual }
     }
 
     /// Counts work as in flight, even if the window is full.
@@ -145,6 +157,7 @@ impl Window {
         self.advanced_at = now;
         if self.in_flight >= self.size {
             self.full_at = Some(now);
+            self.is_closed = true;
         }
         Admitted { at: now, cost, ahead }
     }
@@ -153,6 +166,12 @@ impl Window {
     pub fn release(&mut self, now: Mono, work: Admitted) {
         self.in_flight -= work.cost;
         self.advanced_at = now;
+        if std::mem::take(&mut self.is_closed) {
+            self.burst_at = now + BURST_WAIT;
+        }
+        if self.in_flight <= self.size / 5 {
+            self.burst_at = Mono(0);
+        }
     }
 
     /// Learns from work that has just succeeded, and returns its queueing delay. In one round trip, the window at most
@@ -162,7 +181,7 @@ impl Window {
         self.usual = baseline.observe(now, latency, work.ahead < WINDOW_MIN);
         let allowed = self.usual + target;
         let delay = latency.saturating_sub(self.usual);
-        self.probe.observe(now, work.at, delay < target / 8);
+        self.probe.observe(now, work.at, delay < target * 2 / 3);
 
         // By Little's law, the excess part of the latency equals the excess part of the window. The window corrects half
         // of it, because the effect shows only one round trip later.

@@ -4,7 +4,7 @@ use super::cost::{Class, Path, REQUEST};
 use super::target::Target;
 use super::{Response, Ticket};
 use foldhash::fast::RandomState;
-use fulcrum_types::window::{Baseline, WINDOW_MIN, Window};
+use fulcrum_types::window::{Baseline, TARGET_DELAY, WINDOW_MIN, Window};
 use fulcrum_types::{Mono, NodeId};
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -190,7 +190,8 @@ impl<T> Lane<T> {
             if ticket.work.needs_window
                 && let Some((admitted, target)) = ticket.admitted.zip(target)
             {
-                let delay = self.window.adapt(now, admitted, baseline, target.delay());
+                let wanted = if self.class == Class::Background { TARGET_DELAY } else { target.delay() };
+                let delay = self.window.adapt(now, admitted, baseline, wanted);
                 target.observe_flood(delay);
             }
             return;

@@ -3,14 +3,11 @@
 //! Long queues make large batches, which cost less. A flood that delays no other request therefore gets any queue.
 
 use fulcrum_types::Mono;
-use fulcrum_types::window::TARGET_DELAY;
 use std::time::Duration;
 
-/// The shortest queue that keeps the bottleneck busy. No delay of other requests can therefore starve a flood.
-const TARGET_MIN: Duration = Duration::from_millis(4);
 const TARGET_MAX: Duration = Duration::from_secs(1);
 /// The target rises while the other requests queue for less than this.
-const HARMLESS: Duration = Duration::from_millis(5);
+const HARMLESS: Duration = Duration::from_millis(3);
 /// The target falls when one of them queues for more than this.
 const HARMFUL: Duration = Duration::from_millis(12);
 /// Shortest time between two changes.
@@ -19,6 +16,8 @@ const STEP: Duration = Duration::from_millis(80);
 /// The queueing delay that the windows of floods aim at.
 pub(super) struct Target {
     delay: Duration,
+    /// The lowest `delay`. No delay of other requests can therefore starve a flood.
+    floor: Duration,
     /// The longest delay of another request since the last change.
     worst: Duration,
     next_step: Mono,
@@ -26,13 +25,11 @@ pub(super) struct Target {
     is_limiting: bool,
 }
 
-impl Default for Target {
-    fn default() -> Self {
-        Self { delay: TARGET_DELAY, worst: Duration::ZERO, next_step: Mono(0), is_limiting: false }
-    }
-}
-
 impl Target {
+    pub(super) fn new(floor: Duration) -> Self {
+        Self { delay: floor, floor, worst: Duration::ZERO, next_step: Mono(0), is_limiting: false }
+    }
+
     pub(super) fn delay(&self) -> Duration {
         self.delay
     }
@@ -53,7 +50,7 @@ impl Target {
         let worst = std::mem::take(&mut self.worst);
         let is_limiting = std::mem::take(&mut self.is_limiting);
         if worst > HARMFUL {
-            self.delay = TARGET_MIN.max(self.delay / 2);
+            self.delay = self.floor.max(self.delay / 2);
         } else if worst < HARMLESS && is_limiting {
             self.delay = TARGET_MAX.min(self.delay * 5 / 4);
         }

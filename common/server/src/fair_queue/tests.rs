@@ -197,6 +197,25 @@ fn a_request_waits_for_a_window_until_half_of_its_deadline_or_until_the_window_s
 }
 
 #[test]
+fn a_full_window_reopens_in_a_burst_when_it_is_nearly_empty_or_after_8_ms() {
+    let mut queue = shared_queue();
+    let now = Mono(0) + ms(20);
+    let start_all = |queue: &mut FairQueue<()>, now| Vec::from_iter(std::iter::from_fn(|| queue.pop(now)));
+    (0..100).for_each(|_| enqueue(&mut queue, now, FLOOD, &puts(18, 0)));
+
+    let first = start_all(&mut queue, now);
+    for (ticket, ()) in &first[..9] {
+        assert!(queue.pop(now).is_none());
+        queue.complete(now, ticket, None);
+    }
+    let second = start_all(&mut queue, now);
+    assert_eq!([first.len(), second.len()], [10, 9]);
+
+    queue.complete(now, &second[0].0, None);
+    assert_eq!([7, 8].map(|time| start_all(&mut queue, now + ms(time)).len()), [0, 1]);
+}
+
+#[test]
 fn the_requests_of_a_keyspace_overtake_its_own_scans() {
     let mut queue = shared_queue();
     let now = Mono(0) + ms(20);
