@@ -134,6 +134,8 @@ pub async fn load(
         // With `keep_going`, each further batch would wait for the same group again.
         if result.refused.iter().any(|refused| options.values.may_repeat(&refused.error)) {
             retry_for.set(Duration::ZERO);
+        } else if result.refused.is_empty() {
+            retry_for.set(options.retry_for);
         }
         result
     };

@@ -1,5 +1,5 @@
-//! Streams between nodes for replication messages. Each pair of nodes has one connection per direction, which all groups
-//! share. Snapshots have their own stream on it, because they fill the flow-control window of a stream.
+//! Streams between nodes for replication messages. Each pair of nodes has one connection per direction, which all
+//! groups share. Snapshots have their own stream on it, because they fill the flow-control window of a stream.
 //!
 //! **Guarantees.** While a stream is open, its messages arrive in order. The messages of one event loop iteration
 //! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol

@@ -70,6 +70,10 @@ fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Erro
         };
         let Some(mut page) = page else { return Ok(None) };
         page.rows.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
+        if page.resume.is_none() {
+            // An error after the last page would start the scan again.
+            pages = stream::empty().boxed();
+        }
         Ok(Some((page.rows, (scan.after(page.resume.unwrap_or_default()), pages))))
     })
 }
