@@ -156,13 +156,13 @@ impl Effects {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use fulcrum_server::metrics::Metrics as Registry;
     use std::time::Duration;
 
     /// A fake group client that never responds.
-    struct Silent;
+    pub(crate) struct Silent;
 
     #[async_trait::async_trait]
     impl GroupClient for Silent {

@@ -68,16 +68,7 @@ impl Drop for ReadLocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Answered, RequestError};
-
-    struct Silent;
-
-    #[async_trait::async_trait]
-    impl GroupClient for Silent {
-        async fn ask(&self, _: Participant, _: Operation, _: Duration) -> Result<Answered, RequestError> {
-            std::future::pending().await
-        }
-    }
+    use crate::effects::tests::Silent;
 
     #[tokio::test(start_paused = true)]
     async fn a_release_counts_against_the_limit_until_its_calls_end() {

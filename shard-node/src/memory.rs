@@ -38,8 +38,8 @@ pub(crate) struct MemoryShares {
     pub(crate) large_requests: usize,
     /// Limit for the pages that a slot move has in flight. Several moves run at once, and each holds several copies.
     pub(crate) move_burst_bytes: u32,
-    /// HTTP/2 window of a stream. One stream carries all traffic of a router or a peer, and at most one window per round
-    /// trip. The window of each waiting client counts towards `direct_calls`, so a small node has a small window.
+    /// HTTP/2 window of a stream. One stream carries at most one window per round trip. The window of each waiting
+    /// client counts towards `direct_calls`, so a small node has a small window.
     pub(crate) window_bytes: u32,
 }
 
