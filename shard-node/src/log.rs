@@ -310,9 +310,11 @@ impl ReplicatedLog {
         self.fsync = fsync;
     }
 
-    /// Removes the parts of an interrupted snapshot, and the entries that watches and peers no longer need.
+    /// Removes the parts of an abandoned snapshot, and the entries that watches and peers no longer need.
     pub(crate) fn clear_leftovers(&mut self, io: &mut NodeIo) {
-        self.store.clear_leftovers(&mut io.store);
+        if self.effects.is_empty() && !self.core.is_receiving_snapshot() {
+            self.store.clear_leftovers(&mut io.store);
+        }
         self.store.trim_backlog(&mut io.store);
     }
 

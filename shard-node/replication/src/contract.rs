@@ -36,6 +36,10 @@ pub trait Replica {
     /// Size of the snapshot chunks or evicted entries that a peer has not confirmed yet, in bytes.
     fn unconfirmed_bytes(&self, peer: NodeId) -> usize;
 
+    /// Whether more chunks of the staged snapshot can follow. Otherwise the runner may discard the staged chunks, once
+    /// it has executed all effects.
+    fn is_receiving_snapshot(&self) -> bool;
+
     /// Describes the replica if it has nothing to do except exchange heartbeats. The runner may then stop sending
     /// ticks, and exchange [`NodeHeartbeat`]s for the replica.
     fn idle(&self, now: Now) -> Option<Idle>;

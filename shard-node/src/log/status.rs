@@ -82,7 +82,7 @@ impl ReplicatedLog {
         self.core.idle(now).filter(|_| is_done)
     }
 
-    /// Whether [`ReplicatedLog::clear_leftovers`] has work.
+    /// Whether [`ReplicatedLog::clear_leftovers`] has work, or will have if a transfer is abandoned.
     pub(crate) fn has_leftovers(&self) -> bool {
         self.store.has_leftovers()
     }

@@ -266,7 +266,6 @@ impl GroupStore {
         chunk: &SnapshotChunk,
     ) -> Result<(), StorageError> {
         if chunk.number == 0 {
-            self.has_leftovers |= self.staging.is_some();
             self.clear_leftovers(store);
             self.staging = Some(Staging::new(transfer, self.generation.next()));
         }
@@ -276,15 +275,17 @@ impl GroupStore {
         }
     }
 
-    /// Whether [`GroupStore::clear_leftovers`] has work.
+    /// Whether parts of a snapshot are stored that is not installed.
     #[must_use]
     pub fn has_leftovers(&self) -> bool {
-        self.has_leftovers
+        self.has_leftovers || self.staging.is_some()
     }
 
-    /// Removes the parts of an interrupted snapshot, if there are any.
+    /// Removes the parts of a snapshot that is not installed. Its transfer cannot continue afterwards.
     pub fn clear_leftovers(&mut self, store: &mut Store) {
-        if std::mem::take(&mut self.has_leftovers) {
+        if self.has_leftovers() {
+            self.has_leftovers = false;
+            self.staging = None;
             store.clear(Space::State, generation_range(self.group, self.generation.next()));
             store.require(Durability::Written);
         }

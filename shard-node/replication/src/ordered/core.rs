@@ -269,6 +269,7 @@ impl OrderedReplica {
             self.read_configuration(now, effects);
         }
         self.tend_former_transfers(now, effects);
+        self.end_abandoned_incoming(now.mono);
         if self.primary.is_some() {
             self.tick_primary(now, effects);
         } else {
@@ -561,6 +562,10 @@ impl Replica for OrderedReplica {
 
     fn unconfirmed_bytes(&self, peer: NodeId) -> usize {
         self.bytes_in_transfer(peer)
+    }
+
+    fn is_receiving_snapshot(&self) -> bool {
+        self.unfinished_incoming().is_some()
     }
 
     fn idle(&self, now: Now) -> Option<Idle> {

@@ -148,6 +148,14 @@ impl OrderedReplica {
                 return;
             }
             peer.heard = now.mono;
+            if let Flow::Snapshot(outgoing) = &peer.flow
+                && next == 0
+                && outgoing.stalled_for(now.mono) > incoming::WAIT_MAX
+            {
+                // The peer has discarded its chunks.
+                effects.push(outgoing.done());
+                peer.probe(peer.next);
+            }
         }
 
         let Some(outgoing) = self.outgoing(from, transfer) else { return };

@@ -52,6 +52,10 @@ impl Replica for Scripted {
         0
     }
 
+    fn is_receiving_snapshot(&self) -> bool {
+        true
+    }
+
     fn idle(&self, _now: Now) -> Option<fulcrum_replication::Idle> {
         None
     }

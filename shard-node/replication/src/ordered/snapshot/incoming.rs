@@ -7,8 +7,8 @@ use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{BootId, Index, Mono, NodeId, Now};
 use std::time::Duration;
 
-/// The longest wait for a former primary that sends no chunk.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The longest wait for a chunk, if its sender is a former primary or the receiver no longer needs it.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// State of a transfer at the receiver.
 #[derive(Clone, Debug)]
@@ -73,6 +73,21 @@ impl Incoming {
 }
 
 impl OrderedReplica {
+    pub(in crate::ordered) fn unfinished_incoming(&self) -> Option<&Incoming> {
+        self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete)
+    }
+
+    /// Ends a stalled transfer if this replica has caught up from a log instead.
+    pub(in crate::ordered) fn end_abandoned_incoming(&mut self, now: Mono) {
+        let Some(incoming) = self.unfinished_incoming() else { return };
+        // A failover in `async` can lose entries that the snapshot covers, so the log may never reach them.
+        let needed = incoming.covers.min(self.backup.leader_commit);
+        let has_caught_up = needed > Index::ZERO && self.backup.matched >= needed;
+        if has_caught_up && now.since(incoming.last_chunk) > WAIT_MAX {
+            self.backup.incoming = None;
+        }
+    }
+
     /// The index that the snapshot of a former primary covers, while that transfer is worth waiting for. The wait for a
     /// chunk ends when it has cost as much time as starting over would.
     pub(in crate::ordered) fn awaited_snapshot(&mut self, now: Mono) -> Option<Index> {

@@ -174,3 +174,37 @@ fn a_killed_primary_catches_up_without_a_snapshot() {
     rebuild.world.until_in_sync(3);
     assert_eq!(rebuild.snapshots(), 0);
 }
+
+#[test]
+fn a_replica_that_catches_up_from_a_log_removes_its_abandoned_snapshot() {
+    let mut rebuild = Rebuild::with_intact_disk(Mode::Sync);
+    let (_, backup) = rebuild.world.nodes.iter_mut().find(|(id, _)| **id != rebuild.writer).unwrap();
+    backup.context.settings.log_bytes = Some(KEYS * VALUE_BYTES);
+    rebuild.world.pass(100);
+    for key in 0..KEYS / 4 {
+        rebuild.write(key);
+    }
+    // The full disk makes the primary drop the missed entries. The backup keeps them.
+    rebuild.world.disks[&rebuild.writer].set_fullness(Fullness::Full);
+    rebuild.world.pass(500);
+    let learner = rebuild.learner;
+    let stored_values = |world: &World| {
+        let records = world.nodes[&learner].context.io.store.range(Space::State, &[], &[]);
+        records.filter(|record| record.as_ref().unwrap().1.len() >= VALUE_BYTES).count()
+    };
+
+    rebuild.world.wire = Some(Vec::new());
+    rebuild.world.start(learner);
+    for _ in 0..75 {
+        rebuild.world.inbox.extend(rebuild.world.wire.replace(Vec::new()).unwrap());
+        rebuild.world.pass(20);
+    }
+    rebuild.world.wire = None;
+    rebuild.world.kill(rebuild.writer);
+    rebuild.world.pass(10_000);
+    assert_eq!((rebuild.snapshots(), rebuild.world.in_sync().len()), (1, 2));
+    assert!(stored_values(&rebuild.world) > KEYS);
+
+    rebuild.world.pass(55_000);
+    assert_eq!(stored_values(&rebuild.world), KEYS);
+}

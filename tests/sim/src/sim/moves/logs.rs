@@ -106,6 +106,10 @@ impl<R: Replica> Replica for TappedCore<R> {
         self.core.unconfirmed_bytes(peer)
     }
 
+    fn is_receiving_snapshot(&self) -> bool {
+        self.core.is_receiving_snapshot()
+    }
+
     fn idle(&self, now: Now) -> Option<Idle> {
         self.core.idle(now)
     }
