@@ -26,8 +26,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// A move that makes no progress for this long is logged, and logged again at this interval.
 const LOG_WAITING_EVERY: Duration = Duration::from_secs(5);
-/// A larger page holds the event loop for several milliseconds.
-const PAGE_BYTES_MAX: u32 = 64 * 1024;
 
 /// What the drivers on this node have done for one scale.
 #[derive(Clone, Debug, Default)]
@@ -129,10 +127,9 @@ impl MoveRunner {
         }
         report.driver = Some((id, Progress::default()));
         let mut settings = Settings::for_move(&assignment);
+        let page_bytes = settings.burst_bytes / settings.burst_pages;
         settings.burst_bytes = settings.burst_bytes.min(self.burst_bytes);
-        if !assignment.is_leaderless {
-            settings.burst_pages = settings.burst_pages.max(settings.burst_bytes / PAGE_BYTES_MAX);
-        }
+        settings.burst_pages = settings.burst_bytes.div_ceil(page_bytes);
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),

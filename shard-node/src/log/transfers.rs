@@ -11,9 +11,6 @@ use fulcrum_replication::{Input, Replica, TransferId};
 use fulcrum_types::{Entry, GroupId, Index, NodeId};
 use std::collections::BTreeMap;
 
-/// Maximum number of pages that a replica reads in one iteration of the event loop.
-const PAGES_PER_ITERATION: usize = 4;
-
 /// The transfers of one replica.
 pub(super) struct Transfers {
     group: GroupId,
@@ -21,8 +18,8 @@ pub(super) struct Transfers {
     readers: BTreeMap<NodeId, LogReader>,
     /// Whether the node has counted all these transfers. It does so before each tick.
     is_counted: bool,
-    /// Number of pages in this iteration of the event loop.
-    pages: usize,
+    /// Whether the replica has read its one page of this iteration of the event loop.
+    has_read_page: bool,
 }
 
 struct Snapshot {
@@ -41,7 +38,7 @@ struct LogReader {
 
 impl Transfers {
     pub(super) fn new(group: GroupId) -> Self {
-        Self { group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, pages: 0 }
+        Self { group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, has_read_page: false }
     }
 
     /// Begins a snapshot.
@@ -89,7 +86,7 @@ impl Transfers {
     }
 
     pub(super) fn end_iteration(&mut self) {
-        self.pages = 0;
+        self.has_read_page = false;
     }
 
     /// Number of transfers that share the node's memory. All replicas can begin one before the node counts again.
@@ -104,7 +101,7 @@ impl Transfers {
     /// Whether this iteration and the memory allow another page for a peer.
     fn has_room(&self, io: &NodeIo, core: &dyn Replica, to: NodeId) -> bool {
         let limit = io.transfer_share(self.sharers(io)).saturating_sub(self.page_bytes(io));
-        self.pages < PAGES_PER_ITERATION && core.unconfirmed_bytes(to) <= limit && io.may_send_to(to)
+        !self.has_read_page && core.unconfirmed_bytes(to) <= limit && io.may_send_to(to)
     }
 
     fn due_reader(&self, io: &NodeIo, core: &dyn Replica) -> Option<NodeId> {
@@ -136,7 +133,7 @@ impl Transfers {
         } else {
             return Ok(None);
         };
-        self.pages += 1;
+        self.has_read_page = true;
         match page {
             // An unreadable table only stalls the transfer. The node then hands the primary role to another replica.
             Err(StorageError::Unreadable { .. }) => Ok(None),

@@ -1,7 +1,7 @@
 //! Flow control for snapshots and evicted entries, with the scheduler's [window](fulcrum_types::window).
 
 use fulcrum_types::Mono;
-use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, WINDOW_MIN, Window, page_cost};
+use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, WINDOW_MIN, Window};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const WINDOW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A smaller message counts with this size, so that the window also limits the number of messages.
 const MESSAGE_BYTES_MIN: usize = 1024;
 /// A message of this size fills the smallest window. Many transfers to one node thus add up to a short queue.
-const PAGE_BYTES: usize = 12 * 1024;
+const PAGE_BYTES: u64 = 16 * 1024;
 
 /// The messages of one transfer that the peer has not confirmed.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl TransferWindow {
     pub(super) fn add(&mut self, now: Mono, number: u64, bytes: usize) {
         let bytes = bytes.max(MESSAGE_BYTES_MIN);
         self.bytes += bytes;
-        let cost = if bytes >= PAGE_BYTES { WINDOW_MIN } else { page_cost(bytes) };
+        let cost = WINDOW_MIN * PAGE_BYTES.min(bytes as u64) / PAGE_BYTES;
         let admitted = self.window.admit(now, cost);
         self.messages.push_back(SentMessage { number, bytes, admitted });
     }

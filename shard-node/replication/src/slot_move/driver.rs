@@ -26,7 +26,7 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { batch_slots: 16, burst_bytes: 4 << 20, burst_pages: 16 }
+        Self { batch_slots: 16, burst_bytes: 4 << 20, burst_pages: 64 }
     }
 }
 
