@@ -298,6 +298,11 @@ impl Coordinator {
         self.0.table.view().map.clone()
     }
 
+    /// The groups' replicated time, in milliseconds since the Unix epoch.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.0.clock.now().wall_ms
+    }
+
     pub(crate) fn lists(&self) -> &Semaphore {
         &self.0.lists
     }

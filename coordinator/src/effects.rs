@@ -156,25 +156,16 @@ impl Effects {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
+    use crate::tests::FakeGroups;
     use fulcrum_server::metrics::Metrics as Registry;
     use std::time::Duration;
-
-    /// A fake group client that never responds.
-    pub(crate) struct Silent;
-
-    #[async_trait::async_trait]
-    impl GroupClient for Silent {
-        async fn ask(&self, _: Participant, _: Operation, _: Duration) -> Result<Answered, RequestError> {
-            std::future::pending().await
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_call_fails_at_its_deadline_and_a_call_above_the_limit_fails_at_once() {
         let metrics = Arc::new(Metrics::new(&Registry::new()));
-        let mut effects = Effects::new(Arc::new(Silent), metrics, Arc::default(), 1);
+        let mut effects = Effects::new(FakeGroups::new(false), metrics, Arc::default(), 1);
         for number in 1..=2 {
             let call = Effect::Call {
                 call: CallId(number),

@@ -18,12 +18,10 @@ use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::server::ServerContext;
 use fulcrum_types::{
     CommitRequest, Locking, OutcomeRequest, RequestError, ResolveRequest, Right, TraceContext, TransactionRead,
-    TransactionValues,
 };
 use futures::stream::BoxStream;
 use prost::Message;
 use serde_json::json;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -78,17 +76,16 @@ impl TransactionsService {
         trace: Option<TraceContext>,
     ) -> Result<v1::TransactionReadResponse, RequestError> {
         request.check(caller)?;
-        let mut read = TransactionRead::try_from(request)?;
-        if let Some(part) = lockable_part(&read, |keyspace| caller.may(Right::Write, keyspace).is_ok()) {
-            if !part.keys.is_empty() || !part.ranges.is_empty() {
-                Box::pin(self.coordinator.read(part, until, trace)).await?;
+        let read = TransactionRead::try_from(request)?;
+        let values = match read.locking {
+            Locking::None => self.coordinator.read(read, until, trace).await?,
+            _ => {
+                let may_write = |keyspace: &str| caller.has(Right::Write, keyspace);
+                let is_writer = caller.has_anywhere(Right::Write);
+                Box::pin(self.coordinator.read_with_rights(read, is_writer, may_write, until, trace)).await?
             }
-            if read.locking == Locking::Release {
-                return Ok(v1::TransactionReadResponse::from(TransactionValues::default()));
-            }
-            read.locking = Locking::None;
-        }
-        let response = v1::TransactionReadResponse::from(self.coordinator.read(read, until, trace).await?);
+        };
+        let response = v1::TransactionReadResponse::from(values);
         // Each group limits only its own part. A larger response would end the pipeline that carries it.
         if response.encoded_len() > MAX_MESSAGE_BYTES - ENVELOPE_BYTES {
             let reason = format!("the values exceed the limit of {MAX_MESSAGE_BYTES} bytes; read fewer keys at a time");
@@ -108,24 +105,6 @@ impl TransactionsService {
         let commit = CommitRequest::try_from(request)?;
         Ok(self.coordinator.commit(commit, until, trace).await?.into())
     }
-}
-
-/// Returns the part of a read that the caller may lock, or `None` if the read needs no restriction. Locks that outlast
-/// a call block writers, so they require the right to write.
-fn lockable_part(read: &TransactionRead, may_write: impl Fn(&str) -> bool) -> Option<TransactionRead> {
-    if read.locking == Locking::None {
-        return None;
-    }
-    let mut read_only: BTreeSet<&str> = read.keys.iter().map(|key| key.keyspace.as_str()).collect();
-    read_only.extend(read.ranges.iter().map(|range| range.keyspace.as_str()));
-    read_only.retain(|&keyspace| !may_write(keyspace));
-    if read_only.is_empty() {
-        return None;
-    }
-    let mut part = TransactionRead { consistent: false, ..read.clone() };
-    part.keys.retain(|key| !read_only.contains(key.keyspace.as_str()));
-    part.ranges.retain(|range| !read_only.contains(range.keyspace.as_str()));
-    Some(part)
 }
 
 #[tonic::async_trait]
@@ -200,28 +179,5 @@ impl Transactions for TransactionsService {
         let arguments = json!({"transaction": wanted.id.to_string(), "home_group": wanted.home.0});
         let resolve = async { respond(self.coordinator.resolve(wanted, until).await) };
         self.audit.verb(&request, Verb::ResolveTransaction, arguments, None, resolve).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::lockable_part;
-    use fulcrum_types::{Locking, NamedKey, SessionToken, TransactionId, TransactionRead};
-
-    #[test]
-    fn only_writable_keyspaces_are_locked() {
-        let key = |keyspace: &str| NamedKey { keyspace: keyspace.to_owned(), what: "k".into() };
-        let read = TransactionRead {
-            id: TransactionId::default(),
-            keys: vec![key("a"), key("b")],
-            ranges: Vec::new(),
-            consistent: false,
-            first_attempt: None,
-            locking: Locking::Acquire,
-            session: SessionToken::default(),
-        };
-        assert!(lockable_part(&read, |_| true).is_none());
-        assert!(lockable_part(&read, |_| false).unwrap().keys.is_empty());
-        assert_eq!(lockable_part(&read, |keyspace| keyspace == "b").unwrap().keys, [key("b")]);
     }
 }

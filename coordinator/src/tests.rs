@@ -1,5 +1,6 @@
 //! Tests of the coordinator with stubbed groups.
 
+mod read_locks;
 mod slot_moves;
 
 use crate::{Coordinator, Metrics};
@@ -21,15 +22,18 @@ use tokio::time::Instant;
 const SOON: Duration = Duration::from_secs(5);
 
 /// Fake groups that accept every operation. They withhold their responses until `open` is true.
-struct FakeGroups {
+#[derive(Default)]
+pub(crate) struct FakeGroups {
     asked: Mutex<Vec<(Participant, &'static str)>>,
+    /// The age of each request for read locks, in milliseconds.
+    lock_ages: Mutex<Vec<u64>>,
     open: watch::Sender<bool>,
     silent: Option<GroupId>,
 }
 
 impl FakeGroups {
-    fn new(open: bool) -> Arc<Self> {
-        Arc::new(Self { asked: Mutex::default(), open: watch::Sender::new(open), silent: None })
+    pub(crate) fn new(open: bool) -> Arc<Self> {
+        Arc::new(Self { open: watch::Sender::new(open), ..Self::default() })
     }
 
     fn count(&self, step: &str) -> usize {
@@ -131,6 +135,11 @@ impl GroupClient for FakeGroups {
         let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let name = step.name();
         self.asked.lock().push((to, name));
+        if let TransactionOperation::Prepare(request) = &step
+            && request.only_locks()
+        {
+            self.lock_ages.lock().push(request.id.begun_at_ms - request.priority.0.begun_at_ms);
+        }
         let _ = self.open.subscribe().wait_for(|open| *open).await;
         if self.silent == Some(to.group) {
             std::future::pending::<()>().await;
@@ -322,7 +331,7 @@ async fn lists_are_merged_and_name_the_groups_that_do_not_respond() {
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let groups: Vec<_> = map.groups_of(orders.id).collect();
-    let silent = FakeGroups { silent: Some(groups[1]), asked: Mutex::default(), open: watch::Sender::new(true) };
+    let silent = FakeGroups { silent: Some(groups[1]), open: watch::Sender::new(true), ..FakeGroups::default() };
     let (coordinator, _) = coordinator(Arc::new(silent), TRANSACTIONS_MAX);
     let soon = || Instant::now() + Duration::from_millis(400);
     let list = coordinator.list(ListInDoubt::default(), &Caller::anyone(), soon()).await.unwrap();

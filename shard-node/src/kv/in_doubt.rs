@@ -12,6 +12,7 @@
 use super::KeyValueService;
 use super::calls::CallPurpose;
 use crate::context::NodeContext;
+use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
     AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, Now, RequestError, Resolution, TransactionAnswer,
     TransactionId, TransactionOperation, Verdict,
@@ -33,6 +34,8 @@ struct Doubt {
     next: Next,
     /// Whether this primary has asked the home group for the decision.
     was_asked: bool,
+    /// Whether the transaction holds only read locks, and so waits for no decision.
+    only_locks: bool,
 }
 
 /// The next step for an in-doubt transaction.
@@ -57,9 +60,9 @@ pub(super) struct InDoubt {
 }
 
 impl InDoubt {
-    fn insert(&mut self, id: TransactionId, since: Mono, next: Mono) {
+    fn insert(&mut self, id: TransactionId, since: Mono, next: Mono, only_locks: bool) {
         self.due.insert((next, id));
-        self.doubts.insert(id, Doubt { since, heartbeat: None, next: Next::Check(next), was_asked: false });
+        self.doubts.insert(id, Doubt { since, heartbeat: None, next: Next::Check(next), was_asked: false, only_locks });
     }
 
     /// Removes the transaction. Returns whether this primary had asked for the decision.
@@ -135,9 +138,9 @@ impl InDoubt {
         self.doubts.len()
     }
 
-    /// The age of the oldest transaction in doubt.
+    /// The age of the oldest transaction in doubt. Read locks do not count, because they would raise false alerts.
     pub(super) fn oldest(&self, now: Mono) -> Duration {
-        let since = self.doubts.values().map(|doubt| doubt.since).min();
+        let since = self.doubts.values().filter(|doubt| !doubt.only_locks).map(|doubt| doubt.since).min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -193,9 +196,9 @@ impl KeyValueService {
             // Read locks get no heartbeats. They last as long as the earlier attempts of their transaction took.
             let read_locks = self.machine.promise_to(id).filter(|promise| promise.only_locks());
             let age_ms = read_locks.map_or(0, |locks| id.begun_at_ms.saturating_sub(locks.priority.0.begun_at_ms));
-            let lifetime = Duration::from_millis(age_ms).min(node.settings.in_doubt_max);
+            let lifetime = Duration::from_millis(age_ms).min(MAX_TRANSACTION_AGE);
             let next = now + node.settings.in_doubt_timeout.max(lifetime);
-            self.transactions.in_doubt.insert(id, now, next);
+            self.transactions.in_doubt.insert(id, now, next, read_locks.is_some());
         }
     }
 

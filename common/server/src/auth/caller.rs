@@ -113,23 +113,34 @@ impl Caller {
     /// # Errors
     /// If the caller cannot read any keyspace.
     pub fn may_look(&self) -> Result<(), RequestError> {
-        if self.grants().iter().any(|grant| grant.right.covers(Right::Read)) {
+        if self.has_anywhere(Right::Read) {
             return Ok(());
         }
         self.log_denial(Err(RequestError::Denied { scope: "any keyspace".to_owned(), right: Right::Read }))
     }
 
+    /// Whether the caller has a right in the keyspace. Unlike [`Caller::may`], it logs no denial.
+    #[must_use]
+    pub fn has(&self, right: Right, keyspace: &str) -> bool {
+        allows(self.grants(), keyspace, right)
+    }
+
+    /// Whether the caller has a right in at least one keyspace.
+    #[must_use]
+    pub fn has_anywhere(&self, right: Right) -> bool {
+        self.grants().iter().any(|grant| grant.right.covers(right))
+    }
+
     /// Whether the caller has any right in the keyspace. Such a caller may see where the keyspace's keys are stored.
     #[must_use]
     pub fn knows(&self, keyspace: &str) -> bool {
-        let has = |right: Right| allows(self.grants(), keyspace, right);
-        Right::ALL.into_iter().any(has)
+        Right::ALL.into_iter().any(|right| self.has(right, keyspace))
     }
 
     /// Whether the keyspace is visible to the caller in lists and status output.
     #[must_use]
     pub fn sees(&self, keyspace: &str) -> bool {
-        allows(self.grants(), keyspace, Right::Read)
+        self.has(Right::Read, keyspace)
     }
 
     /// Id and name of the token, for the audit log.

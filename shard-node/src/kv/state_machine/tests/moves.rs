@@ -381,6 +381,18 @@ fn locks_delay_a_seal_and_their_writes_move() {
 }
 
 #[test]
+fn read_locks_do_not_delay_a_seal() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    let Command::Prepare { mut request, give_way } = prepare(1, "a", 7) else { unreachable!() };
+    request.home = Participant::new(1, GROUP);
+    request.participants = vec![request.home];
+    request.part = Part { reads: vec![fulcrum_types::Observed::default().check("a".into())], ..Part::default() };
+    run.source.run(NOW, Command::Prepare { request, give_way });
+    assert!(run.source.machine.holds_locks());
+    assert!(run.seal(1).is_some());
+}
+
+#[test]
 fn a_range_lock_delays_a_seal_and_range_checks_outlast_the_move() {
     let mut source = Bench::new(Limits::default());
     source.write(NOW, None, put("{a}1", "1"));

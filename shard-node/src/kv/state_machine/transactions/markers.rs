@@ -82,9 +82,10 @@ impl StateMachine {
         Ok(imported.filter(|record| matches!(record, TransactionRecord::Committed(_))).or(known))
     }
 
-    /// Whether a transaction holds a lock in one of these slots.
+    /// Whether a transaction holds a lock in one of these slots. Read locks do not count. They may be lost, and a seal
+    /// that waited for them would stop all other transactions in these slots for up to 30 s.
     pub(in crate::kv::state_machine) fn has_locks_in(&self, slots: &SlotSet) -> bool {
-        let prepared = self.transactions.prepared.values();
+        let prepared = self.transactions.prepared.values().filter(|prepared| !prepared.only_locks());
         let mut keys = prepared.flat_map(|prepared| {
             prepared.exclusive.iter().chain(&prepared.shared).chain(prepared.ranges.iter().map(|range| &range.start))
         });

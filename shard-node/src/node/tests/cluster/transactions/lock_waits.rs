@@ -363,13 +363,15 @@ fn read_locks_stop_only_younger_transactions() {
 }
 
 #[test]
-fn read_locks_last_as_long_as_the_earlier_attempts_within_the_in_doubt_limits() {
+fn read_locks_last_as_long_as_the_earlier_attempts_and_are_never_overdue() {
     let (mut world, primary) = World::settled();
-    for (age_ms, lifetime_ms) in [(0, 1_000), (2_000, 2_000), (20_000, 4_000)] {
+    for (age_ms, lifetime_ms) in [(0, 1_000), (6_000, 6_000), (40_000, 30_000)] {
         let id = world.id(1);
         let first_attempt = TransactionId { begun_at_ms: id.begun_at_ms - age_ms, ..id };
         assert!(is_prepared(world.ask(primary, read_lock(id, first_attempt, &["a"]))));
         world.pass(lifetime_ms - 200);
+        let status = world.nodes[&primary].group_statuses(at(world.ms)).next().unwrap();
+        assert!(status.transactions.oldest.is_zero());
         assert!(!world.has_no_locks(primary));
         world.pass(400);
         assert!(world.has_no_locks(primary));

@@ -1,0 +1,63 @@
+//! Limits read locks in keyspaces that the caller may only read, so that it cannot block their writers indefinitely.
+//!
+//! Such locks are short, and begin only at the start of each period of the replicated time. Writers thus keep half of
+//! the time, with any number of callers and coordinators. A caller that may write nowhere keeps no locks, because a
+//! snapshot serves all its transactions.
+
+use crate::coordinator::Coordinator;
+use fulcrum_types::{Locking, RequestError, TraceContext, TransactionId, TransactionRead, TransactionValues};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const PERIOD_MS: u64 = 3_000;
+/// The first part of each period, in which the locks can begin.
+const GRANTING_MS: u64 = 500;
+/// Maximum age of the locks' priority. The groups derive the lifetime of the locks from that age.
+const AGE_MAX_MS: u64 = 1_000;
+
+impl Coordinator {
+    /// Executes a read that takes or releases locks. `is_writer` tells whether the caller may write in any keyspace.
+    pub(crate) async fn read_with_rights(
+        &self,
+        read: TransactionRead,
+        is_writer: bool,
+        may_write: impl Fn(&str) -> bool,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<TransactionValues, RequestError> {
+        let Some(read_only) = part_in(&read, |keyspace| !may_write(keyspace)) else {
+            return self.read(read, until, trace).await;
+        };
+        if read.locking == Locking::Release {
+            return if is_writer { self.read(read, until, trace).await } else { Ok(TransactionValues::default()) };
+        }
+
+        if let Some(writable) = part_in(&read, may_write) {
+            self.read(writable, until, trace).await?;
+        }
+        if is_writer {
+            self.lock_briefly(read_only, until, trace).await;
+        }
+        self.read(TransactionRead { locking: Locking::None, ..read }, until, trace).await
+    }
+
+    /// Takes short locks if the period allows it. A failure is harmless, because the commit validates the read.
+    async fn lock_briefly(&self, mut read: TransactionRead, until: Instant, trace: Option<TraceContext>) {
+        let left = Duration::from_millis(GRANTING_MS.saturating_sub(self.now_ms() % PERIOD_MS));
+        if left.is_zero() {
+            return;
+        }
+        let oldest = TransactionId { begun_at_ms: read.id.begun_at_ms.saturating_sub(AGE_MAX_MS), ..read.id };
+        read.first_attempt = read.first_attempt.map(|first| first.max(oldest));
+        // A read waits for its locks during half of its time.
+        let _ = self.read(read, until.min(Instant::now() + 2 * left), trace).await;
+    }
+}
+
+/// Returns the part of a read in the selected keyspaces, or `None` if it is empty.
+fn part_in(read: &TransactionRead, is_selected: impl Fn(&str) -> bool) -> Option<TransactionRead> {
+    let mut part = TransactionRead { consistent: false, ..read.clone() };
+    part.keys.retain(|key| is_selected(&key.keyspace));
+    part.ranges.retain(|range| is_selected(&range.keyspace));
+    (!part.keys.is_empty() || !part.ranges.is_empty()).then_some(part)
+}
