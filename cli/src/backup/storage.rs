@@ -69,7 +69,7 @@ pub fn open(location: &Path) -> Result<Directory, String> {
         #[cfg(feature = "s3")]
         Some(("s3", rest)) => super::s3::open(rest),
         #[cfg(not(feature = "s3"))]
-        Some(("s3", _)) => Err("this build lacks the feature `s3`; use a build of `cargo build --release`".to_owned()),
+        Some(("s3", _)) => Err("this build lacks the feature `s3`; use a build of `cargo programs`".to_owned()),
         Some((scheme, _)) => Err(format!("{scheme}:// is not supported; use a directory or s3://BUCKET/PREFIX")),
     }
 }
