@@ -102,6 +102,22 @@ const UNSYNCED_TAIL: [Durability; 6] = [
 ];
 
 #[test]
+fn the_unsynced_tail_of_the_journal_stays_below_one_mebibyte() {
+    let directory = files::temporary();
+    let (backend, _, done) = open_with(directory.path(), 64 << 20).unwrap();
+    let mut store = Store::new(Box::new(backend));
+    let mut synced = Vec::new();
+    for n in 1..=6 {
+        store.put(Space::State, Bytes::from_static(b"page"), Bytes::from(vec![7; 400 << 10]));
+        let id = stage(&mut store, n, Durability::Written);
+        store.close_iteration();
+        synced.push(done.recv().unwrap().sync.is_some());
+        store.persisted(id);
+    }
+    assert_eq!(synced, [false, false, true, false, false, true]);
+}
+
+#[test]
 fn a_torn_tail_is_truncated_to_the_last_complete_batch() {
     for (last, whole) in [(5, 4), (6, 5)] {
         let intact = ended(&UNSYNCED_TAIL[..last]);

@@ -193,6 +193,16 @@ async fn median_latency(kv: &mut Kv, is_over: &Cell<bool>) -> Duration {
     latencies[latencies.len() / 2]
 }
 
+/// The highest median latency under attack. `cargo test --release` applies the bound of the scheduler.
+fn latency_bound(calm: Duration) -> Duration {
+    let program = std::env::current_exe().unwrap();
+    if program.parent().unwrap().ends_with("release/deps") {
+        return calm + Duration::from_millis(20);
+    }
+    // Unoptimised programs share the cores with other tests. A request that waits for an eviction takes 2 s.
+    3 * calm + Duration::from_millis(750)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     let Some(mut world) = World::new() else { return };
@@ -226,8 +236,7 @@ async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     let grown: Vec<u64> = processes().zip(before).map(|(process, before)| peak_mib(process) - before).collect();
     println!("MiB grown at nodes, router and coordinator: {grown:?}; median latency: {calm:?}, then {attacked:?}");
     assert!(grown.iter().all(|mib| *mib <= GROWTH_MIB), "{grown:?}");
-    // The constant covers a machine whose load changes. A request that waits for an eviction takes 2 s.
-    assert!(attacked <= 3 * calm + Duration::from_millis(750), "{calm:?}, then {attacked:?}");
+    assert!(attacked <= latency_bound(calm), "{calm:?}, then {attacked:?}");
     let metrics = probe(&world.router_probed, "/metrics").1;
     let evicted = metrics.lines().find(|line| line.starts_with("fulcrum_connections_evicted_total"));
     assert!(!evicted.unwrap().ends_with(" 0"), "the stalled clients never held the memory");
