@@ -1,7 +1,6 @@
 # Additional values for `cargo xtask chaos` on Kubernetes. They place the pods of a component on different machines,
 # enable failpoints, and allow clients outside the cluster. Do not use them for a release with valuable data.
 shardNode:
-  replicas: 3
   spread: hard
   # Volumes that cannot move. Otherwise a pod that must stay down could start on the machine of another killed pod.
   persistence: {storageClass: standard}

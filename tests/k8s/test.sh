@@ -30,21 +30,27 @@ start_kind() {
     for tool in docker kind kubectl helm; do type -P $tool >/dev/null || { echo "$tool is missing; install it" >&2 && exit 3; }; done
     export KUBECONFIG=$images/kubeconfig
     stop=stop_kind
-    kind create cluster --name fulcrum-chaos --config tests/k8s/kind.yaml --wait 5m
+    kind create cluster --name fulcrum-chaos --image "$(cat deploy/kind/node-image)" --config tests/k8s/kind.yaml --wait 5m || exit 3
     kubectl create namespace fulcrum && kubectl config set-context --current --namespace fulcrum
     build_images
     for image in "$images"/*.tar; do kind load image-archive --name fulcrum-chaos "$image"; done
 }
 
 chaos() {
-    local inside=() on_machine="docker exec"
-    if [ "$1" = kind ]; then start_kind; else
+    local inside=() on_machine="docker exec -i" nodes=5 values=(-f tests/k8s/values.yaml -f tests/k8s/chaos-values.yaml)
+    # Rejects wrong flags before the cluster starts.
+    "$PROGRAMS/fulcrum-chaos" --list --nodes $nodes "${@:2}" >/dev/null
+    if [ "$1" = kind ]; then
+        values+=(--set router.nodeSelector.hosts=router)
+        start_kind
+    else
         export K8S_RUN=$K8S/chaos
-        inside=("$cluster" run) on_machine="tests/k8s/cluster.sh on"
+        inside=("$cluster" run) on_machine="tests/k8s/cluster.sh on" nodes=3
         start_local
     fi
-    "${inside[@]}" helm install fulcrum deploy/helm/fulcrum -f tests/k8s/values.yaml -f tests/k8s/chaos-values.yaml --wait >/dev/null
-    "${inside[@]}" "$PROGRAMS/fulcrum-chaos" --on-machine "$on_machine" --nodes 3 "${@:2}"
+    "${inside[@]}" helm install fulcrum deploy/helm/fulcrum "${values[@]}" \
+        --set shardNode.replicas=$nodes,distinctMachines=$nodes --wait >/dev/null || exit 3
+    "${inside[@]}" "$PROGRAMS/fulcrum-chaos" --on-machine "$on_machine" --nodes $nodes "${@:2}"
 }
 
 scenarios() {

@@ -54,7 +54,7 @@ pub struct Options {
     #[arg(long, value_enum, default_value_t = BackendKind::Process)]
     pub backend: BackendKind,
     /// Use an installed release in kubectl's current context instead of a new Kubernetes cluster. `COMMAND MACHINE
-    /// PROGRAM ARGUMENT...` must run a program on a machine as root, as `docker exec` does for kind
+    /// PROGRAM ARGUMENT...` must run a program on a machine as root, as `docker exec -i` does for kind
     #[arg(long, value_name = "COMMAND")]
     pub on_machine: Option<String>,
     /// Namespace of the installed release
@@ -69,13 +69,17 @@ pub struct Options {
     /// Number of shard-nodes
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(3..=20))]
     pub nodes: u64,
-    /// Replication mode of all keyspaces: sync, raft or paxos. The load needs transactions, so `async` is not possible,
-    /// and `leaderless` adds three keyspaces to the default ones [default: sync, and async for one keyspace]
-    #[arg(long, value_name = "MODE", value_parser = mode_of_load)]
+    /// Replication mode of all keyspaces: sync, raft or paxos. The load needs transactions, so `async` applies to one
+    /// keyspace beside two `sync` ones. `leaderless` adds three keyspaces to these [default: async]
+    #[arg(long, value_name = "MODE")]
     pub mode: Option<Mode>,
     /// Duration of the load in the scenarios `short-stalls`, `etcd-down`, `random`, `scale` and `alter`
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     pub run_time: Option<Duration>,
+    /// Only report missed requirements, such as time limits. A violation, a stall, or a scenario without a valid run
+    /// still fails the command
+    #[arg(long)]
+    pub shared_machine: bool,
     /// Directory that contains the programs of the services
     #[arg(long, value_name = "DIR")]
     pub programs: Option<PathBuf>,
@@ -111,7 +115,7 @@ pub enum BackendKind {
     Process,
     /// Pods on the Kubernetes cluster of `cargo xtask k8s`, with 3 shard-nodes
     Kubernetes,
-    /// Pods on a kind cluster, with 3 shard-nodes
+    /// Pods on a kind cluster, with 5 shard-nodes
     Kind,
 }
 
@@ -177,13 +181,6 @@ impl Options {
     }
 }
 
-fn mode_of_load(text: &str) -> Result<Mode, String> {
-    match text.parse()? {
-        Mode::Async => Err("async keyspaces have no transactions; use sync, raft, paxos or leaderless".to_owned()),
-        mode => Ok(mode),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,6 +196,6 @@ mod tests {
         assert!(wrong.scenarios().is_err());
         let raft = Options::try_parse_from(["x", "--mode", "raft"]).unwrap();
         assert_eq!(raft.reports(), raft.folder().join("raft"));
-        assert!(Options::try_parse_from(["x", "--mode", "async"]).is_err());
+        assert!(Options::try_parse_from(["x", "--mode", "nonsense"]).is_err());
     }
 }

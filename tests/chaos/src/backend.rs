@@ -89,8 +89,6 @@ pub enum Ability {
     Fill,
     /// Set failpoints of nodes.
     Failpoints,
-    /// Keep a member's links blocked even while its process is killed.
-    Unheard,
     /// Inject faults into the machines of members.
     Machines,
     /// Replace all members of a kind one after another, like an upgrade.
@@ -104,7 +102,6 @@ impl fmt::Display for Ability {
             Ability::Delay => "delayed links",
             Ability::Fill => "full disks",
             Ability::Failpoints => "failpoints",
-            Ability::Unheard => "partitions that outlast a killed member",
             Ability::Machines => "machine faults",
             Ability::Rollouts => "rolling replacements",
         })
@@ -215,6 +212,11 @@ pub trait Backend: Send {
 
     /// The faults that this backend can inject.
     fn abilities(&self) -> BTreeSet<Ability>;
+
+    /// Whether the links of a killed member can be tested. The network of a pod disappears with the pod.
+    fn network_outlives_members(&self) -> bool {
+        true
+    }
 
     /// All members, in the order in which they start.
     fn members(&self) -> Vec<Member>;

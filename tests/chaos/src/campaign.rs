@@ -1,14 +1,14 @@
 //! Runs all requested scenarios: it starts clusters, handles signals, prints results and determines the exit code.
 //!
 //! All runs of a scenario share a cluster, as long as they pass and the cluster is healthy before each run. Every run
-//! creates its own keyspaces. After a failed run, the next run gets a new cluster.
+//! creates its own keyspaces. After a failed run, the next run gets a new cluster. If a cluster does not start, the
+//! command ends at once.
 
 use crate::args::{LinksChoice, Options};
 use crate::backend::process::{Links, enclosure, folder};
 use crate::cluster::Cluster;
-use crate::faults::heal;
 use crate::report::{self, ReportDirectory, Series};
-use crate::run::{RunResult, run};
+use crate::run::{RunResult, Stall, run};
 use crate::scenario::{ALL, PlanParameters, Requirements, Scenario};
 use crate::site::Site;
 use anyhow::{Context, Result, bail};
@@ -86,11 +86,10 @@ pub async fn all(options: &Options, site: &Site) -> Result<u8> {
         }
         let done = one(options, site, &scenario, seed, &reports, &mut stop).await?;
         if let Some(series) = &done.series {
-            let summary = series.summary();
-            if summary.passed < summary.runs {
+            if series.fails(options.shared_machine) {
                 code = NOT_ALL_PASSED;
             }
-            summaries.push(summary);
+            summaries.push(series.summary());
         }
         if done.interrupted {
             code = INTERRUPTED;
@@ -154,17 +153,17 @@ async fn one(
         let seed = seed + number;
         let doing = async {
             if cluster.is_none() {
-                let started = Cluster::start(setup.clone(), &options.folder()).await?;
+                let mut started = Cluster::start(setup.clone(), &options.folder()).await?;
                 if scenario.bars.no_failover {
                     started.keep_primaries().await?;
                 }
                 cluster = Some(started);
             }
             let cluster = cluster.as_mut().context("the cluster is not running")?;
-            run(cluster, scenario, &parameters, seed).await
+            anyhow::Ok(run(cluster, scenario, &parameters, seed).await)
         };
         let done = tokio::select! {
-            done = doing => done,
+            done = doing => done.context("cannot set up the cluster; no further scenario was run")?,
             () = stop.received() => {
                 interrupted = true;
                 break;
@@ -172,7 +171,9 @@ async fn one(
         };
         let (outcome, evidence) = match done {
             Ok((outcome, evidence)) => (outcome, Some(evidence)),
-            Err(why) => (RunResult::invalid(seed, format!("{why:#}")), None),
+            Err(why) => {
+                (RunResult { stalled: why.is::<Stall>(), ..RunResult::invalid(seed, format!("{why:#}")) }, None)
+            }
         };
         println!("{}", report::line(number + 1, options.runs, &outcome, paint));
         if !outcome.holds() {
@@ -197,7 +198,7 @@ async fn one(
 /// Removes all faults and stops the cluster. The faults must be removed even after Ctrl-C, because they can outlive the
 /// cluster.
 async fn finish(mut cluster: Cluster) -> Result<()> {
-    if let Err(error) = heal::all(&mut *cluster.backend).await {
+    if let Err(error) = cluster.restore().await {
         println!("      {error:#}");
     }
     cluster.backend.end().await

@@ -20,6 +20,10 @@ pub struct Cluster {
     pub backend: Box<dyn Backend>,
     /// Client for administrative requests. The load has its own clients.
     pub client: Client,
+    /// The keyspaces of the current run.
+    pub(crate) keyspaces: Vec<String>,
+    /// The setting that [`Cluster::keep_primaries`] has replaced.
+    rebalance_interval_ms: Option<u64>,
 }
 
 impl Cluster {
@@ -36,7 +40,7 @@ impl Cluster {
             Err(error) => Err(error),
         };
         match client {
-            Ok(client) => Ok(Self { backend, client }),
+            Ok(client) => Ok(Self { backend, client, keyspaces: Vec::new(), rebalance_interval_ms: None }),
             Err(error) => {
                 backend.end().await?;
                 Err(error)
@@ -48,11 +52,32 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster rejects the setting.
-    pub async fn keep_primaries(&self) -> Result<()> {
+    pub async fn keep_primaries(&mut self) -> Result<()> {
+        let before = self.client.admin().placement(PlacementChange::default()).await;
+        self.rebalance_interval_ms = Some(before.context("cannot read the placement settings")?.rebalance_interval_ms);
+
         let change = PlacementChange { rebalance_interval_ms: Some(0), ..PlacementChange::default() };
         let changed = self.client.admin().placement(change).await;
         changed.context("cannot disable load balancing of primaries")?;
         Ok(())
+    }
+
+    pub(crate) async fn drop_keyspaces(&mut self) -> Result<()> {
+        while let Some(name) = self.keyspaces.pop() {
+            self.client.admin().drop_keyspace(&name).await.with_context(|| format!("cannot drop keyspace {name}"))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the faults, keyspaces and settings of a scenario. On Kubernetes, the next scenario uses the same release.
+    pub(crate) async fn restore(&mut self) -> Result<()> {
+        crate::faults::heal::all(&mut *self.backend).await?;
+        if self.rebalance_interval_ms.is_some() {
+            let change =
+                PlacementChange { rebalance_interval_ms: self.rebalance_interval_ms, ..PlacementChange::default() };
+            self.client.admin().placement(change).await.context("cannot enable load balancing of primaries")?;
+        }
+        self.drop_keyspaces().await
     }
 
     /// Returns a client that prefers one router and uses the others if that one fails.

@@ -25,11 +25,11 @@ fn begin(options: &Options) -> Result<u8> {
     if let Some(datagram) = &options.datagram {
         return Ok(backend::process::datagrams::run(datagram));
     }
+    options.scenarios()?;
     if options.list {
         print!("{}", campaign::list());
         return Ok(0);
     }
-    options.scenarios()?;
     let site = match options.backend {
         BackendKind::Process => Site::Process(enclose(options)?),
         BackendKind::Kubernetes | BackendKind::Kind => Site::Kubernetes,

@@ -104,7 +104,7 @@ pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u6
     let mut measured = Measurements {
         operations: samples.len() as u64,
         longest_pause_ms: millis(pause.length),
-        paused_group: pause.group.0,
+        paused_group: pause.group.number(),
         paused_at_ms: millis(pause.at.saturating_sub(from)),
         ..Measurements::default()
     };

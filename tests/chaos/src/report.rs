@@ -9,6 +9,7 @@ use crate::measure::{Availability, Share};
 use crate::run::{Evidence, RunResult};
 use crate::scenario::{ALL, Scenario};
 use anyhow::{Context, Result};
+use fulcrum_lab::recorded::judge::Check;
 use fulcrum_terminal::{Paint, Table, percent, span};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write;
@@ -64,6 +65,17 @@ pub struct Summary {
 }
 
 impl Series {
+    /// Whether these runs fail the command. On a shared machine, a lack of CPU can explain a missed requirement, or a
+    /// fault that was not observed in time.
+    #[must_use]
+    pub fn fails(&self, shared_machine: bool) -> bool {
+        if !shared_machine {
+            return !self.runs.iter().all(RunResult::holds);
+        }
+        let is_untested = self.runs.iter().all(|run| run.invalid.is_some());
+        is_untested || self.runs.iter().any(|run| run.stalled || !run.checks.iter().all(Check::holds))
+    }
+
     /// Computes the statistics of all runs.
     #[must_use]
     pub fn summary(&self) -> Summary {
@@ -268,8 +280,10 @@ pub fn reasons(run: &RunResult) -> Vec<String> {
 #[must_use]
 pub fn line(number: u64, runs: u64, outcome: &RunResult, paint: Paint) -> String {
     let verdict = match (&outcome.invalid, outcome.holds()) {
+        _ if outcome.stalled => paint.red("STALLED"),
         (Some(_), _) => paint.yellow("INVALID"),
         (None, true) => paint.green("passed"),
+        (None, false) if outcome.checks.iter().all(Check::holds) => paint.yellow("MISSED"),
         (None, false) => paint.red("FAILED"),
     };
     let measured = &outcome.measured;
@@ -293,7 +307,6 @@ mod tests {
     use super::*;
     use crate::measure::Measurements;
     use clap::Parser;
-    use fulcrum_lab::recorded::judge::Check;
 
     fn run(seed: u64, acks: &[u64]) -> RunResult {
         let mut run = RunResult::invalid(seed, String::new());
@@ -315,6 +328,20 @@ mod tests {
         assert_eq!((summary.runs, summary.passed, summary.invalid, summary.violations), (3, 1, 1, 1));
         assert_eq!((summary.failover_p50_ms, summary.failover_worst_ms), (Some(1_000), Some(3_000)));
         assert_eq!(summary.operations, 12_000);
+    }
+
+    #[test]
+    fn a_shared_machine_excuses_neither_violations_nor_stalls_nor_untested_scenarios() {
+        let late = RunResult { missed: vec!["late".to_owned()], ..run(1, &[9_000]) };
+        let invalid = RunResult::invalid(2, "not observed".to_owned());
+        let stalled = RunResult { stalled: true, ..invalid.clone() };
+        let violated = RunResult { checks: vec![Check { violations: 1, ..Check::default() }], ..run(3, &[]) };
+
+        assert!(series(vec![late.clone()]).fails(false));
+        assert!(!series(vec![late.clone(), invalid.clone()]).fails(true));
+        assert!(series(vec![invalid]).fails(true));
+        assert!(series(vec![late.clone(), stalled]).fails(true));
+        assert!(series(vec![late, violated]).fails(true));
     }
 
     #[test]

@@ -51,6 +51,9 @@ pub struct RunResult {
     pub seed: u64,
     /// Why the run is invalid, if it is.
     pub invalid: Option<String>,
+    /// Whether a group did not fail over at all, or the cluster did not serve although it had no fault.
+    #[serde(default)]
+    pub stalled: bool,
     /// The results of all checks.
     pub checks: Vec<Check>,
     /// Requirements of the scenario that the run did not meet.
@@ -98,6 +101,11 @@ impl RunResult {
     }
 }
 
+/// Marks the error of a request that the cluster should have served.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster does not serve, although it has no fault")]
+pub struct Stall;
+
 /// Debugging data of a run.
 #[derive(Default)]
 pub struct Evidence {
@@ -108,7 +116,8 @@ pub struct Evidence {
 /// Executes one run.
 ///
 /// # Errors
-/// The run proves nothing: a fault could not be injected, verified or removed, or the cluster did not answer.
+/// The run proves nothing: a fault could not be injected, verified or removed, or the cluster did not answer
+/// ([`Stall`]).
 pub async fn run(
     cluster: &mut Cluster,
     scenario: &Scenario,
@@ -119,7 +128,8 @@ pub async fn run(
     healed.context("cannot start a run, because faults of an earlier run are still present")?;
     let context = Arc::new(LoadContext::new(seed));
     let tag = format!("{}-{seed}", now() % 1_000_000);
-    let grounds = prepare(&cluster.client, &context, &tag, parameters.mode, scenario.replicas).await?;
+    let grounds = prepare(&cluster.client, &context, &tag, parameters.mode, scenario.replicas).await.context(Stall)?;
+    cluster.keyspaces.clone_from(&grounds.names);
     let epochs_before = epochs(cluster, &grounds.names).await?;
     let plan = scenario.plan(seed, parameters);
 
@@ -138,13 +148,13 @@ pub async fn run(
     records.join(grounds.records);
 
     let mut checks = changing.join_all().await;
-    cluster.until_led(&grounds.names, LED_WITHIN).await?;
-    let in_doubt = until_decided(&cluster.client, false, DOUBT_AT_MOST).await?;
+    cluster.until_led(&grounds.names, LED_WITHIN).await.context(Stall)?;
+    let in_doubt = until_decided(&cluster.client, false, DOUBT_AT_MOST).await.context(Stall)?;
     let health = until_healthy(&cluster.client, &grounds.names, !scenario.loses_disks, WHOLE_WITHIN).await;
     let health = health.and_then(ClusterHealth::require);
-    let money = grounds.bank.judge(&cluster.client).await?;
+    let money = grounds.bank.judge(&cluster.client).await.context(Stall)?;
     let last = lists::read_all(&cluster.client, &grounds.shelves, &lists, LAST_READER).await;
-    lists.logs.push(last.context("cannot read all lists at the end")?);
+    lists.logs.push(last.context("cannot read all lists at the end").context(Stall)?);
 
     let BankRecords { transfers, mut failures, .. } = std::mem::take(&mut *grounds.bank.records());
     failures.join(lists.failures.clone());
@@ -202,10 +212,8 @@ pub async fn run(
     }
     outcome.checks.push(listed);
     outcome.missed = missed(scenario, parameters.mode, &outcome);
-    for name in &grounds.names {
-        let dropped = cluster.client.admin().drop_keyspace(name).await;
-        dropped.with_context(|| format!("cannot drop keyspace {name}"))?;
-    }
+    outcome.stalled = scenario.bars.first_ack.is_some() && !outcome.measured.never_again.is_empty();
+    cluster.drop_keyspaces().await.context(Stall)?;
     Ok((outcome, evidence))
 }
 
@@ -373,7 +381,7 @@ async fn judge_keyspace(
     health: &ClusterHealth,
 ) -> Result<(KeyspaceChecks, History)> {
     let (name, mode, health) = (ground.name.clone(), ground.mode, health.clone());
-    let finals = final_reads(&cluster.client, &name, mode).await?;
+    let finals = final_reads(&cluster.client, &name, mode).await.context(Stall)?;
     let gone = gone(injected, &health, &name);
     let judging = tokio::task::spawn_blocking(move || {
         let mut judged = shared_judge::keyspace(&name, mode, &history, &finals, &health);
@@ -413,8 +421,8 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
     }
     if let Some(bar) = bars.pause.filter(|bar| measured.longest_pause_ms > millis(*bar)) {
         missed.push(format!(
-            "g{} acknowledged no write for {} ms, starting {} ms after the start of the load; limit {} ms",
-            measured.paused_group,
+            "{} acknowledged no write for {} ms, starting {} ms after the start of the load; limit {} ms",
+            GroupId(measured.paused_group),
             measured.longest_pause_ms,
             measured.paused_at_ms,
             millis(bar)

@@ -210,7 +210,7 @@ pub const ALL: &[Scenario] = &[
     scenario(
         "async-tail",
         "a primary is partitioned from its backups for 80 ms, then killed",
-        UNHEARD,
+        PARTITION,
         AFTER_KILL,
         async_tail,
     ),
@@ -267,8 +267,7 @@ pub const ALL: &[Scenario] = &[
 const PLANNED: Requirements = Requirements { pause: Some(ms(200)), no_failure: true, ..NONE };
 const PARTITION: &[Ability] = &[Ability::Partition];
 const FAILPOINTS: &[Ability] = &[Ability::Failpoints];
-const UNHEARD: &[Ability] = &[Ability::Partition, Ability::Unheard];
-const RANDOM: &[Ability] = &[Ability::Partition, Ability::Unheard, Ability::Failpoints];
+const RANDOM: &[Ability] = &[Ability::Partition, Ability::Failpoints];
 const MACHINES: &[Ability] = &[Ability::Machines];
 
 const fn scenario(
@@ -328,8 +327,7 @@ mod tests {
     fn abilities_for(fault: Fault) -> &'static [Ability] {
         match fault {
             Fault::Kill | Fault::LoseDisk | Fault::Pause | Fault::Drain => &[],
-            Fault::KillUnheard => UNHEARD,
-            Fault::Partition(..) | Fault::KillLeavingHub | Fault::Minority => PARTITION,
+            Fault::KillUnheard | Fault::Partition(..) | Fault::KillLeavingHub | Fault::Minority => PARTITION,
             Fault::Slow(_) => &[Ability::Delay],
             Fault::FillDisk => &[Ability::Fill],
             Fault::StallSync | Fault::FailSync | Fault::JumpClock(_) => FAILPOINTS,

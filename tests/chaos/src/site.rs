@@ -56,12 +56,12 @@ impl Site {
                 small_disks,
             }),
             Site::Kubernetes => Setup::Kubernetes(kubernetes::Setup {
-                release: kubernetes::Release {
-                    namespace: options.namespace.clone(),
-                    name: options.release_name.clone(),
-                    proxy: Default::default(),
-                    on_machine: options.on_machine.clone().context("the option --on-machine is required")?,
-                },
+                release: kubernetes::Release::new(
+                    options.namespace.clone(),
+                    options.release_name.clone(),
+                    options.on_machine.clone().context("the option --on-machine is required")?,
+                ),
+                small_disks,
                 nodes: options.nodes,
                 any_router: scenario.needs.contains(&Ability::Rollouts),
             }),
@@ -103,9 +103,6 @@ mod tests {
         assert_eq!(skipped(&namespaces, &[]), machines);
         assert_eq!(skipped(&namespaces, &["--links", "namespaces"]), and_machines(&["slow-links"]));
         assert_eq!(skipped(&proxies, &[]), and_machines(&["disk-full"]));
-        assert_eq!(
-            skipped(&Site::Kubernetes, &[]),
-            ["disk-full", "slow-links", "async-tail", "random", "scale", "alter"]
-        );
+        assert!(skipped(&Site::Kubernetes, &[]).is_empty());
     }
 }

@@ -49,6 +49,17 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
     assert!(!left.iter().any(|name| name.starts_with("cluster-")), "{left:?}");
 }
 
+#[test]
+fn a_failed_setup_ends_the_command_before_the_next_run() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut without_kubectl = Command::new(CHAOS);
+    without_kubectl.env("PATH", folder.path()).arg("--output").arg(folder.path());
+    without_kubectl.args(["--backend", "kind", "--on-machine", "true", "--scenario", "all", "--shared-machine"]);
+    let output = without_kubectl.output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 1, "{output:?}");
+}
+
 #[tokio::test]
 async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblings() {
     let Some(etcd) = etcd::for_tests() else {

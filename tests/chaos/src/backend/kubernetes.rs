@@ -1,5 +1,6 @@
 //! Injects faults into a release of the Helm chart. The backend needs only `kubectl` and a command that runs a program on
-//! a machine (`command`). The machines need `bash`, `nft` and `nsenter`, and a supervisor that restarts the kubelet.
+//! a machine (`command`). The machines need `bash`, `nft`, `iptables`, `perl` and `nsenter`, and a supervisor that
+//! restarts the kubelet.
 //!
 //! The release must already be installed, and it stays installed. This backend finds the release's members (`pods`) and
 //! removes faults that a killed invocation of the chaos tool left behind. At the end, it removes its own faults. The
@@ -13,18 +14,14 @@
 //! | SIGTERM | delete the pod, like `kubectl drain`, and taint its machine | same |
 //! | SIGSTOP | stop the process | state of the process |
 //! | blocked links | packet filter rules on the machines (`network`) | datagrams between the pods' networks |
+//! | slow links | a netfilter queue on the machines (`network`) | time of a TCP handshake |
+//! | full disk | move the volume to a tmpfs, and fill that (`disks`) | a test write fails |
 //! | lost disk | delete everything in the volume's directory (`disks`) | the directory is empty |
 //! | failpoints | write a file to the volume, if the release's settings name it | status reported by the node |
 //! | replacement of all nodes or routers | `kubectl rollout restart` (`rollout`) | every pod is new and ready |
 //! | machine faults | stop or kill the kubelet and all pods, `kubectl drain` (`machines`) | another machine gets no response |
 //!
 //! The taint prevents a restart until the fault is removed.
-//!
-//! Not supported:
-//!
-//! - Slow links: the kernel may lack `netem`, and there is no proxy between pods.
-//! - Full disks: volumes are directories on a disk that all machines share.
-//! - Killing a member while its links stay blocked: the network of a pod disappears with the pod.
 
 mod command;
 mod disks;
@@ -35,6 +32,7 @@ mod pods;
 mod process_control;
 mod proxy;
 mod rollout;
+mod shell;
 
 pub use command::Release;
 
@@ -47,6 +45,7 @@ use command::output;
 use disks::Volume;
 use fulcrum_lab::recorded::{nanos, now};
 use fulcrum_types::NodeId;
+use futures::future::try_join_all;
 use network::Network;
 use pods::{Pods, only, pods_of};
 use process_control::ProcessControl;
@@ -57,7 +56,7 @@ use std::time::Duration;
 /// Time limit for a member to start. The kubelet restarts a container immediately, but waits longer after repeated
 /// crashes.
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// Name of the failpoints file in a node's volume. The Helm release must be configured with the file's full path,
 /// `FAILPOINTS_PATH`.
 const FAILPOINTS: &str = "failpoints";
@@ -73,23 +72,18 @@ pub struct Setup {
     /// Whether a connection to any machine can reach any router, as it does through the release's own Kubernetes
     /// service. Scenarios that move routers between machines need this setting.
     pub any_router: bool,
+    /// Whether the volumes are small file systems, which can be filled.
+    pub small_disks: bool,
 }
-
-/// Why links cannot be delayed.
-const NO_DELAY: &str = "the kernel may lack netem, and there are no proxies between pods";
-/// Why disks cannot be filled.
-const NO_FILL: &str = "volumes are directories on a disk that all machines share";
 
 /// Which faults this backend can inject.
 #[must_use]
 pub fn offer() -> SupportedFaults {
-    let no_unheard = "killing a pod removes its network, which also ends the partition";
     SupportedFaults::new([
         (Ability::Partition, Ok(())),
-        (Ability::Delay, Err(NO_DELAY.to_owned())),
-        (Ability::Fill, Err(NO_FILL.to_owned())),
+        (Ability::Delay, Ok(())),
+        (Ability::Fill, Ok(())),
         (Ability::Failpoints, Ok(())),
-        (Ability::Unheard, Err(no_unheard.to_owned())),
         (Ability::Machines, Ok(())),
         (Ability::Rollouts, Ok(())),
     ])
@@ -102,7 +96,7 @@ pub struct Kubernetes {
     machines: BTreeMap<String, String>,
     /// The number of pods that each member has when no fault is active.
     numbers: BTreeMap<Member, usize>,
-    claims: BTreeMap<NodeId, String>,
+    volumes: BTreeMap<NodeId, Volume>,
     routers: Vec<String>,
     any_router: bool,
     network: Network,
@@ -125,7 +119,7 @@ impl Kubernetes {
             release: setup.release,
             machines,
             numbers: BTreeMap::new(),
-            claims: BTreeMap::new(),
+            volumes: BTreeMap::new(),
             routers: Vec::new(),
             any_router: setup.any_router,
             network: Network::default(),
@@ -145,15 +139,37 @@ impl Kubernetes {
             );
         }
         made.numbers = pods.iter().map(|(member, pods)| (*member, pods.len())).collect();
+        let any_machine = made.machines.keys().next().context("the Kubernetes cluster has no machines")?;
         for (member, pods) in &pods {
             if let (Member::Node(node), Some(pod)) = (member, pods.first()) {
-                made.claims.insert(*node, format!("data-{}", pod.name));
+                made.volumes
+                    .insert(*node, Volume::of(&made.release, &format!("data-{}", pod.name), any_machine).await?);
             }
         }
-        let settings = made.release.kubectl(&["get", "configmaps", "--output", "jsonpath={.items[*].data}"]).await?;
-        made.has_failpoints = settings.contains(FAILPOINTS_PATH);
+        made.has_failpoints = has_failpoints(&made.release).await?;
+        made.set_small_disks(setup.small_disks).await?;
         made.open_routers(&pods).await?;
+        node_port::until_open(&made.routers).await?;
         Ok(made)
+    }
+
+    /// Moves all volumes to small file systems, or back. The nodes of the volumes that move are down meanwhile.
+    async fn set_small_disks(&mut self, small: bool) -> Result<()> {
+        let mut killed = Vec::new();
+        for (node, volume) in &self.volumes {
+            if volume.is_small(&self.release).await? != small {
+                let member = Member::Node(*node);
+                self.processes.kill(member).await?;
+                let moved = volume.set_small(&self.release, small).await;
+                self.processes.let_start(member).await?;
+                moved?;
+                killed.push(member);
+            }
+        }
+        for member in killed {
+            self.start(member).await?;
+        }
+        Ok(())
     }
 
     async fn open_routers(&mut self, pods: &Pods) -> Result<()> {
@@ -168,22 +184,21 @@ impl Kubernetes {
     /// Removes all faults that any invocation of the chaos tool may have left. It is idempotent, and runs at the start
     /// and at the end.
     async fn heal_all(&mut self) -> Result<()> {
-        for machine in self.machines.keys() {
-            machines::heal(&self.release, machine).await?;
-            network::reset(&self.release, machine).await?;
-            ProcessControl::untaint(&self.release, machine).await?;
-        }
+        let release = &self.release;
+        let healed = self.machines.keys().map(|machine| async move {
+            machines::heal(release, machine).await?;
+            network::reset(release, machine).await?;
+            process_control::set_taint(release, machine, false).await
+        });
+        try_join_all(healed).await?;
         output("kubectl", &["uncordon", "--selector", "kubernetes.io/hostname"]).await?;
         self.processes.forget();
         self.machine_of.clear();
         Ok(())
     }
 
-    async fn volume(&self, node: NodeId) -> Result<Volume> {
-        let claim =
-            self.claims.get(&node).with_context(|| format!("node-{} has no persistent volume claim", node.0))?;
-        let any_machine = self.machines.keys().next().context("the Kubernetes cluster has no machines")?;
-        Volume::of(&self.release, claim, any_machine).await
+    fn volume(&self, node: NodeId) -> Result<&Volume> {
+        self.volumes.get(&node).with_context(|| format!("node-{} has no volume", node.0))
     }
 
     /// Returns the machine of a member. During a machine fault, returns the machine that hosted the member when the
@@ -207,6 +222,16 @@ impl Kubernetes {
     }
 }
 
+/// Whether the settings of the release name the failpoints file.
+async fn has_failpoints(release: &Release) -> Result<bool> {
+    let selector = format!("app.kubernetes.io/instance={}", release.name);
+    let maps: serde_json::Value =
+        release.get(&format!("namespaces/{}/configmaps?labelSelector={selector}", release.namespace)).await?;
+    let files = maps["items"].as_array().into_iter().flatten().filter_map(|map| map["data"].as_object()).flatten();
+    let mut lines = files.filter_map(|(_, text)| text.as_str()).flat_map(str::lines);
+    Ok(lines.any(|line| line.trim_start().starts_with("failpoints") && line.contains(FAILPOINTS_PATH)))
+}
+
 #[async_trait]
 impl Backend for Kubernetes {
     fn name(&self) -> String {
@@ -219,6 +244,10 @@ impl Backend for Kubernetes {
             abilities.remove(&Ability::Failpoints);
         }
         abilities
+    }
+
+    fn network_outlives_members(&self) -> bool {
+        false
     }
 
     fn members(&self) -> Vec<Member> {
@@ -239,7 +268,11 @@ impl Backend for Kubernetes {
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        Ok(())
+        if self.network.partitions().is_empty() {
+            return Ok(());
+        }
+        // The new pod has a new address, which the blocked links must cover.
+        self.partition_all(&[]).await
     }
 
     async fn signal(&mut self, member: Member, signal: Signal) -> Result<()> {
@@ -289,8 +322,9 @@ impl Backend for Kubernetes {
         self.network.mend(&self.release, links).await
     }
 
-    async fn delay(&mut self, _: Link, _: Duration) -> Result<()> {
-        bail!("cannot delay links between pods: {NO_DELAY}")
+    async fn delay(&mut self, link: Link, by: Duration) -> Result<()> {
+        let pods = pods::list(&self.release).await?;
+        self.network.delay(&self.release, link, by, &pods).await
     }
 
     async fn passage(&mut self, link: Link) -> Result<ObservedLink> {
@@ -298,27 +332,27 @@ impl Backend for Kubernetes {
         network::passage(&self.release, link, &pods).await
     }
 
-    async fn transit(&mut self, _: Link) -> Result<Duration> {
-        bail!("cannot measure a delay: links between pods are not delayed")
+    async fn transit(&mut self, link: Link) -> Result<Duration> {
+        network::transit(&self.release, link, &pods::list(&self.release).await?).await
     }
 
     async fn wipe(&mut self, node: NodeId) -> Result<()> {
         if self.condition(Member::Node(node)).await? != Condition::Gone {
             bail!("cannot delete the data of node-{}: the node is running", node.0);
         }
-        self.volume(node).await?.empty(&self.release).await
+        self.volume(node)?.empty(&self.release).await
     }
 
     async fn fill(&mut self, node: NodeId) -> Result<()> {
-        bail!("cannot fill the disk of node-{}: {NO_FILL}", node.0)
+        self.volume(node)?.fill(&self.release).await
     }
 
-    async fn takes_data(&mut self, _: NodeId) -> Result<bool> {
-        Ok(true)
+    async fn takes_data(&mut self, node: NodeId) -> Result<bool> {
+        self.volume(node)?.takes_data(&self.release).await
     }
 
-    async fn unfill(&mut self, _: NodeId) -> Result<()> {
-        Ok(())
+    async fn unfill(&mut self, node: NodeId) -> Result<()> {
+        self.volume(node)?.unfill(&self.release).await
     }
 
     async fn set_failpoints(&mut self, node: NodeId, lines: &str) -> Result<()> {
@@ -327,11 +361,11 @@ impl Backend for Kubernetes {
                 "failpoints are disabled; install the release with failpoints = \"{FAILPOINTS_PATH}\" in [shard_node] of shardNode.config"
             );
         }
-        self.volume(node).await?.put(&self.release, FAILPOINTS, lines).await
+        self.volume(node)?.put(&self.release, FAILPOINTS, lines).await
     }
 
     async fn failpoints(&mut self, node: NodeId) -> Result<String> {
-        self.volume(node).await?.take(&self.release, &format!("{FAILPOINTS}.seen")).await
+        self.volume(node)?.take(&self.release, &format!("{FAILPOINTS}.seen")).await
     }
 
     async fn partitions(&mut self) -> Result<Vec<Link>> {
@@ -339,7 +373,13 @@ impl Backend for Kubernetes {
     }
 
     async fn filled(&mut self) -> Result<Vec<NodeId>> {
-        Ok(Vec::new())
+        let mut filled = Vec::new();
+        for (node, volume) in &self.volumes {
+            if volume.is_filled(&self.release).await? {
+                filled.push(*node);
+            }
+        }
+        Ok(filled)
     }
 
     async fn hurt_machine(&mut self, member: Member, how: MachineFault) -> Result<()> {
@@ -404,6 +444,7 @@ impl Backend for Kubernetes {
 
     async fn end(&mut self) -> Result<()> {
         self.heal_all().await?;
+        self.set_small_disks(false).await?;
         node_port::close(&self.release).await
     }
 }

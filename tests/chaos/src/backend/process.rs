@@ -123,7 +123,6 @@ pub fn offer(links: Links) -> SupportedFaults {
         (Ability::Delay, delay),
         (Ability::Fill, fill),
         (Ability::Failpoints, Ok(())),
-        (Ability::Unheard, Ok(())),
         (Ability::Machines, Err(super::NO_MACHINES.to_owned())),
         (Ability::Rollouts, Err(super::NO_ROLLOUTS.to_owned())),
     ])

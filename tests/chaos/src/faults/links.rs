@@ -2,7 +2,7 @@
 //! over one of the affected links.
 
 use super::{Direction, FaultInjector, PartitionPeers};
-use crate::backend::{Link, Member, ObservedLink};
+use crate::backend::{Condition, Link, Member, ObservedLink};
 use anyhow::{Result, bail};
 use std::time::Duration;
 
@@ -57,16 +57,34 @@ impl FaultInjector<'_> {
         self.backend.partition_all(links).await
     }
 
+    /// Returns the first link whose ends both have a network. The other links cannot carry data.
+    async fn testable(&mut self, links: &[Link]) -> Result<Option<Link>> {
+        for link in links {
+            if self.has_network(link.from).await? && self.has_network(link.to).await? {
+                return Ok(Some(*link));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn has_network(&mut self, member: Member) -> Result<bool> {
+        Ok(self.backend.network_outlives_members() || self.backend.condition(member).await? != Condition::Gone)
+    }
+
     pub(super) async fn see_partition(&mut self, links: &[Link]) -> Result<()> {
-        let Some(link) = links.first() else {
+        if links.is_empty() {
             bail!("the fault affects no link");
+        }
+        let Some(link) = self.testable(links).await? else {
+            return Ok(());
         };
-        if self.backend.passage(*link).await? != ObservedLink::Closed {
+        if self.backend.passage(link).await? != ObservedLink::Closed {
             bail!("{link} was partitioned but still delivers data");
         }
-        // If only one direction is blocked, the other one must still be open.
+        // The other direction must still be open, unless this fault or a simultaneous one blocks it.
         let back = Link { from: link.to, to: link.from };
-        if !links.contains(&back) && self.backend.passage(back).await? != ObservedLink::Open {
+        let is_blocked = links.contains(&back) || self.backend.partitions().await?.contains(&back);
+        if !is_blocked && self.backend.passage(back).await? != ObservedLink::Open {
             bail!("{back} must stay open but delivers no data");
         }
         Ok(())
@@ -82,7 +100,7 @@ impl FaultInjector<'_> {
     }
 
     pub(super) async fn see_mended(&mut self, links: &[Link]) -> Result<()> {
-        let Some(link) = links.first().copied() else {
+        let Some(link) = self.testable(links).await? else {
             return Ok(());
         };
         let what = format!("{link} delivers data again");

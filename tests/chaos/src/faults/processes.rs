@@ -4,7 +4,7 @@ use super::links::{among, around, between};
 use super::{Direction, FaultInjector, InjectedFault, PartitionPeers};
 use crate::backend::{Condition, Member, Signal};
 use anyhow::{Context, Result, bail};
-use fulcrum_lab::recorded::{nanos, now};
+use fulcrum_lab::recorded::{nanos, now, sleep_until};
 use fulcrum_types::NodeId;
 use std::time::Duration;
 
@@ -35,7 +35,10 @@ impl FaultInjector<'_> {
         injected.links = between(self.backend.members(), member, PartitionPeers::Nodes, Direction::Both);
         self.partition_unseen(&injected.links).await?;
         injected.at = now();
-        tokio::time::sleep(LAST_WORDS).await;
+        if !self.backend.network_outlives_members() {
+            self.see_partition(&injected.links).await?;
+        }
+        sleep_until(injected.at + nanos(LAST_WORDS)).await;
         self.kill(member).await?;
         self.see_partition(&injected.links).await
     }

@@ -57,7 +57,7 @@ pub async fn prepare(
     mode: Option<Mode>,
     replicas: u32,
 ) -> Result<LoadSetup> {
-    let keyspaces = keyspaces(mode.filter(|mode| mode.is_ordered()));
+    let keyspaces = keyspaces(mode.filter(|mode| *mode == Mode::Sync || mode.is_voting()));
     let ordered = keyspaces.map(|(kind, mode, groups)| (format!("{kind}-{tag}"), spec(mode, groups, replicas)));
     let mut specs = ordered.to_vec();
     if mode == Some(Mode::Leaderless) {

@@ -1,12 +1,16 @@
 //! Runs `kubectl`, and shell scripts on the machines of the Kubernetes cluster.
 
 use super::proxy::Proxy;
+use super::shell::Shell;
 use anyhow::{Context, Result, bail};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell};
 
 /// Time limit for a command. A command that takes longer is considered hung, for example because the API server is
 /// down.
@@ -32,17 +36,21 @@ pub(super) async fn output(program: &str, arguments: &[&str]) -> Result<String> 
 /// An installed release of the Helm chart.
 #[derive(Clone, Debug)]
 pub struct Release {
-    /// Namespace of the release.
-    pub namespace: String,
-    /// Name of the release.
-    pub name: String,
-    /// The command that runs a program on a machine, such as `docker exec`. The machine and the program are appended.
-    pub on_machine: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
+    on_machine: String,
     /// The connection to the API server. It starts with the first request.
-    pub proxy: Arc<OnceCell<Proxy>>,
+    proxy: Arc<OnceCell<Proxy>>,
+    idle_shells: Arc<Mutex<BTreeMap<String, Shell>>>,
 }
 
 impl Release {
+    /// `on_machine` runs a program on a machine, like `docker exec -i`. The machine and the program are appended.
+    #[must_use]
+    pub fn new(namespace: String, name: String, on_machine: String) -> Self {
+        Self { namespace, name, on_machine, proxy: Arc::default(), idle_shells: Arc::default() }
+    }
+
     /// Runs `kubectl` in the namespace of the release.
     pub(super) async fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         let mut all = vec!["--namespace", &self.namespace, "--request-timeout=15s"];
@@ -50,22 +58,39 @@ impl Release {
         output("kubectl", &all).await
     }
 
-    /// Reads an object or a list below `/api/v1`, as JSON.
-    pub(super) async fn get(&self, path: &str) -> Result<String> {
-        let path = format!("/api/v1/{path}");
-        let response = async { self.proxy.get_or_try_init(Proxy::start).await?.get(&path).await };
+    /// Reads an object or a list below `/api/v1`.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        self.request("GET", path, "").await
+    }
+
+    /// Sets one field of an object. `field` is a JSON pointer, whose last part `-` appends to a list.
+    pub(super) async fn set(&self, path: &str, field: &str, value: Value) -> Result<()> {
+        let patch = serde_json::json!([{"op": "add", "path": field, "value": value}]);
+        self.request::<Value>("PATCH", path, &patch.to_string()).await.map(drop)
+    }
+
+    pub(super) async fn delete(&self, path: &str, grace: Duration) -> Result<()> {
+        self.request::<Value>("DELETE", &format!("{path}?gracePeriodSeconds={}", grace.as_secs()), "").await.map(drop)
+    }
+
+    async fn request<T: DeserializeOwned>(&self, method: &str, path: &str, patch: &str) -> Result<T> {
+        let request = format!("{method} /api/v1/{path}");
+        let response = async { self.proxy.get_or_try_init(Proxy::start).await?.send(&request, patch).await };
         tokio::time::timeout(ENDS_WITHIN, response)
             .await
             .unwrap_or_else(|late| Err(late.into()))
-            .with_context(|| format!("cannot read {path}"))
+            .with_context(|| format!("{request} failed"))
     }
 
     /// Runs a shell script on a machine. The script receives `arguments` as `$1`, `$2` and so on.
     pub(super) async fn on(&self, machine: &str, script: &str, arguments: &[&str]) -> Result<String> {
-        let mut words = self.on_machine.split_whitespace();
-        let program = words.next().context("the option --on-machine is empty")?;
-        let all: Vec<&str> =
-            words.chain([machine, "sh", "-c", script, "sh"]).chain(arguments.iter().copied()).collect();
-        output(program, &all).await
+        let idle = self.idle_shells.lock().await.remove(machine);
+        let mut shell = idle.map_or_else(|| Shell::start(&self.on_machine, machine), Ok)?;
+        let output = tokio::time::timeout(ENDS_WITHIN, shell.run(script, arguments))
+            .await
+            .unwrap_or_else(|late| Err(late.into()))
+            .with_context(|| format!("a script failed on {machine}: {script}"))?;
+        self.idle_shells.lock().await.insert(machine.to_owned(), shell);
+        Ok(output)
     }
 }

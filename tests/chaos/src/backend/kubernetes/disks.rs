@@ -1,8 +1,19 @@
 //! Accesses the persistent volume of a shard-node as a directory on the machine that hosts the volume.
+//!
+//! All volumes share the disk of the host. Only a volume that has moved to a small tmpfs can be filled.
 
 use super::command::Release;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
+
+/// Moves the files of the volume `$1` to a tmpfs with 256 MiB of free space. The working directory stays on the disk.
+const SHRINK: &str = r#"
+cd "$1" && mount -t tmpfs -o "size=$(($(du -sk . | cut -f1) + 262144))k" fulcrum-chaos "$1" &&
+{ cp -a . "$1" || { umount "$1"; false; }; }"#;
+/// Moves the files back to the disk.
+const RESTORE: &str = r#"
+rm -rf "$1/filler" "$1.copy" && cp -a "$1" "$1.copy" && umount --lazy "$1" &&
+find "$1" -mindepth 1 -delete && cp -a "$1.copy/." "$1" && rm -r "$1.copy""#;
 
 #[derive(Clone, Debug)]
 pub(super) struct Volume {
@@ -13,11 +24,43 @@ pub(super) struct Volume {
 impl Volume {
     /// Finds the volume of a persistent volume claim. `any_machine` accesses a volume that all machines can mount.
     pub(super) async fn of(release: &Release, claim: &str, any_machine: &str) -> Result<Self> {
-        let claim = release.get(&format!("namespaces/{}/persistentvolumeclaims/{claim}", release.namespace)).await?;
-        let claim: Value = serde_json::from_str(&claim).context("cannot parse the description of a claim")?;
+        let claim: Value =
+            release.get(&format!("namespaces/{}/persistentvolumeclaims/{claim}", release.namespace)).await?;
         let volume = claim["spec"]["volumeName"].as_str().context("the claim has no volume")?;
-        let said = release.get(&format!("persistentvolumes/{volume}")).await?;
-        read(&serde_json::from_str(&said).context("cannot parse the description of a volume")?, any_machine)
+        read(&release.get::<Value>(&format!("persistentvolumes/{volume}")).await?, any_machine)
+    }
+
+    async fn test(&self, release: &Release, condition: &str) -> Result<bool> {
+        let script = format!("if {condition}; then echo yes; fi");
+        Ok(release.on(&self.machine, &script, &[&self.path]).await?.trim() == "yes")
+    }
+
+    pub(super) async fn is_small(&self, release: &Release) -> Result<bool> {
+        self.test(release, r#"grep -qF "fulcrum-chaos $1 tmpfs" /proc/mounts"#).await
+    }
+
+    /// Moves the volume to a small file system, or back. Its node must be down.
+    pub(super) async fn set_small(&self, release: &Release, small: bool) -> Result<()> {
+        release.on(&self.machine, if small { SHRINK } else { RESTORE }, &[&self.path]).await.map(drop)
+    }
+
+    pub(super) async fn fill(&self, release: &Release) -> Result<()> {
+        if !self.is_small(release).await? {
+            bail!("cannot fill {}: it uses the disk of {}", self.path, self.machine);
+        }
+        release.on(&self.machine, r#"cat /dev/zero >"$1/filler"; true"#, &[&self.path]).await.map(drop)
+    }
+
+    pub(super) async fn is_filled(&self, release: &Release) -> Result<bool> {
+        self.test(release, r#"[ -e "$1/filler" ]"#).await
+    }
+
+    pub(super) async fn unfill(&self, release: &Release) -> Result<()> {
+        release.on(&self.machine, r#"rm "$1/filler""#, &[&self.path]).await.map(drop)
+    }
+
+    pub(super) async fn takes_data(&self, release: &Release) -> Result<bool> {
+        self.test(release, r#"head -c 1M /dev/zero >"$1/probe"; code=$?; rm -f "$1/probe"; [ $code = 0 ]"#).await
     }
 
     /// Deletes everything in the volume.

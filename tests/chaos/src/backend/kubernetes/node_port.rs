@@ -7,6 +7,9 @@ use super::pods::Pods;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// Name of the Kubernetes service.
 const SERVICE: &str = "fulcrum-chaos";
@@ -35,6 +38,21 @@ pub(super) async fn open(release: &Release, machines: &BTreeMap<String, String>,
 pub(super) async fn open_to_any(release: &Release, machines: &BTreeMap<String, String>) -> Result<Vec<String>> {
     let port = make(release, "Cluster").await?;
     Ok(machines.values().map(|address| format!("{address}:{port}")).collect())
+}
+
+/// Waits until kube-proxy forwards connections at each address.
+pub(super) async fn until_open(addresses: &[String]) -> Result<()> {
+    for address in addresses {
+        let attempts = async {
+            while !matches!(timeout(Duration::from_millis(500), TcpStream::connect(address)).await, Ok(Ok(_))) {
+                tokio::time::sleep(super::LOOK_EVERY).await;
+            }
+        };
+        let opened = timeout(Duration::from_secs(60), attempts).await;
+        opened
+            .with_context(|| format!("no router answers at {address}; this machine needs a route to that address"))?;
+    }
+    Ok(())
 }
 
 /// Creates the service and returns its port, which is the same on all machines.

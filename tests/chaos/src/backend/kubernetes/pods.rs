@@ -108,13 +108,18 @@ pub(super) async fn uids(release: &Release, selector: &str) -> Result<BTreeSet<S
 }
 
 async fn raw(release: &Release, selector: &str) -> Result<List> {
-    let said = release.get(&format!("namespaces/{}/pods?labelSelector={selector}", release.namespace)).await?;
-    serde_json::from_str(&said).context("cannot parse the list of pods")
+    release.get(&format!("namespaces/{}/pods?labelSelector={selector}", release.namespace)).await
 }
 
 /// Queries the pods of one member.
 pub(super) async fn pods_of(release: &Release, member: Member) -> Result<Vec<Pod>> {
-    Ok(list(release).await?.remove(&member).unwrap_or_default())
+    let component = match member {
+        Member::Etcd => "etcd",
+        Member::Node(_) => "shard-node",
+        Member::Router(_) => "router",
+    };
+    let selector = format!("app.kubernetes.io/instance={},app.kubernetes.io/component={component}", release.name);
+    Ok(read(raw(release, &selector).await?)?.remove(&member).unwrap_or_default())
 }
 
 fn read(list: List) -> Result<Pods> {

@@ -2,30 +2,37 @@
 //!
 //! A `StatefulSet` immediately replaces a deleted pod, on the same machine, because a node's volume cannot move and each
 //! other machine has a member of etcd. A taint on the machine keeps the new pod pending, and leaves running pods alone.
+//! If two killed members share a machine, the pod that may start first gets a toleration.
 //!
 //! A taint cannot keep a router down, because its new pod could start on another machine. To kill a router, the tool
 //! therefore kills the process and does not delete the pod. The kubelet then restarts the container in the same pod.
 
 use super::super::Member;
-use super::command::{Release, output};
+use super::command::Release;
 use super::pods::{self, Pod, pods_of};
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Key of the Kubernetes taint that prevents the replacement of a killed pod from starting on a machine.
 const TAINT: &str = "fulcrum-chaos";
+/// Grace period of a terminated pod. With the chart's period, a node would not stop while another node has a fault.
+const GRACE: Duration = Duration::from_secs(8);
 
 /// Kills members and tracks those that must not restart yet.
 pub(super) struct ProcessControl {
     release: Release,
     /// The killed members, with the tainted machines on which their pods ran.
     killed: BTreeMap<Member, BTreeSet<String>>,
+    /// The uids of the pods that tolerate the taint.
+    tolerating: BTreeSet<String>,
 }
 
 impl ProcessControl {
     pub(super) fn of(release: Release) -> Self {
-        Self { release, killed: BTreeMap::new() }
+        Self { release, killed: BTreeMap::new(), tolerating: BTreeSet::new() }
     }
 
     /// Clears the record of killed members. Does not remove the taints from their machines.
@@ -36,7 +43,7 @@ impl ProcessControl {
     /// Terminates a member with SIGTERM by deleting its pods, like an eviction.
     pub(super) async fn terminate(&mut self, member: Member) -> Result<()> {
         let pods = self.hold(member).await?;
-        try_join_all(pods.iter().map(|pod| self.delete(pod, &[]))).await.map(drop)
+        try_join_all(pods.iter().map(|pod| self.delete(pod, GRACE))).await.map(drop)
     }
 
     /// Allows a killed member to start.
@@ -44,7 +51,7 @@ impl ProcessControl {
         let machines = self.killed.remove(&member).unwrap_or_default();
         let still: BTreeSet<String> = self.killed.values().flatten().cloned().collect();
         for machine in machines.difference(&still) {
-            Self::untaint(&self.release, machine).await?;
+            set_taint(&self.release, machine, false).await?;
         }
         Ok(())
     }
@@ -56,22 +63,10 @@ impl ProcessControl {
         for pod in &pods {
             machines.insert(pod.machine()?.to_owned());
         }
-        let taint = format!("{TAINT}=killed:NoSchedule");
-        let held = machines.iter().map(|machine| {
-            let taint = taint.clone();
-            async move { output("kubectl", &["taint", "node", "--overwrite", machine, &taint]).await }
-        });
         // Record the machines first, so that a partial failure can be undone.
         self.killed.insert(member, machines.clone());
-        try_join_all(held).await?;
+        try_join_all(machines.iter().map(|machine| set_taint(&self.release, machine, true))).await?;
         Ok(pods)
-    }
-
-    pub(super) async fn untaint(release: &Release, machine: &str) -> Result<()> {
-        if release.get(&format!("nodes/{machine}")).await?.contains(TAINT) {
-            output("kubectl", &["taint", "node", machine, &format!("{TAINT}-")]).await?;
-        }
-        Ok(())
     }
 
     /// Kills a member with SIGKILL.
@@ -81,16 +76,26 @@ impl ProcessControl {
         }
         let pods = self.hold(member).await?;
         try_join_all(pods.iter().map(|pod| pods::kill_all(&self.release, pod))).await?;
-        let deleted = pods.iter().map(|pod| self.delete(pod, &["--grace-period=0", "--force"]));
+        let deleted = pods.iter().map(|pod| self.delete(pod, Duration::ZERO));
         try_join_all(deleted).await?;
         // Kill the processes again. The kubelet may have restarted them before it noticed that the pod was deleted.
         try_join_all(pods.iter().map(|pod| pods::kill_all(&self.release, pod))).await.map(drop)
     }
 
-    async fn delete(&self, pod: &Pod, how: &[&str]) -> Result<()> {
-        let mut arguments = vec!["delete", "pod", &pod.name, "--wait=false"];
-        arguments.extend_from_slice(how);
-        self.release.kubectl(&arguments).await.map(drop)
+    fn path(&self, pod: &Pod) -> String {
+        format!("namespaces/{}/pods/{}", self.release.namespace, pod.name)
+    }
+
+    async fn delete(&self, pod: &Pod, grace: Duration) -> Result<()> {
+        self.release.delete(&self.path(pod), grace).await
+    }
+
+    /// Lets a pending pod start on a machine that is tainted because of another member.
+    async fn tolerate(&mut self, pod: &Pod) -> Result<()> {
+        if self.killed.is_empty() || !self.tolerating.insert(pod.uid.clone()) {
+            return Ok(());
+        }
+        self.release.set(&self.path(pod), "/spec/tolerations/-", json!({"key": TAINT, "operator": "Exists"})).await
     }
 
     /// Sends a signal to the main process of each pod.
@@ -106,16 +111,56 @@ impl ProcessControl {
 
     /// Whether all pods of a member are running. Deletes pods in crash loop backoff, so that their replacements start
     /// immediately.
-    pub(super) async fn have_started(&self, member: Member, wanted: usize) -> Result<bool> {
+    pub(super) async fn have_started(&mut self, member: Member, wanted: usize) -> Result<bool> {
         let pods = pods_of(&self.release, member).await?;
         let mut running = 0;
         for pod in pods.iter().filter(|pod| !pod.leaves) {
             match pods::process(&self.release, pod).await? {
-                Some(_) => running += 1,
-                None if pod.backs_off => self.delete(pod, &[]).await?,
-                None => {}
+                Some(_) if pod.address.is_some() => running += 1,
+                None if pod.backs_off => self.delete(pod, Duration::ZERO).await?,
+                None if pod.machine.is_none() => self.tolerate(pod).await?,
+                _ => {}
             }
         }
         Ok(running == wanted)
+    }
+}
+
+/// Adds the taint to a machine, or removes it.
+pub(super) async fn set_taint(release: &Release, machine: &str, tainted: bool) -> Result<()> {
+    let path = format!("nodes/{machine}");
+    match changed_taints(&release.get::<Value>(&path).await?, tainted) {
+        Some(taints) => release.set(&path, "/spec/taints", taints).await,
+        None => Ok(()),
+    }
+}
+
+/// Returns the new taints of a machine, or `None` if they need no change.
+fn changed_taints(machine: &Value, tainted: bool) -> Option<Value> {
+    let mut taints = machine["spec"]["taints"].as_array().cloned().unwrap_or_default();
+    if taints.iter().any(|taint| taint["key"] == TAINT) == tainted {
+        return None;
+    }
+    taints.retain(|taint| taint["key"] != TAINT);
+    if tainted {
+        taints.push(json!({"key": TAINT, "effect": "NoSchedule"}));
+    }
+    Some(taints.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_key_of_a_taint_counts_and_other_taints_stay() {
+        let mut machine = json!({"metadata": {"name": "fulcrum-chaos-worker"}, "spec": {}});
+        assert_eq!(changed_taints(&machine, false), None);
+
+        let others = json!([{"key": "owner", "value": TAINT}]);
+        machine["spec"]["taints"] = others.clone();
+        machine["spec"]["taints"] = changed_taints(&machine, true).unwrap();
+        assert_eq!(changed_taints(&machine, true), None);
+        assert_eq!(changed_taints(&machine, false), Some(others));
     }
 }

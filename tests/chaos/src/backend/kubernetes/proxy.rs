@@ -1,4 +1,4 @@
-//! Reads objects through `kubectl proxy`.
+//! Reads and changes objects through `kubectl proxy`.
 //!
 //! The backend polls pods while a fault is present. A new `kubectl` process for each poll would occupy a core, and slow
 //! down the cluster that the run measures.
@@ -15,7 +15,7 @@ const START_EVERY: Duration = Duration::from_millis(50);
 
 /// A running `kubectl proxy`. It ends when this value is dropped.
 #[derive(Debug)]
-pub struct Proxy {
+pub(super) struct Proxy {
     socket: PathBuf,
     process: Child,
 }
@@ -38,12 +38,17 @@ impl Proxy {
     }
 
     /// Returns the body of the response. With HTTP/1.0, it ends with the connection.
-    pub(super) async fn get(&self, path: &str) -> Result<String> {
-        let (mut stream, mut response) = (UnixStream::connect(&self.socket).await?, String::new());
-        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
+    pub(super) async fn send<T: serde::de::DeserializeOwned>(&self, request: &str, patch: &str) -> Result<T> {
+        let mut stream = UnixStream::connect(&self.socket).await?;
+        let content = format!("Content-Type: application/json-patch+json\r\nContent-Length: {}", patch.len());
+        stream
+            .write_all(format!("{request} HTTP/1.0\r\nHost: localhost\r\n{content}\r\n\r\n{patch}").as_bytes())
+            .await?;
+
+        let mut response = String::new();
         stream.read_to_string(&mut response).await?;
         match response.split_once("\r\n\r\n") {
-            Some((head, body)) if head.starts_with("HTTP/1.0 200") => Ok(body.to_owned()),
+            Some((head, body)) if head.starts_with("HTTP/1.0 2") => Ok(serde_json::from_str(body)?),
             _ => bail!("the API server answered: {response}"),
         }
     }
