@@ -2,18 +2,21 @@
 //!
 //! The programs in `deploy/check` run Helm and kustomize, and compare their output. `promtool` tests the rules.
 
+use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use fulcrum_test_support::process::{on_path, search_path};
 
 use crate::dashboards::prometheus_program;
+use crate::debian_fetch::{self, Package, Tools};
 use crate::workspace::{entries_of, root};
 use crate::{k8s, process, python};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
+const PROMTOOL: Package = Package { name: "promtool", program: "usr/bin/promtool" };
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -63,14 +66,31 @@ pub(crate) fn run(args: &DeployArgs) -> Result<u8> {
     }
 }
 
+/// Finds promtool on the path, or downloads it. It is part of `prometheus` in Debian 12, and a package in Debian 13.
+fn promtool() -> Result<PathBuf> {
+    if let Some(installed) = on_path("promtool") {
+        return Ok(installed);
+    }
+    let bundled = prometheus_program(root())?.with_file_name("promtool");
+    if bundled.is_file() {
+        return Ok(bundled);
+    }
+    let folder = root().join("target/promtool");
+    let separate = folder.join(PROMTOOL.program);
+    if !separate.is_file() {
+        debian_fetch::fetch(&folder, PROMTOOL, &Tools::default()).context("cannot download promtool: install it")?;
+    }
+    Ok(separate)
+}
+
 /// Checks the syntax of the Prometheus rules, and runs their tests.
 fn test_rules() -> Result<u8> {
-    let Ok(prometheus) = prometheus_program(root()).inspect_err(|error| eprintln!("error: {error:#}")) else {
+    let Ok(promtool) = promtool().inspect_err(|error| eprintln!("error: {error:#}")) else {
         return Ok(MISSING);
     };
     for (verb, folder) in [("check", "rules"), ("test", "tests")] {
         let files = entries_of(&root().join("deploy/prometheus").join(folder))?;
-        process::succeeds(Command::new(prometheus.with_file_name("promtool")).args([verb, "rules"]).args(files))?;
+        process::succeeds(Command::new(&promtool).args([verb, "rules"]).args(files))?;
     }
     Ok(0)
 }
