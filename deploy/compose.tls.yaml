@@ -6,7 +6,6 @@
 #
 # Use this only for development, because the key of the certificate authority is stored beside the certificates. Metrics
 # and etcd stay unencrypted within the compose network. compose.yaml therefore still sets --insecure-listen.
-version: "3.9"
 
 x-encrypted: &encrypted
   depends_on:

@@ -7,7 +7,7 @@
 # The routers are at 127.0.0.1:7400 and 7410, Prometheus at 127.0.0.1:9090, Grafana at 127.0.0.1:3000. Ports are
 # published only on loopback, because nothing is encrypted. Do not store important data here: etcd has only one member.
 # `down --volumes` deletes all data.
-version: "3.9"
+name: fulcrum
 
 x-fulcrum: &fulcrum
   image: ${FULCRUM_IMAGE:-fulcrum:0.1.0}
