@@ -6,8 +6,8 @@
 # BUILDER is the image that compiles the programs. RUNTIME is the base of the final image. RUNTIME
 # needs a C library at least as new as BUILDER's, and a shell, because the chart derives the number
 # of a node from the name of its pod. If the folder prebuilt/ exists, its programs are used and
-# nothing is compiled. BuildKit is not required.
-ARG BUILDER=rust:1-bookworm
+# nothing is compiled. BuildKit is not required. The workflows use the Rust version of BUILDER, too.
+ARG BUILDER=rust:1.95.0-bookworm
 ARG RUNTIME=debian:bookworm-slim
 
 FROM ${BUILDER} AS build

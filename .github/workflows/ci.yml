@@ -28,3 +28,18 @@ jobs:
       - run: cargo xtask workflows
       # This skips `cargo xtask k8s test`, which needs root on Debian 12. The workflow `nightly` installs the chart.
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    env:
+      # Skips the tests that need etcd, which the runner lacks.
+      FULCRUM_ETCD: none
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: cargo build --locked
+      - run: cargo demo
+      - run: cargo test --locked --package fulcrum-cli --package fulcrum-client

@@ -39,7 +39,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        mode: [sync, raft]
+        mode: [sync, raft, paxos, async, leaderless]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -47,12 +47,48 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           tools: kubernetes-client=1.34 kubernetes-helm=4 kubernetes-kind=0.31
-      - run: cargo xtask chaos --release --backend kind --scenario all --runs 3 --mode ${{ matrix.mode }}
+      # deploy/kind/node-image pins Kubernetes. A missed time limit appears in the summary, and does not fail the job.
+      - run: cargo xtask chaos --release --backend kind --scenario all --runs 3 --mode ${{ matrix.mode }} --shared-machine
+      - if: ${{ !cancelled() }}
+        run: cat target/chaos/kind/${{ matrix.mode }}/report.md >>"$GITHUB_STEP_SUMMARY"
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v5
         with:
           name: chaos-${{ matrix.mode }}
           path: target/chaos/kind
+          retention-days: 14
+
+  kind:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: kubernetes-client=1.34 kubernetes-helm=4 kubernetes-kind=0.31
+      - run: deploy/kind/up.sh
+      - run: |
+          target/release/fulcrum keyspace create shop
+          target/release/fulcrum put shop tea 10
+          curl --fail --output /dev/null http://127.0.0.1:7480
+
+  dashboards:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      # The runner has docker, Node.js and Chrome. The command downloads etcd and Prometheus.
+      - run: cargo xtask dashboards check --grafana
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v5
+        with:
+          name: dashboards
+          path: target/observe/pictures
           retention-days: 14
 
   cost:

@@ -1,5 +1,5 @@
 name: Set up the tools
-description: Installs the Rust version of Cargo.toml, and puts programs from conda-forge on the PATH
+description: Installs the Rust version of deploy/Dockerfile, and puts programs from conda-forge on the PATH
 inputs:
   tools:
     description: Packages of conda-forge, separated by spaces
@@ -9,7 +9,7 @@ runs:
   steps:
     - shell: bash
       run: |
-        version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+        version=$(sed -n 's/^ARG BUILDER=rust:\(.*\)-.*/\1/p' deploy/Dockerfile)
         rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
         rustup default "$version"
     - if: inputs.tools != ''
