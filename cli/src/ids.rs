@@ -1,11 +1,17 @@
-//! Parses the ids of groups and nodes in arguments.
+//! Parses and prints the names of groups and nodes.
 
 use crate::exit::CliError;
+use crate::render::words;
 use fulcrum_types::{GroupId, NodeId};
 
-/// Parses a group, with or without its letter: `g3` or `3`.
+/// Parses a group, with or without its letter: `g3` or `3`. The router finds the id that belongs to a number.
 pub(crate) fn group_id(text: &str) -> Result<GroupId, CliError> {
     number(text, 'g', "group").map(GroupId)
+}
+
+/// Returns the names of groups, separated by spaces.
+pub(crate) fn group_names(ids: &[u64]) -> String {
+    words(ids.iter().copied().map(GroupId))
 }
 
 /// Parses a node, with or without its letter: `n3` or `3`.

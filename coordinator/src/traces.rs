@@ -87,7 +87,7 @@ impl Traces {
         };
         let mut span = trace::follow(SpanSide::Client, operation.name(), asked_by);
         span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
-        span.set("fulcrum.group", to.group.0);
+        span.set("fulcrum.group", to.group.number());
         span
     }
 

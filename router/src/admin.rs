@@ -127,6 +127,13 @@ impl AdminService {
         call.await.map(Response::into_inner).map_err(|status| status.message().to_owned())
     }
 
+    /// Returns the id of the group that an operator has named by its id or number. An unknown group stays as it is.
+    fn group_id(&self, given: u64) -> u64 {
+        let given = GroupId(given);
+        let current = self.dispatch.table.view().map.group_named(given);
+        current.or_else(|| self.losses.group_named(given)).unwrap_or(given).0
+    }
+
     /// Returns the last known primary of a group.
     fn leader(&self, group: GroupId) -> Result<(Arc<RoutingView>, Primary), Status> {
         let view = self.dispatch.table.view();
@@ -438,7 +445,8 @@ impl v1::admin_server::Admin for AdminService {
 
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
         let until = until(&request, self.default_deadline);
-        let command = *request.get_ref();
+        let mut command = *request.get_ref();
+        command.group = self.group_id(command.group);
         let call = AuditedCall::by(&request, Verb::Promote, json!(command))?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
         self.audit.perform(call, permitted, self.hand_over(command, until)).await
@@ -520,7 +528,8 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::ForceStartRequest>,
     ) -> Result<Response<v1::ForceStartResponse>, Status> {
         let until = until(&request, self.default_deadline);
-        let command = *request.get_ref();
+        let mut command = *request.get_ref();
+        command.group = self.group_id(command.group);
         let call = AuditedCall::by(&request, Verb::ForceStart, json!(command))?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
         self.audit.perform(call, permitted, self.start_from(command, until)).await

@@ -276,7 +276,7 @@ impl RoutedRequest {
             span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
             span.set("db.operation.name", self.name);
             span.set("fulcrum.keyspace", self.keyspace.name.clone());
-            span.set("fulcrum.group", self.group.0);
+            span.set("fulcrum.group", self.group.number());
             span.set("fulcrum.first_node", node.0);
             span.set("fulcrum.attempts", u64::from(attempts));
         }
@@ -517,7 +517,7 @@ impl Dispatch {
             let (replica, at) = violation.by.unzip();
             tracing::error!(
                 keyspace = request.keyspace.name,
-                group = request.group.0,
+                group = %request.group,
                 replica = replica.map(|node| node.0),
                 epoch = at.map(|at| at.epoch.0),
                 index = at.map(|at| at.index.0),

@@ -35,6 +35,11 @@ impl LossLedger {
         unite(self.copies.lock().entry(group).or_default(), losses);
     }
 
+    /// Returns the id of a group with losses that has `given` as its id or number. A scale may have removed the group.
+    pub(crate) fn group_named(&self, given: GroupId) -> Option<GroupId> {
+        self.copies.lock().keys().copied().find(|group| group.is_named_by(given))
+    }
+
     /// Copies what the nodes have reported about groups with a loss.
     pub(crate) fn learn<'a>(&self, map: &ClusterMap, answers: impl Iterator<Item = &'a CertificatesResponse> + Clone) {
         let parts = || answers.clone().flat_map(|answer| &answer.parts);

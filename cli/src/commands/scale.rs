@@ -7,7 +7,7 @@ use crate::render::{Paint, Table, bytes, count, keyspace_json, latency, number_o
 use crate::stop_signals::StopSignals;
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, MoveInfo, ScaleInfo, ScaleReport};
-use fulcrum_types::{MoveId, RequestError};
+use fulcrum_types::{GroupId, MoveId, RequestError};
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -144,8 +144,8 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
             table.row([
                 report.keyspace.clone(),
                 one.id.map_or("-".to_owned(), |id| MoveId(id).to_string()),
-                format!("g{}", one.from),
-                format!("g{}", one.to),
+                GroupId(one.from).to_string(),
+                GroupId(one.to).to_string(),
                 format!("{}/{}", one.slots_moved, one.slots),
                 one.driver.map_or("-".to_owned(), |node| format!("n{node}")),
                 state(one),
@@ -183,7 +183,7 @@ fn progress(report: &ScaleReport) -> String {
         line += &format!(", about {} left", whole_time(left_ms / 1000 + 1));
     }
     if let Some(current) = report.moves.first() {
-        line += &format!("; g{} to g{}: {}", current.from, current.to, state(current));
+        line += &format!("; {} to {}: {}", GroupId(current.from), GroupId(current.to), state(current));
     }
     line
 }

@@ -4,12 +4,13 @@ use super::{hot_slots, node, scale, upgrade};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
+use crate::ids::group_names;
 use crate::render::{Paint, Table, bytes, count, latency, names, number_of, percent};
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
 use fulcrum_client::v1::{self, Role};
 use fulcrum_client::{ClusterStatus, GroupStatus, NodeStatus, ReplicaStatus};
-use fulcrum_types::{DataSize, Mode};
+use fulcrum_types::{DataSize, GroupId, Mode};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -166,10 +167,12 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
     };
     let mut lines = Vec::new();
     if !placement.under_replicated.is_empty() {
-        let short = names('g', &placement.under_replicated);
+        let short = group_names(&placement.under_replicated);
         lines.push(paint.yellow(&format!("under-replicated: {short}")));
     }
-    lines.extend(placement.rebuilds.iter().map(|one| format!("g{} is being rebuilt on n{}", one.group, one.node)));
+    lines.extend(
+        placement.rebuilds.iter().map(|one| format!("{} is being rebuilt on n{}", GroupId(one.group), one.node)),
+    );
     lines.extend(placement.draining.iter().map(node::progress));
     if placement.zones > 0 && placement.zones < placement.wanted {
         let (zones, wanted) =
@@ -177,13 +180,13 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
         lines.push(format!("only {zones} for {wanted}: some replicas of a group share a zone"));
     }
     if !placement.sharing_machine.is_empty() {
-        lines.push(paint.red(&format!("replicas share a machine: {}", names('g', &placement.sharing_machine))));
+        lines.push(paint.red(&format!("replicas share a machine: {}", group_names(&placement.sharing_machine))));
     }
     if !placement.narrow.is_empty() {
-        lines.push(format!("could use more zones: {}", names('g', &placement.narrow)));
+        lines.push(format!("could use more zones: {}", group_names(&placement.narrow)));
     }
     if !placement.outside_primary_zone.is_empty() {
-        let outside = names('g', &placement.outside_primary_zone);
+        let outside = group_names(&placement.outside_primary_zone);
         lines.push(paint.yellow(&format!("primary outside its primary_zone: {outside}")));
     }
     if placement.acting.is_none() {
@@ -203,7 +206,7 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
         // A leaderless group has no epoch, primary or log.
         let if_ordered = |text: String| if group.is_leaderless() { "-".to_owned() } else { text };
         table.row([
-            format!("g{}", group.id),
+            GroupId(group.id).to_string(),
             group.keyspace.clone(),
             mode(group.mode).map_or("?", Mode::name).to_owned(),
             group.slots.to_string(),

@@ -3,7 +3,8 @@
 use crate::args::UpgradeCommand;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFailChange;
-use crate::render::{Paint, names};
+use crate::ids::group_names;
+use crate::render::Paint;
 use fulcrum_client::v1::FinalizeUpgradeResponse;
 use fulcrum_client::{ClusterStatus, GroupStatus};
 use fulcrum_types::Release;
@@ -45,7 +46,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
     let lags = |group: &&GroupStatus| group.replicas.iter().filter_map(|one| one.cluster_version).any(|at| at < active);
     let lagging: Vec<u64> = status.groups.iter().filter(lags).map(|group| group.id).collect();
     if !lagging.is_empty() {
-        lines.push(paint.yellow(&format!("not yet in version {active}: {}", names('g', &lagging))));
+        lines.push(paint.yellow(&format!("not yet in version {active}: {}", group_names(&lagging))));
     }
     lines.join("\n") + "\n"
 }

@@ -244,8 +244,8 @@ pub struct ClusterMap {
     /// The id of the next group. Ids are never reused.
     next_group: GroupId,
     /// The groups that were removed cleanly. A removal is clean if all participants had already resolved every
-    /// transaction that the group committed. Each map entry is a range of consecutive group ids: the first id and the
-    /// number of ids.
+    /// transaction that the group committed. Each map entry is a range of groups with consecutive numbers and one
+    /// suffix: the first id and the number of groups.
     drained: BTreeMap<GroupId, u64>,
     /// The keyspaces that are missing from `keyspaces` because they cannot be decoded.
     #[serde(skip)]
@@ -464,10 +464,16 @@ impl ClusterMap {
         true
     }
 
-    /// Skips `gap` ids in both the keyspace id sequence and the group id sequence.
-    pub fn skip_ids(&mut self, gap: u32) {
-        self.next_keyspace = KeyspaceId(self.next_keyspace.0 + u64::from(gap));
-        self.next_group = GroupId(self.next_group.0 + u64::from(gap));
+    /// Makes the ids of the next keyspace and groups depend on `random`. Groups keep their consecutive numbers.
+    pub fn randomize_ids(&mut self, random: u32) {
+        self.next_keyspace = KeyspaceId(self.next_keyspace.0 + u64::from(random));
+        self.next_group = self.next_group.with_suffix(random.into());
+    }
+
+    /// Returns the id of the group that has `given` as its id or number.
+    #[must_use]
+    pub fn group_named(&self, given: GroupId) -> Option<GroupId> {
+        self.groups.keys().copied().find(|group| group.is_named_by(given))
     }
 
     /// Adds a keyspace: allocates unused ids, assigns slots and places replicas.
@@ -520,7 +526,7 @@ impl ClusterMap {
         unfit: &Unfit,
     ) -> Result<Vec<GroupId>, MapError> {
         let (replication_factor, primary_zone) = (options.replication_factor, options.primary_zone.as_deref());
-        let groups: Vec<GroupId> = (self.next_group.0..).take(count).map(GroupId).collect();
+        let groups: Vec<GroupId> = (0..count as u64).map(|at| self.next_group.advanced_by(at)).collect();
         let mut loads = self.loads(unfit);
         let nodes = self.machines_without(&unfit.drained);
         let too_few = || MapError::TooFewNodes { replication_factor, nodes };
@@ -529,7 +535,7 @@ impl ClusterMap {
             let replicas = place(*group, replication_factor as usize, primary_zone, &mut loads).ok_or_else(too_few)?;
             placed.push((*group, ShardGroup { keyspace, replicas }));
         }
-        self.next_group = GroupId(self.next_group.0 + count as u64);
+        self.next_group = self.next_group.advanced_by(count as u64);
         self.groups.extend(placed);
         Ok(groups)
     }

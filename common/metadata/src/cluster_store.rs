@@ -232,7 +232,7 @@ impl ClusterStore {
     pub async fn create_keyspace_at(&self, name: &str, options: KeyspaceOptions, now_ms: u64) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-            map.skip_ids(self.id_gap());
+            self.randomize_ids(map);
             let unfit = map.unfit(&live, &drained);
             let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
             map.continue_versions(id, now_ms);

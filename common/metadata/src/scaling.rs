@@ -8,12 +8,12 @@ use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
 use std::sync::Arc;
 
 impl ClusterStore {
-    /// Returns a random number of ids to skip before new groups get theirs. Otherwise, a store restored from a snapshot
-    /// could reuse the id of a group that was created after the snapshot. That would be unsafe, because replicas store
-    /// their data under the group id.
-    pub(super) fn id_gap(&self) -> u32 {
-        let gap = u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX);
-        if self.metadata.can_roll_back() { gap } else { 0 }
+    /// Gives the next groups random ids. Otherwise, a store restored from a snapshot could reuse the id of a group that
+    /// was created after the snapshot. That would be unsafe, because replicas store their data under the group id.
+    pub(super) fn randomize_ids(&self, map: &mut ClusterMap) {
+        if self.metadata.can_roll_back() {
+            map.randomize_ids(u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX));
+        }
     }
 
     /// Returns the operation that stores the configuration of a new group.
@@ -34,7 +34,7 @@ impl ClusterStore {
     ) -> Result<Arc<ClusterMap>, StoreError> {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-            map.skip_ids(self.id_gap());
+            self.randomize_ids(map);
             let request = ScaleRequest { groups, unfit: map.unfit(&live, &drained), traffic: traffic.clone(), now_ms };
             let id = id_of(map, name)?;
             let added = map.begin_scale(id, &request)?;

@@ -5,6 +5,15 @@ use std::fmt;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $short:literal) => {
+        id!($(#[$doc])* $name);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!($short, "{}"), self.0)
+            }
+        }
+    };
+    ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub struct $name(pub u64);
@@ -24,12 +33,6 @@ macro_rules! id {
             }
         }
 
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!($short, "{}"), self.0)
-            }
-        }
-
         impl From<u64> for $name {
             fn from(value: u64) -> Self {
                 Self(value)
@@ -44,7 +47,10 @@ id!(
 );
 id!(
     /// A shard group: the replicas that hold a set of slots of one keyspace.
-    GroupId, "g"
+    ///
+    /// Groups are numbered from 1, and their name has that number: `g3`. With etcd, the id is the number followed by 9
+    /// random digits, because a restored etcd assigns numbers again. Otherwise, the id is the number.
+    GroupId
 );
 id!(
     /// A keyspace. Never reused, even after the keyspace is dropped.
@@ -62,6 +68,45 @@ id!(
     /// Version of a group's configuration. In `sync` and `async`, it is a revision of the metadata store.
     ConfigVersion, "v"
 );
+
+impl GroupId {
+    /// The random suffix of an id is below this. The ids of 9 million groups stay below 2^53, as JavaScript requires.
+    const SUFFIXES: u64 = 1_000_000_000;
+
+    /// Returns the number in the group's name.
+    #[must_use]
+    pub const fn number(self) -> u64 {
+        self.0 / self.step()
+    }
+
+    /// Returns an id with the same number, and a suffix taken from `random`.
+    #[must_use]
+    pub const fn with_suffix(self, random: u64) -> Self {
+        Self(self.number() * Self::SUFFIXES + random % Self::SUFFIXES)
+    }
+
+    /// Returns the id with the same suffix, and a number that is higher by `count`.
+    #[must_use]
+    pub const fn advanced_by(self, count: u64) -> Self {
+        Self(self.0.saturating_add(count.saturating_mul(self.step())))
+    }
+
+    /// Returns whether `given` is the id or the number of this group.
+    #[must_use]
+    pub const fn is_named_by(self, given: Self) -> bool {
+        self.0 == given.0 || self.number() == given.0
+    }
+
+    const fn step(self) -> u64 {
+        if self.0 < Self::SUFFIXES { 1 } else { Self::SUFFIXES }
+    }
+}
+
+impl fmt::Display for GroupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "g{}", self.number())
+    }
+}
 
 /// Groups in `raft` or `paxos` mode assign versions from `1 << 36` upward, and the metadata store assigns lower
 /// versions. This leaves room for 6.8e10 revisions of the store, and for 2.7e8 epochs of a group.

@@ -21,7 +21,8 @@ type Version = internal::CertificatesVersionResponse;
 impl AdminService {
     /// Returns the certificates of all keyspaces, and the nodes that did not answer.
     pub(super) async fn loss_report(&self, request: v1::FailoverReportRequest) -> v1::FailoverReportResponse {
-        let ask = internal::CertificatesRequest { group: request.group, with_entries: request.with_entries };
+        let group = self.group_id(request.group);
+        let ask = internal::CertificatesRequest { group, with_entries: request.with_entries };
         let view = &self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|&node| async move {
             let answer = async { self.client(view, node).ok()?.certificates(timed(ask)).await.ok() };
@@ -36,7 +37,7 @@ impl AdminService {
         }
         self.losses.learn(&view.map, answers.iter());
         self.synchronize_losses(view, REPORT_WAIT).await;
-        let only = (request.group != 0).then_some(GroupId(request.group));
+        let only = (group != 0).then_some(GroupId(group));
         v1::FailoverReportResponse { certificates: self.losses.certificates(&view.map, only, answers), unreachable }
     }
 

@@ -29,7 +29,7 @@ const GROUPS_PER_TICK: usize = 16;
 /// Whether tick number `tick` should check `group` for due expiries. `groups` is the number of groups on this node.
 pub(super) fn has_turn(tick: u64, group: GroupId, groups: usize) -> bool {
     let turns = groups.div_ceil(GROUPS_PER_TICK).max(1) as u64;
-    tick.wrapping_add(group.0).is_multiple_of(turns)
+    tick.wrapping_add(group.number()).is_multiple_of(turns)
 }
 
 /// Schedules the primary's next check for due expiries.

@@ -72,7 +72,7 @@ impl LeaderlessMetrics {
         self.garbage_collection_blocked_seconds.reset();
         for replica in statuses {
             let Some(status) = &replica.leaderless else { continue };
-            let labels = [replica.name.as_str(), &replica.group.0.to_string()];
+            let labels = [replica.name.as_str(), &replica.group.number().to_string()];
             let set = |series: &IntGaugeVec, value: u64| series.with_label_values(&labels).set(gauge(value));
             set(&self.leaderless_ready, u64::from(status.ready));
             set(&self.leaderless_accepts_writes, u64::from(status.accepts_writes));

@@ -70,7 +70,7 @@ impl NodeMetrics {
             ..
         } in statuses
         {
-            let group = group.0.to_string();
+            let group = group.number().to_string();
             let labels = [keyspace.as_str(), &group];
             self.replicas.with_label_values(&[keyspace.as_str(), status.role.name()]).inc();
             // Alerts expect a primary for each group that has an epoch.

@@ -53,7 +53,7 @@ impl Entries {
             let mut piece = Piece::part_of(entry.sent_by, "append", entry.received, now);
             piece.kind = SpanSide::Server;
             piece.attributes = vec![
-                ("fulcrum.group", group.0.into()),
+                ("fulcrum.group", group.number().into()),
                 ("fulcrum.epoch", entry.epoch.0.into()),
                 ("fulcrum.index", index.0.into()),
                 ("fulcrum.role", "backup".into()),

@@ -251,7 +251,7 @@ impl Followed {
             ("db.system.name", "fulcrum".into()),
             ("db.operation.name", self.name.into()),
             ("fulcrum.keyspace", keyspace.to_owned().into()),
-            ("fulcrum.group", self.group.0.into()),
+            ("fulcrum.group", self.group.number().into()),
         ];
         if self.again > 0 {
             attributes.push(("fulcrum.lock_waits", self.again.into()));

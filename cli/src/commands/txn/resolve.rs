@@ -24,14 +24,14 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
     }
     let client = context.client().await?;
     let home = match (pending_home(&client, args.id).await?, named) {
-        (HomeGroup::At(home), Some(named)) if home != named => {
+        (HomeGroup::At(home), Some(named)) if !home.is_named_by(named) => {
             let why = format!("its home group is {home}, not {named}; a decision in another group has no effect");
             return Err(CliError::usage(format!("transaction {} was not changed", args.id), why));
         }
         (HomeGroup::At(home), _) => home,
         (HomeGroup::Unknown(_), Some(named)) => match decided(&client, args.id).await {
             Some(outcome) => return show(context, &outcome),
-            None => named,
+            None => id_of(&client, named).await?,
         },
         (HomeGroup::Unknown(why), None) => return Err(why),
     };
@@ -49,6 +49,13 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
         (true, TransactionOutcome::Committed(_)) => show(context, &outcome).map(|_| Exit::Ok),
         _ => show(context, &outcome),
     }
+}
+
+/// Returns the id of the group that the user has named. An unknown group stays as it is, and the router rejects it.
+async fn id_of(client: &Client, named: GroupId) -> Result<GroupId, CliError> {
+    let keyspaces = client.admin().list_keyspaces().await.or_fail("cannot read the keyspaces")?;
+    let mut groups = keyspaces.into_iter().flat_map(|keyspace| [keyspace.groups, keyspace.retired].concat());
+    Ok(groups.find(|group| group.is_named_by(named)).unwrap_or(named))
 }
 
 fn show(context: &Context, outcome: &TransactionOutcome) -> CommandResult {

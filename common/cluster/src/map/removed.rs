@@ -84,13 +84,16 @@ impl ClusterMap {
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
         let run = self.drained.range(..=group).next_back();
-        run.is_some_and(|(first, length)| group.0 - first.0 < *length)
+        run.is_some_and(|(first, length)| {
+            let offset = group.number().saturating_sub(first.number());
+            offset < *length && first.advanced_by(offset) == group
+        })
     }
 
     /// Records that a scale has emptied and removed a group.
     pub fn note_drained(&mut self, group: GroupId) {
         match self.drained.range_mut(..group).next_back() {
-            Some((first, length)) if first.0 + *length == group.0 => *length += 1,
+            Some((first, length)) if first.advanced_by(*length) == group => *length += 1,
             _ => {
                 // A forgotten group counts as removed by force, which is safe.
                 if self.drained.len() >= DRAINED_MAX {

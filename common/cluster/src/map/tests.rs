@@ -34,6 +34,29 @@ fn another_replica_of_a_leaderless_group_ends_the_seal_and_repeats_the_move() {
 }
 
 #[test]
+fn a_restored_map_reuses_the_names_of_groups_but_not_their_ids() {
+    let create = |map: &mut ClusterMap, name, random| {
+        map.randomize_ids(random);
+        let id = map.add_keyspace(name, KeyspaceOptions { groups: 2, ..KeyspaceOptions::default() }).unwrap();
+        map.groups_of(id).collect::<Vec<_>>()
+    };
+    let mut map = map(3);
+    create(&mut map, "a", u32::MAX);
+    let lost = create(&mut map.clone(), "b", 8);
+    let groups = create(&mut map, "b", 7);
+    assert!(map.groups().keys().map(GroupId::to_string).eq(["g1", "g2", "g3", "g4"]));
+    assert_eq!(lost[0].to_string(), "g3");
+    assert_eq!(map.group_named(GroupId(3)), Some(groups[0]));
+    assert_eq!(map.group_named(groups[1]), Some(groups[1]));
+    assert!(lost.iter().all(|group| map.group_named(*group).is_none()));
+
+    groups.iter().for_each(|group| map.note_drained(*group));
+    assert_eq!(map.drained.len(), 1);
+    assert!(groups.iter().all(|group| map.is_drained(*group)));
+    assert!(!map.is_drained(lost[0]) && !map.is_drained(groups[1].advanced_by(1)));
+}
+
+#[test]
 fn every_key_of_a_new_keyspace_has_a_group() {
     let mut map = map(5);
     let id = map.add_keyspace("users", KeyspaceOptions::default()).unwrap();

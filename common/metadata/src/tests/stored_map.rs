@@ -41,7 +41,8 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
         let part = put_part(&store.map_keys, &alone, &keyspace).unwrap();
         metadata.txn(vec![], vec![part]).await.unwrap();
     }
-    map.skip_ids(keyspaces as u32 * each);
+    // The next ids then lie above those of the loop.
+    map.randomize_ids(keyspaces as u32 * each);
     let head = put_head(&store.map_keys, &map).unwrap();
     metadata.txn(vec![], vec![head]).await.unwrap();
 }

@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { card, el } from "./dom.js";
 import { shortened } from "./expand.js";
-import { ago, duration, hue, number, plural, printable } from "./format.js";
+import { ago, duration, groupName, hue, number, plural, printable } from "./format.js";
 import { change } from "./view.js";
 
 const PHASES = [
@@ -51,7 +51,7 @@ function failover(record, now) {
     el(
       "div.phases",
       null,
-      el("span", null, `n${to} became the primary of g${group}, in epoch ${epoch}`),
+      el("span", null, `n${to} became the primary of ${groupName(group)}, in epoch ${epoch}`),
       phases.map(([name, ms]) => el("span", null, `${name} ${duration(ms)}`)),
     ),
   );
@@ -99,7 +99,7 @@ function certificate(record, { time_ms, cluster }) {
       el("span", { class: lost > 0 && "bad" }, verdict),
       at_ms !== null && el("time", null, ago(time_ms - at_ms)),
     ),
-    el("p.note", null, `Failover of g${group} from epoch ${old_epoch} to ${new_epoch}. `, remark),
+    el("p.note", null, `Failover of ${groupName(group)} from epoch ${old_epoch} to ${new_epoch}. `, remark),
     record.closed && el("p.note", null, "An operator has replayed or dismissed these writes."),
     cluster.values && lost + unacknowledged > 0 && entries(record),
     command && el("code.command", null, command),

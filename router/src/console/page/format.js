@@ -8,6 +8,8 @@ export const number = (value) => integers.format(value);
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 export const sum = (items, of) => items.reduce((total, item) => total + (of(item) ?? 0), 0);
 export const nodeNames = (ids) => list(ids.toSorted((a, b) => a - b).map((id) => `n${id}`));
+/** With etcd, the id of a group is its number followed by 9 random digits. */
+export const groupName = (id) => `g${id < 1e9 ? id : Math.floor(id / 1e9)}`;
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 /** "a, b and c". */

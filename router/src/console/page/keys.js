@@ -2,7 +2,7 @@
 
 import { get, post } from "./api.js";
 import { card, el, select } from "./dom.js";
-import { duration, nodeNames, number, plural, printable, size } from "./format.js";
+import { duration, groupName, nodeNames, number, plural, printable, size } from "./format.js";
 import { change } from "./view.js";
 
 const PAGE_SIZE = 8;
@@ -199,7 +199,7 @@ function receiptLines(receipt, value, written) {
       ["level asked", receipt.asked],
       ["level achieved", receipt.achieved],
       ["served by", `n${receipt.replica}, ${receipt.role}`],
-      ["group", quorum ? `g${receipt.group}` : `g${receipt.group}, epoch ${receipt.epoch}`],
+      ["group", quorum ? groupName(receipt.group) : `${groupName(receipt.group)}, epoch ${receipt.epoch}`],
       ["log position", !quorum && number(receipt.index)],
       ["quorum", quorum && `${quorum.required}, answered by ${nodeNames(receipt.acknowledged_by)}`],
       ["siblings", quorum?.siblings > 1 && `${quorum.siblings} concurrent values`],

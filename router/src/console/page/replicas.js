@@ -2,7 +2,7 @@
 
 import { card, el, icon } from "./dom.js";
 import { controlNames, nodeControls } from "./faults.js";
-import { age, hue, keyspaceLabel, nodeNames, number, plural, sum, writesWaitFor } from "./format.js";
+import { age, groupName, hue, keyspaceLabel, nodeNames, number, plural, sum, writesWaitFor } from "./format.js";
 import { change, view } from "./view.js";
 
 /** With more groups, cells are squares without text. */
@@ -73,9 +73,6 @@ function empty(summarised) {
   return ["No keyspace exists yet. Create one with ", el("code.command", null, "fulcrum keyspace create NAME")];
 }
 
-/** The heading of a column. Outside `fulcrum dev` and the lab, ids have up to 10 digits and differ at their end. */
-const shortName = (id) => (id < 1000 ? `g${id}` : `…${String(id).slice(-3)}`);
-
 function hasProblem({ writable, replicas, in_sync }) {
   return !writable || replicas.some(({ reachable, silent, node }) => !reachable || silent || !in_sync.includes(node));
 }
@@ -131,7 +128,7 @@ function table(state, columns, fullLength, chosen, locked, room) {
     el(
       "span.name",
       { role: "columnheader", class: !group.writable && "bad" },
-      el("span", { title: `g${group.id}` }, shortName(group.id)),
+      el("span", null, groupName(group.id)),
     );
   const cells = (node) => (set) => set.groups.map((group) => cell(group, node.id, group.id === chosen));
   return el(
@@ -188,7 +185,7 @@ function cell(group, node, chosen) {
   const attributes = {
     role: "cell",
     class: chosen ? `${look} chosen` : look,
-    title: `g${group.id} on n${node}: ${meaning ?? text}`,
+    title: `${groupName(group.id)} on n${node}: ${meaning ?? text}`,
     "data-group": group.id,
     "data-brief": brief,
     onclick: () => change({ group: group.id }),
@@ -266,7 +263,7 @@ function detail(group, step) {
     el(
       "p",
       { id: "detail" },
-      el("b", null, `Group g${group.id}`),
+      el("b", null, `Group ${groupName(group.id)}`),
       ` of ${group.keyspace}: `,
       sentences.filter(Boolean).join(" "),
     ),

@@ -2,7 +2,20 @@
 
 import { card, el } from "./dom.js";
 import { shortened } from "./expand.js";
-import { age, duration, hue, keyspaceLabel, limit, list, number, percent, plural, sentence, size } from "./format.js";
+import {
+  age,
+  duration,
+  groupName,
+  hue,
+  keyspaceLabel,
+  limit,
+  list,
+  number,
+  percent,
+  plural,
+  sentence,
+  size,
+} from "./format.js";
 
 const PROMISES = {
   linearizable: "see every write",
@@ -84,9 +97,9 @@ export function inDoubt(state) {
   const [transactions, more] = shortened("in-doubt", state.in_doubt, 4);
   const entry = ({ id, group, keyspace, home, participants, age_ms, locked_keys }) => {
     const sentences = [
-      `g${group} of ${keyspace} locks ${plural(locked_keys, "key")}.`,
-      home !== null && `Home group: g${home}.`,
-      participants.length > 0 && `Participants: ${list(participants.map((participant) => `g${participant}`))}.`,
+      `${groupName(group)} of ${keyspace} locks ${plural(locked_keys, "key")}.`,
+      home !== null && `Home group: ${groupName(home)}.`,
+      participants.length > 0 && `Participants: ${list(participants.map(groupName))}.`,
     ];
     return el(
       "li",

@@ -1,7 +1,7 @@
 // The chart of acknowledged requests with faults and pauses, and the slider that moves the page to a past moment.
 
 import { card, el, segments } from "./dom.js";
-import { age, hue, list, number, plural, sum } from "./format.js";
+import { age, groupName, hue, list, number, plural, sum } from "./format.js";
 import { HISTORY_MS } from "./history.js";
 import { change, view } from "./view.js";
 
@@ -196,7 +196,7 @@ function pauses(name, samples, { failovers, certificates }) {
     // A failover is measured exactly. The polls add up to one interval, so they count only if they show much more.
     const longest = Math.max(0, ...ended.map((failover) => failover.pause_ms));
     const ms = ended.length && to - from < longest + 1000 ? longest : to - from;
-    const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map((id) => `g${id}`));
+    const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map(groupName));
     const seconds = `${(ms / 1000).toFixed(1)} s`;
     const texts = [
       `${subject} paused ${seconds}${loss}${loss && " in this failover"}`,

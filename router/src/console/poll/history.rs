@@ -84,7 +84,7 @@ impl History {
                     at_ms: failover.map(|(at_ms, _)| *at_ms),
                     waits_for: unreported.and_then(|(_, failover)| old_primary(failover)),
                     command: (wire.acknowledged_lost > 0 && !wire.closed)
-                        .then(|| format!("fulcrum failover replay g{}", wire.group)),
+                        .then(|| format!("fulcrum failover replay {}", GroupId(wire.group))),
                 }
             })
             .collect();

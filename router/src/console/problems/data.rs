@@ -4,6 +4,7 @@ use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
 use crate::console::model::Certificate;
 use crate::console::view::View;
+use fulcrum_types::GroupId;
 use std::collections::BTreeSet;
 
 /// How long a failover whose loss is unknown stays a problem, unless its old primary is down.
@@ -38,7 +39,7 @@ fn lost(certificates: &[&Certificate]) -> Option<Problem> {
         "Reads no longer return the lost data. The command writes it again, except to keys that have changed since.";
     let problem = Problem::new("acknowledged-writes-lost", Critical, what, effect);
     let problem = about(problem, certificates);
-    let groups: Vec<String> = problem.groups.iter().map(|group| format!("g{group}")).collect();
+    let groups: Vec<String> = problem.groups.iter().map(|group| GroupId(*group).to_string()).collect();
     Some(problem.command(format!("fulcrum failover replay {}", groups.join(" "))))
 }
 

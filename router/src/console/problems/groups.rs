@@ -5,6 +5,7 @@ use super::{Problem, counted, names};
 use crate::console::model::{Group, GroupState, Keyspace};
 use crate::console::view::View;
 use fulcrum_api::wire::v1::Mode;
+use fulcrum_types::GroupId;
 
 /// Lag from which a replica counts as behind.
 const LAG_MS: u64 = 5_000;
@@ -22,7 +23,7 @@ fn matching<'a>(view: &View<'a>, matches: impl Fn(&Group) -> bool) -> Option<Vec
 }
 
 fn group_names(groups: &[&Group]) -> String {
-    names('g', groups.iter().map(|group| group.id))
+    names('g', groups.iter().map(|group| GroupId(group.id).number()))
 }
 
 /// "g1 has" or "g1 and g2 have".

@@ -28,6 +28,7 @@ async fn a_cluster_of_processes_survives_failures_and_restarts() {
     let Some(mut world) = World::new() else { return };
     starts_without_etcd_and_waits_for_it(&mut world).await;
     stores_and_returns_values(&world).await;
+    finds_a_group_with_a_random_id_by_its_name(&world);
     survives_the_loss_of_a_primary(&mut world).await;
     does_not_need_etcd_to_serve(&mut world).await;
     survives_the_loss_of_a_coordinator(&world).await;
@@ -74,6 +75,15 @@ async fn stores_and_returns_values(world: &World) {
     assert_eq!((&budget["first_ms"], &budget["longest_ms"]), (&2_000.into(), &30_000.into()));
     let got = world.ok(&["get", "users", "alice"]);
     assert_eq!((&got["value"], &got["receipt"]["achieved"]), (&"1".into(), &"linearizable".into()));
+}
+
+fn finds_a_group_with_a_random_id_by_its_name(world: &World) {
+    let group = world.group();
+    assert_ne!(group["id"], 1);
+    // The node is the primary already, so the commands change nothing.
+    for name in ["g1", &group["id"].to_string()] {
+        world.ok(&["failover", "promote", name, &group["primary"].to_string()]);
+    }
 }
 
 async fn survives_the_loss_of_a_primary(world: &mut World) {

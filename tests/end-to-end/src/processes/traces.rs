@@ -201,7 +201,7 @@ async fn a_put(client: &Client, collector: &Collector) -> u128 {
         ("fulcrum.keyspace", "orders".to_owned()),
         ("fulcrum.epoch", receipt.epoch.0.to_string()),
         ("fulcrum.index", receipt.index.0.to_string()),
-        ("fulcrum.group", receipt.group.0.to_string()),
+        ("fulcrum.group", receipt.group.number().to_string()),
         ("fulcrum.outcome", "ok".to_owned()),
     ] {
         assert_eq!(write.attribute(name), Some(value), "{name}");

@@ -133,7 +133,7 @@ async fn supervise(processes: &mut Processes, request: ScaleRequest, begun: Inst
             // Every third kill hits the destination.
             let group = if kills % 3 == 2 { current.to } else { current.from };
             if let Some(node) = victim(&groups, group) {
-                eprintln!("  killing {node}, the primary of g{group}");
+                eprintln!("  killing {node}, the primary of {}", fulcrum_types::GroupId(group));
                 processes.kill_and_restart(node)?;
                 kills += 1;
                 next_kill = request.kill_every.map(|every| now + every);
