@@ -7,6 +7,7 @@ mod backup;
 mod cert;
 mod cluster;
 mod files;
+mod hints;
 mod keys;
 mod lab;
 mod placement;
@@ -29,8 +30,7 @@ pub use txn::*;
 
 use crate::exit::EXIT_CODES;
 use crate::value::Encoding;
-use clap::error::{ContextKind, ContextValue};
-use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use fulcrum_api::config::duration;
 use fulcrum_types::Level;
@@ -48,18 +48,9 @@ pub(crate) fn positive(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a command line. If it has a command of another store, such as `set`, the error names Fulcrum's command.
+/// Parses a command line. The error for a common mistake has a hint.
 pub fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(words).map_err(|mut error| {
-        let lenient = Cli::command().allow_external_subcommands(true).try_get_matches_from(words);
-        let meant = match lenient.as_ref().ok().and_then(|matches| matches.subcommand_name()) {
-            Some("set") => "put",
-            Some("del" | "rm") => "delete",
-            _ => return error,
-        };
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(meant.into()));
-        error
-    })
+    Cli::try_parse_from(words).map_err(|error| hints::explain(error, words))
 }
 
 /// Heading of the global options for tokens and encryption.
@@ -204,6 +195,7 @@ pub struct KeyArgs {
     /// Name of the keyspace
     pub keyspace: String,
     /// The key
+    #[arg(allow_negative_numbers = true)]
     pub key: String,
     /// The key is hexadecimal
     #[arg(long, display_order = LAST)]
@@ -337,6 +329,7 @@ pub enum Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::CommandFactory;
     use fastrand::Rng;
 
     #[test]
@@ -382,17 +375,13 @@ mod tests {
     }
 
     #[test]
-    fn common_mistakes_get_a_useful_answer() {
-        let answer =
-            |line: &str| parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).unwrap_err().to_string();
-        for (line, expected) in [
-            ("fulcrum help put", "Usage: fulcrum put"),
-            ("fulcrum -o json set k x v", "'put'"),
-            ("fulcrum get k x --level bounded:500", "the unit is missing"),
-        ] {
-            assert!(answer(line).contains(expected), "{}", answer(line));
+    fn keys_and_values_can_be_negative_numbers() {
+        let cli = Cli::try_parse_from("fulcrum put shop -1 -5 -v".split(' ')).unwrap();
+        let Command::Put(put) = cli.command else { panic!("expected the command `put`") };
+        assert_eq!((&*put.key.key, &*put.value, cli.global.verbose), ("-1", "-5", 1));
+        for line in ["fulcrum cas k x -0.5 --expect -5", "fulcrum scan k --start -1 --end -9", "fulcrum watch k -1"] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_ok(), "{line}");
         }
-        assert!(!answer("fulcrum keyspace set k").contains("'put'"));
     }
 
     #[test]

@@ -31,6 +31,7 @@ pub struct PutArgs {
     #[command(flatten)]
     pub key: KeyArgs,
     /// The value. `-` reads it from standard input
+    #[arg(allow_negative_numbers = true)]
     pub value: String,
     /// Encoding of the given value
     #[command(flatten)]
@@ -106,6 +107,7 @@ pub struct CasArgs {
     #[command(flatten)]
     pub key: KeyArgs,
     /// The new value. `-` reads it from standard input
+    #[arg(allow_negative_numbers = true)]
     pub value: String,
     /// Encoding of the given values
     #[command(flatten)]
@@ -131,13 +133,13 @@ pub struct CasArgs {
 #[derive(Debug, Args)]
 pub struct RangeArgs {
     /// Only keys with this prefix. With a whole partition key in it, as in `order/{7}/`, one group is enough
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     pub prefix: Option<String>,
     /// First key of the range
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub start: Option<String>,
     /// End of the range (exclusive)
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub end: Option<String>,
 }
 
@@ -207,9 +209,10 @@ pub struct WatchArgs {
     /// Name of the keyspace
     pub keyspace: String,
     /// Watch only this key
+    #[arg(allow_negative_numbers = true)]
     pub key: Option<String>,
     /// Watch only keys with this prefix
-    #[arg(long, conflicts_with = "key")]
+    #[arg(long, conflicts_with = "key", allow_negative_numbers = true)]
     pub prefix: Option<String>,
     /// The key or prefix is hexadecimal
     #[arg(long)]
@@ -244,7 +247,7 @@ pub struct LockArgs {
     #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
     pub ttl: Duration,
     /// Value of the key. In an election, it names the leader for `fulcrum get` and `fulcrum watch`
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     pub value: Option<String>,
     /// Give up after this time. 0s tries once [default: no limit]
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
