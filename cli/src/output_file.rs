@@ -122,7 +122,7 @@ fn target_of(path: &Path) -> io::Result<PathBuf> {
 /// must not be resolved, because the process that opened the file writes at its own file offset.
 fn is_open_file(path: &Path) -> bool {
     let folder = path.parent().and_then(|folder| fs::canonicalize(folder).ok());
-    folder.is_some_and(|folder| folder.starts_with("/proc"))
+    folder.is_some_and(|folder| folder.starts_with("/proc") || folder.starts_with("/dev/fd"))
 }
 
 #[cfg(test)]

@@ -72,6 +72,9 @@ pub struct ShardNodeConfig {
     /// Replaces TCP for connections to shard-nodes. Only a cluster in one process sets it.
     #[serde(skip)]
     pub detour: Option<Arc<dyn Detour>>,
+    /// No process opens the data directory after this one. Only a cluster in one process sets it.
+    #[serde(skip)]
+    pub is_temporary: bool,
 }
 
 /// Limits of queues and of slot moves. Requests and messages above a limit are rejected or dropped, and counted.
@@ -167,6 +170,7 @@ impl Default for ShardNodeConfig {
             auth: AuthConfig::default(),
             tls: TlsConfig::default(),
             detour: None,
+            is_temporary: false,
         }
     }
 }

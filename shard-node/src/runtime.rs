@@ -14,7 +14,7 @@ use crate::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
 use crate::service::{RequestBudgets, ServiceContext};
 use crate::slot_moves::{MoveRunner, ScaleReports};
-use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
+use crate::storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use crate::version_file::VersionFile;
 use fulcrum_api::Clock;
@@ -376,7 +376,8 @@ fn open_node(
     };
     let memory = config.memory_shares();
     let to = inbox.clone();
-    let opened = DiskBackend::open(&config.data_dir, &owner, memory.engine, notifier, move || to.nudge());
+    let options = DiskOptions { is_temporary: config.is_temporary, ..memory.engine };
+    let opened = DiskBackend::open(&config.data_dir, &owner, options, notifier, move || to.nudge());
     let (backend, clean) = opened.map_err(refused)?;
     let backend = Watched { backend, watch: disk.clone() };
     let store = Store::new(Box::new(backend));

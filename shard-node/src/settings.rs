@@ -121,10 +121,8 @@ impl ShardNodeSettings {
 }
 
 fn host_name() -> Result<String, ConfigError> {
-    match std::fs::read_to_string("/proc/sys/kernel/hostname") {
-        Ok(name) => Ok(name.trim().to_owned()),
-        Err(error) => Err(invalid("shard_node.machine", format!("cannot read the host name ({error}); set a name"))),
-    }
+    fulcrum_server::machine::host_name()
+        .map_err(|error| invalid("shard_node.machine", format!("cannot read the host name ({error}); set a name")))
 }
 
 /// Gives a node its own number, ports and data directory. The first node keeps the configured ones, so that more nodes

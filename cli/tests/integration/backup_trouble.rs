@@ -196,6 +196,7 @@ fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn a_killed_restore_continues_and_keeps_newer_writes() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), MANY);
@@ -269,6 +270,7 @@ fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) ->
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs unshare")]
 fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
@@ -361,6 +363,7 @@ fn stalling(router: &str, request_bytes: u64, response_bytes: u64) -> (String, A
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn an_interrupted_export_leaves_no_partial_file() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);

@@ -18,6 +18,7 @@ fn hold(dev: &DevProcess, log: &Path) -> (Process, Identity) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn a_command_runs_only_while_its_lock_is_held() {
     let folder = tempfile::tempdir().unwrap();
     let (dev, log) = (DevProcess::start(&folder.path().join("data")), folder.path().join("holder.log"));
@@ -40,7 +41,7 @@ fn a_command_runs_only_while_its_lock_is_held() {
     }
     dev.ok(&["delete", "k", "job"]);
     assert_eq!(until(TIMEOUT, || holder.exit_status()).unwrap().code(), Some(12), "{}", holder.log());
-    assert_eq!(orphan.is_running(), cfg!(not(target_os = "linux")));
+    assert!(!orphan.is_running());
 
     // The orphan survives the first signal, and a second signal kills it.
     let (mut holder, orphan) = hold(&dev, &log);
@@ -49,12 +50,10 @@ fn a_command_runs_only_while_its_lock_is_held() {
         holder.exit_status()
     });
     assert_eq!(ended.unwrap().code(), Some(130), "{}", holder.log());
-    assert_eq!(orphan.is_running(), cfg!(not(target_os = "linux")));
+    assert!(!orphan.is_running());
     assert_eq!(dev.exit(&["get", "k", "job"]), Some(3));
 
-    if cfg!(target_os = "linux") {
-        let (holder, orphan) = hold(&dev, &log);
-        holder.signal(Signal::KILL);
-        until(TIMEOUT, || (!orphan.is_running()).then_some(())).expect("a killed holder leaves no process");
-    }
+    let (holder, orphan) = hold(&dev, &log);
+    holder.signal(Signal::KILL);
+    until(TIMEOUT, || (!orphan.is_running()).then_some(())).expect("a killed holder leaves no process");
 }

@@ -8,13 +8,20 @@ use std::time::{Duration, SystemTime};
 /// Maximum time between two clock readings that count as simultaneous.
 const CLOSE: Duration = Duration::from_micros(2);
 
+/// The monotonic clock that continues during suspend. With any other clock, a lease could outlast its promise.
+#[cfg(not(target_vendor = "apple"))]
+const MONOTONIC: ClockId = ClockId::Boottime;
+/// On macOS, `CLOCK_MONOTONIC` continues during suspend, unlike the clock of `std::time::Instant`.
+#[cfg(target_vendor = "apple")]
+const MONOTONIC: ClockId = ClockId::Monotonic;
+
 /// The source of time for a service.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the current readings of the monotonic clock and the wall clock.
     fn now(&self) -> Now;
 }
 
-/// The machine's clocks: `CLOCK_BOOTTIME`, which continues during suspend, and `CLOCK_REALTIME`.
+/// The machine's clocks: a monotonic one that continues during suspend, and `CLOCK_REALTIME`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
@@ -82,7 +89,7 @@ impl Anchor {
 }
 
 fn mono() -> Mono {
-    let mono = clock_gettime(ClockId::Boottime);
+    let mono = clock_gettime(MONOTONIC);
     Mono(nanos(mono.tv_sec, mono.tv_nsec))
 }
 

@@ -21,8 +21,8 @@ pub fn without_delay(accepted: &TcpStream) {
 /// once it can respond. If it listened earlier, a client would wait for a response instead of trying another server.
 ///
 /// A reservation can also hold a port for a process that has not started yet. It stops the operating system from
-/// assigning the port to an outgoing connection in the meantime. A server can still listen on the port if it sets
-/// `SO_REUSEADDR`, as servers normally do.
+/// assigning the port to an outgoing connection in the meantime. On Linux, a server can still listen on the port if it
+/// sets `SO_REUSEADDR`, as servers normally do.
 #[derive(Debug)]
 pub struct ReservedPort(TcpSocket);
 

@@ -4,7 +4,7 @@
 //!   a router or coordinator, and [`lifecycle`] runs the thread of any service.
 //! - [`http_server`] accepts the connections of the metrics port and of the console.
 //! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces. [`open_files`]
-//!   and [`memory`] say how much of the machine a process may use.
+//!   and [`memory`] say how much of the machine a process may use. [`machine`] identifies the machine.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`routing`] sends requests to shard groups. [`call`] traces and answers the calls of clients.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
@@ -18,6 +18,7 @@ pub mod http_server;
 pub mod lifecycle;
 pub mod listener;
 pub mod log_rate_limiter;
+pub mod machine;
 pub mod memory;
 pub mod metrics;
 pub mod metrics_server;

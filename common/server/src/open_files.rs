@@ -15,6 +15,9 @@ const TABLE_FILES_MAX: u64 = 900;
 /// Number of equal shares into which the reserved file descriptors are divided. One share is for everything except
 /// table files. Each other share is for the table files of one storage engine in the process.
 const SHARES: u64 = 4;
+/// The soft limit to request if the hard limit is infinite. macOS has no hard limit and a soft limit of 256, but it can
+/// reject a soft limit above this value, its `OPEN_MAX`.
+const WITHOUT_HARD_LIMIT: u64 = 10_240;
 
 /// Returns how many files the process may open. The first call raises the soft limit to the hard limit.
 #[must_use]
@@ -25,9 +28,9 @@ pub fn limit() -> u64 {
 
 fn raise_to_hard_limit() -> u64 {
     let found = getrlimit(Resource::Nofile);
-    let wanted = Rlimit { current: found.maximum, maximum: found.maximum };
+    let wanted = Rlimit { current: highest_soft_limit(found), maximum: found.maximum };
     let limit = match setrlimit(Resource::Nofile, wanted) {
-        Ok(()) => found.maximum,
+        Ok(()) => wanted.current,
         Err(error) => {
             tracing::warn!(
                 %error,
@@ -40,6 +43,10 @@ fn raise_to_hard_limit() -> u64 {
     };
     // `None` means that there is no limit.
     limit.unwrap_or(u64::MAX)
+}
+
+fn highest_soft_limit(found: Rlimit) -> Option<u64> {
+    found.maximum.or(found.current.map(|soft| soft.max(WITHOUT_HARD_LIMIT)))
 }
 
 fn reserve(limit: u64) -> u64 {
@@ -76,8 +83,14 @@ mod tests {
     fn the_soft_limit_is_raised_to_the_hard_limit() {
         let limit = limit();
         let now = getrlimit(Resource::Nofile);
-        assert_eq!(now.current, now.maximum);
-        assert_eq!(limit, now.maximum.unwrap_or(u64::MAX));
+        assert_eq!(now.current, now.maximum.or(now.current));
+        assert_eq!(limit, now.current.unwrap_or(u64::MAX));
+    }
+
+    #[test]
+    fn without_a_hard_limit_the_soft_limit_stays_finite_and_is_never_lowered() {
+        let raised = |soft| highest_soft_limit(Rlimit { current: Some(soft), maximum: None });
+        assert_eq!([256, 65_536].map(raised), [Some(10_240), Some(65_536)]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A reading of one node's monotonic clock, in nanoseconds. The clock continues during suspend (`CLOCK_BOOTTIME`).
+/// A reading of one node's monotonic clock, in nanoseconds. The clock continues during suspend.
 ///
 /// Readings of different nodes are not comparable. Only the difference between the clocks' *rates* is bounded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -122,6 +122,7 @@ impl LocalCluster {
                 slow_replicas: options.slow_replicas.clone(),
                 auth: options.auth.clone(),
                 tls: options.tls.clone(),
+                is_temporary: temporary.is_some(),
                 ..ShardNodeConfig::default()
             };
             let tap = node_tap(options.recorder.as_ref(), NodeId(number));

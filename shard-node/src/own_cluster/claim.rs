@@ -45,9 +45,9 @@ impl Place {
     /// The directory cannot be read.
     pub(crate) fn of(directory: &Path) -> io::Result<Self> {
         let found = fs::metadata(directory)?;
-        // Only Linux has a boot id. On other systems, device and inode must suffice.
-        let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Ok(Self(format!("{}:{}:{}", machine.trim(), found.dev(), found.ino())))
+        // On a system without a boot id, device and inode must suffice.
+        let machine = fulcrum_server::machine::boot_id().unwrap_or_default();
+        Ok(Self(format!("{machine}:{}:{}", found.dev(), found.ino())))
     }
 }
 

@@ -31,11 +31,18 @@ pub struct DiskOptions {
     pub checkpoint_bytes: u64,
     /// The time without changes after which a tree counts as idle. The other delays of maintenance are multiples of it.
     pub idle_after: Duration,
+    /// The data need not survive a power loss.
+    pub is_temporary: bool,
 }
 
 impl Default for DiskOptions {
     fn default() -> Self {
-        DiskOptions { cache_bytes: 32 * MIB, checkpoint_bytes: 8 * MIB, idle_after: Duration::from_secs(10) }
+        DiskOptions {
+            cache_bytes: 32 * MIB,
+            checkpoint_bytes: 8 * MIB,
+            idle_after: Duration::from_secs(10),
+            is_temporary: false,
+        }
     }
 }
 
@@ -45,6 +52,7 @@ pub(super) struct Engine {
     pub(super) pool: Arc<Pool>,
     pub(super) reserve: Reserve,
     pub(super) idle_after: Duration,
+    pub(super) is_temporary: bool,
     /// The tables of the manifest, unless the event loop has taken them.
     pub(super) published: Mutex<Option<Tables>>,
     /// The pins that the manifest should list.
@@ -68,6 +76,7 @@ impl Engine {
             files: Arc::new(TableFiles::new(directory, options.cache_bytes)),
             pool: Pool::new(options.cache_bytes, wake),
             idle_after: options.idle_after,
+            is_temporary: options.is_temporary,
             published: Mutex::default(),
             pins: Mutex::default(),
             checkpoints: AtomicU64::default(),

@@ -64,6 +64,7 @@ pub(super) struct Journal {
     synced: Watermark,
     tag: u64,
     frame: Vec<u8>,
+    sync_file: fn(&File) -> io::Result<()>,
 }
 
 struct JournalFile {
@@ -107,8 +108,17 @@ impl Journal {
         let is_whole = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
         let has_dropped_tail = !is_whole(&first, &unread[0]) || !is_whole(&second, &unread[1]);
         directory.sync().map_err(|error| directory.io_error(error))?;
-        let journal =
-            Journal { files: [first, second], active: 0, end: 0, synced_end: 0, last, synced, tag, frame: Vec::new() };
+        let journal = Journal {
+            files: [first, second],
+            active: 0,
+            end: 0,
+            synced_end: 0,
+            last,
+            synced,
+            tag,
+            frame: Vec::new(),
+            sync_file: File::sync_data,
+        };
         Ok(Recovered { changes, has_dropped_tail, journal })
     }
 
@@ -168,9 +178,17 @@ impl Journal {
         self.end - self.synced_end
     }
 
+    /// Syncs with `fsync` from now on. On macOS, the batches then do not survive a power loss.
+    ///
+    /// The standard library uses `F_FULLFSYNC` there, which flushes the cache of the whole drive. The nodes of the demo
+    /// and the lab would wait for each other's flushes, which would hide the differences between the modes.
+    pub(super) fn use_plain_fsync(&mut self) {
+        self.sync_file = |file| Ok(rustix::fs::fsync(file)?);
+    }
+
     /// Makes all batches durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.files[self.active].file.sync_data()?;
+        (self.sync_file)(&self.files[self.active].file)?;
         self.synced_end = self.end;
         self.synced.raise(self.last)
     }

@@ -19,6 +19,7 @@ const DISK_SHARE: u64 = 8;
 const RESERVE_MIN: u64 = 256 * MIB;
 /// The disk has ample space while this many times the reserve is free.
 const AMPLE: u64 = 4;
+#[cfg(any(target_os = "linux", target_os = "macos"))]
 const BALLAST_MAX: u64 = 8 * MIB;
 
 pub(super) struct Reserve {
@@ -85,7 +86,7 @@ impl Reserve {
 
     /// Creates the ballast file if it is missing and the disk has room. The node also works without it.
     pub(super) fn keep_ballast(&self) {
-        #[cfg(target_os = "linux")]
+        #[cfg(any(target_os = "linux", target_os = "macos"))]
         if self.fullness() == Fullness::Normal
             && let Ok(file) = fs::File::create_new(self.ballast())
         {

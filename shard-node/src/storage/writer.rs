@@ -140,6 +140,9 @@ fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Mainten
     engine.checkpoint_urgency.raise();
     engine.guard(|| tables.checkpoint(&[Arc::new(changes)], journal.last()))?;
     journal.clear().map_err(failed)?;
+    if engine.is_temporary && cfg!(target_vendor = "apple") {
+        journal.use_plain_fsync();
+    }
     Ok((tables, journal))
 }
 

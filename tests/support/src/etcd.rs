@@ -47,7 +47,11 @@ pub fn for_tests() -> Option<PathBuf> {
 
 /// Binds a free port without listening. Outgoing connections cannot take the port, but etcd can listen on it.
 fn reserve_port() -> std::io::Result<TcpListener> {
-    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    #[cfg(not(target_vendor = "apple"))]
+    let flags = SocketFlags::CLOEXEC;
+    #[cfg(target_vendor = "apple")]
+    let flags = SocketFlags::empty();
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
     net::sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0)))?;
     Ok(socket.into())

@@ -1,7 +1,7 @@
 //! The command of `fulcrum lock`, with all processes that it starts.
 //!
 //! The command stays in this process group, so that it can read the terminal and Ctrl-Z stops it too. Its descendants
-//! are therefore found in `/proc`. On systems without `/proc`, only the command itself is ended.
+//! are therefore found by their parents. Only Linux lets this process adopt orphans. Elsewhere, an orphan survives.
 
 use crate::exit::{CliError, Exit, OrFail};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
@@ -99,12 +99,7 @@ impl Child {
 
 /// Returns the descendants of this process, parents first.
 fn descendants() -> Vec<Pid> {
-    let with_parent = |entry: fs::DirEntry| {
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        let parent = Pid::from_raw(status_field(&pid.as_raw_nonzero().to_string(), "PPid:")?.parse().ok()?)?;
-        Some((pid, parent))
-    };
-    let mut others: Vec<_> = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_parent).collect();
+    let mut others = parents_from_proc().or_else(parents_from_ps).unwrap_or_default();
     let mut found = vec![getpid()];
     while let Some(at) = others.iter().position(|(_, parent)| found.contains(parent)) {
         found.push(others.swap_remove(at).0);
@@ -112,10 +107,37 @@ fn descendants() -> Vec<Pid> {
     found.split_off(1)
 }
 
+/// Returns each process with its parent.
+fn parents_from_proc() -> Option<Vec<(Pid, Pid)>> {
+    let with_parent = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        Some((parse_pid(&name)?, parse_pid(&status_field(&name, "PPid:")?)?))
+    };
+    Some(fs::read_dir("/proc").ok()?.flatten().filter_map(with_parent).collect())
+}
+
+/// Like [`parents_from_proc`], for systems without `/proc`, such as macOS.
+fn parents_from_ps() -> Option<Vec<(Pid, Pid)>> {
+    let with_parent = |line: &str| {
+        let (pid, parent) = line.trim().split_once(' ')?;
+        Some((parse_pid(pid)?, parse_pid(parent)?))
+    };
+    let output = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output().ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).lines().filter_map(with_parent).collect())
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.trim().parse().ok()?)
+}
+
 /// Listens for SIGHUP, unless this process was started with it ignored. Under `nohup`, the command must inherit that.
 pub(super) fn hangups() -> Result<Option<unix::Signal>, CliError> {
-    let ignored = status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
-    let listener = ignored.is_none_or(|mask| mask & 1 == 0).then(|| unix::signal(SignalKind::hangup()));
+    let is_ignored = match status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok()) {
+        Some(mask) => mask & 1 != 0,
+        // A shell survives the signal only if it has inherited that the signal is ignored.
+        None => Command::new("sh").args(["-c", "kill -HUP $$"]).status().is_ok_and(|status| status.success()),
+    };
+    let listener = (!is_ignored).then(|| unix::signal(SignalKind::hangup()));
     listener.transpose().or_fail("cannot handle signals")
 }
 
@@ -123,4 +145,19 @@ fn status_field(process: &str, name: &str) -> Option<String> {
     // The name of a process need not be UTF-8.
     let status = fs::read(format!("/proc/{process}/status")).ok()?;
     String::from_utf8_lossy(&status).lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_available_source_of_processes_lists_a_child_with_its_parent() {
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        let sources: Vec<_> = [parents_from_proc(), parents_from_ps()].into_iter().flatten().collect();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!sources.is_empty());
+        assert!(sources.iter().all(|parents| parents.contains(&(Pid::from_child(&child), getpid()))));
+    }
 }

@@ -23,6 +23,8 @@ Pending = Coroutine[Any, Any, T]
 now: Callable[[], float] = time.monotonic
 if sys.platform == "linux":
     now = functools.partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+elif sys.platform == "darwin":
+    now = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
 
 # An event loop does not keep its tasks alive.
 _tasks: set[asyncio.Future[Any]] = set()

@@ -22,8 +22,8 @@ pub(super) struct Registration {
 impl Registration {
     /// Names the process by its kind and address. The host name replaces an address such as `0.0.0.0`.
     pub(super) fn new(store: ClusterStore, kind: &str, address: SocketAddr) -> Self {
-        let name = match std::fs::read_to_string("/proc/sys/kernel/hostname") {
-            Ok(host) if address.ip().is_unspecified() => format!("{kind} {}:{}", host.trim(), address.port()),
+        let name = match crate::machine::host_name() {
+            Ok(host) if address.ip().is_unspecified() => format!("{kind} {host}:{}", address.port()),
             _ => format!("{kind} {address}"),
         };
         Self { store, name, lease: None }
