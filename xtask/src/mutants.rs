@@ -17,8 +17,13 @@ const ADDED: [(&str, &str); 2] =
     [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/src/bin/mutants.rs")];
 /// The copy inherits all other settings, because it lies inside the workspace. Incremental compilation would make its
 /// first build slower and several gigabytes larger. `CARGO_INCREMENTAL=1` enables it.
-const CARGO_CONFIG: &str =
-    "[build]\ntarget-dir = \"..\"\nincremental = false\nrustc-workspace-wrapper = \"tests/mutants/rustc\"\n";
+/// Planted expressions are always in parentheses. The wrapper allows that, but rustdoc does not run through it.
+const CARGO_CONFIG: &str = r#"[build]
+target-dir = ".."
+incremental = false
+rustc-workspace-wrapper = "tests/mutants/rustc"
+rustdocflags = ["--allow", "unused_parens"]
+"#;
 
 /// A planted bug. The copy has a struct with the same fields, and compiles the `Debug` output of this one.
 #[derive(Debug, Default)]

@@ -17,19 +17,24 @@ struct Step {
 /// The steps of one command.
 pub(crate) struct Report {
     command: &'static str,
+    started: Instant,
     steps: Vec<Step>,
 }
 
 impl Report {
     pub(crate) fn new(command: &'static str) -> Report {
-        Report { command, steps: Vec::new() }
+        Report { command, started: now(), steps: Vec::new() }
     }
 
     /// Runs one step and records its exit code. An error counts as exit code 1.
     pub(crate) fn step(&mut self, name: &str, work: impl FnOnce() -> Result<u8>) -> Result<()> {
+        self.measured_step(name, || measured(work))
+    }
+
+    /// Like [`Self::step`], for work that returns its own duration, because it has run in the background.
+    pub(crate) fn measured_step(&mut self, name: &str, work: impl FnOnce() -> (Result<u8>, Duration)) -> Result<()> {
         println!("\n=== {}: {name}", self.command);
-        let started = now();
-        let outcome = work();
+        let (outcome, took) = work();
         if process::interrupted().is_some() {
             bail!("{} interrupted during: {name}", self.command);
         }
@@ -37,7 +42,6 @@ impl Report {
             eprintln!("error: {error:#}");
             1
         });
-        let took = started.elapsed();
         println!("=== {}: {name}: {} in {}", self.command, verdict(code), seconds(took));
         self.steps.push(Step { name: name.to_owned(), took, code });
         Ok(())
@@ -52,7 +56,8 @@ impl Report {
     fn table(&self) -> String {
         let width = self.steps.iter().map(|step| step.name.len()).max().unwrap_or(0);
         let failed = self.steps.iter().filter(|step| step.code != 0).count();
-        let total = self.steps.iter().map(|step| step.took).sum();
+        // Steps can overlap, so the total is not their sum.
+        let total = self.started.elapsed();
         let mut text = String::new();
         for step in &self.steps {
             text += &format!("  {:width$}  {:6}  {:>8}\n", step.name, verdict(step.code), seconds(step.took));
@@ -76,6 +81,12 @@ fn seconds(duration: Duration) -> String {
     format!("{:.1} s", duration.as_secs_f64())
 }
 
+/// Returns the result of `work` and its duration.
+pub(crate) fn measured<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let started = now();
+    (work(), started.elapsed())
+}
+
 /// The time on the monotonic clock.
 #[allow(clippy::disallowed_methods, reason = "xtask is never simulated")]
 pub(crate) fn now() -> Instant {
@@ -85,6 +96,13 @@ pub(crate) fn now() -> Instant {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_background_step_shows_its_own_duration_and_does_not_add_to_the_total() {
+        let mut report = Report::new("test");
+        report.measured_step("sim", || (Ok(0), Duration::from_secs(900))).unwrap();
+        assert_eq!(report.table().matches("900.0 s").count(), 1, "{}", report.table());
+    }
 
     #[test]
     fn returns_the_exit_code_of_the_first_failure_and_runs_all_steps() {

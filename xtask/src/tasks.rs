@@ -3,12 +3,13 @@
 use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use fulcrum_test_support::process::on_path;
 
 use crate::etcd::{self, Etcd};
-use crate::report::Report;
+use crate::report::{Report, measured};
 use crate::suite::{Job, Suite, in_idle_time};
 use crate::workspace::{Metadata, cargo, root, target};
 use crate::{mutants, policy, process, tidy};
@@ -32,6 +33,9 @@ const ALL_TESTS: [&str; 3] = ["test", "--workspace", "--locked"];
 /// `cargo xtask test`
 pub(crate) fn test(seeds: u64) -> Result<u8> {
     println!("This needs only the Rust toolchain. If etcd is missing, apt-get downloads it.");
+    if cfg!(not(target_os = "linux")) {
+        println!("The tests that start processes or reserve ports need Linux, and will fail on this system.");
+    }
     let mut report = Report::new("test");
     let mut totals = Totals::default();
     let mut left_out = None;
@@ -59,7 +63,8 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     let (finished, results) = mpsc::channel();
     thread::scope(|scope| {
         scope.spawn(move || {
-            commands.into_iter().map(process::run_silently).try_for_each(|result| finished.send(result)).is_ok()
+            let mut runs = commands.into_iter().map(|command| measured(|| process::run_silently(command)));
+            runs.try_for_each(|run| finished.send(run)).is_ok()
         });
         for (name, mut command) in timed {
             if left_out.is_some() {
@@ -68,11 +73,14 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
             report.step(&name, || process::run_observed(&mut command, |line| totals.add(line)))?;
         }
         names.iter().try_for_each(|name| {
-            report.step(name, || {
-                let (code, output) = results.recv()??;
-                print!("{output}");
-                output.lines().for_each(|line| totals.add(line));
-                Ok(code)
+            report.measured_step(name, || {
+                let (result, took) = results.recv().unwrap_or_else(|error| (Err(error.into()), Duration::ZERO));
+                let code = result.map(|(code, output)| {
+                    print!("{output}");
+                    output.lines().for_each(|line| totals.add(line));
+                    code
+                });
+                (code, took)
             })
         })
     })?;
@@ -116,7 +124,7 @@ pub(crate) fn mutants(flags: &[String]) -> Result<u8> {
         println!("{}", copy.display());
         return Ok(0);
     }
-    let run = ["run", "--quiet", "--locked", "--package", MUTANTS.package, "--bin", MUTANTS.name, "--"];
+    let run = ["run", "--locked", "--package", MUTANTS.package, "--bin", MUTANTS.name, "--"];
     process::run(mutants::cargo(&copy, &run).args(flags))
 }
 
@@ -185,7 +193,7 @@ pub(crate) fn fix() -> Result<u8> {
 
 /// Builds and runs a program of the workspace.
 pub(crate) fn run_binary(binary: &Binary, flags: &[String]) -> Result<u8> {
-    let mut command = cargo(&["run", "--quiet", "--locked"]);
+    let mut command = cargo(&["run", "--locked"]);
     if let Some(profile) = binary.profile {
         command.args(["--profile", profile]);
     }

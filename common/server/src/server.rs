@@ -70,6 +70,7 @@ impl ServerContext {
 }
 
 /// A running server. It stops on request or when dropped. `T` gives the owner access to the services.
+#[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the module `process` reads `name` and `store`"))]
 pub struct Server<T> {
     pub(crate) name: &'static str,
     pub(crate) store: ClusterStore,

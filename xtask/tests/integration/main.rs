@@ -63,7 +63,7 @@ fn signal(child: &Child, signal: Signal) {
 fn flags_and_exit_codes_pass_through() {
     let mut xtask = Xtask::new(&["sim", "--seeds", "5", "--start", "7"]).env("FAKE_CARGO_EXIT", "7");
     assert_eq!(xtask.output().status.code(), Some(7));
-    assert_eq!(xtask.calls(), ["run --quiet --locked --package fulcrum-sim --bin sim -- --seeds 5 --start 7"]);
+    assert_eq!(xtask.calls(), ["run --locked --package fulcrum-sim --bin sim -- --seeds 5 --start 7"]);
 }
 
 #[test]
