@@ -156,9 +156,12 @@ pub struct ReadArgs {
     /// linearizable, bounded:500ms, session or eventual [default: the keyspace's default level]
     #[arg(long)]
     pub level: Option<Level>,
-    /// Weaker level to accept if the requested one cannot be served (may be repeated, preferred level first)
+    /// Weaker level to accept if the requested one cannot arrive in time (may be repeated, preferred level first)
     #[arg(long, value_name = "LEVEL")]
     pub accept: Vec<Level>,
+    /// Latency target: use the strongest level that can arrive in this time [default: the deadline]
+    #[arg(long, value_parser = positive, value_name = "TIME", requires = "accept")]
+    pub within: Option<Duration>,
     /// Leaderless keyspaces: merge the values of this many replicas [default: 1 for eventual reads, otherwise the
     /// keyspace's read quorum]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..))]
@@ -386,13 +389,15 @@ mod tests {
 
     #[test]
     fn options_and_arguments_are_parsed() {
-        let line = "fulcrum get --level bounded:250ms --accept eventual users k1 -o json --router a:1,b:2";
+        let line =
+            "fulcrum get --level bounded:250ms --accept eventual --within 20ms users k1 -o json --router a:1,b:2";
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
         assert_eq!(cli.global.router, ["a:1", "b:2"]);
         assert_eq!(cli.global.output, Output::Json);
         let Command::Get(get) = cli.command else { panic!("expected the command `get`") };
         assert_eq!(get.read.level, Some(Level::Bounded(Duration::from_millis(250))));
         assert_eq!(get.read.accept, [Level::Eventual]);
+        assert_eq!(get.read.within, Some(Duration::from_millis(20)));
     }
 
     #[test]

@@ -182,6 +182,7 @@ pub fn confirm(question: &str) -> Result<bool, CliError> {
 pub fn at_levels<'a>(get: Get<'a>, read: &ReadArgs) -> Get<'a> {
     let get = read.level.into_iter().fold(get, Get::at);
     let get = read.read_quorum.into_iter().fold(get, Get::quorum);
+    let get = read.within.into_iter().fold(get, Get::latency_target);
     read.accept.iter().fold(get, |get, level| get.or_at(*level))
 }
 
@@ -189,6 +190,7 @@ pub fn at_levels<'a>(get: Get<'a>, read: &ReadArgs) -> Get<'a> {
 pub fn scan_at_levels(scan: Scan, read: &ReadArgs) -> Scan {
     let scan = read.level.into_iter().fold(scan, Scan::at);
     let scan = read.read_quorum.into_iter().fold(scan, Scan::quorum);
+    let scan = read.within.into_iter().fold(scan, Scan::latency_target);
     read.accept.iter().copied().fold(scan, Scan::or_at)
 }
 

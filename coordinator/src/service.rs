@@ -1,5 +1,6 @@
 //! The public transactions API: decodes requests, computes deadlines, calls the coordinator and encodes responses.
 
+mod measurement;
 mod pipeline;
 
 use crate::coordinator::Coordinator;
@@ -15,13 +16,16 @@ use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::call::{begin_for, end, respond};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
+use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::server::ServerContext;
 use fulcrum_types::{
     CommitRequest, Locking, OutcomeRequest, RequestError, ResolveRequest, Right, TraceContext, TransactionRead,
 };
 use futures::stream::BoxStream;
+use measurement::Measurement;
 use prost::Message;
 use serde_json::json;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -37,6 +41,7 @@ const ENVELOPE_BYTES: usize = 64;
 #[derive(Clone)]
 pub struct TransactionsService {
     coordinator: Coordinator,
+    requests: Arc<RequestMetrics>,
     audit: Audit,
     default_deadline: Duration,
     lifecycle: Lifecycle,
@@ -51,7 +56,13 @@ impl TransactionsService {
         let (groups, table, clock) = (context.groups.clone(), context.table.clone(), context.cluster_clock.clone());
         let coordinator =
             Coordinator::start(groups, table, clock, transactions_max as usize, Metrics::new(&context.metrics));
-        Self { coordinator, audit: context.audit.clone(), default_deadline, lifecycle: context.lifecycle.clone() }
+        Self {
+            coordinator,
+            requests: context.requests.clone(),
+            audit: context.audit.clone(),
+            default_deadline,
+            lifecycle: context.lifecycle.clone(),
+        }
     }
 
     /// Wraps the service for a tonic server.
@@ -77,15 +88,18 @@ impl TransactionsService {
     ) -> Result<v1::TransactionReadResponse, RequestError> {
         request.check(caller)?;
         let read = TransactionRead::try_from(request)?;
+        let measurement = Measurement::of_read(&self.coordinator.map(), &read);
         let values = match read.locking {
-            Locking::None => self.coordinator.read(read, until, trace).await?,
+            Locking::None => self.coordinator.read(read, until, trace).await,
             _ => {
                 let may_write = |keyspace: &str| caller.has(Right::Write, keyspace);
                 let is_writer = caller.has_anywhere(Right::Write);
-                Box::pin(self.coordinator.read_with_rights(read, is_writer, may_write, until, trace)).await?
+                Box::pin(self.coordinator.read_with_rights(read, is_writer, may_write, until, trace)).await
             }
         };
-        let response = v1::TransactionReadResponse::from(values);
+        measurement.end(&self.requests, values.as_ref().err());
+
+        let response = v1::TransactionReadResponse::from(values?);
         // Each group limits only its own part. A larger response would end the pipeline that carries it.
         if response.encoded_len() > MAX_MESSAGE_BYTES - ENVELOPE_BYTES {
             let reason = format!("the values exceed the limit of {MAX_MESSAGE_BYTES} bytes; read fewer keys at a time");
@@ -103,7 +117,10 @@ impl TransactionsService {
     ) -> Result<v1::CommitResponse, RequestError> {
         request.check(caller)?;
         let commit = CommitRequest::try_from(request)?;
-        Ok(self.coordinator.commit(commit, until, trace).await?.into())
+        let measurement = Measurement::of_commit(&self.coordinator.map(), &commit);
+        let committed = self.coordinator.commit(commit, until, trace).await;
+        measurement.end(&self.requests, committed.as_ref().err());
+        Ok(committed?.into())
     }
 }
 

@@ -57,6 +57,7 @@ fn receipt(group: GroupId, index: u64) -> Receipt {
         mode: Mode::Sync,
         asked: Level::Linearizable,
         achieved: Level::Linearizable,
+        lowered: None,
         group,
         replica: NodeId(1),
         zone: None,

@@ -9,16 +9,18 @@ mod request;
 mod tests;
 
 use crate::lab::{Lab, LabError, require_loopback};
-use crate::local_cluster::ZoneFault;
+use crate::local_cluster::{Zone, ZoneFault};
 use crate::lock;
+use crate::ring::Ring;
 use crate::scenarios::{self, Report};
 use crate::tradeoff;
 use access::LabKey;
 use bytes::Bytes;
 use fulcrum_api::{Clock, SystemClock};
+use fulcrum_cluster::ClusterMap;
 use fulcrum_router::console::{Console, ConsoleOptions, Extension, RunningConsole, reply};
 use http::{Request, Response, StatusCode};
-use request::{Control, NodeAction};
+use request::{Control, NodeAction, RingBody};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -26,9 +28,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Interval between two updates of the page.
 const UPDATE_EVERY: Duration = Duration::from_millis(250);
+/// The zone of all primaries, so that the table of costs compares modes and not distances. The workload is in another
+/// zone, so that the table also shows what a read at the primary costs.
+const PRIMARY_ZONE: Zone = Zone::B;
 
 /// The console of a lab, with controls. It stops when dropped.
 pub struct LabPage {
@@ -37,12 +43,13 @@ pub struct LabPage {
 }
 
 impl LabPage {
-    /// Serves the page of `lab` on a loopback address, with a new key.
+    /// Serves the page of `lab` on a loopback address, with a new key. Moves all primaries to zone b first.
     ///
     /// # Errors
-    /// The address is not a free loopback address.
+    /// The address is not a free loopback address, or the cluster is not healthy.
     pub async fn start(lab: &Lab, listen: SocketAddr) -> Result<Self, LabError> {
         require_loopback(listen)?;
+        lab.move_primaries_to(PRIMARY_ZONE).await?;
         let key = LabKey::random()?;
         let options = ConsoleOptions {
             interval: UPDATE_EVERY,
@@ -109,6 +116,8 @@ struct Controls {
     activity: Arc<RwLock<()>>,
     scenario: Arc<Mutex<Option<ScenarioRun>>>,
     tradeoff: Arc<Mutex<Option<TradeoffRun>>>,
+    /// The task that moves the primaries back after the faults were healed.
+    returning: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
 }
 
 #[async_trait::async_trait]
@@ -140,6 +149,7 @@ impl Controls {
             activity: Arc::default(),
             scenario: Arc::default(),
             tradeoff: Arc::default(),
+            returning: Arc::default(),
         }
     }
 
@@ -153,7 +163,9 @@ impl Controls {
     async fn execute(self, control: Control) -> Result<Value, Rejection> {
         let lab = &self.lab;
         let _shared = match control {
-            Control::Write(_) | Control::Events(_) | Control::Scenario(_) | Control::Tradeoff => None,
+            Control::Write(_) | Control::Events(_) | Control::Ring(_) | Control::Scenario(_) | Control::Tradeoff => {
+                None
+            }
             _ => Some(self.activity.try_read().map_err(|_| busy())?),
         };
         match control {
@@ -169,7 +181,12 @@ impl Controls {
             Control::Topology(topology) => lab.set_topology(topology),
             Control::Coordinator => lab.kill_busy_coordinator().await?,
             Control::Load(clients) => lab.set_load(clients),
-            Control::Heal => lab.heal().await?,
+            Control::Heal => {
+                lab.heal().await?;
+                let task = tokio::spawn(return_primaries(lab.clone()));
+                *lock(&self.returning) = Some(AbortOnDropHandle::new(task));
+            }
+            Control::Ring(body) => return self.ring(body).await,
             Control::Record(None) => lab.recorder().finish(),
             Control::Record(Some(group)) => {
                 lab.recorder().begin();
@@ -194,11 +211,23 @@ impl Controls {
         Ok(json!({}))
     }
 
+    async fn ring(&self, RingBody { keyspace, key, added }: RingBody) -> Result<Value, Rejection> {
+        let map = self.lab.map().await?;
+        let ring = Ring::preview(ClusterMap::clone(&map), &keyspace, key, added);
+        Ok(json!(ring.map_err(|error| Rejection::new(
+            StatusCode::BAD_REQUEST,
+            "INVALID_REQUEST",
+            error.to_string()
+        ))?))
+    }
+
     fn exclusive(&self) -> Result<OwnedRwLockWriteGuard<()>, Rejection> {
         self.activity.clone().try_write_owned().map_err(|_| busy())
     }
 
     async fn play(&self, scenario: &'static scenarios::Scenario, exclusive: OwnedRwLockWriteGuard<()>) {
+        // A scenario chooses its own primaries.
+        *lock(&self.returning) = None;
         // A failure only leaves the warning of the last run on the page.
         let _ = self.dismiss_losses().await;
         let began_ms = SystemClock.now().wall_ms;
@@ -210,6 +239,7 @@ impl Controls {
             }
         };
         let report = scenario.play(&self.lab, observer).await;
+        return_primaries(self.lab.clone()).await;
         let mut published = lock(&self.scenario);
         drop(exclusive);
         *published = Some(ScenarioRun { began_ms, report });
@@ -251,6 +281,11 @@ impl Controls {
             run.table = table.ok();
         }
     }
+}
+
+/// Undoes the failovers. A new fault can prevent that, and the table of costs then shows a warning.
+async fn return_primaries(lab: Lab) {
+    let _ = lab.move_primaries_to(PRIMARY_ZONE).await;
 }
 
 fn busy() -> Rejection {

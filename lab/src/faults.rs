@@ -144,6 +144,12 @@ impl Lab {
         });
     }
 
+    /// Cuts all links between the nodes of `side` and the other nodes, and opens the remaining links.
+    pub(crate) fn partition(&self, side: &[NodeId]) {
+        let crossing = self.all_links().into_iter().filter(|(from, to)| side.contains(from) != side.contains(to));
+        self.change(|state| state.links = crossing.map(|pair| (pair, Link::Cut)).collect());
+    }
+
     /// Partitions a node from all other nodes and from the metadata store.
     pub fn isolate(&self, node: NodeId) {
         self.set_links([self.links_from(node), self.links_to(node)].concat(), Link::Cut);

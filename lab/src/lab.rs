@@ -9,6 +9,7 @@ use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_metadata::StartError;
 use fulcrum_types::{GroupId, Mode, NodeId};
+use futures::future::try_join_all;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -216,6 +217,22 @@ impl Lab {
                 Some(_) => sleep(CHECK_EVERY).await,
             }
         }
+    }
+
+    /// Moves the primaries of the [`KEYSPACES`] to `zone`. Their latencies then differ only by their modes.
+    pub(crate) async fn move_primaries_to(&self, zone: Zone) -> Result<(), LabError> {
+        let mut moves = Vec::new();
+        for group in self.settle().await?.groups {
+            if group.is_leaderless() || KEYSPACES.iter().all(|(name, _)| *name != group.keyspace) {
+                continue;
+            }
+            let node = group.in_sync.iter().copied().map(NodeId).find(|node| Zone::of(*node) == zone);
+            let node = node.ok_or_else(|| LabError(format!("g{} has no replica in zone {zone}", group.id)))?;
+            if group.primary != Some(node.0) {
+                moves.push(self.move_primary(GroupId(group.id), node));
+            }
+        }
+        try_join_all(moves).await.map(drop)
     }
 
     /// Makes `node` the primary of `group` by a planned change, and waits until all groups are healthy.

@@ -8,6 +8,7 @@
 //! - [`demo`] shows that matrix, runs a load with crashes, and checks every guarantee.
 //! - [`recorded`] has the recording clients and the checks that the demo shares with the chaos tool.
 //! - [`recorder`] records the messages of chosen groups for the page's diagram.
+//! - `ring` previews which keys a new group would take.
 //! - [`ycsb`] selects the operations and keys of a synthetic load.
 //! - `controls` adds all of this to the console, as the routes below `lab/`.
 //!
@@ -18,6 +19,7 @@ mod controls;
 mod direct;
 mod faults;
 mod lab;
+mod ring;
 mod workload;
 
 pub mod demo;

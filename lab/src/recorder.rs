@@ -23,7 +23,7 @@ pub(crate) use taps::PartyTap;
 
 use crate::lock;
 use event::Event;
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_types::GroupId;
 use serde_json::Value;
 use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
@@ -59,9 +59,24 @@ impl Recorder {
         self.push(Event::Moment { from_us: Some(message.sent.at_us) });
     }
 
-    /// Puts a short text on the line of a node.
-    pub fn mark(&self, node: NodeId, text: impl Into<String>) {
-        self.push(Event::Mark { at: Party::Node(node), text: text.into() });
+    /// Puts a short text on a line of the first diagram.
+    pub fn mark(&self, at: Party, text: String) {
+        self.push(Event::Mark { at, text, is_conclusion: false });
+    }
+
+    /// Like [`Self::mark`]. The diagram opens with this text in view, even if its moment then does not fit.
+    pub fn conclude(&self, at: Party, text: String) {
+        self.push(Event::Mark { at, text, is_conclusion: true });
+    }
+
+    /// Names the line of a router. The page then hides the routers without a name, like the workload.
+    pub fn name(&self, at: Party, name: &str) {
+        self.push(Event::Named { at, name: name.to_owned() });
+    }
+
+    /// Makes the page hide the messages between the replicas of a group when it opens this recording.
+    pub fn hide_replication(&self) {
+        lock(&self.0).recording.shows_replication = false;
     }
 
     /// Makes the page show Lamport times when it opens this recording.

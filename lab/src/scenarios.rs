@@ -34,6 +34,7 @@ mod not_linearizable;
 mod old_epoch;
 mod own_write;
 mod raft_stalls;
+mod read_in_time;
 mod siblings;
 mod slow_replica;
 mod split_vote;
@@ -47,31 +48,32 @@ use futures::future::BoxFuture;
 use serde::{Serialize, Serializer};
 use stage::{Failure, Stage};
 
-static ALL: [Scenario; 21] = [
+static ALL: [Scenario; 22] = [
+    add_a_group::SCENARIO,
+    slow_replica::SCENARIO,
     lose_a_write::SCENARIO,
     failover_without_etcd::SCENARIO,
     old_epoch::SCENARIO,
-    slow_replica::SCENARIO,
     even_replicas::SCENARIO,
+    raft_stalls::SCENARIO,
+    split_vote::SCENARIO,
     not_linearizable::SCENARIO,
     minority_side::SCENARIO,
     both_sides_write::SCENARIO,
-    siblings::SCENARIO,
-    lamport_time::SCENARIO,
-    fast_clock::SCENARIO,
-    eventually::SCENARIO,
+    read_in_time::SCENARIO,
     own_write::SCENARIO,
     stale_read::SCENARIO,
+    lamport_time::SCENARIO,
+    fast_clock::SCENARIO,
+    siblings::SCENARIO,
+    eventually::SCENARIO,
     write_skew::SCENARIO,
     coordinator_dies::SCENARIO,
     blocked_commit::SCENARIO,
     wait_die::SCENARIO,
-    add_a_group::SCENARIO,
-    raft_stalls::SCENARIO,
-    split_vote::SCENARIO,
 ];
 
-/// Returns all scenarios, in a good order for a first visit.
+/// Returns all scenarios, in the order of a course: each builds on the earlier ones.
 #[must_use]
 pub fn all() -> &'static [Scenario] {
     &ALL
@@ -90,7 +92,7 @@ pub struct Scenario {
     pub id: &'static str,
     /// The heading.
     pub title: &'static str,
-    /// The part of the book that explains the concept.
+    /// The topic that the concept belongs to.
     pub chapter: Chapter,
     /// The concept, in one or two words.
     pub concept: &'static str,
@@ -107,7 +109,7 @@ pub struct Scenario {
     script: for<'a> fn(&'a Stage<'a>) -> BoxFuture<'a, Result<String, Failure>>,
 }
 
-/// A topic of *Distributed systems for fun and profit* by Mikito Takada.
+/// A topic of the course. Most are from *Distributed systems for fun and profit* by Mikito Takada.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chapter {
     /// Partitioning and replication.
@@ -120,22 +122,25 @@ pub enum Chapter {
     Flp,
     /// Clocks and the order of events.
     TimeAndOrder,
-    /// Primary/backup, two-phase commit and consensus.
+    /// Primary/backup and consensus.
     Replication,
     /// Replicas that accept conflicting writes.
     WeakConsistency,
+    /// Isolation, two-phase commit and locks.
+    Transactions,
 }
 
 impl Chapter {
-    /// All topics.
-    pub const ALL: [Self; 7] = [
+    /// All topics, in the order of the course.
+    pub const ALL: [Self; 8] = [
         Self::Basics,
-        Self::SystemModels,
-        Self::Cap,
-        Self::Flp,
-        Self::TimeAndOrder,
         Self::Replication,
+        Self::SystemModels,
+        Self::Flp,
+        Self::Cap,
+        Self::TimeAndOrder,
         Self::WeakConsistency,
+        Self::Transactions,
     ];
 
     /// The heading of the topic.
@@ -149,6 +154,7 @@ impl Chapter {
             Self::TimeAndOrder => "Time and order",
             Self::Replication => "Replication",
             Self::WeakConsistency => "Weak consistency",
+            Self::Transactions => "Transactions",
         }
     }
 }

@@ -99,6 +99,7 @@ pub(crate) async fn get(
             passthrough: false,
             in_doubt: false,
             session: session.clone(),
+            fallback: consistency.fallback.clone(),
         }
     };
     let mut collector = BatchGetCollector::new(request.keys.len());

@@ -6,15 +6,13 @@ use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::config::{check_listen, check_most};
 use fulcrum_server::listener::ConnectionsConfig;
 use fulcrum_server::memory::ByteSize;
+use fulcrum_server::metrics::DEFAULT_LATENCY_GOAL;
 use fulcrum_server::server::ServerConfig;
 use fulcrum_server::tls::{Detour, TlsConfig};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The default of [`RouterConfig::latency_goal`].
-pub(crate) const DEFAULT_LATENCY_GOAL: Duration = Duration::from_millis(100);
 
 /// Configuration of a router. TOML keys and `FULCRUM__...` environment variables use the names of these fields.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -41,7 +39,7 @@ pub struct RouterConfig {
     /// Deadline of requests that specify none, for example `5s`.
     #[serde(with = "duration")]
     pub default_deadline: Duration,
-    /// Requests that are answered within this time count in `fulcrum_router_requests_within_goal_total`.
+    /// Time within which a request should be answered. The latency alert, the dashboards and the console use it.
     #[serde(with = "duration")]
     pub latency_goal: Duration,
     /// Maximum number of requests to groups in flight. Further requests are rejected as overload.
@@ -104,6 +102,7 @@ impl RouterConfig {
             metrics_listen: self.metrics_listen,
             insecure_listen: self.insecure_listen,
             default_deadline: self.default_deadline,
+            latency_goal: self.latency_goal,
             transactions_max: self.transactions_max,
             memory: self.memory,
             threads: self.threads,

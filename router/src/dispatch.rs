@@ -5,6 +5,7 @@
 //!
 //! Requests of a keyspace that floods the router wait in a [`FairQueue`] before their first attempt.
 
+mod levels;
 mod released;
 
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
@@ -12,6 +13,7 @@ use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
 use crate::requests::RoutedRequest;
 use fulcrum_api::budget::Account;
+use fulcrum_api::routing::levels::ReadHistory;
 use fulcrum_api::routing::{AttemptError, Attempts, RequestKind, RoutingTable, RoutingView, has_moved, requires_split};
 use fulcrum_api::trace::{self, Span};
 use fulcrum_api::wire::shard::Reply;
@@ -40,11 +42,12 @@ pub(crate) struct Dispatch {
     pub(crate) metrics: Arc<Metrics>,
     released: PerThread<Arc<ReleasedRequests>>,
     rotation: AtomicU64,
+    read_history: Mutex<ReadHistory>,
     in_flight_max: u32,
     waiting: Mutex<WaitingRequests>,
     /// Wakes [`Dispatch::release_waiting`] when a request has left its window.
     completed: Notify,
-    /// The origin of the times in `waiting`.
+    /// The origin of the times in `waiting` and `read_history`.
     started: Instant,
     /// Limits the log lines about violated receipts.
     log_limiter: Mutex<LogRateLimiter>,
@@ -78,6 +81,8 @@ struct ClientRequest<D> {
     earlier_time: Duration,
     /// Number of attempts at earlier owners of the request's slot.
     earlier_attempts: u32,
+    /// Whether the response has a weaker level than the read asked for.
+    is_lowered: bool,
     done: D,
 }
 
@@ -148,7 +153,8 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         if !is_split_again {
             let view = self.in_flight.dispatch.table.view();
             let left_zone = attempts.last_node().is_some_and(|node| view.is_outside_zone(node));
-            let completed = CompletedRequest { left_zone, ..request.completed(took, count) };
+            let completed =
+                CompletedRequest { left_zone, is_lowered: self.is_lowered, ..request.completed(took, count) };
             self.in_flight.dispatch.metrics.request(&completed, &result);
         }
         request.trace(self.span, first, count, &result);
@@ -168,7 +174,16 @@ impl<D: RequestCallback> ClientRequest<D> {
         let (dispatch, group) = (self.in_flight.dispatch.clone(), self.request.group);
         self.span.event(|| format!("the slot moved to {group}").into());
         let attempts = dispatch.attempts(&self.request);
-        InFlightRequest::submit(&dispatch.backends, view, Instant::now(), attempts, self);
+        self.send(&dispatch.backends, view, Instant::now(), attempts);
+    }
+
+    /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
+    fn send(self, backends: &Backends, view: &RoutingView, now: Instant, attempts: Attempts) {
+        let (Some(fallback), Operation::Read(read)) = (self.request.fallback.clone(), &self.request.operation) else {
+            return InFlightRequest::submit(backends, view, now, attempts, self);
+        };
+        let read = read.clone();
+        self.account.clone().spawn(self.read_at_best_level(read, fallback, now));
     }
 }
 
@@ -262,6 +277,7 @@ impl RoutedRequest {
             keyspace: &self.keyspace,
             group: self.group,
             left_zone: false,
+            is_lowered: false,
             kind: self.kind,
             operation: self.name,
             requests: self.requests(),
@@ -310,6 +326,7 @@ impl Dispatch {
             metrics: Arc::new(metrics),
             released: PerThread::default(),
             rotation: AtomicU64::new(0),
+            read_history: Mutex::default(),
             in_flight_max,
             waiting: Mutex::default(),
             completed: Notify::new(),
@@ -353,6 +370,7 @@ impl Dispatch {
             _key_guard: key_guard.map(Box::new),
             earlier_time: Duration::ZERO,
             earlier_attempts: 0,
+            is_lowered: false,
             done,
         };
         let (ticket, deadline) = (submitted.in_flight.ticket, submitted.request.until - now);
@@ -362,16 +380,14 @@ impl Dispatch {
             if let Some(released) = self.released.existing() {
                 released.send_all();
             }
-            return InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
+            return submitted.send(&self.backends, view, now, attempts);
         }
         let released = self.released.local(ReleasedRequests::new).clone();
         let start = move |later: Instant, started: Ticket| {
             submitted.in_flight.ticket = started;
             let dispatch = submitted.in_flight.dispatch.clone();
             submitted.earlier_time = later - now;
-            released.push(move || {
-                InFlightRequest::submit(&dispatch.backends, &dispatch.table.view(), later, attempts, submitted)
-            });
+            released.push(move || submitted.send(&dispatch.backends, &dispatch.table.view(), later, attempts));
         };
         waiting.queue.push(&ticket, deadline, Box::new(start));
         if !std::mem::replace(&mut waiting.has_task, true) {

@@ -160,6 +160,15 @@ impl LossLedger {
         for ((keyspace, group), (lost, open)) in sums {
             metrics.lost_writes(&keyspace, group, lost, open);
         }
+
+        // The copies lack the groups that have no known loss yet.
+        let mut unknown: BTreeMap<String, u64> = BTreeMap::new();
+        for one in self.known_certificates(map).into_iter().filter(|one| !one.extent_known && !one.closed) {
+            *unknown.entry(one.keyspace).or_default() += 1;
+        }
+        for keyspace in map.keyspaces().values() {
+            metrics.unknown_losses(&keyspace.name, unknown.get(&keyspace.name).copied().unwrap_or(0));
+        }
     }
 }
 

@@ -1,50 +1,26 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
-mod pauses;
-
-use crate::config::DEFAULT_LATENCY_GOAL;
 use crate::proof::ViolationReason;
-use foldhash::fast::RandomState;
 use fulcrum_api::routing::{RequestKind, RoutingTable};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_server::metrics::{Metrics as Registry, gauge};
-use fulcrum_types::{ErrorAction, GroupId, KeyspaceId, Level, RequestError};
-use parking_lot::Mutex;
-use pauses::LongestPause;
-use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
-use std::collections::HashMap;
+use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
+use fulcrum_types::{GroupId, Level, LoweredBy, RequestError};
+use prometheus::{IntCounterVec, IntGauge};
 use std::sync::Arc;
 use std::time::Duration;
 
-const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
-/// The gauge of the longest pause covers one to two such periods, so a scrape at this interval sees every pause.
-const PAUSE_PERIOD: Duration = Duration::from_secs(30);
 /// Interval between two updates of the round-trip times.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
-/// Keyspace, mode, level and operation of a request.
-type RequestKey = (KeyspaceId, &'static str, &'static str, &'static str);
-
 fulcrum_server::declare_metrics! {
     pub(crate) struct Metrics("fulcrum_router_") {
-        request_duration_seconds: HistogramVec[keyspace, mode, level, operation] =
-            "Time to the response or final error, including retries. A coalesced request counts once.",
-        requests_total: IntCounterVec[keyspace, mode, level, operation, outcome] =
-            "Requests to groups, by outcome: ok, or the action that the error requires of the caller.",
-        requests_within_goal_total: IntCounterVec[keyspace, mode, level, operation] =
-            "Requests that got a result, or an error that the caller caused, within the setting latency_goal.",
-        longest_pause_seconds: GaugeVec[keyspace, mode, level, operation] =
-            "Longest wait for a group in the last 30 to 60 s. Consecutive failed requests count as one wait.",
-        cross_zone_requests_total: IntCounterVec[keyspace, mode, level, operation] =
-            "Requests whose last attempt went to a node outside the router's zone. 0 if the router has no zone.",
         round_trip_seconds: GaugeVec[peer] = "Round-trip time to each shard-node: the shortest of the last 8 calls.",
-        errors_total: IntCounterVec[keyspace, mode, cause] = "Requests that failed after all retries, by cause.",
         retries_total: IntCounterVec[keyspace, mode] = "Retries of requests to groups.",
-        served_staleness_seconds: HistogramVec[keyspace, mode, level](STALENESS_BUCKETS) =
-            "Staleness bound of reads, as proved by their receipts. A coalesced request counts once.",
-        downgrades_total: IntCounterVec[keyspace, mode, level] =
-            "Reads served at a weaker consistency level than requested. Only reads that allow it are downgraded.",
+        lowered_reads_total: IntCounterVec[keyspace, mode, level, achieved, reason] =
+            "Reads that got a weaker level which they accept, by reason: distance, silence or lag.",
+        extra_reads_total: IntCounterVec[keyspace, mode] =
+            "Reads at further levels that the router sent for reads that accept several: hedges and probes.",
         range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
         watches: IntGaugeVec[keyspace] = "Open watches.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
@@ -61,14 +37,12 @@ fulcrum_server::declare_metrics! {
         lost_writes: IntGaugeVec[keyspace, group] =
             "Writes that the loss certificates list as lost, and that were or may have been acknowledged.",
         open_lost_writes: IntGaugeVec[keyspace, group] = "Lost writes that no operator has replayed or dismissed yet.",
+        unknown_losses: IntGaugeVec[keyspace] =
+            "Open loss certificates whose old primary has not reported yet. Their lost writes are unknown.",
     }
-    with(registry) {
+    with(registry, requests: Arc<RequestMetrics>) {
         receipts_violated_total: IntCounterVec = violation_counters(registry),
-        registry: Registry = registry.clone(),
-        latency_goal: Duration = DEFAULT_LATENCY_GOAL,
-        // Metric handles by kind of request, so that they are not looked up for every request. Entries are removed with
-        // their keyspaces.
-        known: Mutex<HashMap<RequestKey, RequestMetrics, RandomState>> = Mutex::default(),
+        requests: Arc<RequestMetrics> = requests,
     }
 }
 
@@ -78,6 +52,8 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) group: GroupId,
     /// Whether the last attempt went to a node outside the router's zone.
     pub(crate) left_zone: bool,
+    /// Whether a read got a weaker level than it asked for.
+    pub(crate) is_lowered: bool,
     pub(crate) kind: RequestKind,
     pub(crate) operation: &'static str,
     pub(crate) requests: usize,
@@ -85,33 +61,20 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) attempts: u32,
 }
 
-/// The metric handles for answered requests of one kind.
-struct RequestMetrics {
-    latency: Histogram,
-    ok: IntCounter,
-    within_goal: IntCounter,
-    cross_zone: IntCounter,
-    longest_pause: LongestPause,
-    /// Set for reads only.
-    staleness: Option<Histogram>,
-}
-
 impl Metrics {
-    pub(crate) fn with_latency_goal(self, latency_goal: Duration) -> Self {
-        Self { latency_goal, ..self }
+    #[cfg(test)]
+    pub(crate) fn for_test(registry: &Registry) -> Self {
+        Self::new(registry, Arc::new(RequestMetrics::new(registry)))
     }
 
-    /// Updates the round-trip times and expires old pauses, forever.
+    /// Updates the round-trip times, forever.
     pub(crate) async fn refresh_gauges(self: Arc<Self>, table: Arc<RoutingTable>) {
         loop {
-            for _ in 0..PAUSE_PERIOD.as_secs() / REFRESH_EVERY.as_secs() {
-                tokio::time::sleep(REFRESH_EVERY).await;
-                let view = table.view();
-                for (node, time) in view.map.nodes().keys().filter_map(|node| Some((node, view.round_trip(*node)?))) {
-                    self.round_trip_seconds.with_label_values(&[node.to_string()]).set(time.as_secs_f64());
-                }
+            tokio::time::sleep(REFRESH_EVERY).await;
+            let view = table.view();
+            for (node, time) in view.map.nodes().keys().filter_map(|node| Some((node, view.round_trip(*node)?))) {
+                self.round_trip_seconds.with_label_values(&[node.to_string()]).set(time.as_secs_f64());
             }
-            self.known.lock().values_mut().for_each(|metrics| metrics.longest_pause.next_period(PAUSE_PERIOD));
         }
     }
 
@@ -122,70 +85,70 @@ impl Metrics {
         self.open_lost_writes.with_label_values(&labels).set(gauge(open));
     }
 
-    /// Applies a newer cluster map: updates its version and removes the series of keyspaces that no longer exist.
+    /// Sets the number of a keyspace's open loss certificates whose extent is unknown.
+    pub(crate) fn unknown_losses(&self, keyspace: &str, certificates: u64) {
+        self.unknown_losses.with_label_values(&[keyspace]).set(gauge(certificates));
+    }
+
+    /// Applies a newer cluster map.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         self.map_version.set(gauge(map.version().0));
         // Removes the series of removed nodes. The next refresh restores the others.
         self.round_trip_seconds.reset();
-        let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
-        self.registry.keep_keyspaces(names);
-        let mut known = self.known.lock();
-        known.retain(|(keyspace, ..), _| map.keyspaces().contains_key(keyspace));
     }
 
-    /// Records a completed request. Counts each client request, but observes duration and staleness only once per
-    /// coalesced request.
+    /// Records a completed request.
     pub(crate) fn request(&self, completed: &CompletedRequest<'_>, result: &Result<Reply, RequestError>) {
         let (keyspace, kind, operation) = (completed.keyspace, completed.kind, completed.operation);
         let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
         let level = kind.read_level().map_or("write", Level::name);
         let requests = completed.requests as u64;
-        let mut known = self.known.lock();
-        let request_metrics = known
-            .entry((keyspace.id, mode, level, operation))
-            .or_insert_with(|| self.request_metrics(keyspace, kind, level, operation));
-        request_metrics.latency.observe(completed.took.as_secs_f64());
         // Failed operations of a coalesced request are resent individually and counted then. The subtraction saturates,
         // because a malformed response may report more errors than operations.
         let ended = requests.saturating_sub(result.as_ref().map_or(0, |reply| reply.errors().len() as u64));
-        let has_failed = result.as_ref().is_err_and(is_unavailability);
-        request_metrics.longest_pause.observe(completed.group, completed.took, has_failed);
-        if !has_failed && completed.took <= self.latency_goal {
-            request_metrics.within_goal.inc_by(ended);
+        let is_read = kind.read_level().is_some() && operation != "changes";
+        let is_first = self.requests.record(&RequestSample {
+            keyspace,
+            groups: &[completed.group],
+            level,
+            operation,
+            requests: ended,
+            took: completed.took,
+            error: result.as_ref().err(),
+            left_zone: Some(completed.left_zone),
+            staleness: if is_read {
+                result.as_ref().ok().map(|reply| staleness_seconds(completed, reply))
+            } else {
+                None
+            },
+        });
+        if is_first && is_read && kind.read_level() != Some(Level::Eventual) {
+            self.create_lowered_series(name, mode, level);
         }
-        if completed.left_zone {
-            request_metrics.cross_zone.inc_by(ended);
-        }
-        match result {
-            Ok(reply) => {
-                request_metrics.ok.inc_by(ended);
-                if let (Some(histogram), Some(bound)) = (&request_metrics.staleness, reply.staleness()) {
-                    histogram.observe(bound.as_secs_f64());
-                }
-            }
-            Err(error) => self.refused(completed, level, error),
-        }
-        drop(known);
         if completed.attempts > 1 {
             self.retries_total.with_label_values(&[name, mode]).inc_by(u64::from(completed.attempts - 1) * requests);
         }
-        if let (Ok(reply), Some(_)) = (result, kind.read_level())
-            && reply.is_weaker()
-        {
-            self.downgrades_total.with_label_values(&[name, mode, level]).inc_by(requests);
-        }
     }
 
-    fn request_metrics(&self, keyspace: &Keyspace, kind: RequestKind, level: &str, operation: &str) -> RequestMetrics {
-        let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
-        let labels = [name, mode, level, operation];
-        RequestMetrics {
-            latency: self.request_duration_seconds.with_label_values(&labels),
-            within_goal: self.requests_within_goal_total.with_label_values(&labels),
-            cross_zone: self.cross_zone_requests_total.with_label_values(&labels),
-            longest_pause: LongestPause::new(self.longest_pause_seconds.with_label_values(&labels)),
-            ok: self.requests_total.with_label_values(&[name, mode, level, operation, "ok"]),
-            staleness: kind.read_level().map(|_| self.served_staleness_seconds.with_label_values(&[name, mode, level])),
+    /// Counts reads that got a weaker level.
+    pub(crate) fn lowered(&self, keyspace: &Keyspace, asked: Level, achieved: Level, reason: LoweredBy, reads: usize) {
+        let labels =
+            [keyspace.name.as_str(), keyspace.options.mode.name(), asked.name(), achieved.name(), reason.name()];
+        self.lowered_reads_total.with_label_values(&labels).inc_by(reads as u64);
+    }
+
+    /// Counts reads beyond the first level that a request has sent.
+    pub(crate) fn extra_reads(&self, keyspace: &Keyspace, reads: usize) {
+        let labels = [keyspace.name.as_str(), keyspace.options.mode.name()];
+        self.extra_reads_total.with_label_values(&labels).inc_by(reads as u64);
+    }
+
+    /// If a series appeared with its first lowered reads, `rate()` would miss those of a short failover.
+    fn create_lowered_series(&self, keyspace: &str, mode: &str, level: &str) {
+        for achieved in [Level::Bounded(Duration::ZERO), Level::Session, Level::Eventual] {
+            for reason in [LoweredBy::Distance, LoweredBy::Lag, LoweredBy::Silence] {
+                self.lowered_reads_total.with_label_values(&[keyspace, mode, level, achieved.name(), reason.name()]);
+            }
         }
     }
 
@@ -218,14 +181,15 @@ impl Metrics {
         open.dec();
         self.watches_ended_total.with_label_values(&[keyspace, cause]).inc();
     }
+}
 
-    fn refused(&self, completed: &CompletedRequest<'_>, level: &str, error: &RequestError) {
-        let (keyspace, requests) = (completed.keyspace, completed.requests as u64);
-        let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
-        let outcome = action_name(error);
-        self.requests_total.with_label_values(&[name, mode, level, completed.operation, outcome]).inc_by(requests);
-        self.errors_total.with_label_values(&[name, mode, cause(error)]).inc_by(requests);
+/// A read without a bound counts as infinitely stale. Otherwise, a replica that is cut off would not show.
+fn staleness_seconds(completed: &CompletedRequest<'_>, reply: &Reply) -> f64 {
+    // A linearizable read is never stale. The bound in its receipt only covers the duration of the read.
+    if completed.kind.read_level() == Some(Level::Linearizable) && !completed.is_lowered {
+        return 0.0;
     }
+    reply.staleness().map_or(f64::INFINITY, |bound| bound.as_secs_f64())
 }
 
 /// Creates a series for every reason. If a series appeared with its first event, `rate()` would miss that event.
@@ -236,61 +200,4 @@ fn violation_counters(registry: &Registry) -> IntCounterVec {
         counters.with_label_values(&[reason.name()]);
     }
     counters
-}
-
-/// Returns whether the cluster has failed to answer. Invalid requests and conflicts between transactions are answers.
-fn is_unavailability(error: &RequestError) -> bool {
-    !matches!(error.action(), ErrorAction::FixRequest | ErrorAction::RestartTransaction)
-}
-
-/// Returns the name of the action that an error requires of the caller.
-pub(crate) fn action_name(error: &RequestError) -> &'static str {
-    match error.action() {
-        ErrorAction::Redirect => "redirect",
-        ErrorAction::Retry => "retry",
-        ErrorAction::RestartTransaction => "restart_transaction",
-        ErrorAction::FixRequest => "fix_request",
-        ErrorAction::CheckOutcome => "check_outcome",
-        ErrorAction::Operator => "operator",
-    }
-}
-
-/// Returns the `cause` label of an error, by which dashboards group errors. Errors that the caller must fix have the
-/// cause `request`.
-pub(crate) fn cause(error: &RequestError) -> &'static str {
-    match error {
-        RequestError::NotEnoughReplicas { .. }
-        | RequestError::NoMajority { .. }
-        | RequestError::NoQuorum { .. }
-        | RequestError::NoDataLeft => "no_quorum",
-        RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Fenced => "fenced",
-        RequestError::Overloaded | RequestError::Throttled { .. } => "overload",
-        RequestError::WrongGroup { .. }
-        | RequestError::SlotMoving
-        | RequestError::Unreachable { .. }
-        | RequestError::Stopped { .. } => "routing",
-        RequestError::DeadlineExceeded => "deadline",
-        RequestError::Unknown { .. } | RequestError::Unfinished { .. } => "unknown_outcome",
-        RequestError::CannotServe { .. } => "too_stale",
-        RequestError::HistoryLost { .. } => "history_lost",
-        RequestError::ReceiptViolated { .. } => "receipt_violated",
-        RequestError::Locked { .. } => "locked",
-        RequestError::DiskFull { .. } => "disk_full",
-        RequestError::PausedForBackup => "paused_for_backup",
-        RequestError::Aborted { .. } => "aborted",
-        RequestError::Compacted { .. } => "compacted",
-        RequestError::IllegalLevel { .. }
-        | RequestError::NotInMode { .. }
-        | RequestError::TooManySiblings
-        | RequestError::NotIncremented { .. }
-        | RequestError::UnknownKeyspace { .. }
-        | RequestError::Invalid { .. }
-        | RequestError::TransactionIdReused { .. }
-        | RequestError::NoTransactions { .. }
-        | RequestError::Unauthenticated
-        | RequestError::Denied { .. }
-        | RequestError::BackupCutExpired { .. }
-        | RequestError::TooManyBackups { .. }
-        | RequestError::OutcomeExpired => "request",
-    }
 }

@@ -33,7 +33,7 @@ pub(crate) enum ViolationReason {
     Missing,
     /// The receipt belongs to another group.
     Group,
-    /// The achieved level is weaker than the requested level and than every acceptable one.
+    /// The achieved level is weaker than the requested level.
     Level,
     /// The receipt does not prove the level that it states.
     Proof,
@@ -58,7 +58,7 @@ impl fmt::Display for ViolationReason {
         f.write_str(match self {
             ViolationReason::Missing => "the receipt is missing or cannot be decoded",
             ViolationReason::Group => "the receipt belongs to another group",
-            ViolationReason::Level => "the achieved level is weaker than every level that the request accepts",
+            ViolationReason::Level => "the achieved level is weaker than the requested one",
             ViolationReason::Proof => "the receipt does not prove the level that it states",
             ViolationReason::Session => "the response is behind the log position that the session has seen",
             ViolationReason::Acknowledgements => {
@@ -155,14 +155,9 @@ fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &C
     found.map_or(Ok(()), |reason| Err(violated(reason)))
 }
 
-/// Returns whether the achieved level is the requested one or an acceptable one, or stronger.
-fn is_accepted(read: &ReadRequest, achieved: Level) -> bool {
-    reaches(achieved, read.level) || read.acceptable.iter().any(|level| reaches(achieved, *level))
-}
-
 /// Checks the receipt of a read from a `leaderless` group.
 fn quorum_read_claims(read: &ReadRequest, options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationReason> {
-    if !is_accepted(read, claims.achieved) {
+    if !reaches(claims.achieved, read.level) {
         return Some(ViolationReason::Level);
     }
     let has_proof = match claims.achieved {
@@ -182,7 +177,7 @@ fn lacks_quorum(claims: &Claims, needed: u32) -> Option<ViolationReason> {
 }
 
 fn read_claims(read: &ReadRequest, claims: &Claims) -> Option<ViolationReason> {
-    if !is_accepted(read, claims.achieved) {
+    if !reaches(claims.achieved, read.level) {
         return Some(ViolationReason::Level);
     }
     if !is_proved(claims, read.seen) {

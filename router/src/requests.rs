@@ -4,7 +4,7 @@ use fulcrum_api::routing::{RequestKind, RoutingView};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::ReadConsistency;
+use fulcrum_server::routing::{Fallback, ReadConsistency};
 use fulcrum_types::{GroupId, Level, Operation, Query, RequestError, SessionToken};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub(crate) struct RoutedRequest {
     pub(crate) in_doubt: bool,
     /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
     pub(crate) session: Option<Arc<SessionToken>>,
+    /// Set if this is a read that accepts weaker levels.
+    pub(crate) fallback: Option<Arc<Fallback>>,
 }
 
 /// Returns the keyspace with this name.
@@ -46,6 +48,7 @@ pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -
         passthrough: true,
         in_doubt: false,
         session: consistency.session.map(Arc::new),
+        fallback: consistency.fallback,
     })
 }
 
@@ -89,6 +92,7 @@ pub(crate) fn outcome(
         passthrough: false,
         in_doubt: false,
         session: None,
+        fallback: None,
     })
 }
 
@@ -105,5 +109,6 @@ pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operatio
         passthrough: false,
         in_doubt: false,
         session: None,
+        fallback: None,
     }
 }

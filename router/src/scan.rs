@@ -18,9 +18,10 @@ use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::ReadConsistency;
+use fulcrum_server::routing::{Fallback, ReadConsistency};
 use fulcrum_types::{
-    Answer, Answered, Direction, GroupId, KeyRange, MapVersion, Query, RequestError, ScanQuery, Slot, TraceContext,
+    Answer, Answered, Direction, GroupId, KeyRange, MapVersion, Query, Receipt, RequestError, ScanQuery, Slot,
+    TraceContext,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -66,7 +67,7 @@ pub(crate) struct Scan {
     /// The map version by which the slots in `merge` are assigned.
     assigned: Option<MapVersion>,
     /// The receipt of each group's latest read.
-    receipts: BTreeMap<GroupId, v1::Receipt>,
+    receipts: BTreeMap<GroupId, Receipt>,
     /// Number of rounds of reads so far.
     rounds: u64,
 }
@@ -159,7 +160,7 @@ impl Scan {
         Ok(v1::ScanPage {
             rows: rows.collect(),
             resume_token,
-            receipts: self.receipts.values().cloned().collect(),
+            receipts: self.receipts.values().cloned().map(Into::into).collect(),
             count,
         })
     }
@@ -196,7 +197,7 @@ impl Scan {
             };
             let (rows, next) = rows_of(answer, self.direction, &read.from)?;
             self.merge.add(read.group, rows, next);
-            self.receipts.insert(read.group, receipt.into());
+            self.receipts.insert(read.group, receipt);
         }
         Ok(())
     }
@@ -219,7 +220,20 @@ impl Scan {
             passthrough: false,
             in_doubt: false,
             session: None,
+            fallback: self.fallback(read.group, until),
         }
+    }
+
+    /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
+    /// waits at most a third of the remaining time for a level, because further reads may follow.
+    fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
+        let asked = self.consistency.fallback.as_ref()?;
+        let longest = until.saturating_duration_since(Instant::now()) / 3;
+        Some(Arc::new(Fallback {
+            levels: asked.levels.clone(),
+            within: Some(asked.within.map_or(longest, |within| within.min(longest))),
+            lowered_to: self.receipts.get(&group).and_then(|receipt| Some((receipt.achieved, receipt.lowered?))),
+        }))
     }
 }
 

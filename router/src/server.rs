@@ -60,7 +60,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     let transactions = TransactionsService::start(&context, config.transactions_max, config.default_deadline);
     let (table, key_issuer) = (context.table.clone(), KeyIssuer::new(context.cluster_clock.clone()));
     table.set_zone(config.zone.clone());
-    let metrics = Metrics::new(&context.metrics).with_latency_goal(config.latency_goal);
+    let metrics = Metrics::new(&context.metrics, context.requests.clone());
     let dispatch = Arc::new(Dispatch::new(table, context.backends.clone(), key_issuer, metrics, config.requests_max));
     let metrics = dispatch.metrics.clone();
     tokio::spawn(metrics.clone().refresh_gauges(context.table.clone()));

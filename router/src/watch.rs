@@ -29,7 +29,6 @@ mod subscription;
 mod task;
 
 use crate::dispatch::validate_bound;
-use crate::metrics::cause;
 use crate::requests::RoutedRequest;
 use crate::service::KvService;
 use follow::WatchOutput;
@@ -38,6 +37,7 @@ use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
+use fulcrum_server::metrics::cause;
 use fulcrum_types::{
     Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier,
     WatchToken,
@@ -160,6 +160,7 @@ fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: I
         passthrough: false,
         in_doubt: false,
         session: None,
+        fallback: None,
     }
 }
 

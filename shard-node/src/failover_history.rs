@@ -27,11 +27,10 @@ pub(crate) struct PastFailover {
 pub(crate) struct FailoverHistory(VecDeque<PastFailover>);
 
 impl FailoverHistory {
-    /// Records the observations of failovers, and ignores all others. The first primary of a new group replaces no
-    /// other, so its start is not a failover. Neither is a planned transfer.
+    /// Records the observations of failovers, and ignores all others.
     pub(crate) fn observe(&mut self, now: Mono, observation: &Observation) {
         match *observation {
-            Observation::TookOver { group, epoch, from, phases } if epoch.0 > 1 && !phases.is_planned => {
+            Observation::TookOver { group, epoch, from, phases } if is_failover(epoch, &phases) => {
                 if self.0.len() == KEPT {
                     self.0.pop_front();
                 }
@@ -50,6 +49,11 @@ impl FailoverHistory {
     pub(crate) fn to_vec(&self) -> Vec<PastFailover> {
         self.0.iter().copied().collect()
     }
+}
+
+/// Whether a new primary took over by a failover. Planned transfers and the first primary of a group do not count.
+pub(crate) fn is_failover(epoch: Epoch, phases: &FailoverPhases) -> bool {
+    epoch.0 > 1 && !phases.is_planned
 }
 
 #[cfg(test)]

@@ -363,6 +363,7 @@ impl KeyValueService {
             mode: self.mode(),
             asked: level,
             achieved: level,
+            lowered: None,
             group: self.id,
             replica: node.io.node,
             zone: node.zone(),

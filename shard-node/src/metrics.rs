@@ -15,6 +15,7 @@ pub(crate) use requests::{RequestLabels, RequestMetrics};
 pub(crate) use slot_moves::MoveMetrics;
 
 use crate::event::{FailoverPhases, Observation};
+use crate::failover_history::is_failover;
 use fulcrum_server::metrics::Metrics;
 use fulcrum_types::Role;
 use leaderless::LeaderlessMetrics;
@@ -37,6 +38,8 @@ fulcrum_server::declare_metrics! {
         role_changes_total: IntCounterVec[keyspace, role] = "Role changes of the replicas on this node, by new role.",
         elections_total: IntCounterVec[keyspace, outcome] =
             "Elections in which a replica on this node was a candidate. outcome: started or won.",
+        failovers_total: IntCounterVec[keyspace] =
+            "Failovers to this node. Excludes planned transfers, and the first primary of a new group.",
         failover_phase_seconds: HistogramVec[keyspace, phase](PHASE_BUCKETS) =
             "Duration of the phases of failovers to this node: detect, fence, catch_up, first_acknowledgement.",
         evictions_total: IntCounterVec[keyspace] = "Replicas removed from the in-sync sets of groups led by this node.",
@@ -145,7 +148,10 @@ impl NodeMetrics {
                 }
             }
             Observation::ElectionStarted { .. } => self.elections_total.with_label_values(&[keyspace, "started"]).inc(),
-            Observation::TookOver { phases, .. } => self.took_over(keyspace, phases),
+            Observation::TookOver { epoch, phases, .. } => {
+                count(&self.failovers_total, usize::from(is_failover(*epoch, phases)));
+                self.took_over(keyspace, phases);
+            }
             Observation::FirstAcknowledgement { phases, .. } => {
                 self.phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
             }
@@ -226,6 +232,7 @@ mod tests {
             "fulcrum_shard_node_diverged_entries_total{keyspace=\"users\"} 5",
             "fulcrum_shard_node_role_changes_total{keyspace=\"users\",role=\"primary\"} 1",
             "fulcrum_shard_node_elections_total{keyspace=\"users\",outcome=\"won\"} 1",
+            "fulcrum_shard_node_failovers_total{keyspace=\"users\"} 1",
             "fulcrum_shard_node_failover_phase_seconds_count{keyspace=\"users\",phase=\"fence\"} 1",
         ] {
             assert!(text.contains(line), "expected {line} in\n{text}");

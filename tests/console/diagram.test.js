@@ -1,6 +1,6 @@
-// The space-time diagram of `fulcrum lab`: an election, two-phase commit, siblings, the replay, and a free recording.
+// The drawings of `fulcrum lab`: the ring, and the space-time diagram with its scenarios, replay and free recording.
 //
-// The screenshots `election-*`, `two-phase-commit-*` and `siblings-*` are those of `docs/pictures`.
+// The screenshots `ring-*`, `election-*`, `two-phase-commit-*` and `siblings-*` are those of `docs/pictures`.
 
 const assert = require("node:assert/strict");
 const { after, afterEach, before, test } = require("node:test");
@@ -8,7 +8,7 @@ const { eventually, openPage, picture, review, shows, startBrowser, startCluster
 
 const TALL = { width: 1440, height: 1440 };
 /** The part of the window's height that the rows of the diagram do not get, and one pause between rows. */
-const AROUND_ROWS = 440 + 18;
+const AROUND_ROWS = 460 + 18;
 let browser, lab, page;
 
 before(async () => {
@@ -48,14 +48,44 @@ async function pictures(name, text) {
   await eventually(async () =>
     assert.ok((await page.locator(".figure").boundingBox()).height < page.viewportSize().height - 200),
   );
-  await page.mouse.move(0, 0);
-  await page.locator("#diagram").evaluate((card) => card.scrollIntoView());
-  for (const colorScheme of ["dark", "light"]) {
-    await page.emulateMedia({ colorScheme });
-    await picture(page.locator("#diagram"), `${name}-${colorScheme}`);
-  }
+  await inBothThemes("#diagram", name);
   await page.setViewportSize(TALL);
 }
+
+async function inBothThemes(selector, name) {
+  await page.mouse.move(0, 0);
+  await page.locator(selector).evaluate((card) => card.scrollIntoView());
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    await picture(page.locator(selector), `${name}-${colorScheme}`);
+  }
+}
+
+/** Checks that a window of 1440 by 900 opens the diagram with this conclusion, and with these texts before it. */
+async function concludes(conclusion, ...patterns) {
+  await page.setViewportSize({ width: 1440, height: 900 });
+  await eventually(async () => assert.ok((await page.locator(".figure").boundingBox()).height < 700));
+  await shows(page, "#diagram .conclusion", conclusion);
+  await shows(page, "#caption", conclusion);
+  for (const pattern of patterns) await shows(page, ".figure", pattern);
+  await page.setViewportSize(TALL);
+}
+
+test("the ring names the group that serves a key, and the keys that a new group takes", async () => {
+  const [consistent, modulo] = ['[data-method="consistent"]', '[data-method="modulo"]'];
+  for (const key of ["ü", "cart/{7}/tea", "user/42"]) {
+    const { receipt } = await lab.cli("put", "orders", key, "1");
+    await page.fill("#ring-key", key);
+    await eventually(async () => assert.equal(await page.textContent(`${consistent} code`), key));
+    await shows(page, `${consistent} .located`, new RegExp(`slot \\d+, and is in g${receipt.group}$`));
+  }
+  await button("Add a group").click();
+  await shows(page, `${consistent} .total`, /^25 %$/);
+  await shows(page, `${modulo} .total`, /^75 %$/);
+  await inBothThemes("#ring", "ring");
+  await page.click(`${consistent} button.moves`);
+  await shows(page, `${consistent} .located`, /moves from g[123] to g16$/);
+});
 
 test("an election shows lost messages, the votes, and logs that end in the new epoch", async () => {
   await play("failover-without-etcd");
@@ -100,6 +130,10 @@ test("heartbeats and Lamport times appear on demand", async () => {
 
 test("two-phase commit shows both phases between the coordinator and two groups", async () => {
   await play("coordinator-dies");
+  await concludes(/finished without the coordinator/, /coordinator killed/);
+  await button("Replication").click();
+  assert.ok((await count('[data-kind="append"]')) > 0);
+  await button("Replication").click();
   await page.locator(".steps .link").nth(1).click();
   await explains(/Phase 1/, /locks 1 key/, /votes yes/, /record the commit/, /Phase 2/, /releases its locks/);
   assert.ok((await texts(".before .name")).includes("coordinator"));
@@ -109,6 +143,7 @@ test("two-phase commit shows both phases between the coordinator and two groups"
 
 test("concurrent writes appear as siblings, with vector clocks", async () => {
   await play("siblings");
+  await concludes(/as siblings/, /Neither write has seen the other/);
   await explains(/stores tea\+milk/, /stores tea\+eggs/, /as siblings/);
   assert.ok((await count('.message.lost[data-kind="store"]')) > 0);
   assert.ok((await count('.message.arrived[data-kind="repair"]')) > 0);
@@ -117,6 +152,27 @@ test("concurrent writes appear as siblings, with vector clocks", async () => {
   assert.match(String(await texts(".after .role")), /(clock \[\d+, \d+, \d+\]),\1,\1/);
   await review(page, "diagram");
   await page.setViewportSize(TALL);
+});
+
+test("each transaction has a line of its own", async () => {
+  await play("write-skew");
+  await concludes(/no doctor is on call/, /Ann reads bob/, /Bob reads ann/);
+  assert.match(String(await texts(".before .name")), /^Ann,n\d,Bob$/);
+  await play("wait-die");
+  await concludes(/dies/, /waits for the lock/);
+  assert.match(String(await texts(".before .name")), /^older transfer,.*,younger transfer$/);
+});
+
+test("four voters count their votes, and find no majority", async () => {
+  await play("even-replicas");
+  await concludes(/no majority/, /2 of 4 would vote/);
+});
+
+test("the scenarios about clocks open with their effect in view", async () => {
+  await play("lamport-time");
+  await concludes(/did not cause B/, /stores B/, /stores C/);
+  await play("fast-clock");
+  await concludes(/is lost/, /stores 21/);
 });
 
 test("a message of an old epoch is marked as rejected", async () => {

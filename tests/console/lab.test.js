@@ -33,6 +33,10 @@ test("the page equals fulcrum status, and hides the key from its address", async
   assert.equal(new URL(page.url()).hash, "");
 });
 
+test("the table of costs compares modes whose primaries are in the same zone", async () => {
+  await shows(page, "#costs", /(primaries in b\d.*){4}differ only by their mode/);
+});
+
 test("an open page keeps the browser's main thread under 5 % busy", async (t) => {
   const session = await page.context().newCDPSession(page);
   await session.send("Performance.enable", { timeDomain: "threadTicks" });
@@ -60,6 +64,7 @@ test("a killed node appears within 1.5 s, with its problem and a runbook", async
   await shows(page, "#problems", /n2 does not answer/);
   await shows(page, "#failovers li", /from n2 to n\d.*epoch \d.*detect/);
   await shows(page, ".fault-text", /n2 killed/);
+  await shows(page, "#costs", /do not compare the modes/);
   await matchesStatus(page, lab);
   const runbook = await page
     .locator("#problems a")

@@ -43,24 +43,37 @@ test("one command and one click play the first scenario within 10 s", async (t) 
   assert.ok(playing < 10_000, `${playing} ms`);
 });
 
-test("every other scenario shows its effect, and the page then equals fulcrum status", async (t) => {
-  const first = await page.getAttribute("#scenario", "data-scenario");
+/** Waits until an element is completely in the window. */
+function isInView(selector) {
+  return eventually(async () => {
+    const { y, height } = await page.locator(selector).boundingBox();
+    assert.ok(y >= 0 && y + height <= page.viewportSize().height, `${selector} is from ${y} to ${y + height}`);
+  });
+}
+
+test("Next leads to every other scenario, which shows its effect beside its diagram", async (t) => {
   const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
-  assert.equal(ids.length, 21);
-  for (const id of ids.filter((one) => one !== first)) {
+  assert.equal(ids.length, 22);
+  for (const id of ids.slice(1)) {
     await t.test(id, async (t) => {
-      await page.click(`[data-play="${id}"]`);
-      t.diagnostic(await result(id));
+      await page.selectOption("#filter", "");
+      const lostBefore = await page.textContent("#fact-lost");
+      await page.locator("#scenario").getByRole("button", { name: "Next", exact: true }).click();
+      await page.click(`[data-scenario="${id}"] .play`);
+      const text = await result(id);
+      t.diagnostic(text);
+      assert.equal(/loss certificate/.test(text), id === "lose-a-write");
       await page.waitForSelector("#diagram .message");
+      for (const selector of [".figure", ".replay", ".result"]) await isInView(selector);
+      await picture(page, `scenario-${id}`);
       await page.selectOption("#filter", "");
       // Only a run that has lost writes itself may end with a warning about lost writes.
-      const [warning, ownLoss] = ['[data-problem="acknowledged-writes-lost"]', ".result small"].map((one) =>
-        page.locator(one),
-      );
-      await eventually(async () => assert.ok((await warning.count()) <= (await ownLoss.count())));
+      await eventually(async () => {
+        const warnings = await page.locator('[data-problem="acknowledged-writes-lost"]').count();
+        assert.ok(warnings === 0 || (await page.textContent("#fact-lost")) !== lostBefore);
+      });
+      await shows(page, "#costs", /differ only by their mode/);
       await matchesStatus(page, lab);
-      await page.evaluate(() => scrollTo(0, 0));
-      await picture(page, `scenario-${id}`);
     });
   }
 });
@@ -84,7 +97,7 @@ test("the page lists the writes that fulcrum failover report calls lost", async 
   lab = await startCluster("lab");
   page = await openPage(browser, lab.url);
   await sleep(20_000);
-  await page.click("#scenario .play");
+  await page.click('[data-play="lose-a-write"]');
   await result("lose-a-write");
   await eventually(async () => {
     const { certificates } = await lab.cli("failover", "report");
@@ -92,7 +105,6 @@ test("the page lists the writes that fulcrum failover report calls lost", async 
     assert.ok(lost > 0);
     assert.equal(await page.textContent("#fact-lost"), lost.toLocaleString("en-US"));
   });
-  await shows(page, ".result small", /record lost writes in loss certificates/);
   await page.waitForSelector(".certificate .entries li:not(.never)");
   await shows(page, '[data-lane="feed"] .loss', /paused \d\.\d s, [1-9]\d* writes? lost/);
   await shows(page, '[data-lane="orders"]', /paused \d\.\d s, no write lost/);

@@ -56,8 +56,8 @@ fn exact(value: &Value) -> Cow<'_, Value> {
 #[must_use]
 pub fn read_receipt_line(receipt: &Receipt) -> String {
     let mut level = format!("{} read", receipt.achieved);
-    if receipt.asked != receipt.achieved {
-        level += &format!(" (requested: {})", receipt.asked);
+    if let Some(reason) = receipt.lowered {
+        level += &format!(" (lowered from {} by {reason})", receipt.asked);
     }
     if receipt.quorum.is_some() {
         level += &format!(" from {}", nodes(&receipt.acknowledged_by));
@@ -140,6 +140,7 @@ mod tests {
             mode: Mode::Sync,
             asked: Level::Linearizable,
             achieved: Level::Linearizable,
+            lowered: None,
             group: GroupId(3),
             replica: NodeId(2),
             zone: None,
@@ -166,6 +167,7 @@ mod tests {
         let stale = Receipt {
             asked: Level::Bounded(Duration::from_millis(500)),
             achieved: Level::Eventual,
+            lowered: Some(fulcrum_types::LoweredBy::Lag),
             role: Role::Backup,
             zone: Some("b".into()),
             staleness: Some(Duration::from_millis(700)),
@@ -174,7 +176,7 @@ mod tests {
         };
         assert_eq!(
             read_receipt_line(&stale),
-            "eventual read (requested: bounded:500ms), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 us"
+            "eventual read (lowered from bounded:500ms by lag), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 us"
         );
         let write = Receipt { acknowledged_by: vec![NodeId(1), NodeId(2)], durable: true, rounds: 1, ..read() };
         assert_eq!(

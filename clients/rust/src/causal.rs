@@ -197,7 +197,7 @@ pub(crate) fn context_read(session: Option<v1::SessionToken>) -> v1::ReadOptions
         consistency: Some(Level::Session.into()),
         acceptable: vec![Level::Eventual.into()],
         session,
-        read_quorum: 0,
+        ..v1::ReadOptions::default()
     }
 }
 

@@ -77,6 +77,7 @@ pub struct Keyspace {
 pub(crate) struct RequestOptions {
     pub(crate) level: Option<Level>,
     pub(crate) acceptable: Vec<Level>,
+    pub(crate) latency_target: Option<Duration>,
     pub(crate) session: Option<Session>,
     pub(crate) deadline: Option<Duration>,
     /// 0 selects the keyspace's quorum.
@@ -95,6 +96,7 @@ impl RequestOptions {
         Some(v1::ReadOptions {
             consistency: self.level.map(Into::into),
             acceptable: self.acceptable.iter().copied().map(Into::into).collect(),
+            within_us: self.latency_target.map_or(0, |target| fulcrum_api::wire::types::micros(target).max(1)),
             session: self.token(),
             read_quorum: self.read_quorum,
         })
@@ -137,6 +139,7 @@ impl Keyspace {
         let options = RequestOptions {
             level: None,
             acceptable: Vec::new(),
+            latency_target: None,
             session: None,
             deadline: None,
             read_quorum: 0,
@@ -279,10 +282,18 @@ macro_rules! levels {
             self
         }
 
-        /// Accepts this weaker level if the requested one is not available. Repeat the call to add more levels, best
-        /// first. If no accepted level is available, the request fails. The receipt names the achieved level.
+        /// Accepts this weaker level if the requested one cannot arrive in time. Repeat the call to add more levels,
+        /// best first. The receipt names the achieved level and the reason. A router chooses the level, so a smart
+        /// client sends such a read to a router.
         pub fn or_at(mut self, level: Level) -> Self {
             self.options.acceptable.push(level);
+            self
+        }
+
+        /// Asks for the strongest level that can arrive in this time. It has an effect only with [`Self::or_at`].
+        /// A missed target is no error, unlike a missed deadline. The default is the deadline.
+        pub fn latency_target(mut self, target: std::time::Duration) -> Self {
+            self.options.latency_target = Some(target);
             self
         }
 

@@ -121,10 +121,10 @@ pub use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
 pub use fulcrum_cluster::rights::{Grant, Scope};
 pub use fulcrum_types::{
     AbortCause, Change, ChangeKind, CommittedPart, Condition, Conflicts, Direction, ErrorAction, Feature, Fsync,
-    GroupId, IdempotencyKey, InDoubt, Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction,
-    QuorumReceipt, RangeRead, Rate, Receipt, RequestError, Right, Role, SessionToken, Sibling, Siblings,
-    StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome, Version, Versioned,
-    WatchPosition, WatchToken, WriteOp, WriteOutcome,
+    GroupId, IdempotencyKey, InDoubt, Level, ListInDoubt, LoweredBy, Mode, Mutation, NodeId,
+    Pending as PendingTransaction, QuorumReceipt, RangeRead, Rate, Receipt, RequestError, Right, Role, SessionToken,
+    Sibling, Siblings, StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome,
+    Version, Versioned, WatchPosition, WatchToken, WriteOp, WriteOutcome,
 };
 
 /// Compiles the examples in the guides as doctests.

@@ -63,7 +63,8 @@ pub(crate) trait Unary: Clone + Send + Sync {
         None
     }
 
-    /// The data needed to find the responsible group. `None` if the request is not for a single key.
+    /// The data needed to find the responsible group. `None` if the request needs a router, because it is not for a
+    /// single key or accepts several levels.
     fn one_key(&self) -> Option<OneKey<'_>> {
         None
     }
@@ -154,6 +155,9 @@ unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get
     streamed: keys(Op::Get) -> (KeyAnswer::Get) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
         let options = self.options.as_ref();
+        if options.is_some_and(|options| !options.acceptable.is_empty()) {
+            return None;
+        }
         let level = options.and_then(|options| options.consistency);
         Some(OneKey {
             keyspace: &self.keyspace,

@@ -5,11 +5,13 @@
 //! - [`Attempts`] is the retry policy of one request. It returns the next node, a pause, or the error for the caller. It
 //!   retries a request only if the earlier attempt was certainly not applied, if the request changes nothing, or if it
 //!   carries an idempotency key.
+//! - [`levels`] chooses the level of a read that accepts several.
 //! - [`has_moved`] detects that a request's slot now belongs to another group. The request then ends with
 //!   `WrongGroup`, and its caller sends it to the new owner.
 
 mod attempts;
 mod distance;
+pub mod levels;
 mod moved;
 mod view;
 

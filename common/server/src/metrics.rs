@@ -4,6 +4,13 @@
 //! removes the series of keyspaces that no longer exist. A request that completes after that scrape can create such a
 //! series again. The next scrape then removes the series without reporting it.
 
+mod outcomes;
+mod pauses;
+mod requests;
+
+pub use outcomes::{FAILED_OUTCOMES, action_name, cause};
+pub use requests::{DEFAULT_LATENCY_GOAL, RequestMetrics, RequestSample};
+
 use fulcrum_api::routing::RoutingTable;
 use fulcrum_types::{MapVersion, Release};
 use parking_lot::RwLock;
@@ -31,7 +38,8 @@ const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_events", "_operatio
 /// Declares a struct of metrics, with a function `new` that registers them.
 ///
 /// The name of a metric is the prefix followed by the name of its field. Labels are in square brackets. A histogram
-/// uses [`LATENCY_BUCKETS`] unless other buckets follow in parentheses. The optional block `with` adds other fields.
+/// uses [`LATENCY_BUCKETS`] unless other buckets follow in parentheses. The optional block `with` adds other fields,
+/// and further arguments of `new`.
 ///
 /// ```
 /// fulcrum_server::declare_metrics! {
@@ -50,7 +58,7 @@ macro_rules! declare_metrics {
         $visibility:vis struct $name:ident($prefix:literal) {
             $($access:vis $metric:ident: $kind:ident $([$($label:ident),+])? $(($buckets:expr))? = $help:literal,)*
         }
-        $(with($registry:ident) { $($field:ident: $type:ty = $value:expr,)* })?
+        $(with($registry:ident $(, $argument:ident: $argument_type:ty)*) { $($field:ident: $type:ty = $value:expr,)* })?
     ) => {
         $(#[$attribute])*
         $visibility struct $name {
@@ -61,7 +69,7 @@ macro_rules! declare_metrics {
         impl $name {
             /// Registers the metrics.
             #[must_use]
-            $visibility fn new(registry: &$crate::metrics::Metrics) -> Self {
+            $visibility fn new(registry: &$crate::metrics::Metrics $($(, $argument: $argument_type)*)?) -> Self {
                 $(let $registry = registry;)?
                 Self {
                     $($metric: $crate::metrics::Metric::register(

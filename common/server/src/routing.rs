@@ -20,5 +20,5 @@ pub use cluster_clock::ClusterClock;
 pub use follow::follow;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
 pub use in_flight::{InFlightRequest, RequestOwner};
-pub use request::{ReadConsistency, RoutedRequestRef, understood};
+pub use request::{Fallback, ReadConsistency, RoutedRequestRef, understood};
 pub use streamed::StreamedGroupClient;

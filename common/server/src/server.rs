@@ -12,7 +12,7 @@ use crate::auth::Guard;
 use crate::lifecycle::{Lifecycle, ServiceThread};
 use crate::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
 use crate::memory;
-use crate::metrics::{Metrics, register_metadata, register_release};
+use crate::metrics::{Metrics, RequestMetrics, register_metadata, register_release};
 use crate::metrics_server::MetricsServer;
 use crate::routing::{Backends, ClusterClock, RequestTap, StreamedGroupClient, follow};
 use crate::threads::ServingThreads;
@@ -37,6 +37,8 @@ const DRAIN: Duration = Duration::from_secs(5);
 pub struct ServerContext {
     /// The metrics that the server exports.
     pub metrics: Metrics,
+    /// The metrics of client requests.
+    pub requests: Arc<RequestMetrics>,
     /// The metadata store.
     pub store: ClusterStore,
     /// The clock of this machine.
@@ -60,9 +62,14 @@ pub struct ServerContext {
 }
 
 impl ServerContext {
-    /// Starts to apply changes of the metadata to the routing table and the guard. Every service calls this once.
+    /// Starts to apply changes of the metadata to routing table, guard and metrics. Every service calls this once.
     /// `newer` receives each map before the map is used for routing. An unsupported cluster version stops the server.
     pub fn follow_metadata(&self, newer: impl Fn(&ClusterMap) + Send + 'static) {
+        let requests = self.requests.clone();
+        let newer = move |map: &ClusterMap| {
+            requests.follow(map);
+            newer(map);
+        };
         let following = follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), newer);
         let lifecycle = self.lifecycle.clone();
         tokio::spawn(async move { following.await.unwrap_or_else(|error| lifecycle.fails(error.to_string())) });
@@ -119,6 +126,7 @@ impl<T: Send + 'static> Server<T> {
             let port =
                 GrpcPort { listener, acceptor, config: config.connections, limits, window_bytes: CLIENT_WINDOW_BYTES };
             let (cluster_clock, lifecycle) = (context.cluster_clock.clone(), context.lifecycle.clone());
+            tokio::spawn(context.requests.clone().expire_pauses());
             tokio::spawn(context.guard.clone().end_expired());
             tokio::spawn(cluster_clock.clone().follow(context.table.clone(), context.backends.clone()));
             let (routes, services) = create(context);
@@ -224,6 +232,7 @@ impl ServerContext {
             cluster_clock: ClusterClock::new(clock.clone()),
             groups: Arc::new(StreamedGroupClient::new(table.clone(), backends.clone())),
             lifecycle: Lifecycle::of(name),
+            requests: Arc::new(RequestMetrics::new(&metrics).with_latency_goal(config.latency_goal)),
             metrics,
             store,
             clock,

@@ -70,7 +70,7 @@ pub use operation::{
 };
 pub use range::{Direction, KeyRange};
 pub use range_read::{ObservedRange, RangeCheck, RangeQuery, RangeRead, RangeRows};
-pub use receipt::{QuorumReceipt, Receipt, Role, StalenessBasis};
+pub use receipt::{LoweredBy, QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use release::{ClusterVersion, Release, UnsupportedVersion};
 pub use right::Right;
 pub use session::SessionToken;

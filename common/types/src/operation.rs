@@ -38,8 +38,6 @@ pub struct IdempotencyKey {
 pub struct ReadRequest {
     /// The requested level.
     pub level: Level,
-    /// Weaker levels that the client accepts, in order of preference. A read never falls back to an unlisted level.
-    pub acceptable: Vec<Level>,
     /// The newest log position of this group that the client has seen. For a [`Level::Session`] read, a replica either
     /// waits until it has reached this position or redirects the read. At every level, a replica whose history
     /// conflicts with this position returns an error.
@@ -58,18 +56,10 @@ pub struct ReadRequest {
 }
 
 impl ReadRequest {
-    /// Creates a read at `level` with no weaker fallback levels and no session position (`seen`).
+    /// Creates a read at `level` with no session position (`seen`).
     #[must_use]
     pub fn new(level: Level, query: Query) -> Self {
-        Self {
-            level,
-            acceptable: Vec::new(),
-            seen: None,
-            slots: None,
-            quorum: 0,
-            seen_clock: VersionVector::new(),
-            query,
-        }
+        Self { level, seen: None, slots: None, quorum: 0, seen_clock: VersionVector::new(), query }
     }
 }
 

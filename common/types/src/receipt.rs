@@ -63,6 +63,28 @@ impl StalenessBasis {
     }
 }
 
+/// Why a read got a weaker level than the requested one. If several reasons apply, the receipt names the greatest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::IntoStaticStr, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum LoweredBy {
+    /// The replicas that serve the level are too far away for the target.
+    Distance,
+    /// The near replicas are too far behind, or the keyspace's mode cannot prove the level.
+    Lag,
+    /// The primary or a quorum did not respond in time.
+    Silence,
+}
+
+impl LoweredBy {
+    /// The reason's name in API and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
 /// Proof of the consistency level that a response achieved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
@@ -72,6 +94,8 @@ pub struct Receipt {
     pub asked: Level,
     /// The achieved level: the requested level, or one that the request lists as acceptable.
     pub achieved: Level,
+    /// Why `achieved` is not `asked`.
+    pub lowered: Option<LoweredBy>,
     /// The group that answered.
     pub group: GroupId,
     /// The node that answered.
@@ -122,12 +146,5 @@ impl Receipt {
     #[must_use]
     pub fn position(&self) -> LogPosition {
         LogPosition::new(self.epoch, self.index)
-    }
-
-    /// Whether a read was served at a weaker level than the requested one. This happens only if the request lists the
-    /// weaker level as acceptable.
-    #[must_use]
-    pub fn is_weaker(&self) -> bool {
-        self.achieved.name() != self.asked.name()
     }
 }

@@ -169,27 +169,48 @@ tests:
               summary: "10% of the requests to users fail: no_quorum"
               runbook_url: docs/runbooks/request-errors.md
 
+  - name: fires for transactions that an unavailable group aborts, but not for conflicts
+    interval: 15s
+    input_series:
+      - series: fulcrum_router_errors_total{cluster="c",keyspace="bank",mode="raft",cause="not_prepared"}
+        values: "0+30x40"
+      - series: fulcrum_router_requests_total{cluster="c",keyspace="bank",mode="raft",level="transaction",operation="commit",outcome="retry"}
+        values: "0+30x40"
+      - series: fulcrum_router_errors_total{cluster="c",keyspace="contended",mode="raft",cause="aborted"}
+        values: "0+30x40"
+      - series: fulcrum_router_requests_total{cluster="c",keyspace="contended",mode="raft",level="transaction",operation="commit",outcome="restart_transaction"}
+        values: "0+30x40"
+    alert_rule_test:
+      - { eval_time: 1m, alertname: FulcrumRequestErrors }
+      - eval_time: 9m
+        alertname: FulcrumRequestErrors
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, keyspace: bank, mode: raft, cause: not_prepared }
+            exp_annotations:
+              summary: "100% of the requests to bank fail: not_prepared"
+              runbook_url: docs/runbooks/request-errors.md
+
   # In `slow`, 20 % of the requests are slow, which is 20 times the budget. In `quiet`, half of them are slow, but there is
   # only one request every two seconds.
   - name: fires if the latency budget burns fast, but not without traffic
     interval: 1m
     input_series:
-      - series: fulcrum_router_request_duration_seconds_bucket{cluster="slow",instance="r1",operation="get",le="0.1"}
+      - series: fulcrum_router_requests_within_goal_total{cluster="slow",instance="r1",operation="commit"}
         values: "0+480x140"
-      - series: fulcrum_router_request_duration_seconds_count{cluster="slow",instance="r1",operation="get"}
+      - series: fulcrum_router_requests_total{cluster="slow",instance="r1",operation="commit"}
         values: "0+600x140"
-      - series: fulcrum_router_request_duration_seconds_bucket{cluster="well",instance="r1",operation="get",le="0.1"}
+      - series: fulcrum_router_requests_within_goal_total{cluster="well",instance="r1",operation="get"}
         values: "0+597x140"
-      - series: fulcrum_router_request_duration_seconds_count{cluster="well",instance="r1",operation="get"}
+      - series: fulcrum_router_requests_total{cluster="well",instance="r1",operation="get"}
         values: "0+600x140"
-      - series: fulcrum_router_request_duration_seconds_bucket{cluster="quiet",instance="r1",operation="get",le="0.1"}
+      - series: fulcrum_router_requests_within_goal_total{cluster="quiet",instance="r1",operation="get"}
         values: "0+15x140"
-      - series: fulcrum_router_request_duration_seconds_count{cluster="quiet",instance="r1",operation="get"}
+      - series: fulcrum_router_requests_total{cluster="quiet",instance="r1",operation="get"}
         values: "0+30x140"
       # Polls of watches wait for changes.
-      - series: fulcrum_router_request_duration_seconds_bucket{cluster="well",instance="r1",operation="changes",le="0.1"}
+      - series: fulcrum_router_requests_within_goal_total{cluster="well",instance="r1",operation="changes"}
         values: "0x140"
-      - series: fulcrum_router_request_duration_seconds_count{cluster="well",instance="r1",operation="changes"}
+      - series: fulcrum_router_requests_total{cluster="well",instance="r1",operation="changes"}
         values: "0+600x140"
     alert_rule_test:
       - eval_time: 2h
@@ -197,27 +218,27 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, window: 1h, cluster: slow }
             exp_annotations:
-              summary: 20% of the requests to slow took more than 100 ms in the last hour
+              summary: 20% of the requests to slow missed the latency goal in the last hour
               runbook_url: docs/runbooks/latency-budget-burns.md
           - exp_labels: { severity: page, window: 6h, cluster: slow }
             exp_annotations:
-              summary: 20% of the requests to slow took more than 100 ms in the last 6 hours
+              summary: 20% of the requests to slow missed the latency goal in the last 6 hours
               runbook_url: docs/runbooks/latency-budget-burns.md
           - exp_labels: { severity: ticket, window: 3d, cluster: slow }
             exp_annotations:
-              summary: 20% of the requests to slow took more than 100 ms in the last 3 days
+              summary: 20% of the requests to slow missed the latency goal in the last 3 days
               runbook_url: docs/runbooks/latency-budget-burns.md
 
   - name: opens a ticket if the budget burns slowly, and stops paging once it no longer burns
     interval: 1m
     input_series:
-      - series: fulcrum_router_request_duration_seconds_bucket{cluster="slowly",instance="r1",operation="get",le="0.1"}
+      - series: fulcrum_router_requests_within_goal_total{cluster="slowly",instance="r1",operation="get"}
         values: "0+588x600"
-      - series: fulcrum_router_request_duration_seconds_count{cluster="slowly",instance="r1",operation="get"}
+      - series: fulcrum_router_requests_total{cluster="slowly",instance="r1",operation="get"}
         values: "0+600x600"
-      - series: fulcrum_router_request_duration_seconds_bucket{cluster="over",instance="r1",operation="get",le="0.1"}
+      - series: fulcrum_router_requests_within_goal_total{cluster="over",instance="r1",operation="get"}
         values: "0+300x60 18600+600x40"
-      - series: fulcrum_router_request_duration_seconds_count{cluster="over",instance="r1",operation="get"}
+      - series: fulcrum_router_requests_total{cluster="over",instance="r1",operation="get"}
         values: "0+600x101"
     alert_rule_test:
       - eval_time: 58m
@@ -225,11 +246,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, window: 1h, cluster: over }
             exp_annotations:
-              summary: 50% of the requests to over took more than 100 ms in the last hour
+              summary: 50% of the requests to over missed the latency goal in the last hour
               runbook_url: docs/runbooks/latency-budget-burns.md
           - exp_labels: { severity: page, window: 6h, cluster: over }
             exp_annotations:
-              summary: 50% of the requests to over took more than 100 ms in the last 6 hours
+              summary: 50% of the requests to over missed the latency goal in the last 6 hours
               runbook_url: docs/runbooks/latency-budget-burns.md
       - { eval_time: 1h34m, alertname: FulcrumLatencyBudgetBurns }
       - eval_time: 10h
@@ -237,5 +258,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, window: 3d, cluster: slowly }
             exp_annotations:
-              summary: 2% of the requests to slowly took more than 100 ms in the last 3 days
+              summary: 2% of the requests to slowly missed the latency goal in the last 3 days
               runbook_url: docs/runbooks/latency-budget-burns.md

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 const DELAY_MS: RangeInclusive<u64> = 0..=2000;
 const CLIENTS: RangeInclusive<u32> = 0..=32;
+/// The groups that the ring can add to a keyspace.
+const ADDED: RangeInclusive<u32> = 0..=3;
 /// Offsets of a wall clock, up to one day.
 const CLOCK_S: RangeInclusive<i64> = -86_400..=86_400;
 
@@ -36,6 +38,7 @@ pub(super) enum Control {
     Record(Option<GroupId>),
     /// Reads the events of the recording, from this position on.
     Events(usize),
+    Ring(RingBody),
 }
 
 #[derive(Deserialize)]
@@ -99,6 +102,13 @@ pub(super) struct WriteBody {
     pub(super) value: String,
 }
 
+#[derive(Deserialize)]
+pub(super) struct RingBody {
+    pub(super) keyspace: String,
+    pub(super) key: String,
+    pub(super) added: u32,
+}
+
 impl Control {
     pub(super) fn decode(path: &str, body: &[u8], nodes: &[NodeId]) -> Result<Self, Rejection> {
         let not_found = || Rejection::new(StatusCode::NOT_FOUND, "NOT_FOUND", "the lab has no such control");
@@ -124,6 +134,11 @@ impl Control {
             ("scenarios", id) => Self::Scenario(scenarios::find(id).ok_or_else(not_found)?),
             ("record", "") => Self::Record(parse::<RecordBody>(body)?.group),
             ("events", "") => Self::Events(parse::<EventsBody>(body)?.from),
+            ("ring", "") => {
+                let ring: RingBody = parse(body)?;
+                within("added", ring.added, &ADDED)?;
+                Self::Ring(ring)
+            }
             ("tradeoff", "") => Self::Tradeoff,
             _ => return Err(not_found()),
         })

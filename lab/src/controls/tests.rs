@@ -75,6 +75,8 @@ async fn a_rejected_request_changes_nothing() {
         ("links", r#"{"form":1,"cut":true}"#, 400),
         ("load", r#"{"clients":33}"#, 400),
         ("metadata", "", 400),
+        ("ring", r#"{"keyspace":"orders","key":"k","added":4}"#, 400),
+        ("ring", r#"{"keyspace":"unknown","key":"k","added":0}"#, 400),
         ("zones/d", r#"{"up":false}"#, 404),
         ("topology", r#"{"id":"two-moons"}"#, 400),
     ] {
@@ -144,7 +146,10 @@ async fn controls_break_and_heal_the_cluster() {
     controls.apply("heal", "{}").await;
     assert_eq!(controls.labels(), [""; 0]);
     assert!(reaches_store().await && faults.now().wall_ms < SystemClock.now().wall_ms + 600_000);
-    lab.settle().await.unwrap();
+    eventually!("the primaries of all modes are in one zone", {
+        let groups = lab.settle().await.unwrap().groups;
+        groups.iter().filter_map(|group| group.primary).all(|node| Zone::of(NodeId(node)) == PRIMARY_ZONE)
+    });
     lab.stop().await;
 }
 

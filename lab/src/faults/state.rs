@@ -101,6 +101,9 @@ impl FaultState {
         if single.iter().all(|(from, to)| has(*from, *to)) {
             return vec![format!("all links {effect}")];
         }
+        if let Some(sides) = two_sides(nodes, has) {
+            return vec![format!("links between {sides} {effect}")];
+        }
         single.retain(|(from, to)| has(*from, *to));
         let mut labels = Vec::new();
         for &node in nodes {
@@ -129,6 +132,18 @@ impl FaultState {
         }));
         labels
     }
+}
+
+/// Names two sides of at least 2 nodes each, if exactly the links between them have a fault.
+fn two_sides(nodes: &[NodeId], has_fault: impl Fn(NodeId, NodeId) -> bool) -> Option<String> {
+    let first = *nodes.first()?;
+    let (one, other): (Vec<NodeId>, Vec<NodeId>) =
+        nodes.iter().partition(|node| **node == first || !has_fault(first, **node));
+    let fits = |(from, to)| has_fault(from, to) == (one.contains(&from) != one.contains(&to));
+    if one.len() < 2 || other.len() < 2 || !all_links(nodes).into_iter().all(fits) {
+        return None;
+    }
+    Some([one, other].map(|side| side.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")).join(" and "))
 }
 
 /// A fault and the time during which it was in effect, in milliseconds since the Unix epoch.

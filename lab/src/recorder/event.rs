@@ -27,6 +27,12 @@ impl Party {
     }
 }
 
+impl From<NodeId> for Party {
+    fn from(node: NodeId) -> Self {
+        Self::Node(node)
+    }
+}
+
 impl Serialize for Party {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
@@ -256,6 +262,13 @@ pub(super) enum Event {
     Mark {
         at: Party,
         text: String,
+        /// Whether the page marks this step when it opens the first diagram.
+        is_conclusion: bool,
+    },
+    /// The line of a router has the name of its only client.
+    Named {
+        at: Party,
+        name: String,
     },
     /// The page opens the diagrams at `from_us`, or else at this event.
     Moment {

@@ -17,6 +17,7 @@ pub(super) struct Recording {
     /// 0 before the first recording.
     pub(super) id: u64,
     pub(super) shows_lamport: bool,
+    pub(super) shows_replication: bool,
     began: Instant,
     /// `None` while the recording runs.
     ended_us: Option<u64>,
@@ -39,6 +40,7 @@ impl Recording {
         Self {
             id,
             shows_lamport: false,
+            shows_replication: true,
             began: Instant::now(),
             ended_us: None,
             diagrams: Vec::new(),
@@ -156,6 +158,7 @@ impl Recording {
             "is_thinned": self.is_thinned(),
             "is_full": self.bytes >= BYTES_MAX,
             "shows_lamport": self.shows_lamport,
+            "shows_replication": self.shows_replication,
             "diagrams": self.diagrams,
             "events": self.events.len(),
             "length_us": self.ended_us.unwrap_or_else(|| self.micros(Instant::now())),

@@ -6,7 +6,7 @@ use super::*;
 use fulcrum_replication::Header;
 use fulcrum_replication::ordered::Body;
 use fulcrum_shard_node::event::RequestId;
-use fulcrum_types::{Epoch, LogPosition, Mutation, Operation, WriteOp, WriteRequest};
+use fulcrum_types::{Epoch, LogPosition, Mutation, NodeId, Operation, WriteOp, WriteRequest};
 
 const GROUP: GroupId = GroupId(1);
 

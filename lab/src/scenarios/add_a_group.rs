@@ -15,10 +15,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     id: "add-a-group",
     title: "Keys move to a new group",
     chapter: Chapter::Basics,
-    concept: "Partitioning",
-    text: "A key's hash selects one of 1,024 slots, and a table assigns the slots to groups. A new group takes some \
-           slots from each old one, in batches: copy, seal, adopt, release. All other keys stay. With the hash modulo \
-           the number of groups, most keys would move.",
+    concept: "Consistent hashing",
+    text: "A key's hash selects one of 1,024 slots, and each slot belongs to a group. With consistent hashing, a new \
+           group takes only its share of the slots, and all other keys stay. With the hash modulo the number of \
+           groups, most keys would move. Slots move in batches: copy, seal, adopt, release.",
     steps: &[
         "Create a keyspace with 2 groups of 1 replica, and write 120 keys",
         "Add a third group",

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "blocked-commit",
     title: "Two-phase commit blocks",
-    chapter: Chapter::Replication,
+    chapter: Chapter::Transactions,
     concept: "Blocking",
     text: "A participant that has voted yes may neither commit nor abort by itself. Classic 2PC keeps the decision on \
            one machine, as this keyspace with 1 replica does. While that machine is down, the participant blocks, \
@@ -64,6 +64,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         Err(error) => stage.note(format!("the read at {participant} fails with {}", words::refused(&error))),
     }
     let blocked = span(prepared.elapsed());
+    stage.conclude(participant, format!("blocked for {blocked}"));
 
     stage.next_step();
     lab.restart(home).await?;

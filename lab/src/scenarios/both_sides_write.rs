@@ -13,8 +13,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Both sides write",
     chapter: Chapter::Cap,
     concept: "Availability",
-    text: "With a write quorum of 1, any leaderless replica acknowledges a write alone. In terms of CAP, it chooses \
-           availability, and each side of a partition misses the writes of the other. raft chooses consistency, and \
+    text: "With a write quorum of 1, any leaderless replica acknowledges a write alone. It is AP: both sides of a \
+           partition stay available, and each misses the writes of the other. raft is CP: it stays consistent, and \
            refuses the write on the smaller side.",
     steps: &[
         "Select a node with replicas of carts (leaderless) and ledger (raft)",
@@ -42,6 +42,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.write(other, "eggs", &Bytes::new()).await?;
     let took = span(cut.elapsed());
     tokio::try_join!(carts.keeps_only(node, "milk"), carts.keeps_only(other, "eggs"))?;
+    stage.conclude(node, "each side has only its own write");
 
     stage.next_step();
     let Err(error) = ledger.write_at(node, &ledger.key, "2").await else {

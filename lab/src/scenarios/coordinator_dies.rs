@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "coordinator-dies",
     title: "The coordinator dies",
-    chapter: Chapter::Replication,
+    chapter: Chapter::Transactions,
     concept: "2PC",
     text: "In two-phase commit (2PC), a participant first prepares: it locks its keys and promises to follow the \
            decision. Until it learns the decision, it is in doubt. Fulcrum stores the decision in one of the groups, \
@@ -40,6 +40,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let accounts = Accounts::open(stage, 3).await?;
     let coordinator = lab.start_coordinator().await?;
+    lab.recorder().hide_replication();
 
     stage.next_step();
     let first = accounts.commit(&coordinator, AFTER_FIRST).await?;
@@ -71,6 +72,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     if took > DECIDED_WITHIN {
         return Err(Failure::not_shown(format!("the transfer stayed in doubt for {}", span(took))));
     }
+    stage.conclude(accounts.primaries[1], "finished without the coordinator");
     let balances = accounts.balances().await?;
     let found = format!("A and B have {} and {}", balances[0], balances[1]);
     match balances {

@@ -1,101 +1,134 @@
-//! `even-replicas`: a partition can leave 4 replicas without a majority on either side, but never 3 or 5.
+//! `even-replicas`: a partition can leave 4 voters without a majority on either side, but never 3 or 5.
 //!
-//! The groups are leaderless, with majority quorums, because `raft` and `paxos` refuse an even number of replicas.
+//! `raft` refuses an even number of replicas. A group has 4 voters only while it grows from 3 to 5, so the script
+//! keeps the fifth replica from catching up.
 
-use super::peers::Peers;
-use super::stage::{Failure, Stage};
-use super::words::{self, list};
+use super::stage::{Failure, Stage, Wait};
+use super::target::Target;
+use super::words::{self, list, span};
 use super::{Chapter, Scenario};
 use crate::Link;
 use crate::lab::spec;
+use crate::recorder::{Kind, Message, Party};
 use fulcrum_client::KeyspaceSpec;
-use fulcrum_types::{Mode, NodeId};
+use fulcrum_types::{Mode, NodeId, Role};
 use std::time::Duration;
+use tokio::time::Instant;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "even-replicas",
     title: "Four replicas are no better than three",
     chapter: Chapter::Replication,
     concept: "Majorities",
-    text: "A majority of 4 replicas is 3, so 4 replicas survive only one failure, as 3 do. They can also split into \
-           two halves, and then neither side has a majority. An odd number always leaves a majority on one of two \
-           sides.",
+    text: "A candidate needs the votes of a majority. That is 3 of 4, so 4 voters survive only one failure, as 3 do. \
+           They can also split into two halves, and then neither side has a majority. Fulcrum therefore refuses 4 \
+           replicas in raft. A group has 4 voters only while its members change.",
     steps: &[
-        "Create three groups with 4, 3 and 5 replicas, whose writes need a majority",
-        "Cut two nodes off from the rest, and write on both sides",
-        "Try to create a raft keyspace with 4 replicas",
+        "Create a raft group with 3 voters, and split it into 1 and 2",
+        "Heal, and grow the group to 5 replicas. Keep the fifth from joining",
+        "Split the 4 voters into 2 and 2",
+        "Heal, let the fifth voter join, and split the group into 2 and 3",
     ],
-    expected: "With 4 replicas, neither side acknowledges a write. With 3 or 5, one side does. raft refuses 4 \
-               replicas.",
+    expected: "With 3 or 5 voters, the larger side elects a primary. With 4, a candidate finds only 2 votes, and \
+               neither side accepts writes.",
     nodes: 5,
     script: |stage| Box::pin(script(stage)),
 };
 
-const KEYSPACES: [(&str, u32); 3] = [("four", 4), ("three", 3), ("five", 5)];
-/// Deadline of a write. The side with a majority needs one round trip.
-const WRITE_WITHIN: Duration = Duration::from_secs(2);
+const KEYSPACE: &str = "council";
+/// How long the script tries to write at the side without the primary, after its first pre-vote.
+const TIE_CONTINUES: Duration = Duration::from_secs(2);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
-    let lab = stage.lab;
     stage.next_step();
-    for (name, replicas) in KEYSPACES {
-        let majority = Some(replicas / 2 + 1);
-        let options =
-            KeyspaceSpec { replication_factor: Some(replicas), write_quorum: majority, ..spec(Mode::Leaderless, 1) };
-        stage.create(name, options).await?;
-    }
-    let four = Peers::select(stage, "four").await?;
-    let three = Peers::select(stage, "three").await?;
-    let five = Peers::select(stage, "five").await?;
+    stage.create(KEYSPACE, spec(Mode::Raft, 1)).await?;
+    let of_three = elect_on_larger_side(stage).await?;
+
+    stage.next_step();
+    stage.recover().await?;
+    let mut council = grow_to_four_voters(stage).await?;
 
     stage.next_step();
     stage.moment();
-    let half = [four.chosen, four.other];
-    let mut links = lab.all_links();
-    links.retain(|(from, to)| half.contains(from) != half.contains(to));
-    lab.set_links(links, Link::Cut);
-    let (of_four, of_three, of_five) = tokio::try_join!(
-        writable_sides(stage, &four, half),
-        writable_sides(stage, &three, half),
-        writable_sides(stage, &five, half)
-    )?;
-    let sides = format!("{of_four} sides acknowledged with 4 replicas, {of_three} with 3, and {of_five} with 5");
-    if (of_four, of_three, of_five) != (0, 1, 1) {
-        return Err(Failure::not_shown(sides));
-    }
+    tie(stage, &mut council).await?;
 
     stage.next_step();
-    let options = KeyspaceSpec { replication_factor: Some(4), ..spec(Mode::Raft, 1) };
-    let refusal = match stage.create("raft-4", options).await {
-        Err(error) if error.to_string().contains("replication_factor") => error,
-        created => return Err(Failure::not_shown(format!("raft did not refuse 4 replicas: {created:?}"))),
-    };
-    stage.note(words::refused(&refusal));
+    stage.lab.heal().await?;
+    until_voters(stage, 5).await?;
+    let of_five = elect_on_larger_side(stage).await?;
     Ok(format!(
-        "With {} and {} cut off, the 4 replicas were split in half and acknowledged no write. The groups with 3 and \
-         5 replicas acknowledged writes on one side.",
-        half[0], half[1]
+        "2 of 3 votes elected a primary after {}, and 3 of 5 after {}. 2 of 4 votes elected none, and neither half \
+         accepted a write.",
+        span(of_three),
+        span(of_five)
     ))
 }
 
-/// Writes on each side of the partition that has a replica. Returns the number of acknowledged writes.
-async fn writable_sides(stage: &Stage<'_>, peers: &Peers<'_>, half: [NodeId; 2]) -> Result<usize, Failure> {
-    let (inside, outside): (Vec<_>, Vec<_>) = peers.replicas.iter().copied().partition(|node| half.contains(node));
-    let (one, other) = tokio::try_join!(write(stage, peers, &inside, "a"), write(stage, peers, &outside, "b"))?;
-    Ok(usize::from(one) + usize::from(other))
+/// Cuts half of the voters off, rounded down and including the primary. Only the others stay in `backups`.
+fn split(stage: &Stage<'_>, council: &mut Target) {
+    let mut side = council.backups.split_off(council.backups.len() / 2 + 1);
+    side.push(council.primary);
+    stage.lab.partition(&side);
+    stage.note(format!("the sides are {} and {}", list(&side), list(&council.backups)));
 }
 
-/// Writes at the first replica of `side`. Returns whether the write was acknowledged.
-async fn write(stage: &Stage<'_>, peers: &Peers<'_>, side: &[NodeId], value: &str) -> Result<bool, Failure> {
-    let Some(node) = side.first() else { return Ok(false) };
-    let written = stage.lab.write_at(*node, peers.keyspace, &peers.key, value, WRITE_WITHIN).await;
-    let replicas = format!("{} of {} replicas ({})", side.len(), peers.replicas.len(), list(side));
-    match &written {
-        Ok(_) if side.len() * 2 <= peers.replicas.len() => {
-            return Err(Failure::broken(format!("{replicas} acknowledged a write that needs a majority")));
+/// Splits an odd number of voters. Returns the time until the larger side accepts writes.
+async fn elect_on_larger_side(stage: &Stage<'_>) -> Result<Duration, Failure> {
+    let (_, [mut council]) = stage.arrange([(KEYSPACE, Role::Primary)]).await?;
+    split(stage, &mut council);
+    council.lossless_failover(stage, Instant::now(), "1").await
+}
+
+/// Splits 4 voters, and checks that neither side accepts a write.
+async fn tie(stage: &Stage<'_>, council: &mut Target) -> Result<(), Failure> {
+    split(stage, council);
+    let voters: Vec<Party> = council.backups.iter().copied().map(Party::Node).collect();
+    let is_offer =
+        |message: &Message| message.kind == Kind::ProbeReply && message.text == "yes" && voters.contains(&message.from);
+    let offer = stage.arrival_since(Instant::now(), "an answer to a pre-vote", is_offer).await?;
+    stage.conclude(offer.to, "no majority: 3 of 4 votes are needed");
+
+    let write = council.write_at(council.primary, &council.key, "2");
+    let (written, stayed) = tokio::join!(write, council.stays_without_primary(TIE_CONTINUES));
+    let Err(error) = written else {
+        return Err(Failure::broken("2 of 4 voters acknowledged a write"));
+    };
+    stage.note(format!("the write at {} fails with {}", council.primary, words::refused(&error)));
+    stayed
+}
+
+/// Adds two replicas, of which the primary reaches only one. The other one stays a learner, which has no vote.
+async fn grow_to_four_voters(stage: &Stage<'_>) -> Result<Target, Failure> {
+    let lab = stage.lab;
+    let (primary, [mut council]) = stage.arrange([(KEYSPACE, Role::Primary)]).await?;
+    let is_new = |node: &NodeId| *node != primary && !council.backups.contains(node);
+    lab.set_links(lab.nodes().into_iter().filter(is_new).map(|node| (primary, node)), Link::Cut);
+    let five = KeyspaceSpec { replication_factor: Some(5), ..KeyspaceSpec::default() };
+    lab.client().admin().alter_keyspace(KEYSPACE, five).await?;
+
+    let wait = Wait::new("a fourth replica");
+    let fourth = loop {
+        if let Some(node) = lab.map().await?.replicas(council.group).iter().copied().find(is_new) {
+            break node;
         }
-        Ok(_) => stage.note(format!("{replicas} acknowledge the write")),
-        Err(error) => stage.note(format!("{replicas} answer {}", error.code())),
+        wait.pause().await?;
+    };
+    lab.set_links([(primary, fourth)], Link::Open);
+    until_voters(stage, 4).await?;
+    council.backups.push(fourth);
+    // A backup knows the new voter once it has a later entry.
+    council.key = council.new_key("x");
+    council.write_everywhere().await?;
+    Ok(council)
+}
+
+async fn until_voters(stage: &Stage<'_>, voters: usize) -> Result<(), Failure> {
+    let wait = Wait::new(format!("{voters} voters"));
+    loop {
+        let groups = stage.lab.status().await?.groups;
+        if groups.iter().any(|group| group.keyspace == KEYSPACE && group.in_sync.len() == voters) {
+            return Ok(());
+        }
+        wait.pause().await?;
     }
-    Ok(written.is_ok())
 }

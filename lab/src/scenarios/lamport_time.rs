@@ -70,7 +70,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     if precedes(&b, &c) || precedes(&c, &b) || c.lamport >= b.lamport {
         return Err(Failure::not_shown(format!("C was expected to be concurrent and to look earlier. {clocks}")));
     }
-    stage.mark(isolated, "C has a lower time than B, but did not cause it");
+    stage.conclude(isolated, format!("C has time {} and B has {}, but C did not cause B", c.lamport, b.lamport));
     Ok(format!(
         "{clocks} Lamport time puts C before B, although C was written last. Only the vectors show that neither has \
          seen the other."

@@ -73,7 +73,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     check_certified_are_missing(stage, node, fault, certified).await?;
     Ok(format!(
         "orders lost 0 of {orders_total} acknowledged writes. feed lost {} of {feed_total}, and a loss certificate \
-         lists each of them.",
+         lists each of them. It can also list writes whose acknowledgement never reached the client.",
         feed_lost.len()
     ))
 }

@@ -13,10 +13,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "The minority side",
     chapter: Chapter::Cap,
     concept: "CAP",
-    text: "CAP names three properties. C, consistency: every read is linearizable, so it returns the newest \
-           acknowledged write. A, availability: every running node answers. P, partition tolerance: both hold although \
-           the network loses messages. No system has all three. An isolated node keeps C by refusing a linearizable \
-           read, and keeps A by answering an eventual read with an old value.",
+    text: "No system has all of consistency (linearizable reads), availability (every running node answers) and \
+           partition tolerance. A CA design assumes that no partition occurs. If one does, it must stop on both \
+           sides, or diverge. A CP design lets one side continue, and the other side refuses. Here the isolated node \
+           is CP for a linearizable read, and AP for an eventual read.",
     steps: &[
         "Select a node that is a primary of orders (sync) and feed (async)",
         "Cut all its links and its metadata store, and write on both sides",
@@ -74,7 +74,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         }
         Err(error) => stage.note(format!("linearizable read at {node} fails with {}", words::refused(&error))),
     }
-    stage.mark(node, "consistent, but not available");
+    stage.conclude(node, "consistent, but not available");
 
     stage.next_step();
     let first = staleness(stage, &ledger, node).await?;

@@ -50,7 +50,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     if violation.operations.first() != Some(&2) {
         return Err(Failure::broken(format!("the primary of {ledger} violated {violation}")));
     }
-    stage.mark(backup, "checker: not linearizable");
+    stage.conclude(backup, "checker: not linearizable");
 
     stage.next_step();
     match record_and_check(stage, &mut ledger, backup, Level::Linearizable).await? {

@@ -59,6 +59,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::broken(format!("after the client wrote {new}, its {}", words::read(&got))));
     }
     stage.note(format!("{took} later, a {}", words::read(&got)));
+    stage.conclude(backup, "the session read returns the own write");
     let old = words::value(&stale.got);
     Ok(format!(
         "The client wrote {new}. The eventual read returned the old value {old}. The session read at the same backup \

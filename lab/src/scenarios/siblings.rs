@@ -39,7 +39,9 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     tokio::try_join!(carts.keeps_only(one, "tea+milk"), carts.keeps_only(other, "tea+eggs"))?;
 
     stage.next_step();
-    stage.recover().await?;
+    stage.lab.heal().await?;
+    carts.until_at(one, &["tea+eggs", "tea+milk"]).await?;
+    stage.conclude(one, "both writes stay, as siblings");
     let both = carts.until_everywhere(&["tea+eggs", "tea+milk"]).await?;
 
     stage.next_step();

@@ -12,9 +12,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A split vote",
     chapter: Chapter::Flp,
     concept: "FLP",
-    text: "FLP says that no consensus protocol can guarantee termination if messages may take arbitrarily long. Here \
-           each request for a vote arrives after its election is over, so no candidate wins. Agreement, integrity and \
-           validity still hold: the group accepts no writes, and loses none.",
+    text: "FLP assumes that every message arrives but can take any time, that nodes have no clocks, and that one node \
+           may crash. Then no deterministic protocol can guarantee that consensus terminates. Fulcrum uses timeouts, \
+           and terminates once messages arrive in time. Here each request for a vote arrives after its election is \
+           over. The group stays safe: it accepts no writes, and loses none.",
     steps: &[
         "Select the primary of a group of ledger (raft)",
         "Delay every request for a vote, and kill the primary",

@@ -1,10 +1,10 @@
 //! Runs the script of a scenario on a healthy cluster, records its steps and messages, and then heals the cluster.
 
 use super::{Outcome, Report, Scenario, StepReport, Verdict};
-use crate::recorder::Message;
-use crate::{Lab, LabError, lock};
-use fulcrum_client::KeyspaceSpec;
-use fulcrum_types::{GroupId, NodeId};
+use crate::recorder::{Message, Party};
+use crate::{Lab, LabError, Zone, lock};
+use fulcrum_client::{Client, KeyspaceSpec};
+use fulcrum_types::GroupId;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -70,6 +70,12 @@ impl Wait {
     }
 }
 
+/// A client with a line of its own in the diagram. The line is that of a router which has no other client.
+pub(super) struct Caller {
+    pub(super) client: Client,
+    pub(super) party: Party,
+}
+
 /// What a script works with: the lab, and the report of the run.
 pub(super) struct Stage<'a> {
     pub(super) lab: &'a Lab,
@@ -97,7 +103,9 @@ impl Scenario {
             observer: &observer,
         };
         stage.change(|_| {});
+        let topology = lab.topology();
         let played = stage.run_script().await;
+        lab.set_topology(topology);
         lab.recorder().finish();
         let recovered = stage.clean_up().await;
         let outcome = match played.and_then(|text| recovered.map(|()| text)) {
@@ -145,16 +153,43 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// Puts a few words on the line of a node in the diagram.
-    pub(super) fn mark(&self, node: NodeId, text: impl Into<String>) {
-        self.lab.recorder().mark(node, text);
+    /// Puts a few words on a line of the first diagram.
+    pub(super) fn mark(&self, at: impl Into<Party>, text: impl Into<String>) {
+        self.lab.recorder().mark(at.into(), text.into());
+    }
+
+    /// Marks the effect that the scenario is about. The diagram opens with this mark and the steps that lead to it.
+    pub(super) fn conclude(&self, at: impl Into<Party>, text: impl Into<String>) {
+        self.lab.recorder().conclude(at.into(), text.into());
+    }
+
+    /// Connects one client in zone b and one in zone c. The diagram shows their requests, and hides replication.
+    pub(super) async fn callers(&self, [in_b, in_c]: [&str; 2]) -> Result<[Caller; 2], Failure> {
+        self.lab.recorder().hide_replication();
+        Ok([self.caller(Zone::B, in_b).await?, self.caller(Zone::C, in_c).await?])
+    }
+
+    async fn caller(&self, zone: Zone, name: &str) -> Result<Caller, Failure> {
+        let party = Party::router(self.lab.cluster().await?.router_address_in(zone));
+        self.lab.recorder().name(party, name);
+        Ok(Caller { client: self.lab.client_in(zone).await?, party })
     }
 
     /// Waits until a message that `is_wanted` selects has arrived in a diagram. `what` names the message.
     pub(super) async fn arrival(&self, what: &str, is_wanted: impl Fn(&Message) -> bool) -> Result<Message, Failure> {
+        self.arrival_since(self.began, what, is_wanted).await
+    }
+
+    /// Like [`Self::arrival`], but ignores the messages that were sent before `since`.
+    pub(super) async fn arrival_since(
+        &self,
+        since: Instant,
+        what: &str,
+        is_wanted: impl Fn(&Message) -> bool,
+    ) -> Result<Message, Failure> {
         let wait = Wait::new(what);
         loop {
-            let mut messages = self.lab.recorder().messages(self.began).into_iter();
+            let mut messages = self.lab.recorder().messages(since).into_iter();
             if let Some(message) = messages.find(|message| message.arrived.is_some() && is_wanted(message)) {
                 return Ok(message);
             }

@@ -19,8 +19,8 @@ pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum duration of a failover, from the moment at which the faults allow it.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
-/// The name of the keys that a script writes only to find a primary. Diagrams hide them, like those of the workload.
-const POLL: &str = "item/poll";
+/// The name of the keys that a script uses only to wait for a state. Diagrams hide them, like those of the workload.
+pub(super) const POLL: &str = "item/poll";
 
 /// Makes keys unique, so that a run never sees the values of an earlier run.
 static NEXT_KEY: AtomicU64 = AtomicU64::new(1);
@@ -77,8 +77,7 @@ impl Stage<'_> {
         for group in groups {
             let group = moved.groups.iter().find(|moved| moved.id == group.id).unwrap_or(group);
             let target = Target::new(self.lab, &map, group)?;
-            target.write("1").await?;
-            try_join_all(target.backups.iter().map(|backup| target.replicated_to(*backup))).await?;
+            target.write_everywhere().await?;
             targets.push(target);
         }
         targets.iter().for_each(|target| self.draw(&[target.group]));
@@ -163,6 +162,12 @@ impl Target {
     /// Sets [`Target::key`] at the primary. Retries until the primary acknowledges the write.
     pub(super) async fn write(&self, value: &str) -> Result<Receipt, Failure> {
         self.write_at_any(&[self.primary], &self.key, value).await
+    }
+
+    /// Sets the unused [`Target::key`] to 1, and waits until every backup has it.
+    pub(super) async fn write_everywhere(&self) -> Result<(), Failure> {
+        self.write("1").await?;
+        try_join_all(self.backups.iter().map(|backup| self.replicated_to(*backup))).await.map(drop)
     }
 
     async fn write_at_any(&self, nodes: &[NodeId], key: &str, value: &str) -> Result<Receipt, Failure> {

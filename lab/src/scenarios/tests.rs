@@ -71,6 +71,7 @@ async fn play(lab: &Lab, case: Case) {
     };
     let status = lab.status().await.unwrap();
     assert!(status.nodes.iter().all(|node| node.reachable), "{id} left a node down");
+    assert_eq!(lab.topology(), Topology::ThreeZones, "{id} left its topology");
     let is_of_workload = |name: &str| crate::KEYSPACES.iter().any(|(keyspace, _)| *keyspace == name);
     assert!(status.groups.iter().all(|group| is_of_workload(&group.keyspace)), "{id} left a keyspace");
     if case.fails_with.is_none() {
@@ -109,4 +110,11 @@ fn the_concepts_page_has_the_command_of_each_scenario_in_its_chapter() {
         let command = format!("`fulcrum lab run {}`", scenario.id);
         assert!(section.is_some_and(|text| text.contains(&command)), "{command}");
     }
+}
+
+#[test]
+fn the_course_finishes_each_chapter_before_the_next() {
+    let mut chapters: Vec<Chapter> = all().iter().map(|scenario| scenario.chapter).collect();
+    chapters.dedup();
+    assert_eq!(chapters, Chapter::ALL);
 }

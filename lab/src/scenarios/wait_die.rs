@@ -1,11 +1,11 @@
 //! `wait-die`: two transactions lock the same keys in opposite order, and the younger one is aborted.
 
 use super::bank::{Accounts, KEYSPACE, OPENING_BALANCE, balance};
-use super::stage::{Failure, Stage};
+use super::stage::{Caller, Failure, Stage};
 use super::words::{list, span};
 use super::{Chapter, Scenario};
 use crate::Link;
-use crate::recorder::Kind;
+use crate::recorder::{Kind, Message};
 use fulcrum_client::{Error, Transaction, TransactionResult};
 use std::time::Duration;
 use tokio::sync::{Barrier, Notify};
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "wait-die",
     title: "Wait or die",
-    chapter: Chapter::TimeAndOrder,
+    chapter: Chapter::Transactions,
     concept: "Locks",
     text: "Two transfers lock the same accounts in opposite order, which could cause a deadlock. Under the wait-die \
            rule, the older transaction waits for a lock, and the younger one is aborted. Waits therefore never form a \
@@ -32,8 +32,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// The delay of every link. Both transfers request their first lock long before either of them gets it.
 const DELAY: Duration = Duration::from_millis(100);
-/// The difference in age. Transaction ids count in milliseconds.
-const YOUNGER_BY: Duration = Duration::from_millis(20);
+/// The difference in age. It exceeds the error of each client's estimate of the replicated time.
+const YOUNGER_BY: Duration = Duration::from_millis(200);
 const TRANSFER_WITHIN: Duration = Duration::from_secs(20);
 /// The older transfer moves this amount from A to B.
 const OLDER_AMOUNT: i64 = 10;
@@ -52,12 +52,17 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
     let accounts = Accounts::open(stage, 3).await?;
+    let [first, second] = stage.callers(["older transfer", "younger transfer"]).await?;
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
 
     stage.next_step();
     let schedule = Schedule { older_began: Notify::new(), commit: Barrier::new(2), older_ended: Notify::new() };
-    let (older, younger) = tokio::try_join!(older(stage, &schedule, &accounts), younger(stage, &schedule, &accounts))?;
-    stage.moment_of("a request for the second lock", |message| message.kind == Kind::Commit).await?;
+    let (older, younger, ()) = tokio::try_join!(
+        older(stage, &first, &schedule, &accounts),
+        younger(stage, &second, &schedule, &accounts),
+        mark_wait(stage, &first)
+    )?;
+    stage.moment_of("a request for the first lock", |message| message.kind == Kind::Prepare).await?;
     let conflicts = younger.retries.get("conflict");
     if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
         let (older, younger) = (describe(&older), describe(&younger));
@@ -81,14 +86,22 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     ))
 }
 
+async fn mark_wait(stage: &Stage<'_>, older: &Caller) -> Result<(), Failure> {
+    let is_request = |message: &Message| message.kind == Kind::Commit && message.from == older.party;
+    stage.arrival("a request for the second lock", is_request).await?;
+    stage.mark(older.party, "waits for the lock on A");
+    Ok(())
+}
+
 async fn older(
     stage: &Stage<'_>,
+    caller: &Caller,
     schedule: &Schedule,
     accounts: &Accounts<'_>,
 ) -> Result<TransactionResult<()>, Failure> {
     let [from, to] = &accounts.keys;
     let mut attempts = 0;
-    let transactions = stage.lab.client().transactions().within(TRANSFER_WITHIN);
+    let transactions = caller.client.transactions().within(TRANSFER_WITHIN);
     let run = transactions.run(|transaction: Transaction| {
         attempts += 1;
         let is_first = attempts == 1;
@@ -104,12 +117,14 @@ async fn older(
     });
     let result = run.await?;
     stage.note(format!("the older transfer {}", describe(&result)));
+    stage.mark(caller.party, "gets the lock, and commits");
     schedule.older_ended.notify_one();
     Ok(result)
 }
 
 async fn younger(
     stage: &Stage<'_>,
+    caller: &Caller,
     schedule: &Schedule,
     accounts: &Accounts<'_>,
 ) -> Result<TransactionResult<()>, Failure> {
@@ -117,7 +132,7 @@ async fn younger(
     schedule.older_began.notified().await;
     sleep(YOUNGER_BY).await;
     let mut attempts = 0;
-    let transactions = stage.lab.client().transactions().within(TRANSFER_WITHIN);
+    let transactions = caller.client.transactions().within(TRANSFER_WITHIN);
     let run = transactions.run(|transaction: Transaction| {
         attempts += 1;
         let attempt = attempts;
@@ -125,7 +140,7 @@ async fn younger(
             if attempt == 2 {
                 // An immediate retry would meet the same lock and be aborted again.
                 stage.note("the younger transfer is aborted, which releases its lock on A".to_owned());
-                stage.mark(accounts.primaries[1], "the younger transfer dies");
+                stage.conclude(caller.party, "dies, and gives up its lock on A");
                 schedule.older_ended.notified().await;
                 accounts.locks_released().await?;
                 stage.next_step();

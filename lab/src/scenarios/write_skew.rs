@@ -1,6 +1,6 @@
 //! `write-skew`: two linearizable clients break a rule that spans two keys, and two transactions keep it.
 
-use super::stage::{Failure, Stage};
+use super::stage::{Caller, Failure, Stage};
 use super::words::{self, list};
 use super::{Chapter, Scenario};
 use fulcrum_client::{Error, Keyspace, Transaction, TransactionResult};
@@ -11,7 +11,7 @@ use tokio::sync::Barrier;
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "write-skew",
     title: "Write skew",
-    chapter: Chapter::TimeAndOrder,
+    chapter: Chapter::Transactions,
     concept: "Serializability",
     text: "One of two doctors must stay on call. Each sees that the other is on call, and signs off. They write \
            different keys, so even linearizable requests find no conflict. A transaction also checks at its commit \
@@ -37,23 +37,24 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let [first_night, second_night] = [["ann", "bob"]; 2].map(|names| names.map(|name| ledger.new_key(name)));
     put_on_call(&keyspace, &first_night).await?;
     put_on_call(&keyspace, &second_night).await?;
+    let doctors = stage.callers(["Ann", "Bob"]).await?;
 
     stage.next_step();
     stage.moment();
     // Neither doctor writes before both have read.
     let (both_read, [ann, bob]) = (Barrier::new(2), &first_night);
-    tokio::try_join!(sign_off(&keyspace, ann, bob, &both_read), sign_off(&keyspace, bob, ann, &both_read))?;
+    tokio::try_join!(sign_off(&doctors[0], ann, bob, &both_read), sign_off(&doctors[1], bob, ann, &both_read))?;
     let left = on_call(stage, &keyspace, &first_night).await?;
     if left != 0 {
         return Err(Failure::broken(format!("both doctors signed off, but {left} are on call")));
     }
-    stage.mark(primary, "write skew: no doctor is on call");
+    stage.conclude(primary, "write skew: no doctor is on call");
 
     stage.next_step();
     let [ann, bob] = &second_night;
     let (of_ann, of_bob) = tokio::try_join!(
-        sign_off_in_transaction(stage, ann, bob, &both_read),
-        sign_off_in_transaction(stage, bob, ann, &both_read)
+        sign_off_in_transaction(&doctors[0], ann, bob, &both_read),
+        sign_off_in_transaction(&doctors[1], bob, ann, &both_read)
     )?;
     let left = on_call(stage, &keyspace, &second_night).await?;
     let (name, stayed) = match (&of_ann.outcome, &of_bob.outcome, left) {
@@ -84,7 +85,8 @@ async fn on_call(stage: &Stage<'_>, keyspace: &Keyspace, [ann, bob]: &[String; 2
     Ok(states.iter().filter(|state| *state == ON).count())
 }
 
-async fn sign_off(keyspace: &Keyspace, own: &str, other: &str, both_read: &Barrier) -> Result<(), Error> {
+async fn sign_off(doctor: &Caller, own: &str, other: &str, both_read: &Barrier) -> Result<(), Error> {
+    let keyspace = doctor.client.keyspace(KEYSPACE);
     let got = keyspace.get(other).send().await?;
     both_read.wait().await;
     if words::value(&got) == ON {
@@ -95,13 +97,13 @@ async fn sign_off(keyspace: &Keyspace, own: &str, other: &str, both_read: &Barri
 
 /// The outcome says whether the doctor has signed off.
 async fn sign_off_in_transaction(
-    stage: &Stage<'_>,
+    doctor: &Caller,
     own: &str,
     other: &str,
     both_read: &Barrier,
 ) -> Result<TransactionResult<bool>, Error> {
     let mut attempts = 0;
-    let transactions = stage.lab.client().transactions();
+    let transactions = doctor.client.transactions();
     let run = transactions.run(|transaction: Transaction| {
         attempts += 1;
         let is_first = attempts == 1;

@@ -83,6 +83,7 @@ pub(crate) fn receipt(group: GroupId) -> Receipt {
         mode: Mode::Sync,
         asked: Level::Linearizable,
         achieved: Level::Linearizable,
+        lowered: None,
         group,
         replica: NodeId(1),
         zone: None,

@@ -7,7 +7,7 @@ use foldhash::fast::RandomState;
 use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::batch::PassthroughKind;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::ReadConsistency;
+use fulcrum_server::routing::{Fallback, ReadConsistency};
 use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, SessionToken, VersionVector};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 struct CoalesceKey {
     group: GroupId,
     level: Level,
-    acceptable: Vec<Level>,
+    fallback: Option<Arc<Fallback>>,
     seen: Option<LogPosition>,
     seen_clock: VersionVector,
     quorum: u32,
@@ -52,7 +52,6 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
         kind: RequestKind::of_read(coalesce_key.level, coalesce_key.seen),
         operation: Operation::Read(ReadRequest {
             level: coalesce_key.level,
-            acceptable: coalesce_key.acceptable,
             seen: coalesce_key.seen,
             seen_clock: coalesce_key.seen_clock,
             quorum: coalesce_key.quorum,
@@ -64,6 +63,7 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
         passthrough: true,
         in_doubt: false,
         session: None,
+        fallback: coalesce_key.fallback,
     };
     CoalescedRequest {
         request,
@@ -84,7 +84,8 @@ pub(super) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
     };
     let alone = |key: Bytes| {
         let operation = Operation::Read(ReadRequest { query: Query::get(vec![key]), ..read.clone() });
-        RoutedRequest { keyspace: request.keyspace.clone(), operation, session: None, ..request }
+        let fallback = request.fallback.clone();
+        RoutedRequest { keyspace: request.keyspace.clone(), operation, session: None, fallback, ..request }
     };
     keys.into_iter().map(alone).collect()
 }
@@ -104,7 +105,7 @@ impl GetCoalescer {
             seen: single.consistency.seen(group),
             seen_clock: single.consistency.seen_clock(group),
             quorum: single.consistency.quorum,
-            acceptable: single.consistency.acceptable,
+            fallback: single.consistency.fallback,
             until: single.until,
         };
         match self.open.entry(coalesce_key) {
@@ -146,7 +147,7 @@ mod tests {
             id,
             keyspace,
             key: format!("key {id}").into(),
-            consistency: ReadConsistency { level, acceptable: Vec::new(), session: None, quorum: 0 },
+            consistency: ReadConsistency { level, fallback: None, session: None, quorum: 0 },
             until,
         }
     }

@@ -126,6 +126,7 @@ pub(super) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
         keyspace: request.keyspace.clone(),
         operation: Operation::Write(vec![write]),
         session: None,
+        fallback: None,
         ..request
     };
     writes.into_iter().map(alone).collect()

@@ -35,6 +35,7 @@ pub(crate) const ASSETS: &[(&str, &str, &[u8])] = &[
     asset!("messages.js", JS),
     asset!("recording.js", JS),
     asset!("replicas.js", JS),
+    asset!("ring.js", JS),
     asset!("scenarios.js", JS),
     asset!("steps.js", JS),
     asset!("tables.js", JS),

@@ -45,6 +45,9 @@ pub fn receipt(receipt: &Receipt) -> Value {
         "rounds": receipt.rounds,
         "elapsed_us": micros(receipt.elapsed),
     });
+    if let Some(reason) = receipt.lowered {
+        json["lowered"] = reason.name().into();
+    }
     // The receipt of a leaderless read also lists replicas, so it keeps all fields.
     if let Some(quorum) = &receipt.quorum {
         json["quorum"] = json!({"required": quorum.required, "siblings": quorum.siblings});

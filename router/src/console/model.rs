@@ -8,6 +8,7 @@ use fulcrum_types::DataSize;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::time::Duration;
 
 /// Everything that one poll found, for all keyspaces.
 #[derive(Clone, Debug, Default)]
@@ -186,12 +187,13 @@ pub(crate) struct Traffic {
     /// Rates since the previous poll, by keyspace.
     pub(crate) rates: BTreeMap<String, Rates>,
     pub(crate) costs: Vec<Cost>,
-    /// Latencies of the writes of the last 5 s, by keyspace.
+    /// Latencies of the writes and commits of the last 5 s, by keyspace.
     pub(crate) write_latencies: BTreeMap<String, Buckets>,
     /// The node that commits waited for in the last 5 s, if it was nearly always the same one.
     pub(crate) slowest_node: Option<u64>,
     /// The requests of the last 60 s, by keyspace.
     pub(crate) outcomes: BTreeMap<String, Outcomes>,
+    pub(crate) latency_goal: Duration,
     /// Connections and calls that the router rejected in the last 60 s.
     pub(crate) rejections: Rejections,
     /// Responses that the router has withheld since it started.
@@ -215,7 +217,8 @@ pub(crate) struct Outcomes {
     pub(crate) requests: u64,
     /// Errors for which the cluster is responsible, by cause.
     pub(crate) errors: BTreeMap<String, u64>,
-    pub(crate) latencies: Buckets,
+    /// Requests that were answered within the latency goal.
+    pub(crate) within_goal: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -230,7 +233,7 @@ pub(crate) struct Rejections {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Buckets(pub(crate) Vec<(f64, u64)>);
 
-/// The cost of the writes of a keyspace, or of its reads at one level.
+/// The cost of the writes of a keyspace, of its commits, or of its reads at one level.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Cost {
     pub(crate) keyspace: String,
@@ -240,7 +243,7 @@ pub(crate) struct Cost {
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
     pub(crate) answered: Option<f64>,
-    /// -1 if the staleness exceeds the highest bucket.
+    /// -1 if a read proved no bound of 10 s or less.
     pub(crate) stale_ms: Option<f64>,
 }
 

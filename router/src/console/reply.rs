@@ -1,7 +1,7 @@
 //! Builds HTTP responses. Every error has the form `{"error": {"code", "message", "action"}}`.
 
-use crate::metrics::action_name;
 use bytes::Bytes;
+use fulcrum_server::metrics::action_name;
 use fulcrum_types::{ErrorAction, RequestError};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};

@@ -17,7 +17,7 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     map.set_node(NodeId(1), NodeInfo::new(address));
     map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     let keyspace = map.keyspace_by_name("k").unwrap().clone();
-    let metrics = Metrics::new(&fulcrum_server::metrics::Metrics::default());
+    let metrics = Metrics::for_test(&fulcrum_server::metrics::Metrics::default());
     let table = Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))));
     let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
     (Arc::new(Dispatch::new(table, Backends::default(), key_issuer, metrics, in_flight_max)), keyspace)
@@ -154,6 +154,7 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
             _key_guard: None,
             earlier_time: Duration::ZERO,
             earlier_attempts: 0,
+            is_lowered: false,
             done: move |request: RoutedRequest, _| assert_eq!(request.in_doubt, lost),
         };
         let error = attempts.out_of_time();
@@ -197,6 +198,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
         _key_guard: None,
         earlier_time: Duration::ZERO,
         earlier_attempts: 0,
+        is_lowered: false,
         done: move |request: RoutedRequest, result| drop(sender.send((request, result))),
     };
     let map_version = view.map.version();

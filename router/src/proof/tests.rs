@@ -63,6 +63,7 @@ fn receipt(group: GroupId, achieved: Level) -> Receipt {
         mode: Mode::Sync,
         asked: achieved,
         achieved,
+        lowered: None,
         group,
         replica: NODE,
         zone: None,
@@ -91,10 +92,9 @@ fn request(keyspace: &Arc<Keyspace>, operation: Operation) -> RoutedRequest {
     RoutedRequest { kind, ..request }
 }
 
-fn read(level: Level, acceptable: &[Level], seen: Option<LogPosition>) -> Operation {
+fn read(level: Level, seen: Option<LogPosition>) -> Operation {
     Operation::Read(ReadRequest {
         level,
-        acceptable: acceptable.to_vec(),
         seen,
         slots: None,
         query: Query::get(vec!["k".into()]),
@@ -116,7 +116,7 @@ fn op(key: &'static str) -> WriteOp {
 fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> {
     let answer = Answer::Values(Vec::new());
     let decoded = Reply::Answered(Box::new(Answered { answer, receipt: receipt.clone() }));
-    let encoded = Reply::Passthrough { message: message(receipt), staleness: None, weaker: false };
+    let encoded = Reply::Passthrough { message: message(receipt), staleness: None };
     let reason =
         |reply| check(&table(request.keyspace.options.mode), request, &reply).err().map(|violation| violation.reason);
     let found = reason(decoded);
@@ -149,34 +149,29 @@ fn a_weaker_write_passes_only_if_the_keyspace_can_have_changed() {
 }
 
 #[test]
-fn a_response_at_an_unacceptable_level_is_a_violation() {
+fn a_response_at_a_weaker_level_is_a_violation() {
     let keyspace = keyspace(Mode::Sync);
     let (linearizable, session, eventual) = (Level::Linearizable, Level::Session, Level::Eventual);
     let weaker = Some(ViolationReason::Level);
-    for (asked, acceptable, achieved, expected) in [
-        (linearizable, &[][..], linearizable, None),
-        (linearizable, &[], bounded(1), weaker),
-        (linearizable, &[], session, weaker),
-        (linearizable, &[], eventual, weaker),
-        (linearizable, &[session], session, None),
-        (linearizable, &[session], eventual, weaker),
-        (linearizable, &[session, eventual], eventual, None),
-        (bounded(500), &[], bounded(500), None),
-        (bounded(500), &[], bounded(400), None),
-        (bounded(500), &[], bounded(501), weaker),
-        (bounded(500), &[bounded(800)], bounded(800), None),
-        (bounded(500), &[bounded(800)], bounded(801), weaker),
-        (bounded(500), &[], session, weaker),
-        (bounded(500), &[], linearizable, None),
-        (session, &[], session, None),
-        (session, &[], bounded(1), weaker),
-        (session, &[], eventual, weaker),
-        (eventual, &[], eventual, None),
-        (eventual, &[], bounded(9), None),
+    for (asked, achieved, expected) in [
+        (linearizable, linearizable, None),
+        (linearizable, bounded(1), weaker),
+        (linearizable, session, weaker),
+        (linearizable, eventual, weaker),
+        (bounded(500), bounded(500), None),
+        (bounded(500), bounded(400), None),
+        (bounded(500), bounded(501), weaker),
+        (bounded(500), session, weaker),
+        (bounded(500), linearizable, None),
+        (session, session, None),
+        (session, bounded(1), weaker),
+        (session, eventual, weaker),
+        (eventual, eventual, None),
+        (eventual, bounded(9), None),
     ] {
-        let request = request(&keyspace, read(asked, acceptable, None));
+        let request = request(&keyspace, read(asked, None));
         let found = found(&request, &receipt(request.group, achieved));
-        assert_eq!(found, expected, "{asked} {acceptable:?} {achieved}");
+        assert_eq!(found, expected, "{asked} {achieved}");
     }
 }
 
@@ -200,7 +195,7 @@ fn each_level_needs_its_proof() {
         (Level::Session, Role::Primary, Basis::Lease, Some(0), None),
         (Level::Eventual, Role::Learner, Basis::None, None, None),
     ] {
-        let request = request(&keyspace, read(level, &[], None));
+        let request = request(&keyspace, read(level, None));
         let receipt = Receipt {
             role,
             basis,
@@ -214,7 +209,7 @@ fn each_level_needs_its_proof() {
 #[test]
 fn any_replica_may_serve_a_session_that_has_seen_the_group() {
     let keyspace = keyspace(Mode::Async);
-    let request = request(&keyspace, read(Level::Session, &[], Some(at(5, 50))));
+    let request = request(&keyspace, read(Level::Session, Some(at(5, 50))));
     let receipt = Receipt {
         role: Role::Backup,
         basis: StalenessBasis::None,
@@ -241,11 +236,11 @@ fn a_response_behind_the_position_of_the_session_is_a_violation() {
         (Some(at(9, 0)), None),
     ] {
         for level in [Level::Linearizable, Level::Session] {
-            let request = request(&keyspace, read(level, &[], seen));
+            let request = request(&keyspace, read(level, seen));
             assert_eq!(found(&request, &receipt(request.group, level)), expected, "{level} {seen:?}");
         }
         for level in [bounded(500), Level::Eventual] {
-            let request = request(&keyspace, read(level, &[], seen));
+            let request = request(&keyspace, read(level, seen));
             assert_eq!(found(&request, &receipt(request.group, level)), None, "{level} may be behind");
         }
         assert_eq!(found(&request(&keyspace, write(seen)), &by), expected, "write {seen:?}");
@@ -306,7 +301,6 @@ fn many(receipts: &[Option<Receipt>]) -> Reply {
         messages,
         errors: failed.map(|(place, _)| (place, RequestError::Overloaded)).collect(),
         staleness: None,
-        weaker: false,
     }
 }
 
@@ -376,11 +370,10 @@ fn a_leaderless_receipt_must_name_the_quorum_and_prove_its_level() {
 #[test]
 fn a_response_without_a_valid_receipt_is_a_violation() {
     let keyspace = keyspace(Mode::Sync);
-    let request = request(&keyspace, read(Level::Eventual, &[], None));
+    let request = request(&keyspace, read(Level::Eventual, None));
     for message in [Bytes::new(), Bytes::from_static(&[0xff; 9])] {
-        let one = Reply::Passthrough { message: message.clone(), staleness: None, weaker: false };
-        let coalesced =
-            Reply::PassthroughMany { messages: vec![message], errors: Vec::new(), staleness: None, weaker: false };
+        let one = Reply::Passthrough { message: message.clone(), staleness: None };
+        let coalesced = Reply::PassthroughMany { messages: vec![message], errors: Vec::new(), staleness: None };
         for reply in [one, coalesced] {
             let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
             assert_eq!((violation.reason, violation.by), (ViolationReason::Missing, None));
@@ -488,7 +481,7 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
         Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1))))),
         Backends::default(),
         KeyIssuer::new(Arc::new(SystemClock)),
-        Metrics::new(&registry),
+        Metrics::for_test(&registry),
         9,
     ));
     let result = dispatch.run(request, None).await;
@@ -504,11 +497,11 @@ fn counts(text: &str, reason: ViolationReason, count: u64) -> bool {
 #[tokio::test]
 async fn a_response_with_an_invalid_receipt_is_withheld() {
     let honest = |group| receipt(group, Level::Linearizable);
-    let (answer, counted) = reported(honest, read(Level::Linearizable, &[], Some(at(5, 50)))).await;
+    let (answer, counted) = reported(honest, read(Level::Linearizable, Some(at(5, 50)))).await;
     assert!(matches!(answer, Ok(Reply::Passthrough { .. })), "{answer:?}");
     assert!(ViolationReason::ALL.into_iter().all(|reason| counts(&counted, reason, 0)));
 
-    let (answer, counted) = reported(honest, read(Level::Session, &[], Some(at(5, 51)))).await;
+    let (answer, counted) = reported(honest, read(Level::Session, Some(at(5, 51)))).await;
     let Err(RequestError::ReceiptViolated { reason }) = &answer else {
         panic!("{answer:?}");
     };

@@ -65,7 +65,7 @@ impl KeyValueService {
                     return Ok(());
                 }
                 let level = self.mode().level_of_writes();
-                let read = Read::new(now.mono, deadline, level, Vec::new(), ReadKind::Outcome(key, slot));
+                let read = Read::new(now.mono, deadline, level, ReadKind::Outcome(key, slot));
                 self.admitted_read(node, now, id, read)
             }
         }
@@ -79,7 +79,7 @@ impl KeyValueService {
         deadline: Mono,
         request: ReadRequest,
     ) -> Result<(), ReplicaFault> {
-        let ReadRequest { level, acceptable, seen, slots, mut query, .. } = request;
+        let ReadRequest { level, seen, slots, mut query, .. } = request;
         let mapped = slots.as_deref().map_or(Ok(()), |slots| self.check_slots(node, slots));
         if let Err(error) = mapped.and_then(|()| self.check_query(node, &mut query)) {
             node.reply(id, Err(error));
@@ -89,7 +89,7 @@ impl KeyValueService {
             Query::Changes(step) => Some(step.clone()),
             _ => None,
         };
-        let mut read = Read::new(now.mono, deadline, level, acceptable, ReadKind::Query(query));
+        let mut read = Read::new(now.mono, deadline, level, ReadKind::Query(query));
         (read.seen, read.slots) = (seen, slots);
         if let Some(step) = step {
             return self.admit_poll(node, now, id, read, step);

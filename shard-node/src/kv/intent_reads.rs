@@ -55,7 +55,7 @@ impl KeyValueService {
         if !self.machine.holds_locks() || read.past_intents {
             return Ok(FoundIntents::default());
         }
-        let seen = match read.tried() {
+        let seen = match read.level {
             Level::Eventual => return Ok(FoundIntents::default()),
             Level::Session => read.seen.map_or(u64::MAX, |seen| self.machine.version_bases().version_at(seen.index).0),
             Level::Linearizable | Level::Bounded(_) => u64::MAX,

@@ -43,7 +43,7 @@ impl KeyValueService {
             MoveRequest::Pull { pull, budget } => {
                 let kind = ReadKind::Pull { id: operation.id, pull: Box::new(pull.clone()), budget: *budget };
                 let level = self.mode().level_of_writes();
-                let read = Read::new(arrival.now.mono, arrival.deadline, level, Vec::new(), kind);
+                let read = Read::new(arrival.now.mono, arrival.deadline, level, kind);
                 return self.admitted_read(node, arrival.now, arrival.id, read);
             }
             MoveRequest::Step(MoveStep::Confirm { read_at }) => self.check_seen(node, Some(*read_at)),
@@ -120,7 +120,7 @@ impl KeyValueService {
         Some(if self.log.is_primary() {
             RequestError::SlotMoving
         } else {
-            RequestError::CannotServe { level: read.tried(), bound: None, hint: self.log.hint(&node.io) }
+            RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) }
         })
     }
 

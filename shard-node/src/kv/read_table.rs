@@ -48,8 +48,6 @@ pub(super) struct Read {
     pub(super) deadline: Mono,
     /// The level that the client asked for.
     pub(super) level: Level,
-    /// Weaker levels that the client accepts, in this order.
-    pub(super) acceptable: Vec<Level>,
     /// The newest position that the client's session has seen.
     pub(super) seen: Option<LogPosition>,
     /// The slots that the sender expects the group to serve.
@@ -58,8 +56,6 @@ pub(super) struct Read {
     /// Whether the read ignores intents. Set once this group has resolved all committed transactions that the read must
     /// see.
     pub(super) past_intents: bool,
-    /// Selects the consistency level that the read currently attempts: 0 is `level`, and n is `acceptable[n - 1]`.
-    choice: usize,
     /// Number of evaluations during which the lease expired or the staleness bound was exceeded.
     pub(super) tries: u32,
     /// Number of message rounds that the read has needed so far.
@@ -69,41 +65,20 @@ pub(super) struct Read {
 }
 
 impl Read {
-    pub(super) fn new(arrived: Mono, deadline: Mono, level: Level, acceptable: Vec<Level>, kind: ReadKind) -> Self {
+    pub(super) fn new(arrived: Mono, deadline: Mono, level: Level, kind: ReadKind) -> Self {
         Self {
             arrived,
             deadline,
             level,
-            acceptable,
             seen: None,
             slots: None,
             kind,
             past_intents: false,
-            choice: 0,
             tries: 0,
             rounds: 0,
             permit: None,
             fetch: Fetch::default(),
         }
-    }
-
-    /// The level that the read currently attempts.
-    pub(super) fn tried(&self) -> Level {
-        match self.choice {
-            0 => self.level,
-            n => self.acceptable.get(n - 1).copied().unwrap_or(self.level),
-        }
-    }
-
-    /// Moves on to the next acceptable level that is legal in `mode`. Returns false if there is none.
-    pub(super) fn next_choice(&mut self, mode: Mode) -> bool {
-        while self.choice < self.acceptable.len() {
-            self.choice += 1;
-            if is_legal(self.tried(), mode) {
-                return true;
-            }
-        }
-        false
     }
 }
 

@@ -4,9 +4,6 @@
 //! **Lease.** The lease that permits a read can expire while the read is evaluated. Reads are therefore evaluated in
 //! `Node::handle` and answered in `Node::end_iteration`, which has a later clock reading. If the lease is still valid
 //! then, it was valid during the evaluation. Otherwise the read asks for a new permit, up to `read_tries` times in all.
-//!
-//! **Levels.** A read falls back to a weaker level only if the request lists that level as acceptable. The receipt
-//! names the level that was achieved.
 
 use super::KeyValueService;
 use super::moves::move_answer;
@@ -38,9 +35,9 @@ impl KeyValueService {
         node: &mut NodeContext,
         now: Now,
         id: RequestId,
-        mut read: Read,
+        read: Read,
     ) -> Result<(), ReplicaFault> {
-        if !self.offers(&read) && !read.next_choice(self.mode()) {
+        if !self.offers(&read) {
             node.reply(id, Err(self.illegal_level(&read)));
             return Ok(());
         }
@@ -48,10 +45,10 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Whether the keyspace's replication mode supports the consistency level that the read currently attempts.
+    /// Whether the keyspace's replication mode supports the read's consistency level.
     /// Transaction lookups and lists are always allowed, because no mode loses transaction records.
     fn offers(&self, read: &Read) -> bool {
-        is_legal(read.tried(), self.mode())
+        is_legal(read.level, self.mode())
             || matches!(read.kind, ReadKind::Transactional(TransactionRead::LookUp(..) | TransactionRead::List { .. }))
     }
 
@@ -61,7 +58,7 @@ impl KeyValueService {
 
     /// Asks the core for a permit. The caller must then call `drain` to process the core's answer.
     pub(super) fn ask_permit(&mut self, id: RequestId, mut read: Read) {
-        let wanted = match read.tried() {
+        let wanted = match read.level {
             // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
             // valid lease may do that, even in `async`. A page of a slot move must include every earlier step.
             _ if matches!(read.kind, ReadKind::Outcome(..) | ReadKind::Pull { .. }) => ReadWanted::Linearizable,
@@ -86,7 +83,7 @@ impl KeyValueService {
             return Ok(());
         };
         match answer {
-            Permitted::Rejected(reason) => self.fall_back(node, id, read, &reason),
+            Permitted::Rejected(reason) => self.reject_read(node, id, &read, &reason),
             Permitted::Permit(permit) => {
                 read.rounds += permit.rounds;
                 let ready = permit.at <= self.applied().index;
@@ -110,14 +107,8 @@ impl KeyValueService {
         self.reads.waiting.insert(id, read);
     }
 
-    /// Tries the next acceptable level. If there is none, answers with an error.
-    fn fall_back(&mut self, node: &mut NodeContext, id: RequestId, mut read: Read, reason: &ReadError) {
-        let level = read.tried();
-        if read.next_choice(self.mode()) {
-            self.ask_permit(id, read);
-            return;
-        }
-        let error = self.read_error(node, level, read.seen, reason);
+    fn reject_read(&self, node: &mut NodeContext, id: RequestId, read: &Read, reason: &ReadError) {
+        let error = self.read_error(node, read.level, read.seen, reason);
         node.reply(id, Err(error));
     }
 
@@ -287,7 +278,7 @@ impl KeyValueService {
             Ordering::Equal => None,
             Ordering::Greater => Some(RequestError::HistoryLost { group: self.id, seen }),
             Ordering::Less => {
-                Some(RequestError::CannotServe { level: read.tried(), bound: None, hint: self.log.hint(&node.io) })
+                Some(RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) })
             }
         }
     }
@@ -355,7 +346,7 @@ impl KeyValueService {
         }
         let EvaluatedRead { id, mut read, permit, answer, at, role, .. } = evaluated;
         let staleness = staleness(&permit, now.mono);
-        let too_stale = match read.tried() {
+        let too_stale = match read.level {
             Level::Bounded(bound) => staleness.is_none_or(|s| s > bound),
             _ => false,
         };
@@ -366,7 +357,7 @@ impl KeyValueService {
                 self.ask_permit(id, read);
             } else {
                 let reason = if lapsed { ReadError::Fenced } else { ReadError::TooStale(staleness) };
-                self.fall_back(node, id, read, &reason);
+                self.reject_read(node, id, &read, &reason);
             }
             return;
         }
@@ -375,7 +366,7 @@ impl KeyValueService {
             let mut receipt = self.receipt(node, at, read.arrived, now.mono);
             receipt.role = role;
             receipt.asked = read.level;
-            receipt.achieved = read.tried();
+            receipt.achieved = read.level;
             receipt.staleness = staleness;
             receipt.basis = if staleness.is_some() { permit.basis } else { StalenessBasis::None };
             receipt.rounds = read.rounds;

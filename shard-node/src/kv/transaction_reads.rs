@@ -39,7 +39,7 @@ impl KeyValueService {
             _ => Level::Linearizable,
         };
         let kind = ReadKind::Transactional(read);
-        let mut read = Read::new(arrival.now.mono, arrival.deadline, level, Vec::new(), kind);
+        let mut read = Read::new(arrival.now.mono, arrival.deadline, level, kind);
         read.seen = seen;
         self.admitted_read(node, arrival.now, arrival.id, read)
     }

@@ -350,6 +350,7 @@ impl LeaderlessService {
             mode: Mode::Leaderless,
             asked: request.level,
             achieved: reply.achieved,
+            lowered: None,
             group: self.id,
             replica: node.io.node,
             zone: node.zone(),

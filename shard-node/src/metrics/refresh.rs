@@ -76,6 +76,8 @@ impl NodeMetrics {
             // Alerts expect a primary for each group that has an epoch.
             if mode.is_ordered() {
                 self.epoch.with_label_values(&labels).set(gauge(status.epoch.0));
+                // The first failover is visible as an increase only if the series starts at 0.
+                self.failovers_total.with_label_values(&[keyspace]);
             }
             self.keys.with_label_values(&labels).set(gauge(size.keys));
             self.data_bytes.with_label_values(&labels).set(gauge(size.bytes));

@@ -257,7 +257,7 @@ impl Outbox<internal::Response> {
 
     /// Adds a passthrough response. Returns an error if the response has the wrong type.
     fn answer_passthrough(&self, id: u64, answered: Answered) -> Result<(), RequestError> {
-        let about = About { staleness: answered.receipt.staleness, weaker: answered.receipt.is_weaker() };
+        let about = About { staleness: answered.receipt.staleness };
         match answered.answer {
             Answer::Values(values) if values.len() != 1 => {
                 let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();

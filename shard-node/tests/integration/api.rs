@@ -140,7 +140,7 @@ async fn a_router_exchanges_batches() {
         panic!("{:?}", seen[&1]);
     };
     assert!(matches!(&read.answer, Answer::Values(values) if values[0].as_ref().unwrap().value == "write"));
-    let Ok(Reply::Passthrough { message, staleness, weaker: false }) = &seen[&4] else {
+    let Ok(Reply::Passthrough { message, staleness }) = &seen[&4] else {
         panic!("{:?}", seen[&4]);
     };
     let passthrough = v1::GetResponse::decode(&message[..]).unwrap();

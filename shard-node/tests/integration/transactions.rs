@@ -45,6 +45,7 @@ impl GroupClient for Committed {
             mode: Mode::Sync,
             asked: Level::Linearizable,
             achieved: Level::Linearizable,
+            lowered: None,
             group: to.group,
             replica: NodeId(9),
             zone: None,

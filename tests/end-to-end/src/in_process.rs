@@ -14,6 +14,7 @@ mod mode_cycle;
 mod pipeline;
 mod placement;
 mod ranges;
+mod read_levels;
 mod reverted_disk;
 mod routers;
 mod scale;

@@ -148,6 +148,7 @@ impl FakeServer {
             mode: Mode::Sync,
             asked: Level::Linearizable,
             achieved: Level::Linearizable,
+            lowered: None,
             group: GroupId(1),
             replica: NodeId(self.node),
             zone: None,

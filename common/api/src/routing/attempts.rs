@@ -167,6 +167,8 @@ pub struct Attempts {
     kind: RequestKind,
     /// Whether this is a coalesced request. See [`requires_split`].
     coalesced: bool,
+    /// See [`Self::with_fallback`].
+    has_fallback: bool,
     /// An arbitrary number that spreads reads over the replicas.
     rotation: u64,
     count: u32,
@@ -213,6 +215,7 @@ impl Attempts {
             group,
             kind,
             coalesced: false,
+            has_fallback: false,
             rotation,
             count: 0,
             pauses: 0,
@@ -251,6 +254,13 @@ impl Attempts {
         Self { coalesced: true, ..self }
     }
 
+    /// Marks a read that can continue at a weaker level. It fails as soon as all replicas of a `leaderless` group have
+    /// rejected its level, because such a group has no failover to wait for.
+    #[must_use]
+    pub fn with_fallback(self) -> Self {
+        Self { has_fallback: true, ..self }
+    }
+
     /// Sets whether an earlier attempt may have been applied. Use it for an operation that was sent before as part of a
     /// coalesced request.
     #[must_use]
@@ -269,6 +279,12 @@ impl Attempts {
         if let RequestKind::Read(Level::Bounded(bound)) = self.kind {
             self.stale = table.stale_replicas(self.group, bound);
         }
+    }
+
+    /// Returns whether [`Self::avoid_stale`] has found a replica.
+    #[must_use]
+    pub fn avoids_stale(&self) -> bool {
+        !self.stale.is_empty()
     }
 
     /// Returns the node of the last attempt, if there was one.
@@ -452,6 +468,9 @@ impl Attempts {
     /// Continues at another replica of a `leaderless` group, without a pause.
     fn another_peer(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
         match &error {
+            RequestError::NoQuorum { .. } | RequestError::CannotServe { .. } if self.has_fallback => {
+                self.too_few_replicas = Some(Box::new(error.clone()));
+            }
             RequestError::NoQuorum { .. } => {
                 let waited = spent.saturating_sub(*self.short_since.get_or_insert(spent));
                 self.too_few_replicas = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));

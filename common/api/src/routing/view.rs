@@ -267,7 +267,7 @@ mod tests {
         };
         let response =
             v1::GetResponse { value: None, receipt: Some(receipt), siblings: Vec::new(), context: Default::default() };
-        Reply::Passthrough { message: response.encode_to_vec().into(), staleness: None, weaker: false }
+        Reply::Passthrough { message: response.encode_to_vec().into(), staleness: None }
     }
 
     #[test]

@@ -207,8 +207,6 @@ impl BatchBuilder<internal::Request> {
 pub struct About {
     /// The staleness bound that the receipt proves.
     pub staleness: Option<Duration>,
-    /// Whether the read was served at a weaker level than the requested one.
-    pub weaker: bool,
 }
 
 impl BatchBuilder<internal::Response> {
@@ -217,11 +215,7 @@ impl BatchBuilder<internal::Response> {
     pub fn push_passthrough(&mut self, id: u64, message: &impl Message, about: &About) {
         const PASSTHROUGH: u32 = 3;
         const MESSAGE: u32 = 1;
-        let about = internal::Passthrough {
-            message: Bytes::new(),
-            staleness_us: about.staleness.map(micros),
-            weaker: about.weaker,
-        };
+        let about = internal::Passthrough { message: Bytes::new(), staleness_us: about.staleness.map(micros) };
         let inner = message.encoded_len();
         let passthrough = framed(MESSAGE, inner) + about.encoded_len();
         self.begin(encoding::uint64::encoded_len(1, &id) + framed(PASSTHROUGH, passthrough));
@@ -277,12 +271,8 @@ impl BatchBuilder<internal::Response> {
     ) {
         const PASSTHROUGH_MANY: u32 = 4;
         const MESSAGES: u32 = 1;
-        let about = internal::PassthroughMany {
-            messages: Vec::new(),
-            staleness_us: about.staleness.map(micros),
-            weaker: about.weaker,
-            errors,
-        };
+        let about =
+            internal::PassthroughMany { messages: Vec::new(), staleness_us: about.staleness.map(micros), errors };
         let receipt = v1::WriteResponse { outcome: None, receipt: Some(receipt) };
         let receipt = receipt.encode_to_vec();
         let length_of = |value: &T| length(value) + receipt.len();

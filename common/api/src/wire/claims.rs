@@ -211,6 +211,7 @@ mod tests {
             mode: Mode::Sync,
             asked: Level::Eventual,
             achieved: level,
+            lowered: None,
             group: GroupId(300),
             replica: NodeId(2),
             zone: None,

@@ -95,8 +95,6 @@ pub enum Reply {
         message: Bytes,
         /// The staleness bound that its receipt proves.
         staleness: Option<Duration>,
-        /// Whether the read was served at a weaker level than the requested one.
-        weaker: bool,
     },
     /// Responses to a coalesced request, to forward undecoded. There is one encoded `GetResponse` or
     /// `WriteResponse` per operation, in the order of the request.
@@ -107,8 +105,6 @@ pub enum Reply {
         errors: Vec<(usize, RequestError)>,
         /// The staleness bound that their receipt proves.
         staleness: Option<Duration>,
-        /// Whether the reads were served at a weaker level than the requested one.
-        weaker: bool,
     },
 }
 
@@ -130,16 +126,6 @@ impl Reply {
             Reply::Passthrough { .. } | Reply::Answered(_) => &[],
         }
     }
-
-    /// Whether a read was served at a weaker level than the requested one. This happens only if the request lists the
-    /// weaker level as acceptable.
-    #[must_use]
-    pub fn is_weaker(&self) -> bool {
-        match self {
-            Reply::Answered(answered) => answered.receipt.is_weaker(),
-            Reply::Passthrough { weaker, .. } | Reply::PassthroughMany { weaker, .. } => *weaker,
-        }
-    }
 }
 
 /// Converts a response from the wire. The inner result is the response or the error that the node returned.
@@ -150,16 +136,13 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
     use internal::response::Result as R;
     Ok(match wire.result.ok_or_else(|| Malformed::missing("response.result"))? {
         R::Encoded(encoded) => result_from_wire(encoded)?.map(Reply::Answered),
-        R::Passthrough(one) => Ok(Reply::Passthrough {
-            message: one.message,
-            staleness: one.staleness_us.map(Duration::from_micros),
-            weaker: one.weaker,
-        }),
+        R::Passthrough(one) => {
+            Ok(Reply::Passthrough { message: one.message, staleness: one.staleness_us.map(Duration::from_micros) })
+        }
         R::PassthroughMany(many) => Ok(Reply::PassthroughMany {
             errors: operation_errors_from_wire(&many.errors, many.messages.len())?,
             messages: many.messages,
             staleness: many.staleness_us.map(Duration::from_micros),
-            weaker: many.weaker,
         }),
     })
 }

@@ -406,6 +406,7 @@ mod tests {
             mode: Mode::Sync,
             asked: Level::Linearizable,
             achieved: Level::Linearizable,
+            lowered: None,
             group: GroupId(1),
             replica: NodeId(2),
             zone: None,

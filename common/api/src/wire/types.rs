@@ -6,8 +6,8 @@ use bytes::Bytes;
 use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
-    ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, Level, LogPosition, MapVersion, Mode, Mutation,
-    NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, Versioned, WriteOp, WriteOutcome,
+    ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, Level, LogPosition, LoweredBy, MapVersion, Mode,
+    Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, Versioned, WriteOp, WriteOutcome,
 };
 use std::time::Duration;
 
@@ -207,12 +207,32 @@ pub(super) fn basis_from_wire(wire: i32) -> StalenessBasis {
     }
 }
 
+impl From<LoweredBy> for v1::LoweredBy {
+    fn from(reason: LoweredBy) -> Self {
+        match reason {
+            LoweredBy::Distance => Self::Distance,
+            LoweredBy::Lag => Self::Lag,
+            LoweredBy::Silence => Self::Silence,
+        }
+    }
+}
+
+fn lowered_from_wire(wire: v1::LoweredBy) -> Option<LoweredBy> {
+    match wire {
+        v1::LoweredBy::Unspecified => None,
+        v1::LoweredBy::Distance => Some(LoweredBy::Distance),
+        v1::LoweredBy::Lag => Some(LoweredBy::Lag),
+        v1::LoweredBy::Silence => Some(LoweredBy::Silence),
+    }
+}
+
 impl From<Receipt> for v1::Receipt {
     fn from(receipt: Receipt) -> Self {
         Self {
             mode: v1::Mode::from(receipt.mode).into(),
             asked: Some(receipt.asked.into()),
             achieved: Some(receipt.achieved.into()),
+            lowered: receipt.lowered.map_or(v1::LoweredBy::Unspecified, Into::into).into(),
             group: receipt.group.0,
             replica: receipt.replica.0,
             zone: receipt.zone.unwrap_or_default(),
@@ -238,6 +258,7 @@ impl TryFrom<v1::Receipt> for Receipt {
             mode: mode(wire.mode)?,
             asked: wire.asked.ok_or_else(|| Malformed::missing("receipt.asked"))?.try_into()?,
             achieved: wire.achieved.ok_or_else(|| Malformed::missing("receipt.achieved"))?.try_into()?,
+            lowered: lowered_from_wire(wire.lowered()),
             group: GroupId(wire.group),
             replica: NodeId(wire.replica),
             zone: Some(wire.zone).filter(|zone| !zone.is_empty()),

@@ -197,6 +197,13 @@ impl Backends {
         replicas.iter().copied().filter(is_suspected).collect()
     }
 
+    /// Has a node probed if its requests stay unanswered.
+    pub fn check_liveness(&self, node: NodeId) {
+        if let Some(known) = self.nodes.local(Mutex::default).lock().get(&node) {
+            known.outbox.liveness.check_soon();
+        }
+    }
+
     /// Sets the round-trip time to a node, so that a far node is not suspected.
     pub(super) fn set_round_trip(&self, node: NodeId, round_trip: Duration) {
         for nodes in self.nodes.all() {

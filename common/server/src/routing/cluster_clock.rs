@@ -24,6 +24,8 @@ use tokio::time::{Instant, timeout};
 
 /// Interval between two rounds of requests to all shard-nodes.
 const ROUND_EVERY: Duration = Duration::from_secs(1);
+/// The first rounds follow each other quickly, because a round-trip time is unknown until it has 4 measurements.
+const FIRST_PAUSES: [Duration; 3] = [Duration::from_millis(20); 3];
 /// Time limit for one shard-node to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a round waits for the remaining shard-nodes, once a majority has answered. Later answers still count.
@@ -95,9 +97,9 @@ impl ClusterClock {
 
     /// Asks all shard-nodes for the time of their groups once per second, forever.
     pub async fn follow(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends) {
-        loop {
+        for pause in FIRST_PAUSES.into_iter().chain(std::iter::repeat(ROUND_EVERY)) {
             self.ask_all(&table, &backends).await;
-            let _ = timeout(ROUND_EVERY, self.wanted.notified()).await;
+            let _ = timeout(pause, self.wanted.notified()).await;
         }
     }
 

@@ -8,9 +8,10 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
 use fulcrum_types::{
-    Answered, GroupId, GroupRequest, Level, LogPosition, MapVersion, NodeId, Operation, Participant, Query,
+    Answered, GroupId, GroupRequest, Level, LogPosition, LoweredBy, MapVersion, NodeId, Operation, Participant, Query,
     ReadRequest, RequestError, SessionToken, SlotSet, TraceContext, VersionVector,
 };
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,13 +20,24 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
 const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 
+/// The weaker levels that a read accepts, and its latency target.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Fallback {
+    /// The levels, in order of preference.
+    pub levels: Vec<Level>,
+    /// The latency target.
+    pub within: Option<Duration>,
+    /// The level to which an earlier read of the same scan was lowered, and why. The read starts at this level.
+    pub lowered_to: Option<(Level, LoweredBy)>,
+}
+
 /// The decoded read options of a request.
 #[derive(Clone, Debug)]
 pub struct ReadConsistency {
     /// The requested level.
     pub level: Level,
-    /// Weaker levels that the client accepts.
-    pub acceptable: Vec<Level>,
+    /// Set if the client accepts weaker levels. Only routers use it.
+    pub fallback: Option<Arc<Fallback>>,
     /// The positions that the client's session has seen.
     pub session: Option<SessionToken>,
     /// See [`ReadRequest::quorum`].
@@ -49,10 +61,18 @@ impl ReadConsistency {
             return Err(RequestError::Invalid { reason });
         }
         let level = options.consistency.map(TryInto::try_into).transpose()?;
-        let acceptable = options.acceptable.into_iter().map(TryInto::try_into);
+        let level = level.unwrap_or(keyspace.options.default_level);
+        let mut levels = Vec::new();
+        for acceptable in options.acceptable {
+            let acceptable: Level = acceptable.try_into()?;
+            if acceptable != level && !levels.contains(&acceptable) {
+                levels.push(acceptable);
+            }
+        }
+        let within = (options.within_us > 0).then(|| Duration::from_micros(options.within_us));
         Ok(Self {
-            level: level.unwrap_or(keyspace.options.default_level),
-            acceptable: acceptable.collect::<Result<_, _>>()?,
+            level,
+            fallback: (!levels.is_empty()).then(|| Arc::new(Fallback { levels, within, lowered_to: None })),
             session: options.session.map(Into::into),
             quorum: options.read_quorum,
         })
@@ -61,7 +81,6 @@ impl ReadConsistency {
     fn read(&self, group: GroupId, query: Query) -> ReadRequest {
         ReadRequest {
             level: self.level,
-            acceptable: self.acceptable.clone(),
             seen: self.seen(group),
             slots: None,
             quorum: self.quorum,
@@ -215,8 +234,24 @@ impl<'a> RoutedRequestRef<'a> {
         table: &RoutingTable,
         backends: &Backends,
         attempts: &mut Attempts,
+        next: Next,
+        started: Instant,
+    ) -> Result<Reply, RequestError> {
+        self.run_observed(table, backends, attempts, next, started, |_| {}).await
+    }
+
+    /// Like [`Self::run`], and shows each failed attempt to `observe`.
+    ///
+    /// # Errors
+    /// See [`Self::run`].
+    pub async fn run_observed(
+        &self,
+        table: &RoutingTable,
+        backends: &Backends,
+        attempts: &mut Attempts,
         mut next: Next,
         started: Instant,
+        observe: impl Fn(&AttemptError),
     ) -> Result<Reply, RequestError> {
         let (mut changes, account) = (table.changes(), Account::current());
         loop {
@@ -231,7 +266,8 @@ impl<'a> RoutedRequestRef<'a> {
                 }
                 Next::Send(node) => {
                     let allowance = self.allowance(&account, attempts).await?;
-                    match self.send(table, backends, attempts, node, allowance).await {
+                    let outcome = self.send(table, backends, attempts, node, allowance).await;
+                    match outcome.inspect_err(&observe) {
                         Ok(reply) => {
                             table.learn_primary(&reply);
                             return Ok(reply);

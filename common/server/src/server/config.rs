@@ -5,6 +5,7 @@ use crate::auth::AuthConfig;
 use crate::config::{check_most, check_ports};
 use crate::listener::ConnectionsConfig;
 use crate::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
+use crate::metrics::DEFAULT_LATENCY_GOAL;
 use crate::threads::THREADS_MAX;
 use crate::tls::{Detour, TlsConfig};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
@@ -27,6 +28,9 @@ pub struct ServerConfig {
     /// Deadline of requests that do not set one.
     #[serde(with = "duration")]
     pub default_deadline: Duration,
+    /// Time within which a read or commit should be answered. The latency alert and the dashboards use it.
+    #[serde(with = "duration")]
+    pub latency_goal: Duration,
     /// Maximum number of transactions in flight. Further requests fail as overloaded.
     pub transactions_max: u32,
     /// Memory for the calls, requests and responses of all clients, at least 64 MiB. Default: half of the memory
@@ -58,6 +62,7 @@ impl Default for ServerConfig {
             metrics_listen: None,
             insecure_listen: false,
             default_deadline: Duration::from_secs(5),
+            latency_goal: DEFAULT_LATENCY_GOAL,
             transactions_max: 4_000,
             memory: None,
             threads: None,

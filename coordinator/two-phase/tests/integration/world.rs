@@ -392,6 +392,7 @@ pub fn receipt(group: u64, index: u64) -> Receipt {
         mode: Mode::Sync,
         asked: Level::Linearizable,
         achieved: Level::Linearizable,
+        lowered: None,
         group: place(group).group,
         replica: NodeId(1),
         zone: None,

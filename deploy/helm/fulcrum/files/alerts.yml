@@ -422,7 +422,7 @@ groups:
         for: 1m
         labels: { severity: page, window: 1h }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} took more than 100 ms in the last hour"
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} missed the latency goal in the last hour"
           runbook_url: docs/runbooks/latency-budget-burns.md
       - alert: FulcrumLatencyBudgetBurns
         expr: >-
@@ -432,7 +432,7 @@ groups:
         for: 5m
         labels: { severity: page, window: 6h }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} took more than 100 ms in the last 6 hours"
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} missed the latency goal in the last 6 hours"
           runbook_url: docs/runbooks/latency-budget-burns.md
       - alert: FulcrumLatencyBudgetBurns
         expr: >-
@@ -442,5 +442,5 @@ groups:
         for: 1h
         labels: { severity: ticket, window: 3d }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} took more than 100 ms in the last 3 days"
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} missed the latency goal in the last 3 days"
           runbook_url: docs/runbooks/latency-budget-burns.md

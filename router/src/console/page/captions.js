@@ -26,7 +26,7 @@ export function caption(step, diagram) {
 
 function nameOf(id, { lanes, groups }) {
   const { name, node, group } = lanes.find((lane) => lane.id === id) ?? { name: "client" };
-  if (!node) return `the ${name}`;
+  if (!node) return /^[A-Z]/.test(name) ? name : `the ${name}`;
   return groups.length > 1 && group ? `${name} (g${group})` : name;
 }
 
@@ -81,12 +81,16 @@ const BY_TYPE = {
     return { ...words, text: words.text + lost, major: words.major && !isBackground };
   },
 
-  arrive({ message }, context) {
+  arrive({ message, votes }, context) {
     const { who, name, own } = context;
     const from = name(message.fromLane);
     if (message.fate === "rejected") {
       const text = `${who} is in epoch ${own.epoch}, and rejects this message of the old epoch ${message.epoch}.`;
       return major("rejected: old epoch", text);
+    }
+    if (votes) {
+      const count = `${votes} of ${own.in_sync.length} ${message.kind === "vote" ? "votes" : "would vote"}`;
+      return minor(count, `${who} counts itself too: ${count}. A majority is ${majority(own)}.`);
     }
     const { label } = (SENT[message.kind] ?? SENT.other)(message, { ...context, who: from, to: who });
     return minor("", `${who} receives “${label}” from ${from}.`);
@@ -123,11 +127,7 @@ const SENT = {
 
   probe(_, { who, own }) {
     if (!isVoting(own)) return major("probe", `${who} hears no primary, and asks the others how long their logs are.`);
-    return major(
-      "pre-vote?",
-      `When their promises have ended, the backups try in turn. It is the turn of ${who}. ` +
-        "Its pre-vote tests for a majority, so that a hopeless election disturbs no primary.",
-    );
+    return major("pre-vote?", `${who} hears no primary. Its pre-vote tests whether a majority would elect it.`);
   },
 
   probe_reply({ text, position }, { who, to, own }) {
@@ -164,17 +164,20 @@ const SENT = {
   take_over: (_, { who, to }) => major("take over", `${who} gives up its role, and asks ${to} to take over.`),
   store: (message, { who, to }) => major(`store ${carried(message)}`, `${who} passes the write on to ${to}.`),
   repair: (message, { who, to }) =>
-    major(`repair ${carried(message)}`, `${who} sends its values of the key to ${to}, which missed a write.`),
-  read: ({ text }, { who, to }) => major("read", `${who} reads ${text} at ${to}.`),
+    major(`repair ${carried(message)}`, `${who} sends its values to ${to}, which missed a write.`),
+  read: ({ text }, { who, to }) => major(`read ${text.replace(/ \(.*/, "")}`, `${who} reads ${text} at ${to}.`),
   write: ({ text }, { who, to }) => major(`write ${text}`, `${who} sends a write to ${to}: ${text}.`),
   transact: ({ text, group }, { who }) =>
     major("transaction", `${who} sends a transaction to g${group} alone: ${text}.`),
   prepare: ({ text, group }, { who }) =>
-    major("prepare", `Phase 1: ${who} asks g${group} to promise that it can commit${text && ` ${text}`}.`),
+    major(
+      withText("prepare", text),
+      `Phase 1: ${who} asks g${group} to promise that it can commit${text && ` ${text}`}.`,
+    ),
   commit: ({ text, group }, { who }) =>
     major(
-      "commit",
-      `All votes are yes. ${sentence(who)} asks the home group g${group} to record the commit${text && `, with its own write ${text}`}.`,
+      withText("commit", text),
+      `All votes are yes. ${sentence(who)} asks the home group g${group} to record the commit.`,
     ),
   decide: ({ group }, { who }) =>
     major("abort unless decided", `${who} asks the home group g${group} to abort, unless it has decided already.`),
@@ -193,8 +196,7 @@ const carried = ({ values = [] }) => values.map(({ text }) => text).join(", ");
 function answer({ kind, text, cause, group }, { who, to }) {
   if (kind === "error") return major(inWords(text), `${who} answers ${to} with an error: ${inWords(text)}.`);
   const [label, asked] = [text.split(":")[0] || "reply", cause?.kind];
-  if (asked === "prepare" && text === "yes")
-    return major(label, `Group g${group} votes yes. From now on, it must follow the decision.`);
+  if (asked === "prepare" && text === "yes") return major(label, `Group g${group} votes yes, and awaits the decision.`);
   if (asked === "prepare") return major(label, `Group g${group} votes ${inWords(text)}.`);
   if (asked === "commit" && text === "committed") {
     return major(label, "The decision is in the home group's replicated log, so the transaction is committed.");
@@ -235,13 +237,19 @@ const CHANGED = {
 
   truncated: (_, __, { who }) => major("log replaced", `${who} drops the entries that the new primary does not have.`),
 
-  "in sync": (_, { in_sync }) =>
-    major(`in sync: ${nodeNames(in_sync)}`, `The in-sync set is now ${nodeNames(in_sync)}.`),
+  "in sync"(_, state) {
+    const nodes = nodeNames(state.in_sync);
+    if (!isVoting(state)) return major(`in sync: ${nodes}`, `The in-sync set is now ${nodes}.`);
+    return major(
+      plural(state.in_sync.length, "voter"),
+      `The voters are now ${nodes}. A majority is ${majority(state)}.`,
+    );
+  },
 
   locks(_, { locked_keys, group }) {
     if (!locked_keys)
       return major("unlocked", `Group g${group} has replicated the decision, applies it and releases its locks.`);
-    return major("locked", `Group g${group} has replicated the prepare, and locks ${plural(locked_keys, "key")}.`);
+    return major("locked", `Group g${group} logs the prepare, and locks ${plural(locked_keys, "key")}.`);
   },
 
   commit(before, state, { diagram }) {

@@ -6,20 +6,27 @@
 import { hasLabKey } from "./api.js";
 import { card, el, icon, remembered, segments } from "./dom.js";
 import { drawing, lastVisible, layOut } from "./drawing.js";
-import { number } from "./format.js";
+import { list, number } from "./format.js";
 import { follow, recording } from "./recording.js";
 import { stepsOf } from "./steps.js";
 import { change, control, view } from "./view.js";
 
 /** How long slow motion shows a step with a sentence in the margin, and any other step. */
 const [MAJOR_MS, MINOR_MS] = [1800, 500];
+/** The `scroll-padding-top` of base.css. */
+const SCROLL_PADDING = 72;
 const ICONS = {
   back: "M12 5l-5 5 5 5",
   forward: "M8 5l5 5-5 5",
   play: "M6 4l10 6-10 6z",
   pause: "M7.5 5v10M12.5 5v10",
 };
-const OPTIONS = { heartbeats: "Heartbeats", workload: "Workload", lamport: "Lamport times" };
+const OPTIONS = {
+  replication: "Replication",
+  heartbeats: "Heartbeats",
+  workload: "Workload",
+  lamport: "Lamport times",
+};
 
 /** What the user has chosen for the recording `id`. `current` is null until the user selects a step. */
 let replay = { id: null };
@@ -28,7 +35,25 @@ let timer = null;
 const rememberDrawing = remembered();
 
 /** The height of the rows. The card fits into a window of 840 pixels or more. */
-const rowsHeight = () => Math.max(400, Math.min(1000, innerHeight - 440));
+const rowsHeight = () => Math.max(380, Math.min(1000, innerHeight - 460));
+
+/** The options of the recording, with the user's changes. */
+const optionsOf = ({ shows_lamport, shows_replication }) => ({
+  replication: shows_replication,
+  heartbeats: false,
+  workload: false,
+  lamport: shows_lamport,
+  ...replay.options,
+});
+
+export const showDiagram = () => document.getElementById("diagram")?.scrollIntoView();
+
+/** Runs `redraw`. A diagram at the top of the window stays there, although faults resize the cards above it. */
+export function keepingDiagramInView(redraw) {
+  const top = document.getElementById("diagram")?.getBoundingClientRect().top;
+  redraw();
+  if (Math.abs(top - SCROLL_PADDING) < 2) showDiagram();
+}
 
 /** `width` is the room inside the card. `busy` disables the start of a recording. */
 export function diagram(state, width, busy) {
@@ -36,7 +61,7 @@ export function diagram(state, width, busy) {
   if (hasLabKey()) follow(summary);
   if (replay.id !== summary.id) {
     pause();
-    replay = { id: summary.id, tab: 0, first: 0, current: null, heartbeats: false, workload: false, lamport: null };
+    replay = { id: summary.id, tab: 0, first: 0, current: null, options: {} };
   }
   const groups = summary.diagrams[replay.tab];
   const layout = groups && layoutOf(groups, summary, width);
@@ -44,11 +69,17 @@ export function diagram(state, width, busy) {
   const tools = el("div.tools", null, tabs(summary), group && recordButton(summary, group, busy));
   return card(
     "diagram",
-    { title: "Messages", note: "as recorded. Time runs downwards, and is not to scale.", tools },
+    { title: "Messages", note: subject(state.lab), tools },
     layout?.rows.length ? figure(layout, summary) : el("p.none", null, placeholder(summary)),
     layout && el("div.options", null, legend(layout), optionButtons(summary)),
     el("p.note", { hidden: !remark(summary) }, remark(summary)),
   );
+}
+
+/** Names the recorded scenario, because the page can already explain the next one. Many tabs leave less room. */
+function subject({ run, scenarios, recording: { diagrams } }) {
+  const played = recording.events.some(({ type }) => type === "step") && scenarios.find(({ id }) => id === run?.id);
+  return [played && `of “${played.title}”. `, diagrams.length < 2 && "Time runs downwards, not to scale."];
 }
 
 function placeholder({ id, is_running }) {
@@ -66,19 +97,11 @@ function remark({ is_full, is_thinned }) {
 }
 
 function layoutOf(groups, summary, width) {
-  const showsLamport = replay.lamport ?? summary.shows_lamport;
-  const key = [
-    recording.id,
-    recording.events.length,
-    groups,
-    replay.heartbeats,
-    replay.workload,
-    showsLamport,
-    width,
-  ].join();
+  const options = { ...optionsOf(summary), marks: replay.tab === 0 };
+  const key = JSON.stringify([recording.id, recording.events.length, groups, options, width]);
   if (cached.key === key) return cached.layout;
   const lengthUs = summary.is_running ? (recording.events.at(-1)?.at_us ?? 0) : summary.length_us;
-  const layout = layOut(stepsOf(recording.events, groups, lengthUs, replay), width, showsLamport);
+  const layout = layOut(stepsOf(recording.events, groups, lengthUs, options), width, options.lamport);
   // Other options give the steps other numbers, so the replay keeps its times.
   const moved = (index) =>
     Math.max(
@@ -95,7 +118,7 @@ function layoutOf(groups, summary, width) {
 /** The first visible step and the marked step. Without a choice, they follow a running recording. */
 function position(layout, isRunning) {
   const [last, height] = [layout.rows.length - 1, rowsHeight()];
-  const opening = isRunning ? last : lastVisible(layout, layout.moment, height);
+  const opening = isRunning ? last : (layout.conclusion ?? lastVisible(layout, layout.moment, height));
   const current = Math.min(last, replay.current ?? opening);
   let first = Math.min(current, replay.current === null && !isRunning ? layout.moment : replay.first);
   while (layout.rows[current].bottom - layout.rows[first].top > height && first < current) first++;
@@ -133,8 +156,8 @@ function figure(layout, summary) {
   const { first, current, height } = position(layout, summary.is_running);
   const last = layout.rows.length - 1;
   const go = (index) => (pause(), select(index));
-  // Before the first choice, slow motion begins at the top of the picture.
-  const start = replay.current === null || current === last ? first : current;
+  // Before the first choice, slow motion plays the steps that lead to the marked one.
+  const start = replay.current === null || current === last ? Math.min(first, layout.moment) : current;
   const toggle = () => (timer ? go(current) : play(start));
   const page = lastVisible(layout, first, height) - first || 1;
   const targets = {
@@ -178,7 +201,7 @@ function figure(layout, summary) {
 function tabs({ diagrams }) {
   const name = (ids) => {
     const replica = recording.events.find(({ type, group }) => type === "replica" && group === ids[0]);
-    return `${replica ? `${replica.keyspace} (${replica.mode}) ` : ""}${ids.map((id) => `g${id}`).join(" and ")}`;
+    return replica ? `${replica.keyspace} (${replica.mode})` : list(ids.map((id) => `g${id}`));
   };
   const choose = (tab) => {
     pause();
@@ -206,12 +229,12 @@ function recordButton({ is_running }, { id, keyspace }, busy) {
   );
 }
 
-function optionButtons({ shows_lamport }) {
+function optionButtons(summary) {
   const button = ([name, text]) => {
-    const isOn = replay[name] ?? shows_lamport;
+    const isOn = optionsOf(summary)[name];
     const onclick = () => {
       pause();
-      replay[name] = !isOn;
+      replay.options[name] = !isOn;
       change();
     };
     return el("button", { "aria-pressed": String(isOn), onclick }, text);
@@ -223,9 +246,7 @@ function legend({ initial }) {
   const [replica] = initial.values();
   const items =
     replica?.mode === "leaderless"
-      ? [
-          `The vector clock counts the writes that a replica has seen from ${replica.in_sync.map((id) => `n${id}`).join(", ")}.`,
-        ]
-      : ["Thick line: primary.", "Colour: epoch, the term of one primary.", "Boxes: the log, filled if committed."];
+      ? [`Vector clock: the writes seen from ${replica.in_sync.map((id) => `n${id}`).join(", ")}.`]
+      : ["Thick line: primary.", "Colour: epoch.", "Boxes: the log, filled if committed."];
   return el("p.note", null, ["Cross: lost message.", ...items].join(" "));
 }

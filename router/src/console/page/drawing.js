@@ -5,7 +5,7 @@
 import { caption, dot, newestValues, vectorClock } from "./captions.js";
 import { el } from "./dom.js";
 import { duration, epochHue, sum } from "./format.js";
-import { STORE_DOWN } from "./messages.js";
+import { isVoting, STORE_DOWN } from "./messages.js";
 import { epochAt } from "./steps.js";
 
 /** Heights in pixels: the states above and below the lines, a line of the margin, and a pause between two steps. */
@@ -22,7 +22,7 @@ const share = ({ id, group }) => (id === "store" ? 1.15 : group ? 1 : 0.85);
 export function layOut(diagram, room, showsLamport) {
   const { lanes, steps } = diagram;
   const shares = sum(lanes, share);
-  const wanted = Math.min(lanes.length > 5 ? 320 : 490, room - GUTTER - shares * (lanes.length > 5 ? LANE_MIN : 160));
+  const wanted = Math.min(lanes.length > 3 ? 370 : 390, room - GUTTER - shares * LANE_MIN);
   const margin = wanted < 260 ? 0 : wanted;
   const gap = Math.max(LANE_MIN, (room - GUTTER - margin) / shares);
   const right = GUTTER + gap * shares;
@@ -202,15 +202,18 @@ function foreground(row, frame) {
 const point = (x, y) => el("circle.point", { cx: x, cy: y, r: 3 });
 const cut = (text, pixels) => (text.length * 6.4 > pixels ? `${text.slice(0, Math.max(3, pixels / 6.4 - 1))}…` : text);
 
+/** The side of a line that has room for a label. The margin begins to the right of the last line. */
+const freeSide = (x, { right, gap }) => (x + gap > right ? -1 : 1);
+
 /** A label beside a line. `side` is 1 for the right side and -1 for the left. */
 function label(text, x, y, side, look) {
   return el("text.label", { x: x + side * 12, y, "text-anchor": side > 0 ? "start" : "end", class: look }, text);
 }
 
-/** A text in a rounded box around `center`. The box ends before `right`. */
+/** A text in a rounded box around `center`. The box stays between the times and `right`. */
 function pill(text, center, y, look, right) {
   const width = text.length * 6.6 + 18;
-  const x = Math.min(center, right - width / 2);
+  const x = Math.max(GUTTER + width / 2, Math.min(center, right - width / 2));
   return el(
     "g.pill",
     { class: look },
@@ -231,21 +234,31 @@ const MARKS = {
     const look = change === "values" && newestValues(state).length > 1 ? "siblings" : change === "primary" && "leads";
     return pill(cut(label, gap * 1.7), x, y, `${epochHue(state.epoch)} ${look || ""}`, right);
   },
-  text: ({ label }, x, y, { gap, right }) => pill(cut(label, gap * 2.5), x, y, "plain", right),
-  arrive: (row, x, y) => [point(x, y), row.label && label(row.label, x, y + 4, 1, "bad")],
+  text: ({ label, isConclusion }, x, y, { right }) =>
+    pill(cut(label, right - GUTTER - 30), x, y, isConclusion ? "conclusion" : "plain", right),
+  arrive: (row, x, y, frame) => [
+    point(x, y),
+    row.label && label(row.label, x, y + 4, freeSide(x, frame), row.votes ? "votes" : "bad"),
+  ],
   send({ messages, label: text }, x, y, { xs, gap }) {
     const { toLane } = messages.find(({ fate }) => fate !== "lost") ?? messages[0];
     return [point(x, y), label(cut(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1)];
   },
   // A client of a scenario runs beside the node that it uses, so its arrow is short.
-  client({ message, label: text }, x, y, { gap, showsLamport }) {
-    const near = x + (showsLamport ? 9 : 4);
-    const [from, to] = message.to === "client" ? [near, x + 26] : [x + 26, near];
+  client({ message, label: text }, x, y, frame) {
+    const { gap, showsLamport } = frame;
+    const side = freeSide(x, frame);
+    const near = x + side * (showsLamport ? 9 : 4);
+    const far = x + side * 26;
+    const [from, to] = message.to === "client" ? [near, far] : [far, near];
     const head = `M${to} ${y}l${Math.sign(from - to) * 8} -3.4v6.8z`;
     const stub = el("g.message.arrived", null, el("path", { d: `M${from} ${y}H${to}` }), el("path.tip", { d: head }));
-    return [stub, point(x, y), label(cut(text, gap), x + 19, y + 4, 1, message.kind === "error" && "bad")];
+    return [stub, point(x, y), label(cut(text, gap), x + side * 19, y + 4, side, message.kind === "error" && "bad")];
   },
 };
+
+const describeRole = (role, replica) =>
+  role === "learner" && isVoting(replica) ? "learner, no vote" : `${role}, epoch ${replica.epoch}`;
 
 /** The name of a party, with the role and the log or the values of its replica. */
 function state(lane, world, top, frame) {
@@ -255,7 +268,7 @@ function state(lane, world, top, frame) {
   // Above the lines, a name without a log moves down to its line.
   if (!replica && top === 0) top = fault ? 36 : 52;
   const isPeer = replica?.mode === "leaderless";
-  const summary = isPeer ? `clock ${vectorClock(replica, frame)}` : replica && `${role}, epoch ${replica.epoch}`;
+  const summary = isPeer ? `clock ${vectorClock(replica, frame)}` : replica && describeRole(role, replica);
   return el(
     "g.state",
     { "data-lane": lane.id, class: fault && "stopped" },

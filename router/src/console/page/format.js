@@ -73,6 +73,9 @@ export const hue = (mode) => `hue${MODES.includes(mode) ? MODES.indexOf(mode) : 
 /** The CSS class with the colour of an epoch. */
 export const epochHue = (epoch) => `hue${(epoch + HUES - 1) % HUES}`;
 
+/** The CSS class with the colour of a group, by its position in its keyspace. */
+export const groupHue = (position) => `hue${position % HUES}`;
+
 const WRITES_WAIT_FOR = {
   sync: "all in-sync replicas",
   async: "the primary only",

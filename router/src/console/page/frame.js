@@ -40,6 +40,7 @@ export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
     !lab && ["costs", "Costs"],
     !lab && ["failovers", "Failovers"],
     lab && ["faults", "Faults"],
+    lab && ["ring", "Ring"],
     lab && ["tradeoff", "Trade-off"],
     cluster.values && ["keys", "Keys"],
     ["terms", "Terms"],

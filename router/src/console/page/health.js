@@ -73,7 +73,8 @@ function problem({ id, severity, what, effect, command, runbook }, more) {
 function facts(state, samples) {
   const paused = state.groups.filter((group) => group.paused_since_ms !== null);
   const pause = state.time_ms - Math.min(...paused.map((group) => group.paused_since_ms));
-  const p99 = view.keyspace ? state.costs.find((row) => row.level === "write")?.p99_ms : state.sample.write_p99_ms;
+  const p99Of = (level) => state.costs.find((row) => row.level === level)?.p99_ms;
+  const p99 = view.keyspace ? (p99Of("write") ?? p99Of("transaction")) : state.sample.write_p99_ms;
   const lost = sum(state.keyspaces, (keyspace) => keyspace.lost);
   const unknown = state.keyspaces.some((keyspace) => keyspace.lost_unknown);
   const known = view.moment === null ? " known so far" : " known at that time";

@@ -3,7 +3,7 @@
 // `history.js` keeps the states and `view.js` the user's choices. Each card is a function of these two.
 
 import { follow, hasLabKey, takeLabKey } from "./api.js";
-import { diagram } from "./diagram.js";
+import { diagram, keepingDiagramInView } from "./diagram.js";
 import { draw, el } from "./dom.js";
 import { certificates, failovers } from "./failovers.js";
 import { faults } from "./faults.js";
@@ -12,6 +12,7 @@ import { health } from "./health.js";
 import { filtered, History } from "./history.js";
 import { keys } from "./keys.js";
 import { replicas } from "./replicas.js";
+import { ring } from "./ring.js";
 import { catalogue, isPlaying, scenario, scenarioKeyspaces, withoutEarlierWarnings } from "./scenarios.js";
 import { costs, inDoubt, sizes, slots } from "./tables.js";
 import { timeline } from "./timeline.js";
@@ -26,8 +27,8 @@ const NO_KEY = "The controls need the key of this lab. Open the whole address th
 
 const history = new History();
 const connection = { lastEvent: 0, error: null };
-/** The room inside a card of the wide column, and inside a card across the page, in pixels. */
-const widths = { timeline: 900, diagram: 1300 };
+/** The room inside a card of the wide column, in pixels. */
+let width = 900;
 let lastRedraw = 0;
 let redrawTimer = null;
 
@@ -75,7 +76,6 @@ function keyBrowser(writable) {
 }
 
 function operationsCards(state) {
-  const width = widths.timeline;
   return el(
     "div.columns",
     null,
@@ -93,7 +93,6 @@ function operationsCards(state) {
 
 function labCards(state, lost) {
   const { lab } = history.live;
-  const width = widths.timeline;
   const busy = Boolean(lost || !hasLabKey() || isPlaying(lab) || lab.tradeoff?.running);
   const locked = busy || view.moment !== null;
   const records = el("div.pair", null, failovers(state), certificates(state));
@@ -101,17 +100,23 @@ function labCards(state, lost) {
     el("p.notice", { hidden: hasLabKey() }, NO_KEY),
     el(
       "div.columns.lab",
-      null,
-      el("div.wide", null, replicas(state, width, locked), timeline(state, history, width)),
+      { class: view.followsScenario && "followed" },
+      el(
+        "div.wide",
+        null,
+        replicas(state, width, locked),
+        timeline(state, history, width),
+        diagram(history.live, width, busy),
+      ),
       el("div.rail", null, scenario(history, busy)),
     ),
-    diagram(history.live, widths.diagram, busy),
     el(
       "div.columns.lab",
       null,
       el("div.wide", null, catalogue(lab, busy), costs(state), records),
       el("div.rail", null, faults(state.lab, locked), inDoubt(state)),
     ),
+    ring(history.live),
     tradeoff(lab, busy),
     el("div.columns", null, keyBrowser(hasLabKey()), sizes(state)),
   ];
@@ -119,9 +124,9 @@ function labCards(state, lost) {
 
 /** Redraws the cards when the room inside them changes. */
 const resizes = new ResizeObserver((entries) => {
-  for (const { target, contentRect } of entries) {
-    if (!contentRect.width || Math.floor(contentRect.width) === widths[target.id]) continue;
-    widths[target.id] = Math.floor(contentRect.width);
+  for (const { contentRect } of entries) {
+    if (!contentRect.width || Math.floor(contentRect.width) === width) continue;
+    width = Math.floor(contentRect.width);
     requestAnimationFrame(redraw);
   }
 });
@@ -133,7 +138,7 @@ function redraw() {
   lastRedraw = performance.now();
   const root = document.getElementById("page");
   try {
-    draw(root, page());
+    keepingDiagramInView(() => draw(root, page()));
   } catch (error) {
     // Otherwise the page would keep its last picture and call it live.
     draw(root, gate(new Error(`Cannot show the router's data: ${error.message}.`)));
@@ -142,7 +147,7 @@ function redraw() {
   const headline = history.live && document.getElementById("headline").textContent;
   const title = headline ? `${headline} · ${history.live.cluster.id} · Fulcrum` : "Fulcrum console";
   if (document.title !== title) document.title = title;
-  for (const card of document.querySelectorAll("#timeline, #diagram")) {
+  for (const card of document.querySelectorAll("#timeline")) {
     if (!measured.has(card)) resizes.observe(card);
     measured.add(card);
   }

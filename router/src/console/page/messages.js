@@ -16,6 +16,13 @@ export const isNode = (party) => /^n\d/.test(party);
 /** The id of the line of a party. A node has one line for each of its replicas. */
 export const laneId = (party, group) => (isNode(party) ? `${group}/${party}` : party);
 
+/** The names that a scenario has given to the lines of routers. */
+export const namesOf = (events) =>
+  new Map(events.filter(({ type }) => type === "named").map(({ at, name }) => [at, name]));
+
+/** Whether a message stays among the replicas of one group. */
+const isReplication = ({ from, fromLane, to, group }) => isNode(from) && isNode(to) && fromLane === laneId(from, group);
+
 /**
  * The messages of `groups`, by id. Each has its `fate`, its `arrival`, its `response` or the `cause` that it answers,
  * and the ids of its lines.
@@ -23,17 +30,22 @@ export const laneId = (party, group) => (isNode(party) ? `${group}/${party}` : p
 export function messagesOf(events, groups, lengthUs) {
   const messages = new Map();
   const replicas = new Map();
+  const names = namesOf(events);
+  const isUnnamed = (party) => names.size > 0 && party.startsWith("router") && !names.has(party);
+  const crashed = new Set();
   let faults = { labels: [], killed: [], cut: [] };
   events.forEach((event, id) => {
     if (event.type === "faults") faults = event;
+    else if (event.type === "crashed") crashed.add(event.at);
     else if (event.type === "replica" && groups.includes(event.group)) {
       replicas.set(laneId(event.at, event.group), event);
     } else if (event.type === "sent" && groups.includes(event.group)) {
       const cause = messages.get(event.request);
-      const isLost = isBlocked(event, faults) || lengthUs - event.at_us > LOST_AFTER_US;
+      const isLost = isBlocked(event, faults) || crashed.has(event.to) || lengthUs - event.at_us > LOST_AFTER_US;
       const message = { ...event, id, cause, fate: isLost ? "lost" : "in flight", ...lanesOf(event, cause, replicas) };
       if (cause) cause.response = message;
       if (isRoutine(message, replicas)) message.traffic = "heartbeat";
+      if (message.traffic === "foreground" && isUnnamed(event.from)) message.traffic = "workload";
       messages.set(id, message);
     } else if (event.type === "arrived" && messages.has(event.message)) {
       Object.assign(messages.get(event.message), { arrival: event, fate: event.is_rejected ? "rejected" : "arrived" });
@@ -63,7 +75,7 @@ function lanesOf({ from, to, group, kind }, cause, replicas) {
   return { fromLane: laneId(from, caller?.group ?? "other"), toLane };
 }
 
-/** Decides about each message, in the order of sending. `options` has the flags `heartbeats` and `workload`. */
+/** Decides about each message, in the order of sending. `options` has `replication`, `heartbeats` and `workload`. */
 export class MessageFilter {
   #options;
   #last = new Map();
@@ -80,6 +92,7 @@ export class MessageFilter {
   shows(message) {
     const { traffic, kind, fate, cause, response } = message;
     if (cause) return cause.isShown;
+    if (!this.#options.replication && (isReplication(message) || response?.text === "NOT_PRIMARY")) return false;
     if (traffic === "heartbeat" && this.#options.heartbeats) return true;
     if (traffic === "workload" && this.#options.workload) return true;
     if (traffic !== "foreground" && fate !== "rejected") return false;
@@ -89,9 +102,7 @@ export class MessageFilter {
     const route = [message.fromLane, message.toLane, kind, message.text].join();
     const content = [fate, message.epoch, index, response?.text].join();
     const last = this.#last.get(route);
-    const count = last?.content === content ? last.count + 1 : 1;
-    this.#last.set(route, { kind, content, count });
-    // Two clients can send equal reads through one router.
-    return count <= (kind === "read" && message.from.startsWith("router") ? 2 : 1);
+    this.#last.set(route, { kind, content });
+    return last?.content !== content;
   }
 }

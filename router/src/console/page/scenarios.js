@@ -1,6 +1,6 @@
 // The lab's scenarios: the chosen one with its steps and result, and the list of all.
 
-import { showScenarioStep } from "./diagram.js";
+import { showDiagram, showScenarioStep } from "./diagram.js";
 import { card, el, icon, remembered } from "./dom.js";
 import { showMoment } from "./timeline.js";
 import { change, control, view } from "./view.js";
@@ -13,10 +13,6 @@ const VERDICTS = {
 };
 
 const ABOUT_LAST_MINUTE = ["request-errors", "latency-budget-burns"];
-
-const COUNTS =
-  "The nodes record lost writes in loss certificates. Their count can be higher than this result, because it " +
-  "includes writes whose acknowledgement may not have reached the client.";
 
 export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
 
@@ -46,8 +42,8 @@ function choose(id) {
 }
 
 function play(id) {
-  change({ moment: null, chartEnd: null, keyspace: "", followsScenario: true });
-  choose(id);
+  change({ scenario: id, moment: null, chartEnd: null, keyspace: "", followsScenario: true });
+  showDiagram();
   control(`scenarios/${id}`);
 }
 
@@ -57,7 +53,10 @@ function play(id) {
  */
 export function scenario(history, busy) {
   const { lab } = history.live;
-  const { id, title, concept, text, steps } = chosenScenario(lab);
+  const chosen = chosenScenario(lab);
+  const { id, title, chapter, concept, text, steps } = chosen;
+  const position = lab.scenarios.indexOf(chosen) + 1;
+  const next = lab.scenarios[position];
   const run = lab.run?.id === id ? lab.run : null;
   const playing = isPlaying(lab);
   const button = el(
@@ -70,9 +69,16 @@ export function scenario(history, busy) {
   return el(
     "section.card",
     { id: "scenario", key: "scenario", "data-scenario": id },
+    el("p.chapter", null, `${position} of ${lab.scenarios.length} · ${chapter}`),
     el("header", null, el("h2", null, title), el("span.concept", null, concept)),
     el("p.story", null, withCode(text)),
-    el("div.start", null, button, el("code", null, `fulcrum lab run ${id}`)),
+    el(
+      "div.start",
+      null,
+      button,
+      el("button.quiet", { off: playing || !next, title: next?.title, onclick: () => choose(next.id) }, "Next"),
+      el("code", null, `fulcrum lab run ${id}`),
+    ),
     el(
       "div",
       { role: "status" },
@@ -83,7 +89,6 @@ export function scenario(history, busy) {
           { "data-verdict": outcome.verdict },
           el("b", null, `${VERDICTS[outcome.verdict]}: `),
           withCode(outcome.text),
-          lostDuring(run, history.live.certificates) && el("small", null, COUNTS),
         ),
     ),
     el(
@@ -91,20 +96,13 @@ export function scenario(history, busy) {
       null,
       steps.map((step, index) => stepOf(step, index, run, history)),
     ),
-    run && el("a.link.more", { href: "#diagram" }, "See the messages"),
+    id === "add-a-group" && el("a.link.more", { href: "#ring" }, "See the ring"),
     run &&
       el(
         "button.link.more",
         { onclick: toggleNotes, "aria-expanded": String(showsNotes()) },
         `${showsNotes() ? "Hide" : "Show"} measurements`,
       ),
-  );
-}
-
-/** Whether a failover of a finished run lost writes. */
-function lostDuring({ began_ms, took_ms }, certificates) {
-  return certificates.some(
-    ({ acknowledged_lost, at_ms }) => acknowledged_lost > 0 && at_ms >= began_ms && at_ms <= began_ms + took_ms,
   );
 }
 
@@ -136,9 +134,10 @@ function stepOf(text, index, run, history) {
 
 const rememberCatalogue = remembered();
 
-/** All scenarios, in the order of the book's chapters. */
+/** All scenarios, by chapter, in the order of the course. */
 export function catalogue(lab, busy) {
   const chosen = chosenScenario(lab);
+  const numbered = lab.scenarios.map((one, index) => ({ ...one, title: `${index + 1}. ${one.title}` }));
   const entry = ({ id, title, concept }) =>
     el(
       "li",
@@ -150,7 +149,10 @@ export function catalogue(lab, busy) {
         icon(PLAY),
       ),
     );
+  const section = (name) =>
+    el("div", null, el("h3", null, name), el("ol", null, numbered.filter((one) => one.chapter === name).map(entry)));
+  const chapters = [...new Set(numbered.map(({ chapter }) => chapter))];
   return rememberCatalogue([chosen.id, busy, isPlaying(lab)], () =>
-    card("catalogue", { title: "All scenarios" }, el("ol", null, lab.scenarios.map(entry))),
+    card("catalogue", { title: "All scenarios" }, el("div.chapters", null, chapters.map(section))),
   );
 }

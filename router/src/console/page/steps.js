@@ -3,18 +3,21 @@
 // A step has a `type`: "send", "arrive", "client", "state", "text" or "band". Its `world` holds the states of the
 // replicas after it, and the faults.
 
-import { isNode, laneId, MessageFilter, messagesOf } from "./messages.js";
+import { isNode, isVoting, laneId, MessageFilter, messagesOf, namesOf } from "./messages.js";
 
-/** Returns the `steps`, the `lanes` from left to right, and the step at which the diagram opens as `moment`. */
+/**
+ * Returns the `steps` and the `lanes` from left to right. The diagram opens with the steps from `moment` on, and
+ * marks the step `conclusion` if there is one.
+ */
 export function stepsOf(events, groups, lengthUs, options) {
   const builder = new StepBuilder(messagesOf(events, groups, lengthUs), groups, options);
   events.forEach((event, id) => builder.add(event, id));
-  return builder.finish();
+  return builder.finish(namesOf(events));
 }
 
 class StepBuilder {
   steps = [];
-  moment = 0;
+  momentUs = 0;
   world = { replicas: new Map(), faults: { labels: [], killed: [], paused: [] }, crashed: [] };
   /** The first recorded state of each replica. */
   initial = new Map();
@@ -22,9 +25,11 @@ class StepBuilder {
   entries = new Map();
   /** The pairs of line and epoch for which a replica has asked for votes. */
   campaigns = new Set();
+  /** The lines that have granted their pre-vote and their vote to each line, since its last probe. */
+  votes = new Map();
 
   constructor(messages, groups, options) {
-    Object.assign(this, { messages, groups, filter: new MessageFilter(options) });
+    Object.assign(this, { messages, groups, options, filter: new MessageFilter(options) });
     for (const { kind, fromLane, epoch, group, entries = [] } of messages.values()) {
       if (kind === "request_vote") this.campaigns.add(`${fromLane}/${epoch}`);
       for (const [at, kind, text] of entries) this.entries.set(`${group}/${at.index}/${at.epoch}`, { kind, text });
@@ -47,10 +52,11 @@ class StepBuilder {
       case "step":
         return this.band(event, { title: event.text });
       case "mark":
+        return this.options.marks && this.text(event);
       case "disconnected":
-        return this.text(event);
+        return this.options.replication && this.text(event);
       case "moment":
-        this.moment = this.steps.findLastIndex(({ at_us }) => at_us < (event.from_us ?? Infinity)) + 1;
+        this.momentUs = event.from_us ?? event.at_us;
     }
   }
 
@@ -78,15 +84,18 @@ class StepBuilder {
   }
 
   text(event) {
+    const step = { type: "text", text: event.text, peer: event.peer, isConclusion: event.is_conclusion };
+    if (!isNode(event.at)) return this.push(event, { ...step, lane: event.at });
     const lanes = this.groups.map((group) => laneId(event.at, group)).filter((id) => this.world.replicas.has(id));
     const suspects = (lane) => this.world.replicas.get(laneId(event.peer, lane.split("/")[0]))?.role === "primary";
     const leads = (lane) => this.world.replicas.get(lane).role === "primary";
     const lane = event.type === "mark" ? (lanes.find(leads) ?? lanes[0]) : lanes.find(suspects);
-    if (lane) this.push(event, { type: "text", lane, text: event.text, peer: event.peer });
+    if (lane) this.push(event, { ...step, lane });
   }
 
   send(message) {
     if (!message) return;
+    if (message.kind === "probe") this.votes.delete(message.fromLane);
     message.isShown = this.filter.shows(message);
     if (!message.isShown) return;
     const last = this.steps.at(-1);
@@ -98,9 +107,20 @@ class StepBuilder {
   }
 
   arrive(message, event) {
+    const votes = message && this.countVote(message);
     if (!message?.isShown || message.to === "client") return;
     message.arrivalStep = this.steps.length;
-    this.push(event, { type: message.from === "client" ? "client" : "arrive", lane: message.toLane, message });
+    this.push(event, { type: message.from === "client" ? "client" : "arrive", lane: message.toLane, message, votes });
+  }
+
+  /** If a message grants a vote or a pre-vote, returns the number that its recipient now has, including its own. */
+  countVote({ kind, text, from, fromLane, toLane }) {
+    const isGranted = kind === "vote" || (kind === "probe_reply" && text === "yes");
+    const candidate = this.world.replicas.get(toLane) ?? {};
+    if (!isGranted || !isVoting(candidate) || !candidate.in_sync.some((id) => `n${id}` === from)) return null;
+    const voters = this.votes.get(toLane) ?? { vote: new Set([toLane]), probe_reply: new Set([toLane]) };
+    this.votes.set(toLane, voters);
+    return voters[kind].add(fromLane).size;
   }
 
   replica(state) {
@@ -122,6 +142,8 @@ class StepBuilder {
   /** Names the most important difference between two states of a replica, if it deserves a step. */
   changeOf(lane, before, state) {
     const leads = state.role === "primary";
+    const changesLocks = leads && Boolean(before.locked_keys) !== Boolean(state.locked_keys);
+    if (!this.options.replication) return changesLocks ? "locks" : null;
     if (leads && (before.role !== "primary" || before.epoch !== state.epoch)) return "primary";
     if (state.epoch > before.epoch && this.campaigns.has(`${lane}/${state.epoch}`)) return "candidate";
     if (before.role === "primary" && !leads) return "demoted";
@@ -130,37 +152,46 @@ class StepBuilder {
     if (JSON.stringify(before.values) !== JSON.stringify(state.values)) return "values";
     if (!leads) return null;
     if (String(before.in_sync) !== String(state.in_sync)) return "in sync";
-    if (Boolean(before.locked_keys) !== Boolean(state.locked_keys)) return "locks";
+    if (changesLocks) return "locks";
     for (let index = state.commit; index > before.commit; index--) {
       if (this.entries.has(`${state.group}/${index}/${epochAt(state, index)}`)) return "commit";
     }
     return null;
   }
 
-  finish() {
+  finish(names) {
     const { steps, initial, entries, campaigns, groups } = this;
     const shown = [...this.messages.values()].filter((message) => message.isShown);
-    const used = new Set([...initial.keys(), ...shown.flatMap((message) => [message.fromLane, message.toLane])]);
+    const used = new Set([
+      ...[...initial.keys()].filter((id) => this.options.replication || initial.get(id).role === "primary"),
+      ...shown.flatMap((message) => [message.fromLane, message.toLane]),
+      ...steps.flatMap((step) => step.lane ?? []),
+    ]);
     used.delete("client");
-    const lanes = [...used].map((id) => lane(id, shown));
+    const lanes = [...used].map((id) => lane(id, shown, names));
     const rank = (one) => rankOf(one, groups, initial.get(one.id)?.role === "primary");
     lanes.sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
     // The id of an actor is random. The diagram names an actor after the replica that used it.
     const actors = new Map();
     for (const { world } of steps) for (const { actor, at } of world.replicas.values()) actors.set(actor, at);
-    const moment = Math.max(0, Math.min(this.moment, steps.length - 1));
-    return { steps, lanes, moment, initial, entries, campaigns, actors, groups };
+    const earlier = steps.filter(({ at_us }) => at_us < this.momentUs).length;
+    const moment = Math.max(0, Math.min(earlier, steps.length - 1));
+    const concluding = steps.findIndex((step) => step.isConclusion);
+    const conclusion = concluding < 0 ? null : concluding;
+    return { steps, lanes, moment, conclusion, initial, entries, campaigns, actors, groups };
   }
 }
 
 function isSameBroadcast(sent, message) {
   const [first] = sent;
   const isEqual = ["fromLane", "kind", "text", "epoch"].every((field) => first[field] === message[field]);
-  return isEqual && isNode(message.from) && !sent.some((one) => one.toLane === message.toLane);
+  return isEqual && !message.cause && isNode(message.from) && !sent.some((one) => one.toLane === message.toLane);
 }
 
 /** Orders the lines. A coordinator stands between the primaries of the first two groups, so that few arrows cross. */
-function rankOf({ id, name, group }, groups, isPrimary) {
+function rankOf({ id, name, group, caller }, groups, isPrimary) {
+  // Two named clients stand on both sides of the replicas.
+  if (caller !== undefined) return caller === 0 ? -1 : groups.length;
   if (id === "store") return groups.length;
   if (name === "coordinator" && groups.length > 1) return 0.5;
   const place = groups.indexOf(group);
@@ -168,7 +199,8 @@ function rankOf({ id, name, group }, groups, isPrimary) {
   return place === 0 ? 0.25 : place - 0.25;
 }
 
-function lane(id, messages) {
+function lane(id, messages, names) {
+  if (names.has(id)) return { id, name: names.get(id), caller: [...names.keys()].indexOf(id) };
   if (id === "store") return { id, name: "metadata store" };
   const [group, node] = id.split("/");
   if (node) return { id, name: node, group: Number(group), node: Number(node.slice(1)) };

@@ -17,7 +17,9 @@ import {
   size,
 } from "./format.js";
 
+const TITLES = { write: "Writes", transaction: "Transactions" };
 const PROMISES = {
+  transaction: "time to commit",
   linearizable: "see every write",
   bounded: "lag by a set limit",
   session: "see own writes",
@@ -48,7 +50,7 @@ function row(title, cells, attributes) {
   );
 }
 
-/** One row per keyspace, with one column for writes and one for each read level. */
+/** One row per keyspace, with columns for writes, for transactions once there are any, and for each read level. */
 export function costs(state) {
   const header = {
     title: "What each choice costs",
@@ -58,16 +60,35 @@ export function costs(state) {
   const widestFirst = state.keyspaces.toSorted((a, b) => b.levels.length - a.levels.length);
   const levels = [...new Set(widestFirst.flatMap((keyspace) => keyspace.levels.map(levelName)))];
   const [keyspaces, more] = shortened("costs", state.keyspaces, 8);
-  const title = (level) => (level === "write" ? "Writes" : `${sentence(level)} reads`);
+  const hasTransactions = state.costs.some((one) => one.level === "transaction");
+  const columns = ["write", ...(hasTransactions ? ["transaction"] : []), ...levels];
+  const title = (level) => TITLES[level] ?? `${sentence(level)} reads`;
   const rows = keyspaces.map((keyspace) => {
-    const cells = ["write", ...levels].map((level) => {
+    const cells = columns.map((level) => {
       const measured = state.costs.find((one) => one.keyspace === keyspace.name && one.level === level);
       return el("td", { "data-label": title(level) }, cost(keyspace, level, measured));
     });
-    return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace)), cells);
+    const zones = primaryZones(state, keyspace.name);
+    const where = zones.length > 0 && el("small", null, `primaries in ${list(zones)}`);
+    return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace), where), cells);
   });
   const heading = (level) => [title(level), el("small", null, PROMISES[level])];
-  return card("costs", header, table("costs", ["Keyspace", ...["write", ...levels].map(heading)], rows), more);
+  return card("costs", header, table("costs", ["Keyspace", ...columns.map(heading)], rows), more, comparison(state));
+}
+
+/** The zones that have a primary of the keyspace `name`. */
+function primaryZones({ groups, nodes }, name) {
+  const primaries = new Set(groups.filter(({ keyspace }) => keyspace === name).map(({ primary }) => primary));
+  return [...new Set(nodes.filter(({ id, zone }) => zone && primaries.has(id)).map(({ zone }) => zone))].sort();
+}
+
+/** Says whether the lab's rows compare the modes. The distance to a primary can cost more than its mode. */
+function comparison(state) {
+  if (!state.lab) return null;
+  const zones = new Set(state.keyspaces.flatMap(({ name }) => primaryZones(state, name)));
+  if (zones.size <= 1) return el("p.note", null, "The clients are in zone a. The rows differ only by their mode.");
+  const text = "The primaries are in different zones, so the rows do not compare the modes.";
+  return el("p.note.bad", null, `${text} “Heal everything” moves them back.`);
 }
 
 function cost(keyspace, level, measured) {
@@ -76,20 +97,20 @@ function cost(keyspace, level, measured) {
     `${number(keyspace.lost)} ${keyspace.lost_unknown ? "known lost so far" : "lost in total"}`,
     keyspace.lost > 0,
   );
-  if (level !== "write" && !keyspace.levels.map(levelName).includes(level)) return el("span.none", null, "not offered");
+  const isRead = !(level in TITLES);
+  if (isRead && !keyspace.levels.map(levelName).includes(level)) return el("span.none", null, "not offered");
   if (measured?.answered == null) return [el("span.none", null, "no requests"), level === "write" && losses];
   const { rate, p50_ms, p99_ms, answered, stale_ms } = measured;
   return [
     el("div", null, p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")]),
     p99_ms !== null && line(`99 % within ${duration(p99_ms)}`),
     line(`${number(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
-    level === "write" ? losses : line(staleness(level === "linearizable" ? 0 : stale_ms)),
+    level === "write" ? losses : isRead && line(staleness(level === "linearizable" ? (stale_ms ?? 0) : stale_ms)),
   ];
 }
 
 function staleness(ms) {
-  if (ms === null) return "no staleness bound";
-  if (ms < 0) return "over 10 s stale";
+  if (ms === null || ms < 0) return "no staleness bound";
   return ms === 0 ? "never stale" : `≤ ${limit(ms)} stale`;
 }
 

@@ -33,12 +33,6 @@ impl Buckets {
         self.0.last().map_or(0, |(_, count)| *count)
     }
 
-    /// Number of observations above `seconds`, which must be the bound of a bucket.
-    pub(crate) fn above(&self, seconds: f64) -> u64 {
-        let within = self.0.iter().rfind(|(bound, _)| *bound <= seconds);
-        self.count().saturating_sub(within.map_or(0, |(_, count)| *count))
-    }
-
     /// A quantile in milliseconds, interpolated within its bucket as Prometheus does. `None` without observations.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let rank = quantile * self.count() as f64;
@@ -83,7 +77,7 @@ mod tests {
     #[test]
     fn a_difference_has_only_the_new_observations() {
         let new = buckets([10, 12, 13]).since(&buckets([4, 5, 6]));
-        assert_eq!((new.count(), new.above(0.001), new.highest()), (7, 1, Some(0.005)));
+        assert_eq!((new.count(), new.highest()), (7, Some(0.005)));
         assert_eq!(new.since(&new).highest(), None);
     }
 }

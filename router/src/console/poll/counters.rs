@@ -2,8 +2,10 @@
 
 use crate::console::model::{Buckets, Rejections};
 use fulcrum_api::wire::v1::status_response::Node;
+use fulcrum_server::metrics::FAILED_OUTCOMES;
 use prometheus::proto::{Metric, MetricFamily};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Causes of errors for which the client is responsible. `deploy/prometheus/rules/recording.yml` excludes the same.
 const CLIENT_CAUSES: [&str; 4] = ["request", "aborted", "locked", "compacted"];
@@ -11,12 +13,13 @@ const CLIENT_CAUSES: [&str; 4] = ["request", "aborted", "locked", "compacted"];
 /// The totals at one moment.
 #[derive(Default)]
 pub(super) struct Counters {
-    /// By keyspace and level. The level of writes is `write`.
+    /// By keyspace and level. The level of writes is `write`, and that of commits is `transaction`.
     pub(super) requests: BTreeMap<(String, String), RequestCounters>,
     /// By keyspace and cause.
     pub(super) errors: BTreeMap<(String, String), u64>,
     /// By node.
     pub(super) commit_waits: BTreeMap<u64, u64>,
+    pub(super) latency_goal: Duration,
     pub(super) rejections: Rejections,
     pub(super) receipts_violated: u64,
     pub(super) tokens_unreadable: bool,
@@ -26,8 +29,10 @@ pub(super) struct Counters {
 #[derive(Clone, Default)]
 pub(super) struct RequestCounters {
     pub(super) ok: u64,
-    /// Excludes invalid requests.
     pub(super) failed: u64,
+    /// Invalid requests, and conflicts between transactions.
+    pub(super) caller_errors: u64,
+    pub(super) within_goal: u64,
     pub(super) latencies: Buckets,
     pub(super) staleness: Buckets,
 }
@@ -53,9 +58,14 @@ impl Counters {
         match name {
             "fulcrum_router_requests_total" => match label(metric, "outcome") {
                 "ok" => self.requests_of(metric).ok += count,
-                "fix_request" => {}
-                _ => self.requests_of(metric).failed += count,
+                outcome if FAILED_OUTCOMES.contains(&outcome) => self.requests_of(metric).failed += count,
+                _ => self.requests_of(metric).caller_errors += count,
             },
+            "fulcrum_router_requests_within_goal_total" => self.requests_of(metric).within_goal += count,
+            "fulcrum_router_latency_goal_seconds" => {
+                self.latency_goal =
+                    Duration::try_from_secs_f64(metric.get_gauge().get_value()).unwrap_or(Duration::MAX);
+            }
             "fulcrum_router_request_duration_seconds" => self.requests_of(metric).latencies.add(&buckets()),
             "fulcrum_router_served_staleness_seconds" => self.requests_of(metric).staleness.add(&buckets()),
             "fulcrum_router_errors_total" if !CLIENT_CAUSES.contains(&label(metric, "cause")) => {
@@ -83,6 +93,8 @@ impl RequestCounters {
         Self {
             ok: self.ok.saturating_sub(earlier.ok),
             failed: self.failed.saturating_sub(earlier.failed),
+            caller_errors: self.caller_errors.saturating_sub(earlier.caller_errors),
+            within_goal: self.within_goal.saturating_sub(earlier.within_goal),
             latencies: self.latencies.since(&earlier.latencies),
             staleness: self.staleness.since(&earlier.staleness),
         }

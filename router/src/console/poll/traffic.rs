@@ -12,7 +12,7 @@ const SHORT: Duration = Duration::from_secs(5);
 /// Window of the share of answered requests, the staleness and the errors. A failover stays visible for this long.
 const LONG: Duration = Duration::from_secs(60);
 /// Order of the levels in the costs.
-const LEVELS: [&str; 5] = ["write", "linearizable", "bounded", "session", "eventual"];
+const LEVELS: [&str; 6] = ["write", "transaction", "linearizable", "bounded", "session", "eventual"];
 /// Minimum number of commit waits in the short window from which a node can count as the slowest.
 const COMMIT_WAITS_MIN: u64 = 4;
 
@@ -46,6 +46,7 @@ fn between(map: &ClusterMap, windows: [(f64, &Counters); 3], now: &Counters) -> 
         seconds,
         slowest_node: slowest_node(short_start, now),
         rejections: rejections(long_start.rejections, now.rejections),
+        latency_goal: now.latency_goal,
         receipts_violated: now.receipts_violated,
         tokens_unreadable: now.tokens_unreadable,
         tls_expires: now.tls_expires,
@@ -59,13 +60,13 @@ fn between(map: &ClusterMap, windows: [(f64, &Counters); 3], now: &Counters) -> 
         let rates = traffic.rates.entry(name.clone()).or_default();
         rates.ok += per_second(last.ok, seconds);
         rates.failed += per_second(last.failed, seconds);
-        if level == "write" {
-            rates.writes = per_second(last.ok, seconds);
-            traffic.write_latencies.insert(name.clone(), short.latencies.clone());
+        if level == "write" || level == "transaction" {
+            rates.writes += per_second(last.ok, seconds);
+            traffic.write_latencies.entry(name.clone()).or_default().add(&short.latencies);
         }
         let outcomes = traffic.outcomes.entry(name.clone()).or_default();
-        outcomes.requests += long.ok + long.failed;
-        outcomes.latencies.add(&long.latencies);
+        outcomes.requests += long.ok + long.failed + long.caller_errors;
+        outcomes.within_goal += long.within_goal;
         traffic.costs.push(Cost {
             keyspace: name.clone(),
             mode: keyspace.options.mode.name(),
@@ -129,6 +130,8 @@ mod tests {
     use super::*;
     use crate::console::model::Rates;
     use crate::console::testing::Recording;
+    use fulcrum_server::metrics::{Metrics, RequestMetrics, RequestSample};
+    use fulcrum_types::{AbortCause, GroupId, RequestError, TransactionId};
 
     /// A reading with these totals for the writes of `orders`, and for the commit waits of the nodes 2 and 3.
     fn reading(ok: u64, failed: u64, waits: [u64; 2]) -> Counters {
@@ -158,6 +161,38 @@ mod tests {
         assert_eq!((after_6_s.rate, after_6_s.answered), (10.0, Some(125.0 / 150.0)));
         assert_eq!(later.last().unwrap().answered, Some(1.0));
         assert_eq!(meter.readings.len(), 61);
+    }
+
+    #[test]
+    fn commits_count_against_the_configured_goal_and_a_conflict_is_no_failure() {
+        let map = Recording::healthy().map;
+        let registry = Metrics::new();
+        let goal = Duration::from_millis(300);
+        let metrics = RequestMetrics::new(&registry).with_latency_goal(goal);
+        let id = TransactionId::default();
+        let conflict = RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } };
+        let unavailable = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: GroupId(1) } };
+        for (ms, error) in [(1, None), (280, None), (320, None), (1, Some(&conflict)), (1, Some(&unavailable))] {
+            metrics.record(&RequestSample {
+                keyspace: map.keyspace_by_name("orders").unwrap(),
+                groups: &[],
+                level: "transaction",
+                operation: "commit",
+                requests: 1,
+                took: Duration::from_millis(ms),
+                error,
+                left_zone: None,
+                staleness: None,
+            });
+        }
+
+        let now = Counters::read(&registry.registry().gather(), &[]);
+        let traffic = between(&map, [(1.0, &Counters::default()); 3], &now);
+        assert_eq!(traffic.rates["orders"], Rates { ok: 3.0, writes: 3.0, failed: 1.0 });
+        assert_eq!(traffic.costs[0].answered, Some(0.75));
+        let outcomes = &traffic.outcomes["orders"];
+        assert_eq!((outcomes.requests, outcomes.within_goal, traffic.latency_goal), (5, 3, goal));
+        assert_eq!((outcomes.errors["not_prepared"], outcomes.errors.values().sum::<u64>()), (1, 1));
     }
 
     #[test]

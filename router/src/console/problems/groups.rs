@@ -163,9 +163,9 @@ pub(super) fn stuck_moves(view: &View<'_>) -> Vec<Problem> {
 pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
     let node = view.snapshot.traffic.slowest_node?;
     let write_ms = |group: &Group| {
-        let mut writes = view.costs.iter().filter(|cost| cost.level == "write");
-        let cost = writes.find(|cost| cost.keyspace == group.keyspace);
-        cost.and_then(|cost| cost.p50_ms).unwrap_or(0.0)
+        let median =
+            |level: &str| view.costs.iter().find(|cost| cost.keyspace == group.keyspace && cost.level == level)?.p50_ms;
+        median("write").or_else(|| median("transaction")).unwrap_or(0.0)
     };
     let follows = |group: &Group| group.primary != Some(node) && group.in_sync.contains(&node);
     let groups = matching(view, |group| {

@@ -4,19 +4,19 @@ use super::Problem;
 use super::Severity::Warning;
 use crate::console::model::Outcomes;
 use crate::console::view::View;
+use std::time::Duration;
 
 /// Number of requests that a share needs to be meaningful: 1 per second.
 const REQUESTS_MIN: u64 = 60;
 const ERRORS_MAX: f64 = 0.01;
-/// A request is slow above this latency.
-const SLOW_SECONDS: f64 = 0.1;
 /// Share of slow requests that uses up the budget of 30 days within 50 hours.
 const SLOW_MAX: f64 = 0.144;
 
 pub(super) fn by_keyspace(view: &View<'_>) -> Vec<Problem> {
+    let goal = view.snapshot.traffic.latency_goal;
     let mut problems = Vec::new();
     for (keyspace, outcomes) in view.outcomes.iter().filter(|(_, one)| one.requests > REQUESTS_MIN) {
-        let found = errors(keyspace, outcomes).into_iter().chain(slow(keyspace, outcomes));
+        let found = errors(keyspace, outcomes).into_iter().chain(slow(keyspace, outcomes, goal));
         problems.extend(found.map(|problem| problem.about_keyspace(keyspace)));
     }
     problems
@@ -33,11 +33,13 @@ fn errors(keyspace: &str, outcomes: &Outcomes) -> Option<Problem> {
     })
 }
 
-fn slow(keyspace: &str, outcomes: &Outcomes) -> Option<Problem> {
-    let share = outcomes.latencies.above(SLOW_SECONDS) as f64 / outcomes.latencies.count() as f64;
+fn slow(keyspace: &str, outcomes: &Outcomes, goal: Duration) -> Option<Problem> {
+    let share = 1.0 - outcomes.within_goal as f64 / outcomes.requests as f64;
     (share > SLOW_MAX).then(|| {
         let percent = share * 100.0;
-        let what = format!("{percent:.0} % of the requests to {keyspace} took over 100 ms in the last minute.");
+        let goal_ms = goal.as_micros() as f64 / 1e3;
+        let what =
+            format!("{percent:.0} % of the requests to {keyspace} missed the goal of {goal_ms} ms in the last minute.");
         Problem::new("latency-budget-burns", Warning, what, "The latency objective allows at most 1 %.")
     })
 }

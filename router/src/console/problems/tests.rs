@@ -1,7 +1,7 @@
 //! Tests of the problems and the headline.
 
 use super::*;
-use crate::console::model::{Buckets, Cost, Outcomes, Rejections, Snapshot};
+use crate::console::model::{Cost, Outcomes, Rejections, Snapshot};
 use crate::console::poll::slots::SlotTracker;
 use crate::console::runbooks;
 use crate::console::testing::{Recording, certificate, failover};
@@ -164,11 +164,7 @@ fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
     traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
     traffic.rejections = Rejections { handshakes: 7, calls: 61, connections: 1 };
-    let outcomes = Outcomes {
-        requests: 100,
-        errors: [("deadline".to_owned(), 2)].into(),
-        latencies: Buckets(vec![(0.1, 85), (f64::INFINITY, 100)]),
-    };
+    let outcomes = Outcomes { requests: 100, errors: [("deadline".to_owned(), 2)].into(), within_goal: 85 };
     traffic.outcomes.insert("orders".to_owned(), outcomes);
     let critical = "fsync-slow invalid-aborts metadata-rolled-back receipt-violated tokens-unreadable";
     let warnings = "disk-almost-full request-errors latency-budget-burns certificate-expires connections-full \

@@ -47,10 +47,10 @@ struct Draft {
 #[derive(Debug)]
 pub(super) struct PendingRead {
     id: RequestId,
-    /// `acceptable` holds the levels that were not tried yet. A scan's range shrinks after a round without rows.
+    /// A scan's range shrinks after a round without rows.
     request: ReadRequest,
     deadline: Mono,
-    level_since: Mono,
+    waiting_since: Mono,
     /// When the replica last asked its peers.
     asked: Option<Mono>,
     rounds: u32,
@@ -105,7 +105,7 @@ impl Core {
             id,
             request,
             deadline,
-            level_since: step.now.mono,
+            waiting_since: step.now.mono,
             asked: None,
             rounds: 0,
             responders: Vec::new(),
@@ -182,12 +182,7 @@ impl Core {
             let required = match self.required(step.now, read) {
                 Ok(Some(required)) => required,
                 Ok(None) => return Ok(Next::Peers),
-                Err(error) if read.request.acceptable.is_empty() => return Ok(Next::Done(Err(error))),
-                Err(_) => {
-                    read.request.level = read.request.acceptable.remove(0);
-                    read.level_since = now;
-                    continue;
-                }
+                Err(error) => return Ok(Next::Done(Err(error))),
             };
             let draft = match read.draft.take() {
                 Some(draft) => draft,
@@ -255,7 +250,7 @@ impl Core {
             (read.responders, read.asked) = (Vec::new(), None);
         }
         let (level, asked) = (read.request.level, (read.request.quorum as usize).max(1));
-        let is_late = now.since(read.level_since) >= self.options.catch_up_within;
+        let is_late = now.since(read.waiting_since) >= self.options.catch_up_within;
         let (required, is_proved) = match level {
             Level::Linearizable => {
                 let mode = Mode::Leaderless;
@@ -419,7 +414,7 @@ impl Core {
         (scan.range, read.skips) = (scan.range.rest(direction, next), SKIPPED_IN_SECOND_ROUND);
         (read.asked, read.cut, read.bases) = (None, None, VersionVector::new());
         read.responders.clear();
-        read.level_since = step.now.mono;
+        read.waiting_since = step.now.mono;
         Ok(None)
     }
 

@@ -50,7 +50,7 @@ fn a_key_of_another_group_is_rejected() {
     let key = names.into_iter().find(foreign).expect("a key of another group");
     let wrong = RequestError::WrongGroup { map_version: MapVersion(1) };
     assert_eq!(error_of(&mut bench, |r| r.operation = write(vec![put(key, "1")])), wrong);
-    assert_eq!(error_of(&mut bench, |r| r.operation = get(key, Level::Eventual, vec![])), wrong);
+    assert_eq!(error_of(&mut bench, |r| r.operation = get(key, Level::Eventual)), wrong);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn errors_for_invalid_requests_name_the_limit() {
     says(write(vec![put("a", "1"); 1025]), "1024");
     says(write(vec![WriteOp::renew("a", Version(1), Duration::ZERO)]), "at least 1 ms");
     says(write(vec![WriteOp::new("a", Mutation::Renew { ttl: Duration::from_secs(1) })]), "condition `version`");
-    says(get("", Level::Eventual, vec![]), "key is empty");
+    says(get("", Level::Eventual), "key is empty");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_request_without_remaining_time_is_rejected() {
 fn requests_above_the_queue_limits_fail_as_overloaded() {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
     bench.node.context.settings.waiting_max = 1;
-    bench.ask(0, 7, get("a", Level::Linearizable, vec![]));
+    bench.ask(0, 7, get("a", Level::Linearizable));
     bench.inputs();
     assert_eq!(error_of(&mut bench, |_| {}), RequestError::Overloaded);
     bench.node.context.settings.waiting_max = 10;

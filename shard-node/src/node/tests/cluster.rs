@@ -238,7 +238,7 @@ impl World {
     }
 
     fn read(&mut self, node: NodeId, key: &'static str, level: Level) -> (Option<Vec<u8>>, Receipt) {
-        let answered = self.ask(node, get(key, level, vec![])).unwrap();
+        let answered = self.ask(node, get(key, level)).unwrap();
         let Answer::Values(values) = answered.answer else { panic!("expected values") };
         (values[0].as_ref().map(|v| v.value.to_vec()), answered.receipt)
     }

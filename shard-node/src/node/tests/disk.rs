@@ -167,11 +167,11 @@ fn a_node_with_a_failed_disk_stops_and_acknowledges_nothing() {
     });
     bench.ask(0, 1, write(vec![put("a", "1")]));
     bench.iterate(0);
-    bench.ask(0, 2, get("a", Level::Linearizable, vec![]));
+    bench.ask(0, 2, get("a", Level::Linearizable));
     bench.sync(1);
     let fatal = bench.out.iter().any(|o| matches!(o, Output::Fatal { reason } if reason.contains("/data")));
     assert!(fatal, "{:?}", bench.out);
-    bench.ask(2, 3, get("a", Level::Eventual, vec![]));
+    bench.ask(2, 3, get("a", Level::Eventual));
     bench.iterate(2);
     let codes: Vec<_> = bench.replies().into_iter().map(|(id, r)| (id, r.unwrap_err().code())).collect();
     assert_eq!(codes, [(1, "UNKNOWN"), (2, "STOPPED"), (3, "STOPPED")]);
@@ -186,7 +186,7 @@ fn an_entry_that_cannot_be_decoded_stops_the_replica() {
     let change = LogChange::Append(vec![entry]);
     bench.effects(0, vec![Effect::Write { id: WriteId(1), change }, Effect::Commit { through: Index(1) }]);
     assert!(bench.node.status().stopped.contains_key(&GROUP));
-    bench.ask(1, 1, get("a", Level::Eventual, vec![]));
+    bench.ask(1, 1, get("a", Level::Eventual));
     bench.iterate(1);
     assert_eq!(bench.replies()[0].1.as_ref().unwrap_err().code(), "STOPPED");
 }

@@ -235,17 +235,9 @@ pub(super) fn write(ops: Vec<WriteOp>) -> Operation {
     Operation::Write(vec![WriteRequest::new(None, ops)])
 }
 
-pub(super) fn get(key: &'static str, level: Level, acceptable: Vec<Level>) -> Operation {
+pub(super) fn get(key: &'static str, level: Level) -> Operation {
     let query = Query::get(vec![Bytes::from_static(key.as_bytes())]);
-    Operation::Read(ReadRequest {
-        slots: None,
-        level,
-        acceptable,
-        seen: None,
-        query,
-        quorum: 0,
-        seen_clock: Default::default(),
-    })
+    Operation::Read(ReadRequest::new(level, query))
 }
 
 /// The command of one write request.

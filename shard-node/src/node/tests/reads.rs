@@ -42,7 +42,7 @@ fn value(answered: &Answered) -> Option<Vec<u8>> {
 fn a_permitted_read_is_answered_in_its_iteration() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(500)))));
-    bench.ask(100, 1, get("a", Level::Linearizable, vec![]));
+    bench.ask(100, 1, get("a", Level::Linearizable));
     bench.iterate(100);
     let replies = bench.replies();
     let (1, Ok(answered)) = &replies[0] else { panic!("{replies:?}") };
@@ -61,7 +61,7 @@ fn a_permitted_read_is_answered_in_its_iteration() {
 fn a_read_asks_for_a_new_permit_if_the_lease_expires_during_its_evaluation() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(500)))));
-    bench.ask(499, 1, get("a", Level::Linearizable, vec![]));
+    bench.ask(499, 1, get("a", Level::Linearizable));
     bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(900)))));
     bench.iterate(500);
     assert!(bench.replies().is_empty(), "the lease expired before the end of the iteration");
@@ -73,7 +73,7 @@ fn a_read_asks_for_a_new_permit_if_the_lease_expires_during_its_evaluation() {
 fn a_read_fails_as_fenced_if_the_lease_keeps_expiring() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(500)))));
-    bench.ask(499, 1, get("a", Level::Linearizable, vec![]));
+    bench.ask(499, 1, get("a", Level::Linearizable));
     for ms in 500..510 {
         bench.iterate(ms);
     }
@@ -84,7 +84,7 @@ fn a_read_fails_as_fenced_if_the_lease_keeps_expiring() {
 fn a_read_waits_for_its_index_to_be_applied() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, _| Permitted::Permit(permit(2, None))));
-    bench.ask(1, 1, get("a", Level::Session, vec![]));
+    bench.ask(1, 1, get("a", Level::Session));
     bench.iterate(1);
     assert!(bench.replies().is_empty());
     bench.effects(2, vec![append(2, 1, 2, &[put("a", "2")]), Effect::Commit { through: Index(2) }]);
@@ -93,7 +93,7 @@ fn a_read_waits_for_its_index_to_be_applied() {
 }
 
 #[test]
-fn a_weaker_level_is_tried_only_if_it_is_listed() {
+fn a_read_fails_if_its_level_cannot_be_proved() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, wanted| match wanted {
         ReadWanted::Eventual => Permitted::Permit(permit(1, None)),
@@ -101,15 +101,15 @@ fn a_weaker_level_is_tried_only_if_it_is_listed() {
         _ => Permitted::Rejected(ReadError::Fenced),
     }));
     let bounded = Level::Bounded(Duration::from_secs(1));
-    bench.ask(1, 1, get("a", Level::Linearizable, vec![]));
-    bench.ask(1, 2, get("a", Level::Linearizable, vec![bounded, Level::Eventual]));
-    bench.ask(1, 3, get("a", bounded, vec![]));
+    bench.ask(1, 1, get("a", Level::Linearizable));
+    bench.ask(1, 2, get("a", Level::Eventual));
+    bench.ask(1, 3, get("a", bounded));
     bench.iterate(1);
     let mut replies = bench.replies();
     replies.sort_by_key(|(id, _)| *id);
     assert_eq!(replies[0].1, Err(RequestError::Fenced));
     let receipt = &replies[1].1.as_ref().unwrap().receipt;
-    assert_eq!((receipt.asked, receipt.achieved), (Level::Linearizable, Level::Eventual));
+    assert_eq!((receipt.asked, receipt.achieved), (Level::Eventual, Level::Eventual));
     let bound = Some(Duration::from_secs(9));
     assert_eq!(replies[2].1, Err(RequestError::CannotServe { level: bounded, bound, hint: None }));
 }
@@ -118,8 +118,8 @@ fn a_weaker_level_is_tried_only_if_it_is_listed() {
 fn an_async_keyspace_has_no_linearizable_reads() {
     let mut bench = bench(Mode::Async);
     bench.script(answering(|_, _| Permitted::Permit(permit(1, None))));
-    bench.ask(1, 1, get("a", Level::Linearizable, vec![]));
-    bench.ask(1, 2, get("a", Level::Linearizable, vec![Level::Session]));
+    bench.ask(1, 1, get("a", Level::Linearizable));
+    bench.ask(1, 2, get("a", Level::Session));
     bench.iterate(1);
     let replies = bench.replies();
     assert_eq!(replies[0].1, Err(RequestError::IllegalLevel { level: Level::Linearizable, mode: Mode::Async }));
@@ -153,25 +153,24 @@ fn an_async_outcome_is_reported_only_under_a_lease() {
 }
 
 #[test]
-fn a_bounded_read_that_became_too_stale_falls_back_to_an_accepted_level() {
+fn a_bounded_read_that_became_too_stale_fails() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, _| Permitted::Permit(permit(1, None))));
     let bounded = Level::Bounded(Duration::from_millis(50));
-    bench.ask(1, 1, get("a", bounded, vec![Level::Eventual]));
+    bench.ask(1, 1, get("a", bounded));
     for ms in 100..105 {
         bench.iterate(ms);
     }
     let replies = bench.replies();
-    let receipt = &replies[0].1.as_ref().unwrap().receipt;
-    assert_eq!((receipt.asked, receipt.achieved), (bounded, Level::Eventual));
+    assert!(matches!(replies[0].1, Err(RequestError::CannotServe { level, .. }) if level == bounded), "{replies:?}");
 }
 
 #[test]
 fn a_waiting_read_fails_at_its_deadline_unless_it_was_cancelled() {
     let mut bench = bench(Mode::Sync);
     bench.script(|_, _| Vec::new());
-    bench.ask(1, 1, get("a", Level::Linearizable, vec![]));
-    bench.ask(1, 2, get("a", Level::Linearizable, vec![]));
+    bench.ask(1, 1, get("a", Level::Linearizable));
+    bench.ask(1, 2, get("a", Level::Linearizable));
     bench.handle(2, Event::Cancel { id: RequestId(2) });
     bench.handle(1001, Event::Tick { disk_healthy: true });
     bench.iterate(1001);
@@ -202,7 +201,7 @@ fn a_large_commit_is_applied_in_several_iterations_and_reads_wait_for_it() {
     const ENTRIES: u64 = 20_000;
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, _| Permitted::Permit(permit(ENTRIES + 1, None))));
-    bench.ask(1, 1, get("a", Level::Linearizable, vec![]));
+    bench.ask(1, 1, get("a", Level::Linearizable));
     let mut writes = vec![put("a", "2"); ENTRIES as usize - 1];
     writes.push(put("a", "last"));
     let through = Index(ENTRIES + 1);

@@ -31,6 +31,7 @@ fn get(key: impl Into<Bytes>, level: Option<Level>, session: Option<&v1::Session
         options: Some(v1::ReadOptions {
             consistency: level.map(|level| v1::Consistency { level: Some(level) }),
             acceptable: Vec::new(),
+            within_us: 0,
             session: session.cloned(),
             read_quorum: 0,
         }),

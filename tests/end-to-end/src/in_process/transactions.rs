@@ -354,6 +354,15 @@ async fn metrics_count_transactions() {
     ] {
         assert!(metrics.contains(line), "missing metric {line} in:\n{metrics}");
     }
+
+    // A commit is a request in each of its keyspaces. The series of failures exist before the first failure.
+    for keyspace in ["accounts", "stock"] {
+        for (outcome, count) in [("ok", 1), ("restart_transaction", 1), ("retry", 0)] {
+            let start = format!("fulcrum_router_requests_total{{keyspace=\"{keyspace}\",level=\"transaction\"");
+            let end = format!("outcome=\"{outcome}\"}} {count}");
+            assert!(metrics.lines().any(|line| line.starts_with(&start) && line.ends_with(&end)), "{end}\n{metrics}");
+        }
+    }
     for family in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE fulcrum_coordinator_")) {
         let name = family.split(' ').next().unwrap();
         assert!(metrics.contains(&format!("# HELP fulcrum_coordinator_{name} ")), "metric {name} has no help text");

@@ -15,13 +15,13 @@ use std::time::Duration;
 const BOUNDED: Level = Level::Bounded(Duration::from_millis(500));
 
 /// Returns the sum of the series of `metric` that have all of these labels.
-async fn sum(address: SocketAddr, metric: &str, labels: &[&str]) -> f64 {
+pub(super) async fn sum(address: SocketAddr, metric: &str, labels: &[&str]) -> f64 {
     let text = scrape(address).await;
     let lines = text.lines().filter(|line| line.starts_with(metric) && labels.iter().all(|label| line.contains(label)));
     lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap()).sum()
 }
 
-fn config_in(cluster: &LocalCluster, zone: Zone) -> Config {
+pub(super) fn config_in(cluster: &LocalCluster, zone: Zone) -> Config {
     Config::new(cluster.router_address_in(zone).to_string()).deadline(TIMEOUT)
 }
 
@@ -33,7 +33,7 @@ async fn zone_of_read(keyspace: &Keyspace, level: Level) -> String {
     zone(&keyspace.get("k").at(level).await.unwrap().receipt).to_owned()
 }
 
-async fn start_in_regions() -> LocalCluster {
+pub(super) async fn start_in_regions() -> LocalCluster {
     let times = TimesConfig { placement_check: Duration::from_millis(100), ..TimesConfig::default() };
     let (topology, metrics) = (Some(Topology::ThreeRegions), MetricsPorts::Any);
     let options = LocalClusterOptions { topology, metrics, times, ..LocalClusterOptions::default() };

@@ -58,13 +58,13 @@ fn a_passthrough_response_is_encoded_like_an_ordinary_message() {
         context: Default::default(),
     };
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = About { staleness: Some(Duration::from_micros(5)), weaker: true };
+    let about = About { staleness: Some(Duration::from_micros(5)) };
     builder.push_passthrough(300, &message, &about);
     builder.push_passthrough(0, &v1::WriteResponse::default(), &About::default());
-    let expected = [(300, Bytes::from(message.encode_to_vec()), Some(5), true), (0, Bytes::new(), None, false)];
-    let expected = expected.map(|(id, message, staleness_us, weaker)| internal::Response {
+    let expected = [(300, Bytes::from(message.encode_to_vec()), Some(5)), (0, Bytes::new(), None)];
+    let expected = expected.map(|(id, message, staleness_us)| internal::Response {
         id,
-        result: Some(internal::response::Result::Passthrough(internal::Passthrough { message, staleness_us, weaker })),
+        result: Some(internal::response::Result::Passthrough(internal::Passthrough { message, staleness_us })),
     });
     assert_eq!(builder.take().items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
 }
@@ -78,7 +78,7 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
         Some(v1::Value::default()),
     ];
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = About { staleness: Some(Duration::from_micros(5)), weaker: true };
+    let about = About { staleness: Some(Duration::from_micros(5)) };
     builder.push_passthrough_many(300, &values, receipt.clone(), &about, Bytes::new());
     builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &About::default(), Bytes::new());
     let message = |value| v1::GetResponse {
@@ -88,13 +88,12 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
         context: Default::default(),
     };
     let messages = values.map(|value| message(value).encode_to_vec().into()).to_vec();
-    let expected = [(300, messages, Some(5), true), (1, Vec::new(), None, false)];
-    let expected = expected.map(|(id, messages, staleness_us, weaker)| internal::Response {
+    let expected = [(300, messages, Some(5)), (1, Vec::new(), None)];
+    let expected = expected.map(|(id, messages, staleness_us)| internal::Response {
         id,
         result: Some(internal::response::Result::PassthroughMany(internal::PassthroughMany {
             messages,
             staleness_us,
-            weaker,
             errors: Bytes::new(),
         })),
     });

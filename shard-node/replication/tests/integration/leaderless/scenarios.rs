@@ -262,7 +262,7 @@ fn dead_replica_causes_no_pause_and_a_lost_quorum_is_reported() {
 }
 
 #[test]
-fn bounded_read_needs_a_proof_and_falls_back_only_to_an_acceptable_level() {
+fn bounded_read_needs_a_proof() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
     let bounded = |ms| get(Level::Bounded(Duration::from_millis(ms)));
     let local = world.ask(A, bounded(2000)).unwrap();
@@ -271,9 +271,6 @@ fn bounded_read_needs_a_proof_and_falls_back_only_to_an_acceptable_level() {
     world.isolate(A);
     world.run(2500);
     assert!(matches!(world.ask(A, bounded(2000)), Err(RequestError::CannotServe { .. })));
-    let mut lenient = bounded(2000);
-    lenient.acceptable = vec![Level::Eventual];
-    assert_eq!(world.ask(A, lenient).unwrap().achieved, Level::Eventual);
 }
 
 #[test]

@@ -21,7 +21,6 @@ fn a_write_is_read_at_every_level_on_every_replica() {
         let session = ReadRequest {
             slots: None,
             level: Level::Session,
-            acceptable: vec![],
             seen: Some(seen),
             query,
             quorum: 0,
@@ -30,7 +29,7 @@ fn a_write_is_read_at_every_level_on_every_replica() {
         let answered = world.ask(node, Operation::Read(session)).unwrap();
         assert!(answered.receipt.index >= seen.index);
         if node != primary {
-            let refused = world.ask(node, get("a", Level::Linearizable, vec![]));
+            let refused = world.ask(node, get("a", Level::Linearizable));
             assert_eq!(refused, Err(RequestError::NotPrimary { hint: Some(primary) }));
         }
     }

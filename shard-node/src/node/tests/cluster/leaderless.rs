@@ -59,7 +59,7 @@ impl World {
 
     #[track_caller]
     fn siblings(&mut self, node: NodeId, key: &'static str) -> (Siblings, Receipt) {
-        let answered = self.ask(node, get(key, Level::Session, vec![])).unwrap();
+        let answered = self.ask(node, get(key, Level::Session)).unwrap();
         let Answer::Objects(mut objects) = answered.answer else { panic!("expected objects") };
         (objects.remove(0), answered.receipt)
     }
@@ -117,7 +117,7 @@ fn coalesced_requests_and_scans_have_one_result_per_key() {
 fn requests_that_need_a_log_or_exceed_a_limit_are_rejected() {
     let mut world = group(2, Fsync::Always);
     let mut error = |operation| world.ask(NodeId(1), operation).unwrap_err();
-    let linearizable = error(get("a", Level::Linearizable, vec![]));
+    let linearizable = error(get("a", Level::Linearizable));
     assert!(matches!(linearizable, RequestError::IllegalLevel { .. }));
     let conditional = WriteOp { condition: Condition::Absent, ..put("a", "1") };
     assert!(matches!(error(write(vec![conditional])), RequestError::NotInMode { .. }));
@@ -216,7 +216,7 @@ fn a_replica_that_may_have_lost_writes_copies_the_data_under_a_new_data_id() {
         world.start(node);
         world.pass(2000);
         assert!(world.nodes[&node].readiness(at(world.ms), true).is_err());
-        assert!(world.ask(node, get("a", Level::Eventual, vec![])).is_err());
+        assert!(world.ask(node, get("a", Level::Eventual)).is_err());
         world.isolated = None;
         world.until_ready();
         assert_ne!(world.data_id(node), before);
@@ -309,7 +309,7 @@ fn a_replica_that_may_lack_a_write_waits_for_its_only_other_holder() {
         }
         world.start(reverted);
         world.pass(5000);
-        assert!(world.ask(lagging, get("a", Level::Session, vec![])).is_err(), "{cause}");
+        assert!(world.ask(lagging, get("a", Level::Session)).is_err(), "{cause}");
         world.start(holder);
         world.until_ready();
         assert_eq!(world.stored(reverted, "a"), ["1"], "{cause}");
@@ -323,7 +323,7 @@ fn a_check_of_the_disk_version_ends_the_wait_for_a_member_that_is_down() {
     world.inbox.push_back((node, Event::DiskVersionUnknown));
     world.start(node);
     world.pass(3000);
-    assert!(world.ask(node, get("a", Level::Eventual, vec![])).is_err());
+    assert!(world.ask(node, get("a", Level::Eventual)).is_err());
     world.inbox.push_back((node, Event::DiskVersion { recorded: 0 }));
     world.pass(1000);
     world.siblings(node, "a");
@@ -343,7 +343,7 @@ fn a_replica_with_a_damaged_record_is_rebuilt() {
         store.close().unwrap();
         world.start(node);
         world.pass(300);
-        world.begin(node, get("a", Level::Eventual, vec![]));
+        world.begin(node, get("a", Level::Eventual));
         assert!(world.has_observed(|o| matches!(o, Observation::Rebuilding { .. })));
         world.until_ready();
         assert_eq!(world.stored(node, "a"), ["1"]);

@@ -14,14 +14,14 @@ fn gets_of_large_objects_beyond_the_limit_are_throttled_until_the_others_are_ans
     world.ask(NodeId(1), write(vec![large("large", 1)])).unwrap();
     let (now, node) = (at(world.ms), world.nodes.get_mut(&NodeId(1)).unwrap());
     for id in 1000..1100 {
-        let (id, request) = (RequestId(id), group_request(get("large", Level::Session, vec![])));
+        let (id, request) = (RequestId(id), group_request(get("large", Level::Session)));
         node.handle(now, Event::Request { id, request });
     }
     world.pass(20);
     let is_throttled = |result: &&Result<_, _>| matches!(result, Err(RequestError::Throttled { .. }));
     let throttled = world.replies.values().filter(is_throttled).count();
     assert!((92..100).contains(&throttled), "{throttled}");
-    assert!(world.ask(NodeId(1), get("large", Level::Session, vec![])).is_ok());
+    assert!(world.ask(NodeId(1), get("large", Level::Session)).is_ok());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_batch_that_leaves_too_many_siblings_in_place_is_rejected() {
     let delete = WriteOp::new(bytes::Bytes::from("k"), Mutation::Delete);
     let rejected = world.ask(NodeId(1), write(vec![delete.clone(); 3])).unwrap_err();
     assert!(rejected.to_string().contains("siblings in place"), "{rejected}");
-    let read = world.ask(NodeId(1), get("k", Level::Session, vec![])).unwrap();
+    let read = world.ask(NodeId(1), get("k", Level::Session)).unwrap();
     let Answer::Objects(found) = read.answer else { panic!("expected objects") };
     let replacing = delete.with_context(found[0].context.clone());
     assert!(world.ask(NodeId(1), write(vec![replacing; 50])).is_ok());

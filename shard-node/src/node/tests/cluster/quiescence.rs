@@ -128,7 +128,7 @@ fn a_group_becomes_quiescent_after_a_new_lease_has_overtaken_a_confirming_round(
     world.pass(300);
     // Only `cut_off` has renewed its promise, and only `slow` receives the round.
     world.isolated = Some(cut_off);
-    let read = world.begin(primary, get("k", Level::Linearizable, vec![]));
+    let read = world.begin(primary, get("k", Level::Linearizable));
     (world.stalled, world.isolated) = (None, None);
     world.settle();
     assert_eq!(world.replies.remove(&read).unwrap().unwrap().receipt.basis, StalenessBasis::Lease);

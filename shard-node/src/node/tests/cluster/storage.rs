@@ -59,7 +59,7 @@ fn reads_and_writes_wait_for_the_disk_without_blocking_the_node() {
     for mode in MODES {
         let (mut world, node) = stored(mode);
         world.disks.values().for_each(MemoryDisk::hold_reads);
-        let ids = [get("a", Level::Session, vec![]), write(vec![put("b", "3")])].map(|call| world.begin(node, call));
+        let ids = [get("a", Level::Session), write(vec![put("b", "3")])].map(|call| world.begin(node, call));
         world.pass(100);
         assert!(ids.iter().all(|id| !world.replies.contains_key(id)), "{mode}: {:?}", world.replies);
         assert_eq!(world.disks.values().map(MemoryDisk::release_reads).sum::<u64>(), 0, "{mode}");
@@ -77,7 +77,7 @@ fn a_full_disk_of_any_replica_stops_only_the_writes_that_add_data() {
         let refused = world.ask(node, write(vec![put("c", "3")]));
         assert_eq!(refused.unwrap_err(), RequestError::DiskFull { node: full }, "{mode}");
         world.ask(node, write(vec![WriteOp::new("a", Mutation::Delete)])).unwrap();
-        world.ask(node, get("b", Level::Session, vec![])).unwrap();
+        world.ask(node, get("b", Level::Session)).unwrap();
         world.disks[&full].set_fullness(Fullness::Normal);
         world.pass(1_100);
         world.ask(node, write(vec![put("c", "3")])).unwrap();
@@ -89,11 +89,11 @@ fn a_replica_with_an_unreadable_table_is_rebuilt() {
     for mode in MODES {
         let (mut world, node) = stored(mode);
         world.damage(node, "a");
-        let failed = world.ask(node, get("a", Level::Eventual, vec![])).unwrap_err();
+        let failed = world.ask(node, get("a", Level::Eventual)).unwrap_err();
         assert!(failed.to_string().contains("tables/1 is damaged"), "{mode}: {failed}");
         world.pass_with_calls(30_000);
         assert_eq!((world.rebuilt(), world.in_sync().len()), (vec![node], 3), "{mode}");
-        world.ask(node, get("a", Level::Eventual, vec![])).unwrap();
+        world.ask(node, get("a", Level::Eventual)).unwrap();
         assert!(world.nodes[&node].status().damaged.is_empty());
     }
 }
@@ -106,7 +106,7 @@ fn damaged_replicas_give_up_their_data_one_at_a_time_and_only_beside_an_intact_o
         world.pass_with_calls(180_000);
         assert_eq!((world.rebuilt().len(), world.in_sync().len()), (rebuilt, 3), "{mode}");
         let node = world.writer();
-        let found = world.ask(node, get("b", Level::Session, vec![])).unwrap().answer;
+        let found = world.ask(node, get("b", Level::Session)).unwrap().answer;
         assert!(format!("{found:?}").contains("b\"2\""), "{mode}: {found:?}");
     }
 }
@@ -120,7 +120,7 @@ fn a_replica_keeps_its_data_if_its_peers_have_damage_that_no_scrub_has_found() {
         world.pass_with_calls(60_000);
         assert_eq!(world.rebuilt(), [], "{mode}");
         assert!(world.nodes.values().all(|node| node.status().damaged.len() == 1), "{mode}");
-        world.ask(NodeId(1), get("b", Level::Eventual, vec![])).unwrap();
+        world.ask(NodeId(1), get("b", Level::Eventual)).unwrap();
     }
 }
 
@@ -137,7 +137,7 @@ fn a_damaged_replica_that_its_group_cannot_spare_serves_its_intact_keys() {
         assert_eq!(world.nodes[&node].status().damaged.len(), 1);
         let is_served = |world: &mut World| {
             world.pass_with_calls(1_000);
-            world.ask(node, get("b", Level::Eventual, vec![])).is_ok()
+            world.ask(node, get("b", Level::Eventual)).is_ok()
         };
         assert!((0..10).any(|_| is_served(&mut world)), "{mode}");
     }

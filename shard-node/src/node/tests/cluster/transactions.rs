@@ -24,6 +24,7 @@ fn answer_of_other(answer: TransactionAnswer) -> Result<Answered, RequestError> 
         mode: Mode::Sync,
         asked: Level::Linearizable,
         achieved: Level::Linearizable,
+        lowered: None,
         group: GroupId(77),
         replica: NodeId(1),
         zone: None,

@@ -48,7 +48,7 @@ fn a_replica_without_a_majority_rejects_requests_with_the_reason() {
     let no_majority = RequestError::NoMajority { group: GROUP, have: 1, need: 2 };
     let refused = world.ask(primary, write(vec![put("a", "2")]));
     assert_eq!(refused, Err(no_majority.clone()));
-    let refused = world.ask(primary, get("a", Level::Linearizable, vec![]));
+    let refused = world.ask(primary, get("a", Level::Linearizable));
     assert_eq!(refused, Err(no_majority));
     let changes = |world: &World| -> Vec<Vec<NodeId>> {
         let changes = world.observed.iter().filter_map(|(_, o)| match o {

@@ -6,7 +6,7 @@ use super::*;
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 
 fn linearizable(key: &'static str) -> Operation {
-    get(key, Level::Linearizable, vec![])
+    get(key, Level::Linearizable)
 }
 
 fn values(result: Result<Answered, RequestError>) -> Vec<Option<String>> {
@@ -153,7 +153,6 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
         Operation::Read(ReadRequest {
             slots: None,
             level,
-            acceptable: vec![],
             seen: None,
             query: Query::Get { keys: keys.map(Bytes::from).to_vec(), coalesced: true },
             quorum: 0,
@@ -172,14 +171,13 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
 #[test]
 fn only_levels_that_require_the_latest_value_look_up_intents() {
     let (mut world, primary, id, prepared) = key_with_intent();
-    assert_eq!(values(world.ask(primary, get("a", Level::Eventual, vec![]))), one("old"));
+    assert_eq!(values(world.ask(primary, get("a", Level::Eventual))), one("old"));
     let session = |index| {
         let query = Query::get(vec!["a".into()]);
         let epoch = Epoch(1);
         Operation::Read(ReadRequest {
             slots: None,
             level: Level::Session,
-            acceptable: vec![],
             seen: Some(LogPosition { epoch, index }),
             query,
             quorum: 0,
@@ -190,7 +188,7 @@ fn only_levels_that_require_the_latest_value_look_up_intents() {
     assert_eq!(epoch, Epoch(1));
     assert_eq!(values(world.ask(primary, session(prepared.prev()))), one("old"));
     assert!(world.calls().is_empty());
-    let bounded = get("a", Level::Bounded(Duration::from_secs(5)), vec![]);
+    let bounded = get("a", Level::Bounded(Duration::from_secs(5)));
     for operation in [session(prepared), bounded, linearizable("a")] {
         let read = world.begin(primary, operation);
         let (node, call) = looked_up(&mut world, id);
@@ -204,7 +202,7 @@ fn a_backup_looks_up_intents_for_bounded_reads() {
     let (mut world, primary, id, _) = key_with_intent();
     world.pass(200);
     let backup = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
-    let read = world.begin(backup, get("a", Level::Bounded(Duration::from_secs(5)), vec![]));
+    let read = world.begin(backup, get("a", Level::Bounded(Duration::from_secs(5))));
     let (node, call) = looked_up(&mut world, id);
     assert_eq!(node, backup);
     world.other_answers(node, call, TransactionAnswer::State(TransactionState::Decided(committed(id))));

@@ -83,7 +83,7 @@ fn every_replica_passes_more_tombstones_than_one_iteration_allows() {
     assert!(is_committed(world.ask(primary, transact(world.id(1), part))));
     world.pass(200);
     for node in (1..=3).map(NodeId) {
-        let answer = world.ask(node, get("{r}z", Level::Eventual, vec![])).unwrap().answer;
+        let answer = world.ask(node, get("{r}z", Level::Eventual)).unwrap().answer;
         assert!(matches!(&answer, Answer::Values(values) if values[0].is_some()), "{node}: {answer:?}");
     }
 }

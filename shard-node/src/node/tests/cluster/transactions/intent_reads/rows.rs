@@ -17,7 +17,6 @@ fn scans_return_committed_intents_in_their_range() {
         Operation::Read(ReadRequest {
             slots: None,
             level: Level::Linearizable,
-            acceptable: vec![],
             seen: None,
             query: Query::Scan(query),
             quorum: 0,
@@ -53,7 +52,6 @@ fn current() -> Operation {
     Operation::Read(ReadRequest {
         slots: None,
         level: Level::Linearizable,
-        acceptable: vec![],
         seen: None,
         query: Query::Current(ScanQuery::new(KeyRange::default(), 0, 0)),
         quorum: 0,

@@ -31,17 +31,22 @@ impl LongestPause {
         Self { gauge, in_period: Duration::ZERO, failing: BTreeMap::new() }
     }
 
-    /// Records a request that has just ended.
-    pub(super) fn observe(&mut self, group: GroupId, took: Duration, has_failed: bool) {
+    /// Records a request to these groups that has just ended.
+    pub(super) fn observe(&mut self, groups: &[GroupId], took: Duration, has_failed: bool) {
+        let pause = groups.iter().map(|group| self.pause_of(*group, took, has_failed)).max().unwrap_or(took);
+        if pause > self.in_period {
+            self.in_period = pause;
+            self.gauge.set(self.gauge.get().max(pause.as_secs_f64()));
+        }
+    }
+
+    fn pause_of(&mut self, group: GroupId, took: Duration, has_failed: bool) -> Duration {
         let earlier = self.failing.remove(&group).filter(|earlier| earlier.last.elapsed() <= took + GAP_MAX);
         let pause = earlier.map_or(took, |earlier| took.max(earlier.pause + earlier.last.elapsed()));
         if has_failed {
             self.failing.insert(group, Failures { pause, last: Instant::now() });
         }
-        if pause > self.in_period {
-            self.in_period = pause;
-            self.gauge.set(self.gauge.get().max(pause.as_secs_f64()));
-        }
+        pause
     }
 
     /// Begins a new period, and forgets all periods but the one that ends.
@@ -63,14 +68,14 @@ mod tests {
         let shown_ms = || Duration::from_secs_f64(gauge.get()).as_millis();
         for has_failed in [true, true, true, false, false] {
             tokio::time::advance(took).await;
-            longest.observe(GroupId(1), took, has_failed);
-            longest.observe(GroupId(2), Duration::ZERO, false);
+            longest.observe(&[GroupId(2), GroupId(1)], took, has_failed);
+            longest.observe(&[GroupId(2)], Duration::ZERO, false);
         }
         assert_eq!(shown_ms(), 1000, "the answers of another group must not end the pause");
         longest.next_period(period);
-        longest.observe(GroupId(1), took, true);
+        longest.observe(&[GroupId(1)], took, true);
         tokio::time::advance(10 * GAP_MAX).await;
-        longest.observe(GroupId(1), took, false);
+        longest.observe(&[GroupId(1)], took, false);
         assert_eq!(shown_ms(), 1000);
         longest.next_period(period);
         assert_eq!(shown_ms(), 250, "a time without requests is no pause");

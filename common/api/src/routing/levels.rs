@@ -1,0 +1,291 @@
+//! Chooses the level of a read that accepts several (Terry et al., *Consistency-based service level agreements for
+//! cloud storage*, SOSP 2013). This module uses no clock and no I/O.
+//!
+//! Each level is a plain read with its own retries. [`LevelChoice`] decides when to send which, and which response wins:
+//!
+//! 1. It sends the strongest level that is expected to arrive by the target.
+//! 2. If that read is overdue, it **hedges**: it also sends the weaker levels. A weaker response waits for a stronger
+//!    one until shortly before the target.
+//! 3. Later reads skip a level that was late twice in a row. Some of them **probe** it, to notice its recovery.
+//! 4. Hedges and probes have budgets, because they would add to an overload. At half of the deadline, a read without a
+//!    response sends the weaker levels regardless.
+
+mod history;
+
+pub use history::{ReadHistory, ReadPath};
+
+use fulcrum_types::{LoweredBy, Mono};
+use std::time::Duration;
+
+/// A level counts as silent if it has not responded this long after the read has stopped waiting for it.
+pub const SILENT_AFTER: Duration = Duration::from_secs(1);
+/// The last quarter of a deadline, up to this time, is left for the way between client and router.
+const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
+/// The last tenth of a target is left for that way. A short target leaves this time, but at most a quarter.
+const TARGET_MARGIN_MIN: Duration = Duration::from_millis(5);
+/// Timers and scheduling delay a response by about this time.
+const JITTER: Duration = Duration::from_millis(2);
+/// A weaker response waits at most this long for a probe, in addition to two round trips.
+const PROBE_WAIT: Duration = Duration::from_millis(20);
+
+/// One of the levels of a read.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    /// The level, and the replica that would be asked first.
+    pub path: ReadPath,
+    /// The time that the network needs for this level. Zero if it is not measured yet.
+    pub round_trip: Duration,
+    /// Why no nearer replica serves the level.
+    pub far_because: LoweredBy,
+    /// Set if the read must not use this level.
+    pub excluded: Option<LoweredBy>,
+}
+
+/// The next step of a read. Numbers are positions in its list of candidates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LevelStep {
+    /// Send a plain read at this level, and ask for the next step.
+    Send(usize),
+    /// Wait for a result, at most until this time.
+    Wait(Option<Mono>),
+    /// Return the response of this level. The reason is set unless it is the first level.
+    Respond(usize, Option<LoweredBy>),
+    /// All levels have failed.
+    Fail,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    Unsent,
+    Due,
+    Sent(Mono),
+    Answered,
+    Failed,
+}
+
+#[derive(Debug)]
+struct LevelRead {
+    candidate: Candidate,
+    progress: Progress,
+    /// The longer of the round trip and the recent latency.
+    expected: Duration,
+    /// Whether the response is expected in time.
+    is_timely: bool,
+    /// The reason to report if a weaker level wins.
+    reason: LoweredBy,
+    /// A weaker response waits for this level until then.
+    awaited_until: Mono,
+    /// Number of weaker levels that were sent because this one was overdue.
+    hedges: u32,
+}
+
+impl LevelRead {
+    fn new(now: Mono, candidate: Candidate, history: &ReadHistory) -> Self {
+        Self {
+            candidate,
+            progress: if candidate.excluded.is_some() { Progress::Failed } else { Progress::Unsent },
+            expected: candidate.round_trip.max(history.latency(now, &candidate.path)),
+            is_timely: false,
+            reason: LoweredBy::Silence,
+            awaited_until: now,
+            hedges: 0,
+        }
+    }
+
+    /// A level that queues for half of the deadline does not fit. All its reads would also send the weaker levels.
+    fn fits(&self, target: Duration, deadline: Duration) -> bool {
+        self.expected < target && self.expected < self.candidate.round_trip + deadline / 2
+    }
+
+    fn is_unsent_and_near(&self, target: Duration) -> bool {
+        self.progress == Progress::Unsent && self.candidate.round_trip < target
+    }
+}
+
+/// The state of one read that accepts several levels.
+#[derive(Debug)]
+pub struct LevelChoice {
+    levels: Vec<LevelRead>,
+    target: Duration,
+    hedge_at: Option<Mono>,
+    /// When the first level that was sent counts as late, and its position.
+    late_at: Option<(Mono, usize)>,
+    /// When the read sends the weaker levels regardless of the budget.
+    last_call_at: Option<Mono>,
+}
+
+impl LevelChoice {
+    /// Plans a read. `candidates` are in order of preference. `within` and `deadline` count from `now`.
+    pub fn new(
+        now: Mono,
+        candidates: impl IntoIterator<Item = Candidate>,
+        within: Option<Duration>,
+        deadline: Duration,
+        history: &mut ReadHistory,
+    ) -> Self {
+        history.count_read();
+        let mut levels: Vec<_> = candidates.into_iter().map(|one| LevelRead::new(now, one, history)).collect();
+        let limit = deadline - DEADLINE_MARGIN_MAX.min(deadline / 4);
+        let wanted = within.map_or(limit, |within| within.max(JITTER).min(limit));
+
+        // If no level can meet the target, only a much faster level is worth its weaker guarantee.
+        let usable = levels.iter().filter(|level| level.progress == Progress::Unsent);
+        let fastest = usable.map(|level| level.expected).min().unwrap_or_default();
+        let target = if fastest < wanted { wanted } else { limit.min(fastest * 3 / 2 + JITTER) };
+        for level in &mut levels {
+            level.is_timely = level.fits(target, deadline);
+            level.reason = match level.candidate.excluded {
+                Some(reason) => reason,
+                None if level.is_timely => LoweredBy::Silence,
+                None if level.candidate.round_trip >= target => level.candidate.far_because,
+                None => history.reason(&level.candidate.path),
+            };
+        }
+
+        let mut choice = Self { levels, target, hedge_at: None, late_at: None, last_call_at: None };
+        if let Some(first) = choice.preferred() {
+            let margin = (target / 10).max(TARGET_MARGIN_MIN.min(target / 4));
+            choice.set_timers(now, first, if target < limit { margin } else { Duration::ZERO }, deadline);
+            choice.plan_probes(now, first, wanted, deadline, history);
+        }
+        choice
+    }
+
+    fn set_timers(&mut self, now: Mono, first: usize, margin: Duration, deadline: Duration) {
+        let expected = self.levels[first].expected;
+        let patience = self.target - margin.min(self.target.saturating_sub(expected) / 2);
+        for level in &mut self.levels {
+            let for_probe = level.candidate.round_trip * 2 + PROBE_WAIT.min(patience / 2);
+            level.awaited_until = now + if level.is_timely { patience } else { patience.min(for_probe) };
+        }
+
+        let hedges = self.levels[first + 1..].iter().filter(|level| level.is_unsent_and_near(self.target));
+        let needed = hedges.map(|level| level.candidate.round_trip).max().unwrap_or_default();
+        let in_time = (patience * 2 / 3).saturating_sub(needed).min(deadline / 4);
+        self.hedge_at = Some(now + in_time);
+        self.late_at = Some((now + patience, first));
+        self.last_call_at = Some(now + (deadline / 2).saturating_sub(JITTER).min(patience + SILENT_AFTER));
+    }
+
+    /// Probes the slow levels whose recovery would change the choice.
+    fn plan_probes(
+        &mut self,
+        now: Mono,
+        first: usize,
+        wanted: Duration,
+        deadline: Duration,
+        history: &mut ReadHistory,
+    ) {
+        let all_are_slow = !self.levels[first].fits(wanted, deadline);
+        for (position, level) in self.levels.iter_mut().enumerate() {
+            let matters = position < first || (all_are_slow && position > first);
+            if matters
+                && level.is_unsent_and_near(wanted)
+                && history.take_probe(now, &level.candidate.path, all_are_slow)
+            {
+                level.progress = Progress::Due;
+            }
+        }
+    }
+
+    /// Returns the first timely level that has not failed, or else the last one that has not failed.
+    fn preferred(&self) -> Option<usize> {
+        let is_open = |level: &LevelRead| level.progress != Progress::Failed;
+        let timely = self.levels.iter().position(|level| level.is_timely && is_open(level));
+        timely.or_else(|| self.levels.iter().rposition(is_open))
+    }
+
+    /// Returns the next step.
+    pub fn step(&mut self, now: Mono, history: &mut ReadHistory) -> LevelStep {
+        if let Some((_, first)) = self.late_at.take_if(|(at, _)| *at <= now) {
+            self.record_late(now, first, history);
+        }
+        if let Some(best) = self.levels.iter().position(|level| level.progress == Progress::Answered) {
+            return self.respond(now, best);
+        }
+        let Some(preferred) = self.preferred() else {
+            return LevelStep::Fail;
+        };
+
+        self.mark_due(now, preferred, history);
+        if let Some(due) = self.levels.iter().position(|level| level.progress == Progress::Due) {
+            self.levels[due].progress = Progress::Sent(now);
+            return LevelStep::Send(due);
+        }
+        let timers = [self.hedge_at, self.late_at.map(|(at, _)| at), self.last_call_at];
+        LevelStep::Wait(timers.into_iter().flatten().min())
+    }
+
+    fn respond(&self, now: Mono, best: usize) -> LevelStep {
+        let stronger = &self.levels[..best];
+        let pending = stronger.iter().filter(|level| matches!(level.progress, Progress::Sent(_)));
+        match pending.map(|level| level.awaited_until).max() {
+            Some(until) if now < until => LevelStep::Wait(Some(until)),
+            _ => LevelStep::Respond(best, stronger.iter().map(|level| level.reason).max()),
+        }
+    }
+
+    fn mark_due(&mut self, now: Mono, preferred: usize, history: &ReadHistory) {
+        if self.levels[preferred].progress == Progress::Unsent {
+            // A read is not overdue before its usual latency has passed.
+            let expected = self.levels[preferred].expected;
+            self.hedge_at = self.hedge_at.map(|at| at.max(now + expected + expected / 10 + JITTER));
+        }
+        let is_overdue = self.hedge_at.take_if(|at| *at <= now).is_some();
+        let is_last_call = self.last_call_at.take_if(|at| *at <= now).is_some();
+        let mut hedges = 0;
+        for (position, level) in self.levels.iter_mut().enumerate().skip(preferred) {
+            if level.progress == Progress::Unsent && (position == preferred || is_last_call) {
+                level.progress = Progress::Due;
+            } else if is_overdue && level.is_unsent_and_near(self.target) && history.may_hedge() {
+                level.progress = Progress::Due;
+                hedges += 1;
+            }
+        }
+        self.levels[preferred].hedges += hedges;
+    }
+
+    fn record_late(&self, now: Mono, position: usize, history: &mut ReadHistory) {
+        let level = &self.levels[position];
+        if let Progress::Sent(sent) = level.progress {
+            history.record_late(now, level.candidate.path, sent, self.target, level.reason);
+        }
+    }
+
+    /// Notes that a replica was too far behind for a level. The read at that level may continue at other replicas.
+    pub fn lagged(&mut self, position: usize) {
+        self.levels[position].reason = LoweredBy::Lag;
+    }
+
+    /// Notes the response of a level. Call it also after [`LevelStep::Respond`], for up to [`SILENT_AFTER`].
+    pub fn answered(&mut self, now: Mono, position: usize, history: &mut ReadHistory) {
+        let level = &mut self.levels[position];
+        if let Progress::Sent(sent) = std::mem::replace(&mut level.progress, Progress::Answered) {
+            // Without a measured round trip, distance is the likely cause of a slow response.
+            let is_far = level.candidate.round_trip.is_zero() && level.reason != LoweredBy::Lag;
+            let reason = if is_far { LoweredBy::Distance } else { level.reason };
+            history.record_response(now, level.candidate.path, sent, reason);
+            history.charge_hedges(&level.candidate.path, sent, level.hedges);
+        }
+    }
+
+    /// Notes that a level has failed after its retries.
+    pub fn failed(&mut self, now: Mono, position: usize, history: &mut ReadHistory) {
+        let level = &self.levels[position];
+        // A quick failure costs later reads little, and may concern only this read.
+        if let Progress::Sent(sent) = level.progress
+            && now.since(sent) >= self.target.min(SILENT_AFTER)
+        {
+            self.record_late(now, position, history);
+            history.record_silence(&level.candidate.path, sent);
+        }
+        self.levels[position].progress = Progress::Failed;
+    }
+
+    /// Ends the read. The levels without a result count as failed.
+    pub fn finish(mut self, now: Mono, history: &mut ReadHistory) {
+        for position in 0..self.levels.len() {
+            self.failed(now, position, history);
+        }
+    }
+}

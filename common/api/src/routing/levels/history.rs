@@ -1,0 +1,181 @@
+//! What a router remembers of reads that accept several levels: their latencies, and the budgets for extra reads.
+
+use fulcrum_types::{GroupId, Level, LoweredBy, Mono, NodeId};
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// The two budgets together allow 3.5 % extra reads.
+const HEDGES: Budget = Budget::new(40, 100);
+const PROBES: Budget = Budget::new(100, 10);
+/// Interval between probes that get no response.
+const PROBE_EVERY: Duration = Duration::from_millis(100);
+/// Interval between the probes of a slow path while the budget is empty. Rare reads would refill it too slowly.
+const UNPAID_PROBE_EVERY: Duration = Duration::from_secs(1);
+/// Interval between such probes of all paths together.
+const UNPAID_PROBE_GAP: Duration = Duration::from_millis(250);
+/// Older latencies are ignored.
+const REMEMBERED_FOR: Duration = Duration::from_secs(30);
+/// The history starts again at this size. Clients choose the staleness bounds, so the number of paths has no limit.
+const PATHS_MAX: usize = 16_384;
+
+/// The properties that determine the latency of a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ReadPath {
+    /// The group.
+    pub group: GroupId,
+    /// The replica that is asked first.
+    pub node: NodeId,
+    /// The level.
+    pub level: Level,
+    /// Whether the read is a scan or a large batch. Its latency says little about a get.
+    pub is_bulk: bool,
+}
+
+/// A token bucket that reads fill. Amounts count reads, and the balance can be negative.
+#[derive(Debug)]
+struct Budget {
+    price: i64,
+    capacity: i64,
+    balance: i64,
+}
+
+impl Budget {
+    /// Allows one extra read per `price` reads, and `burst` of them at once.
+    const fn new(price: i64, burst: i64) -> Self {
+        Self { price, capacity: price * burst, balance: price * burst }
+    }
+
+    fn count_read(&mut self) {
+        self.balance = self.capacity.min(self.balance + 1);
+    }
+
+    fn has_room(&self) -> bool {
+        self.balance >= self.price
+    }
+
+    fn charge(&mut self, extra_reads: u32) {
+        self.balance -= self.price * i64::from(extra_reads);
+    }
+}
+
+#[derive(Debug, Default)]
+struct PathRecord {
+    /// The last two latencies, newest first. Overlapping reads count once, so that one stall cannot fill both.
+    latencies: [Duration; 2],
+    measured_at: Mono,
+    responded_at: Mono,
+    probed_at: Mono,
+    is_silent: bool,
+    /// When the last silence ended.
+    recovered_at: Mono,
+    reason: Option<LoweredBy>,
+}
+
+impl PathRecord {
+    fn measure(&mut self, now: Mono, sent: Mono, latency: Duration) {
+        if sent >= self.measured_at {
+            self.latencies = [latency, self.latencies[0]];
+            self.measured_at = now;
+        } else {
+            self.latencies[0] = self.latencies[0].min(latency);
+        }
+    }
+}
+
+/// The state that all [`LevelChoice`](super::LevelChoice)s of a router share.
+#[derive(Debug)]
+pub struct ReadHistory {
+    paths: HashMap<ReadPath, PathRecord>,
+    hedges: Budget,
+    probes: Budget,
+    unpaid_probe_at: Mono,
+}
+
+impl Default for ReadHistory {
+    fn default() -> Self {
+        Self { paths: HashMap::new(), hedges: HEDGES, probes: PROBES, unpaid_probe_at: Mono(0) }
+    }
+}
+
+impl ReadHistory {
+    /// Returns the shorter of the last two latencies, or zero.
+    pub(super) fn latency(&self, now: Mono, path: &ReadPath) -> Duration {
+        let recent = self.paths.get(path).filter(|record| now.since(record.measured_at) < REMEMBERED_FOR);
+        recent.map_or(Duration::ZERO, |record| record.latencies[0].min(record.latencies[1]))
+    }
+
+    /// Returns why a path is slow.
+    pub(super) fn reason(&self, path: &ReadPath) -> LoweredBy {
+        self.paths.get(path).and_then(|record| record.reason).unwrap_or(LoweredBy::Silence)
+    }
+
+    pub(super) fn count_read(&mut self) {
+        self.hedges.count_read();
+        self.probes.count_read();
+    }
+
+    pub(super) fn may_hedge(&self) -> bool {
+        self.hedges.has_room()
+    }
+
+    /// Charges the hedges of a read whose overdue `path` has responded after all. Hedges against a silent replica are
+    /// free, so that the budget cannot run out at the moment of a fault.
+    pub(super) fn charge_hedges(&mut self, path: &ReadPath, sent: Mono, hedges: u32) {
+        if self.paths.get(path).is_none_or(|record| sent >= record.recovered_at) {
+            self.hedges.charge(hedges);
+        }
+    }
+
+    /// Returns whether a read may probe a slow path. If all its levels are slow, the cluster may be overloaded.
+    pub(super) fn take_probe(&mut self, now: Mono, path: &ReadPath, all_are_slow: bool) -> bool {
+        let Some(record) = self.paths.get_mut(path) else {
+            return false;
+        };
+        let waited = now.since(record.probed_at);
+        if waited < PROBE_EVERY && record.responded_at <= record.probed_at {
+            return false;
+        }
+        if !record.is_silent && self.probes.has_room() {
+            self.probes.charge(1);
+        } else if !record.is_silent {
+            if all_are_slow || waited < UNPAID_PROBE_EVERY || now.since(self.unpaid_probe_at) < UNPAID_PROBE_GAP {
+                return false;
+            }
+            self.unpaid_probe_at = now;
+        }
+        record.probed_at = now;
+        true
+    }
+
+    pub(super) fn record_response(&mut self, now: Mono, path: ReadPath, sent: Mono, reason: LoweredBy) {
+        let record = self.record(path);
+        if record.is_silent {
+            // The reads that have waited for the end of the fault say nothing about later ones.
+            *record = PathRecord { measured_at: now, recovered_at: now, ..PathRecord::default() };
+        }
+        record.measure(now, sent, now.since(sent));
+        record.responded_at = now;
+        record.reason = Some(reason);
+    }
+
+    /// Records a read that has missed `target`. Its latency is unknown, so it never shortens the known one.
+    pub(super) fn record_late(&mut self, now: Mono, path: ReadPath, sent: Mono, target: Duration, reason: LoweredBy) {
+        let record = self.record(path);
+        record.measure(now, sent, target.max(record.latencies[0]));
+        record.reason = Some(reason);
+    }
+
+    /// Records a read that got no response. If no other read got one either, the path has a fault.
+    pub(super) fn record_silence(&mut self, path: &ReadPath, sent: Mono) {
+        if let Some(record) = self.paths.get_mut(path).filter(|record| record.responded_at <= sent) {
+            record.is_silent = true;
+        }
+    }
+
+    fn record(&mut self, path: ReadPath) -> &mut PathRecord {
+        if self.paths.len() >= PATHS_MAX {
+            self.paths.clear();
+        }
+        self.paths.entry(path).or_default()
+    }
+}

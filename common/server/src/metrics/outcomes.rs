@@ -1,0 +1,101 @@
+//! The labels `outcome` and `cause` of an error. They separate failures of the cluster from errors of the caller.
+
+use fulcrum_types::{AbortCause, ErrorAction, RequestError};
+
+/// The outcomes of requests that the cluster failed to answer. Invalid requests and conflicts between transactions are
+/// answers.
+pub const FAILED_OUTCOMES: [&str; 4] = ["redirect", "retry", "check_outcome", "operator"];
+
+/// Returns the name of the action that an error requires of the caller.
+#[must_use]
+pub fn action_name(error: &RequestError) -> &'static str {
+    match error.action() {
+        ErrorAction::Redirect => "redirect",
+        ErrorAction::Retry => "retry",
+        ErrorAction::RestartTransaction => "restart_transaction",
+        ErrorAction::FixRequest => "fix_request",
+        ErrorAction::CheckOutcome => "check_outcome",
+        ErrorAction::Operator => "operator",
+    }
+}
+
+/// Returns the `outcome` label of an error. An unavailable group also aborts transactions. Such an abort has the
+/// outcome `retry`, so that it does not count as a conflict.
+pub(super) fn outcome(error: &RequestError) -> &'static str {
+    match error {
+        RequestError::Aborted { .. } if Cause::of(error) != Cause::Aborted => "retry",
+        _ => action_name(error),
+    }
+}
+
+/// Returns the `cause` label of an error. Errors that the caller must fix have the cause `request`.
+#[must_use]
+pub fn cause(error: &RequestError) -> &'static str {
+    Cause::of(error).into()
+}
+
+/// The values of the label `cause`. `docs/runbooks/request-errors.md` explains them.
+#[derive(Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum Cause {
+    NoQuorum,
+    Fenced,
+    Overload,
+    Routing,
+    Deadline,
+    UnknownOutcome,
+    TooStale,
+    HistoryLost,
+    ReceiptViolated,
+    Locked,
+    DiskFull,
+    PausedForBackup,
+    NotPrepared,
+    Aborted,
+    Compacted,
+    Request,
+}
+
+impl Cause {
+    fn of(error: &RequestError) -> Self {
+        match error {
+            RequestError::NotEnoughReplicas { .. }
+            | RequestError::NoMajority { .. }
+            | RequestError::NoQuorum { .. }
+            | RequestError::NoDataLeft => Self::NoQuorum,
+            RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Fenced => Self::Fenced,
+            RequestError::Overloaded | RequestError::Throttled { .. } => Self::Overload,
+            RequestError::WrongGroup { .. }
+            | RequestError::SlotMoving
+            | RequestError::Unreachable { .. }
+            | RequestError::Stopped { .. } => Self::Routing,
+            RequestError::DeadlineExceeded => Self::Deadline,
+            RequestError::Unknown { .. } | RequestError::Unfinished { .. } => Self::UnknownOutcome,
+            RequestError::CannotServe { .. } => Self::TooStale,
+            RequestError::HistoryLost { .. } => Self::HistoryLost,
+            RequestError::ReceiptViolated { .. } => Self::ReceiptViolated,
+            RequestError::Locked { .. } => Self::Locked,
+            RequestError::DiskFull { .. } => Self::DiskFull,
+            RequestError::PausedForBackup => Self::PausedForBackup,
+            RequestError::Aborted { cause: AbortCause::OutOfTime, .. } => Self::Deadline,
+            RequestError::Aborted { cause: AbortCause::NotPrepared { .. } | AbortCause::Abandoned, .. } => {
+                Self::NotPrepared
+            }
+            RequestError::Aborted { .. } => Self::Aborted,
+            RequestError::Compacted { .. } => Self::Compacted,
+            RequestError::IllegalLevel { .. }
+            | RequestError::NotInMode { .. }
+            | RequestError::TooManySiblings
+            | RequestError::NotIncremented { .. }
+            | RequestError::UnknownKeyspace { .. }
+            | RequestError::Invalid { .. }
+            | RequestError::TransactionIdReused { .. }
+            | RequestError::NoTransactions { .. }
+            | RequestError::Unauthenticated
+            | RequestError::Denied { .. }
+            | RequestError::BackupCutExpired { .. }
+            | RequestError::TooManyBackups { .. }
+            | RequestError::OutcomeExpired => Self::Request,
+        }
+    }
+}
