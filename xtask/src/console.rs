@@ -94,7 +94,8 @@ pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
     Ok(code)
 }
 
-fn browser() -> Option<PathBuf> {
+/// Finds Chromium.
+pub(crate) fn browser() -> Option<PathBuf> {
     match std::env::var_os("FULCRUM_CHROMIUM") {
         Some(path) => Some(PathBuf::from(path)).filter(|path| path.is_file()),
         None => BROWSERS.into_iter().find_map(on_path),

@@ -1,26 +1,24 @@
-//! `cargo xtask dashboards check`: evaluates the queries of the Grafana dashboards against a real cluster.
+//! `cargo xtask dashboards check`: checks what the Grafana dashboards show about a real cluster.
 //!
 //! The JSON files in `deploy/helm/fulcrum/dashboards` are their source. The unit tests of this module check them
 //! without a cluster: every metric that a panel, a rule or a runbook names must exist in the code of the services.
 //!
 //! The command starts a cluster and a Prometheus with the committed configuration. It puts load on the cluster, kills a
-//! node ([`scenario`]), and evaluates every query of every panel ([`verdict`]). A query without a number in its result
-//! fails the command. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
+//! node ([`scenario`]), and stops the cluster. The tests in `tests/dashboards` then display the recorded data with
+//! Grafana's library. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
 //!
 //! Prometheus comes from the system. If it is missing, apt-get downloads Debian's package into `target/prometheus`.
-//! Grafana is not started.
 
-mod panel;
 pub(crate) mod prometheus;
 mod runbooks;
 mod scenario;
 #[cfg(test)]
 mod tests;
-mod verdict;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use fulcrum_test_support::process::on_path;
 
@@ -28,13 +26,14 @@ use crate::cluster::{Cluster, UpArgs};
 use crate::debian_fetch::{self, Package, Tools};
 use crate::report::Report;
 use crate::workspace::root;
-use panel::Dashboard;
-use prometheus::{Prometheus, Span};
+use crate::{console, npm, process};
+use prometheus::Prometheus;
 
 const PACKAGE: Package = Package { name: "prometheus", program: "usr/bin/prometheus" };
 const BASE_PORT: u16 = 17_400;
 /// Offset of Prometheus's port from the base port. No process of the cluster uses that port.
 const PROMETHEUS_AT: u16 = 190;
+const GRAFANA_AT: u16 = 191;
 
 #[derive(Args)]
 pub(crate) struct DashboardsArgs {
@@ -44,7 +43,7 @@ pub(crate) struct DashboardsArgs {
 
 #[derive(Subcommand)]
 enum DashboardsCommand {
-    /// Start a cluster and a Prometheus, put load on the cluster, and evaluate every query
+    /// Start a cluster and a Prometheus, put load on the cluster, and check what every panel shows
     Check(CheckArgs),
 }
 
@@ -59,6 +58,9 @@ struct CheckArgs {
     /// Port of the router. The other processes use ports up to 200 above it
     #[arg(long, default_value_t = BASE_PORT, value_parser = clap::value_parser!(u16).range(1024..=60_000), value_name = "PORT")]
     base_port: u16,
+    /// Also open the dashboards in a Grafana server. Needs docker on Linux, and Chromium
+    #[arg(long)]
+    grafana: bool,
 }
 
 /// `cargo xtask dashboards ...`
@@ -70,7 +72,7 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let folder = args.folder.clone().unwrap_or_else(|| root().join("target/observe"));
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let folder = folder.canonicalize()?;
-    let dashboards = Dashboard::load_all(root())?;
+    let mut tests = test_command(args, &folder)?;
     let program = prometheus_program(root())?;
 
     let mut report = Report::new("dashboards check");
@@ -83,17 +85,38 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     report.step("load and node failures", || {
         scenario::run(&mut cluster, &prometheus, &folder.join("load")).map(|()| 0)
     })?;
-    let span = Span::until_now(&prometheus, begun)?;
+    let ended = prometheus.now()?;
     report.step("evaluation of the rules", || prometheus.check_rules())?;
-    report.step("labels", || verdict::labels(&prometheus))?;
-    report.step("variables", || verdict::variables(&prometheus, &dashboards))?;
-    report.step("panels", || verdict::panels(&prometheus, &dashboards, span))?;
-    drop(prometheus);
+
     drop(cluster);
+    scenario::wait_for_scrapes();
+    let recording = serde_json::json!({"prometheus": address, "from": begun, "to": ended, "outage": prometheus.now()?});
+    tests.env("FULCRUM_RECORDING", recording.to_string());
+    report.step("panels", || process::run(&mut tests))?;
     Ok(report.finish())
 }
 
-/// Finds Prometheus on the path, or downloads it. `promtool` is in the same folder.
+/// Installs the packages of `tests/dashboards` into `folder`, and returns the command that runs the tests.
+fn test_command(args: &CheckArgs, folder: &Path) -> Result<Command> {
+    let tests = root().join("tests/dashboards");
+    if let Some(missing) = npm::ensure(&tests, folder)? {
+        bail!("{missing}");
+    }
+
+    let mut command = Command::new("node");
+    command.args(["--test", "--test-reporter=spec"]).arg(tests.join("display.test.js"));
+    command.env("NODE_PATH", folder.join("node_modules"));
+    if args.grafana {
+        crate::image::ensure_docker()?;
+        let browser = console::browser().context("Chromium is missing; install it, or set FULCRUM_CHROMIUM")?;
+        command.arg(tests.join("server.test.js")).env("FULCRUM_CHROMIUM", browser);
+        command.env("FULCRUM_GRAFANA_PORT", (args.base_port + GRAFANA_AT).to_string());
+        command.env("FULCRUM_PICTURES", folder.join("pictures"));
+    }
+    Ok(command)
+}
+
+/// Finds Prometheus on the path, or downloads it.
 pub(crate) fn prometheus_program(root: &Path) -> Result<PathBuf> {
     if let Some(program) = on_path("prometheus").filter(|_| on_path("promtool").is_some()) {
         return Ok(program);

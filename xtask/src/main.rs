@@ -112,6 +112,7 @@ enum Command {
         cargo xtask bench --only day --short           maintenance beside clients, with a plot in target/day\n  \
         cargo xtask bench --only scale --enforce       scale under load, and fail if a requirement is missed\n  \
         cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
+        cargo xtask bench --only levels                the levels of reads with a latency target, across three zones\n  \
         cargo xtask bench --only ycsb --short          the YCSB mixes A to F, with data below and above `memory`\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
@@ -141,7 +142,7 @@ enum Command {
     Console(console::ConsoleArgs),
     /// Check the Grafana dashboards against a real cluster
     #[command(after_help = "Example:\n  \
-        cargo xtask dashboards check   start a cluster, add load, kill a node, and evaluate every query")]
+        cargo xtask dashboards check   start a cluster, add load, kill a node, and check every panel")]
     Dashboards(dashboards::DashboardsArgs),
     /// Check the Helm chart, k8s/ and the alert rules, or write the files that are generated from the chart
     #[command(after_help = deploy::HELP)]

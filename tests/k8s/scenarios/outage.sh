@@ -15,4 +15,4 @@ step "delete the pods"
 kubectl cordon --selector kubernetes.io/hostname >/dev/null
 kubectl delete pod --selector 'app.kubernetes.io/component in (router, shard-node)' --timeout 90s >/dev/null
 eventually 150 alert_fires FulcrumServiceDown
-equal "0 null" "$(panel "Processes up") $(panel "Groups without primary")"
+equal "null null" "$(panel "Processes up") $(panel "Groups without primary")"

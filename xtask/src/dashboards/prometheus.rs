@@ -1,6 +1,5 @@
 //! Runs a Prometheus that scrapes the cluster, and queries it.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::process::Command;
@@ -23,33 +22,12 @@ const INTERVAL: &str = "1s";
 const REPLACED_INTERVALS: [&str; 3] = ["scrape_interval", "scrape_timeout", "evaluation_interval"];
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Number of points in a range query.
-const POINTS: f64 = 60.0;
 const CLUSTER: &str = "check";
 
 pub(crate) struct Prometheus {
     address: String,
     /// The Prometheus process, if this command started it. Dropping the value stops the process.
     _process: Option<Background>,
-}
-
-/// Time range of the queries, in seconds since 1970 by the clock of Prometheus.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Span {
-    from: f64,
-    to: f64,
-}
-
-impl Span {
-    pub(super) fn until_now(prometheus: &Prometheus, from: f64) -> Result<Self> {
-        let to = prometheus.now()?;
-        Ok(Self { from, to })
-    }
-
-    /// The length as a PromQL duration.
-    pub(super) fn length(self) -> String {
-        format!("{:.0}s", (self.to - self.from).max(1.0))
-    }
 }
 
 impl Prometheus {
@@ -104,39 +82,10 @@ impl Prometheus {
         data["result"][0].as_f64().context("Prometheus returned no time")
     }
 
-    /// All values of an expression over the time range.
-    pub(super) fn over(&self, expr: &str, span: Span) -> Result<Vec<f64>> {
-        let step = ((span.to - span.from) / POINTS).max(1.0).to_string();
-        let (from, to) = (span.from.to_string(), span.to.to_string());
-        let data =
-            self.call("/api/v1/query_range", &[("query", expr), ("start", &from), ("end", &to), ("step", &step)])?;
-        Ok(values(&data))
-    }
-
-    /// All values of an expression at the end of the time range.
-    pub(super) fn at_the_end(&self, expr: &str, span: Span) -> Result<Vec<f64>> {
-        let data = self.call("/api/v1/query", &[("query", expr), ("time", &span.to.to_string())])?;
-        Ok(values(&data))
-    }
-
     /// The current sum of a metric over all series. `None` if no series exists.
     pub(crate) fn sum(&self, metric: &str) -> Result<Option<f64>> {
         let data = self.call("/api/v1/query", &[("query", &format!("sum({metric})"))])?;
-        Ok(values(&data).first().copied())
-    }
-
-    /// Metric labels that Prometheus renamed, because the scrape target has a label with the same name.
-    pub(super) fn renamed_labels(&self) -> Result<Vec<String>> {
-        let data = self.call("/api/v1/labels", &[])?;
-        let labels = data.as_array().into_iter().flatten().filter_map(Value::as_str);
-        Ok(labels.filter(|label| label.starts_with("exported_")).map(str::to_owned).collect())
-    }
-
-    /// The values of a label in the series that match a selector.
-    pub(super) fn values(&self, label: &str, series: &str) -> Result<BTreeSet<String>> {
-        let data = self.call(&format!("/api/v1/label/{label}/values"), &[("match[]", series)])?;
-        let values = data.as_array().into_iter().flatten().filter_map(Value::as_str);
-        Ok(values.map(str::to_owned).collect())
+        Ok(data["result"][0]["value"][1].as_str().and_then(|value| value.parse().ok()))
     }
 
     /// Fails if a rule could not be evaluated, or if there are no rules.
@@ -201,17 +150,6 @@ fn with_query(path: &str, query: &[(&str, &str)]) -> String {
     format!("{path}?{}", query.iter().map(pair).collect::<Vec<_>>().join("&"))
 }
 
-/// Returns all values in the result of a query. A range query has many points for each series, an instant query has
-/// one.
-fn values(data: &Value) -> Vec<f64> {
-    let series = data["result"].as_array().into_iter().flatten();
-    let points = series.flat_map(|series| match &series["values"] {
-        Value::Array(points) => points.iter().collect(),
-        _ => vec![&series["value"]],
-    });
-    points.filter_map(|point| point[1].as_str()?.parse().ok()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -222,16 +160,6 @@ mod tests {
             with_query("/api", &[("query", "a{b=\"c\"} + 1"), ("time", "1.5")]),
             "/api?query=a%7Bb%3D%22c%22%7D%20%2B%201&time=1.5"
         );
-    }
-
-    #[test]
-    fn reads_the_results_of_instant_and_range_queries() {
-        let instant =
-            json!({"result": [{"metric": {"a": "b"}, "value": [1.5, "3"]}, {"metric": {}, "value": [1.5, "NaN"]}]});
-        assert!(matches!(values(&instant)[..], [3.0, other] if other.is_nan()));
-        let range = json!({"result": [{"metric": {}, "values": [[1, "2"], [2, "+Inf"]]}]});
-        assert_eq!(values(&range), [2.0, f64::INFINITY]);
-        assert!(values(&json!({})).is_empty());
     }
 
     #[test]

@@ -65,8 +65,13 @@ pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -
         println!("no acknowledged write was lost");
     }
     clients.wait()?;
-    pause(FINAL_SCRAPES);
+    wait_for_scrapes();
     Ok(())
+}
+
+/// Waits until Prometheus has seen the current state of the cluster.
+pub(super) fn wait_for_scrapes() {
+    pause(FINAL_SCRAPES);
 }
 
 impl Clients<'_> {

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::panel::{ALL, Dashboard, FOLDER};
 use crate::workspace::root;
 
+const FOLDER: &str = "deploy/helm/fulcrum/dashboards";
+/// The value of a variable that selects all series, including those that lack its label.
+const ALL: &str = ".*";
 const RECORDING: &str = "deploy/prometheus/rules/recording.yml";
 const ALERTS: &str = "deploy/prometheus/rules/alerts.yml";
 const RUNBOOKS: &str = "docs/runbooks";
 /// Lists every metric that a service registers. A test keeps it current.
 const REFERENCE: &str = "docs/reference/metrics.md";
+/// The units of Grafana's grid, of 38 pixels each, that fit below its header in a window of 900 pixels.
+const SCREEN_HEIGHT: u64 = 20;
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -60,7 +64,7 @@ fn dashboards_are_complete_and_work_with_any_data_source() {
         let json: Value = serde_json::from_str(&read(&path)).unwrap();
         let uid = json["uid"].as_str().unwrap();
         assert_eq!(path, format!("{FOLDER}/{uid}.json"), "the file is named after the uid");
-        let panels = json["panels"].as_array().unwrap();
+        let panels = panels_of(&json);
         let ids: BTreeSet<u64> = panels.iter().map(|panel| panel["id"].as_u64().unwrap()).collect();
         assert_eq!(ids.len(), panels.len(), "{path}: two panels have the same id");
         for panel in panels.iter().filter(|panel| panel["type"] != "row") {
@@ -73,6 +77,26 @@ fn dashboards_are_complete_and_work_with_any_data_source() {
         }
         check_data_sources(&path, &json);
     }
+}
+
+/// The panels and rows of a dashboard, including the panels of collapsed rows.
+fn panels_of(parent: &Value) -> Vec<&Value> {
+    let children = parent["panels"].as_array().into_iter().flatten();
+    children.flat_map(|child| std::iter::once(child).chain(panels_of(child))).collect()
+}
+
+#[test]
+fn the_dashboards_have_at_most_60_panels_and_open_on_one_screen() {
+    let mut count = 0;
+    for path in files(FOLDER) {
+        let json: Value = serde_json::from_str(&read(&path)).unwrap();
+        count += panels_of(&json).len();
+        for panel in json["panels"].as_array().unwrap().iter().filter(|panel| panel["collapsed"] != true) {
+            let bottom = panel["gridPos"]["y"].as_u64().unwrap() + panel["gridPos"]["h"].as_u64().unwrap();
+            assert!(bottom <= SCREEN_HEIGHT, "{path}: move {} into a collapsed row", panel["title"]);
+        }
+    }
+    assert!(count <= 60, "{count} panels and rows");
 }
 
 fn check_data_sources(path: &str, json: &Value) {
@@ -88,14 +112,16 @@ fn check_data_sources(path: &str, json: &Value) {
 
 #[test]
 fn every_variable_in_a_query_is_defined() {
-    for dashboard in Dashboard::load_all(root()).unwrap() {
-        let mut known: BTreeSet<&str> = dashboard.variables().map(|(name, _)| name).collect();
+    for path in files(FOLDER) {
+        let json: Value = serde_json::from_str(&read(&path)).unwrap();
+        let variables = json["templating"]["list"].as_array().unwrap();
+        let mut known: BTreeSet<&str> = variables.iter().map(|variable| variable["name"].as_str().unwrap()).collect();
         known.extend(["__rate_interval", "__range"]);
-        for query in dashboard.panels().flat_map(|panel| &panel.queries) {
-            for used in query.expr.split('$').skip(1) {
+        for query in panels_of(&json).iter().filter_map(|panel| panel["targets"].as_array()).flatten() {
+            for used in query["expr"].as_str().unwrap().split('$').skip(1) {
                 let end = used.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
                 let name = &used[..end.unwrap_or(used.len())];
-                assert!(known.contains(name), "{}: ${name} in {}", dashboard.title, query.expr);
+                assert!(known.contains(name), "{path}: ${name} in {query}");
             }
         }
     }
@@ -112,10 +138,9 @@ fn every_alert_has_a_runbook_and_tests() {
         let page = page.unwrap_or_else(|| panic!("{name} has no runbook"));
         assert!(read(page).lines().next().unwrap().contains(name), "{page} is not about {name}");
         assert!(list.contains(name), "{RUNBOOKS}/README.md does not list {name}");
-        // Each alert needs one test case in which it fires and one in which it does not. The single case of
-        // `FulcrumRequestErrors` covers both.
+        // Each alert needs one test case in which it fires and one in which it does not.
         let cases = tests.matches(&format!("alertname: {name}")).count();
-        assert!(cases >= 2 || name == "FulcrumRequestErrors", "{name} has {cases} tests");
+        assert!(cases >= 2, "{name} has {cases} tests");
         pages.insert(page);
     }
     assert_eq!(files(RUNBOOKS).len(), pages.len() + 1, "a runbook belongs to no alert");

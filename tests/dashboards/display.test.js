@@ -1,0 +1,162 @@
+// Checks what the dashboards show about a real cluster: under load, with failovers, and when it is down.
+
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { interpolate, query, stat, table, units } = require("./display.js");
+const { dashboards, panelsOf, prometheus, recording } = require("./recording.js");
+
+const panels = dashboards.flatMap(panelsOf);
+const stats = panels.filter((panel) => panel.type === "stat");
+const titled = (title) => panels.find((panel) => panel.title === title) ?? assert.fail(`no panel "${title}"`);
+const hasNumber = (series) => series.some((one) => one.values.some(Number.isFinite));
+
+/** A copy of a panel whose queries all return `value`. */
+function withValue(title, value) {
+  const panel = titled(title);
+  return { ...panel, targets: panel.targets.map((target) => ({ ...target, expr: `vector(${value})` })) };
+}
+
+/** The names of the queries whose series satisfy `predicate`. */
+async function queriesWith(range, predicate) {
+  const found = [];
+  for (const panel of panels) {
+    for (const target of panel.targets) {
+      if (predicate(await query(target, range), target)) found.push(`${panel.title}: ${target.legendFormat}`);
+    }
+  }
+  return found;
+}
+
+test("every query returns a number, and the labels of its legend", async () => {
+  assert.deepEqual(await queriesWith(recording, (series) => !hasNumber(series)), []);
+
+  const lacksLabel = ({ labels }, legend) =>
+    Object.keys(labels).length > 0 && [...legend.matchAll(/{{(\w+)}}/g)].some(([, name]) => !(name in labels));
+  const isUnnamed = (series, target) => series.some((one) => lacksLabel(one, target.legendFormat));
+  assert.deepEqual(await queriesWith(recording, isUnnamed), []);
+});
+
+test("every variable offers a value", async () => {
+  for (const { definition } of dashboards.flatMap((one) => one.templating.list).filter((one) => one.definition)) {
+    const [, series, label] = definition.match(/^label_values\((.*), (\w+)\)$/);
+    const values = await prometheus(`label/${label}/values`, { "match[]": interpolate(series, recording) });
+    assert.notDeepEqual(values, [], definition);
+  }
+});
+
+test("no metric sets a label of its scrape target", async () => {
+  const renamed = (await prometheus("labels")).filter((label) => label.startsWith("exported_"));
+  assert.deepEqual(renamed, []);
+});
+
+test("Grafana knows every unit, and no stat panel has the default thresholds", () => {
+  for (const { title, type, fieldConfig } of panels) {
+    const overrides = fieldConfig.overrides.flatMap((one) => one.properties).filter(({ id }) => id === "unit");
+    const used = type === "table" ? overrides.map(({ value }) => value) : [fieldConfig.defaults.unit];
+    used.forEach((unit) => assert.ok(units.includes(unit), `${title}: ${unit}`));
+  }
+  stats.forEach((panel) => assert.ok(panel.fieldConfig.defaults.thresholds, panel.title));
+});
+
+test("a stat panel is green only for good values", async () => {
+  const cases = [
+    ["Acknowledged writes lost", 5, "5 (red)"],
+    ["Acknowledged writes lost", 0, "0 (green)"],
+    ["Available", 1, "100.000% (green)"],
+    ["Available", 0.9996, "99.960% (orange)"],
+    ["Available", 0, "0.000% (red)"],
+    ["Within the latency goal", 0.98, "98.000% (orange)"],
+    ["Longest pause", 0.02, "20 ms (green)"],
+    ["Longest pause", 6, "6 s (red)"],
+    ["Lowered reads", 0.00001, "0.001% (orange)"],
+    ["Processes up", 100, "100"],
+    ["Processes down", 1, "1 (red)"],
+    ["Groups", 100, "100"],
+    ["Groups without primary", 1, "1 (red)"],
+    ["Groups without quorum", 1, "1 (red)"],
+    ["Under-replicated groups", 1, "1 (orange)"],
+    ["Invalid results", 1, "1 (red)"],
+  ];
+  for (const [title, value, expected] of cases) {
+    assert.deepEqual([title, await stat(withValue(title, value), recording)], [title, expected]);
+  }
+  assert.deepEqual(new Set(cases.map(([title]) => title)), new Set(stats.map(({ title }) => title)));
+});
+
+test("the table is green only for good values", async () => {
+  for (const [column, value, expected] of [
+    ["available", 0.9996, "99.960% (orange)"],
+    ["available", NaN, "–"],
+    ["within goal", 0.5, "50.000% (red)"],
+    ["requests", 100, "100 req/s"],
+    ["p99", 0.002, "2 ms"],
+    ["longest pause", 2, "2 s (orange)"],
+    ["staleness p99", 10, "no bound (orange)"],
+    ["lost writes", 5, "5 (red)"],
+    ["lost writes", -1, "unknown (orange)"],
+  ]) {
+    const [row] = await table(withValue("Modes and levels", value), recording);
+    assert.deepEqual([column, row[column]], [column, expected]);
+  }
+});
+
+test("the table shows the trade-off of each mode and level, including transactions", async () => {
+  const rows = await table(titled("Modes and levels"), recording);
+  console.table(rows);
+  const byName = Object.fromEntries(rows.map((row) => [`${row.mode} ${row.level}`, row]));
+  assert.equal(Object.keys(byName).length, rows.length, "the queries were not merged");
+  for (const name of ["raft transaction", "sync write", "sync linearizable", "async eventual", "leaderless write"]) {
+    for (const column of ["requests", "p50", "p99", "within goal", "available", "longest pause"]) {
+      assert.match(byName[name]?.[column] ?? "", /^(over )?[\d.]+K? ?(req\/s|[mµ]?s|%)/, `${name}: ${column}`);
+    }
+  }
+
+  assert.equal(byName["sync linearizable"]["staleness p99"], "0 s");
+  assert.match(byName["sync bounded"]["staleness p99"], /^[\d.]+ [mµ]?s$/);
+  assert.equal(byName["sync linearizable"]["lowered reads"], "0.000% (green)");
+  assert.match(byName["async linearizable"]["lowered reads"], /orange/);
+  assert.equal(byName["sync write"]["staleness p99"], "–");
+  assert.equal(byName["sync write"]["lost writes"], "0 (green)");
+});
+
+test("the first screen shows the lost writes and failed requests that the router counted", async () => {
+  const total = async (series) =>
+    (await query({ expr: `sum(${series})`, instant: true }, recording))[0]?.values[0] ?? 0;
+  const lost = await total("fulcrum_router_lost_writes");
+  const expected = `${lost.toLocaleString()} (${lost > 0 ? "red" : "green"})`;
+  const rows = await table(titled("Modes and levels"), recording);
+  assert.equal(await stat(titled("Acknowledged writes lost"), recording), expected);
+  assert.equal(rows.find((row) => row.mode === "async" && row.level === "write")["lost writes"], expected);
+
+  assert.ok((await total('fulcrum_router_requests_total{outcome=~"retry|check_outcome"}')) > 0, "no request failed");
+  assert.match(await stat(titled("Available"), recording), /^\d\d\.\d+%/);
+});
+
+test("lost writes are not 0 while an old primary has not reported", async () => {
+  const [unreported] = await query({ expr: "sum(fulcrum_router_unknown_losses) > 0" }, recording);
+  const range = { from: recording.from, to: unreported.times[0] / 1000 };
+  const rows = await table(titled("Modes and levels"), range);
+  assert.match(await stat(titled("Acknowledged writes lost"), range), /unknown|red/);
+  assert.match(rows.find((row) => row.mode === "async" && row.level === "write")["lost writes"], /unknown|red/);
+});
+
+test("every dashboard marks the first failover", async () => {
+  for (const { title, annotations } of dashboards) {
+    const annotation = annotations?.list.find((one) => one.name === "Failovers" && one.enable);
+    const marks = await query(annotation ?? assert.fail(`${title} has no annotation`), recording);
+    const [counted] = await query({ expr: "sum(fulcrum_shard_node_failovers_total) > 0" }, recording);
+    assert.equal(Math.min(...marks.flatMap((one) => one.times)), counted.times[0], title);
+  }
+});
+
+test("no stat panel keeps its last value when the cluster is down", async () => {
+  for (const panel of stats) {
+    const shown = await stat(panel, { from: recording.from, to: recording.outage });
+    assert.match(`${panel.title}: ${shown}`, /: unknown \(orange\)$|^Processes (up|down): \d+ \(red\)$/);
+  }
+});
+
+test("missing data is not a number", async () => {
+  const beforeTheStart = { from: recording.from - 3660, to: recording.from - 3600 };
+  assert.deepEqual(await queriesWith(beforeTheStart, hasNumber), []);
+});
