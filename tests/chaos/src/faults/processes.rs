@@ -50,13 +50,14 @@ impl FaultInjector<'_> {
         nodes.retain(|other| matches!(other, Member::Node(_)));
         let others: Vec<Member> = nodes.iter().copied().filter(|node| *node != member).collect();
         let (hub, rest) = others.split_first().context("the cluster has only one node")?;
-        let of_hub = around(&nodes, &[*hub]);
         injected.links = [among(rest), around(&nodes, &[member])].concat();
-        self.partition_unseen(&of_hub).await?;
+        // The survivors are separated before the kill. Otherwise they could elect a primary before the links are blocked.
+        let before_kill = [among(rest), around(&nodes, &[*hub])].concat();
+        self.partition_unseen(&before_kill).await?;
         tokio::time::sleep(HUB_LAGS).await;
         injected.at = now();
         self.kill(member).await?;
-        let blocked: Vec<_> = injected.links.iter().copied().filter(|link| !of_hub.contains(link)).collect();
+        let blocked: Vec<_> = injected.links.iter().copied().filter(|link| !before_kill.contains(link)).collect();
         self.partition_unseen(&blocked).await?;
         self.mend_unseen(&around(&others, &[*hub])).await?;
         self.see_partition(&injected.links).await
