@@ -33,10 +33,12 @@ def text(row: fulcrum.Row | None) -> str | None:
 
 
 def options_of(step: Step) -> dict[str, Any]:
-    names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by")
+    names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
     options = {name: step[name] for name in names if name in step}
     if "ttl_ms" in step:
         options["ttl"] = step["ttl_ms"] / 1000
+    if "within_ms" in step:
+        options["within"] = step["within_ms"] / 1000
     if must := step.get("if"):
         options |= {f"if_{must}": True} if isinstance(must, str) else {"if_version": must}
     if level := step.get("level"):
@@ -124,7 +126,7 @@ class Scenario:
             case "get" if result:
                 asked = result.receipt.message.asked.bounded_ms or result.receipt.asked
                 found = {"value": text(result), "version": result.version, "expires": bool(result.expires_at_ms)}
-                return {**found, "mode": result.receipt.mode, "asked": asked}
+                return {**found, "mode": result.receipt.mode, "asked": asked, "lowered": result.receipt.lowered}
             case "get":
                 return {"value": None}
             case "put" | "delete":

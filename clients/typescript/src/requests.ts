@@ -12,8 +12,10 @@ import { type Bytes, hasCode, type Level, toBytes, v1 } from './wire.js';
 export interface ReadOptions extends CallOptions {
   /** Default: the level of the keyspace. */
   level?: Level;
-  /** Weaker levels that are acceptable if `level` is not available, best first. The receipt names the achieved one. */
+  /** Weaker levels for when `level` cannot arrive in time, best first. The receipt names the achieved one. */
   accept?: Level[];
+  /** With `accept`: the read gets the strongest level that can arrive in this time. Default: the timeout. */
+  withinMs?: number;
 }
 
 export type Write = v1.IWrite & { key: Uint8Array };
@@ -42,11 +44,13 @@ export class Requests {
   }
 
   /** Only `session` reads carry the session token, because other levels do not need it. */
-  readOptions({ level, accept }: ReadOptions): v1.IReadOptions | undefined {
+  readOptions({ level, accept, withinMs }: ReadOptions): v1.IReadOptions | undefined {
     const inSession = (level ? level === 'session' : this.session.isDefaultLevel) || accept?.includes('session');
     if (!level && !accept && !inSession) return undefined;
     const session = inSession ? this.session.token() : undefined;
-    return { consistency: level && wire.levelToWire(level), acceptable: accept?.map(wire.levelToWire), session };
+    const acceptable = accept?.map(wire.levelToWire);
+    const withinUs = withinMs === undefined ? undefined : Math.max(1, wire.toUnsigned(Math.round(withinMs * 1000)));
+    return { consistency: level && wire.levelToWire(level), acceptable, withinUs, session };
   }
 
   async get(key: Bytes, deadline: Deadline, options: ReadOptions) {

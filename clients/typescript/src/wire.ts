@@ -21,6 +21,7 @@ export type Condition = 'absent' | 'exists' | { version: bigint } | { value: Byt
 /** The names of enum values, by their numbers. */
 const MODES = ['unspecified', 'sync', 'async', 'raft', 'paxos', 'leaderless'] as const;
 const ROLES = ['unspecified', 'primary', 'backup', 'learner', 'peer'] as const;
+const LOWERED_BY = [undefined, 'distance', 'lag', 'silence'] as const;
 const BASES = ['unspecified', 'lease', 'confirming_round', 'heartbeat_ack', 'quorum', 'repair'] as const;
 
 export type Mode = (typeof MODES)[number];
@@ -65,6 +66,7 @@ export function receiptOf(receipt: v1.Receipt) {
     mode: MODES[receipt.mode] ?? 'unspecified',
     asked: levelOf(receipt.asked),
     achieved: levelOf(receipt.achieved),
+    lowered: LOWERED_BY[receipt.lowered],
     stalenessUs: receipt.stalenessUs === null ? undefined : numberOf(receipt.stalenessUs),
     basis: BASES[receipt.basis],
     group: numberOf(receipt.group),

@@ -30,7 +30,7 @@ function eventText(event: WatchEvent): string {
 function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }: Json) {
   return {
     ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only },
-    ...{ ttlMs: step.ttl_ms, atLeast: step.at_least },
+    ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
   };
@@ -108,9 +108,10 @@ class Scenario {
       get: async () => {
         const entry = await keyspace.get(key, options);
         if (!entry) return { value: null };
-        const { mode, asked } = entry.receipt;
+        const { mode, asked, lowered = null } = entry.receipt;
         const level = typeof asked === 'object' ? asked.boundedMs : asked;
-        return { value: text(entry), version: entry.version, expires: entry.expiresAtMs > 0, mode, asked: level };
+        const expires = entry.expiresAtMs > 0;
+        return { value: text(entry), version: entry.version, expires, mode, asked: level, lowered };
       },
       scan: async () => {
         const rows = [];

@@ -45,6 +45,7 @@ class Access:
         return kv.ReadOptions(
             consistency=None if level is None else wire.consistency(level),
             acceptable=map(wire.consistency, accept),
+            within_us=wire.within_us(options.get("within")),
             session=self.session.token() if in_session else None,
         )
 

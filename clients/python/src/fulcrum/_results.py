@@ -21,6 +21,8 @@ class Receipt:
     """The requested level: `linearizable`, `bounded:500ms`, `session` or `eventual`."""
     achieved: str | None
     """The level of the response. It differs from `asked` only if the read accepted a weaker level."""
+    lowered: str | None
+    """Why the read got a weaker level: `distance`, `silence` or `lag`."""
     staleness: float | None
     """Upper bound of the staleness of a read in seconds, or `None` if the replica could not prove one."""
     basis: str | None
@@ -45,6 +47,7 @@ def receipt_of(message: pb.Receipt) -> Receipt:
         mode=pb.Mode.Name(message.mode).removeprefix("MODE_").lower(),
         asked=name(message.asked),
         achieved=name(message.achieved),
+        lowered=pb.LoweredBy.Name(message.lowered).removeprefix("LOWERED_BY_").lower() if message.lowered else None,
         staleness=message.staleness_us / 1e6 if message.HasField("staleness_us") else None,
         basis=pb.StalenessBasis.Name(message.basis).removeprefix("STALENESS_BASIS_").lower() if message.basis else None,
         replica=message.replica,

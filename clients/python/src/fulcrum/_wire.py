@@ -56,7 +56,9 @@ class ReadOptions(TypedDict, total=False):
     max_stale: float
     """Selects the level `bounded`: the value is at most this many seconds stale."""
     accept: Sequence[Level | float]
-    """Weaker levels or staleness bounds for when the level is unavailable, best first."""
+    """Weaker levels or staleness bounds for when the level cannot arrive in time, best first."""
+    within: float
+    """With `accept`: the read gets the strongest level that can arrive in this many seconds. Default: `timeout`."""
     timeout: float
     """Seconds for the call with all its retries, or for each page of a scan."""
 
@@ -129,6 +131,14 @@ def condition(options: Condition) -> pb.Condition | None:
     if len(conditions) > 1:
         raise InvalidError("a write has at most one condition; it was not sent; use a transaction")
     return conditions[0] if conditions else None
+
+
+def within_us(seconds: float | None) -> int:
+    if seconds is None:
+        return 0
+    if not 0 < seconds < 1e9:
+        raise InvalidError(f"`within` is {seconds}; the read was not sent; pass a positive number of seconds")
+    return max(1, round(seconds * 1e6))
 
 
 def consistency(level: Level | float) -> pb.Consistency:

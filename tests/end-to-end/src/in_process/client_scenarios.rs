@@ -190,7 +190,13 @@ impl Runner<'_> {
 }
 
 async fn get(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
-    let get = keyspace.get(text(step, "key"));
+    let mut get = keyspace.get(text(step, "key"));
+    for level in step["accept"].as_array().into_iter().flatten() {
+        get = get.or_at(level.as_str().unwrap().parse().unwrap());
+    }
+    if let Some(target) = step["within_ms"].as_u64() {
+        get = get.latency_target(Duration::from_millis(target));
+    }
     let got = match &step["level"] {
         Value::Null => get,
         Value::String(name) => get.at(name.parse().unwrap()),
@@ -203,7 +209,10 @@ async fn get(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
         level => json!(level.name()),
     };
     let (value, expires, mode) = (utf8(&found.value), found.expires_at_ms > 0, got.receipt.mode.to_string());
-    Ok(json!({"value": value, "version": found.version.0, "expires": expires, "mode": mode, "asked": asked}))
+    Ok(json!({
+        "value": value, "version": found.version.0, "expires": expires,
+        "mode": mode, "asked": asked, "lowered": got.receipt.lowered,
+    }))
 }
 
 async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
