@@ -12,6 +12,7 @@ mod mode_changes;
 mod move_crashes;
 mod moves;
 mod quiescence;
+mod read_levels;
 mod seeds;
 mod stories;
 mod story;
