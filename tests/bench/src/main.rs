@@ -11,7 +11,7 @@
 //!
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
-//! The scenarios [`cluster::floors`] and [`cluster::failover`] measure latencies and pauses across zones.
+//! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
 //!
 //! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB.
 //!
@@ -98,6 +98,8 @@ enum Scenario {
     Day,
     /// Compares latencies across three zones with the round trips that each request needs
     Floors,
+    /// Measures which level reads with a target of 20 ms get across three zones, also with a lost zone
+    Levels,
     /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
     Failover,
     /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
@@ -133,6 +135,7 @@ fn main() -> Result<ExitCode> {
             verdict.rows
         }
         Scenario::Leaderless => leaderless::run(plan, cluster)?,
+        Scenario::Levels => cluster::levels::run(cluster)?,
         Scenario::Repair => repair::run(plan, cluster)?,
         Scenario::Day => {
             let verdict = day::run(plan, cluster, &options.day)?;
@@ -149,7 +152,7 @@ fn main() -> Result<ExitCode> {
     } else {
         print!("{}", report::table(&rows));
     }
-    let is_enforced = options.enforce || matches!(options.only, Scenario::Floors | Scenario::Cost);
+    let is_enforced = options.enforce || matches!(options.only, Scenario::Floors | Scenario::Levels | Scenario::Cost);
     let missed = is_enforced && rows.iter().any(|row| row.passes() == Some(false));
     Ok(ExitCode::from(u8::from(missed || !is_correct)))
 }
