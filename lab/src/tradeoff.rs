@@ -18,7 +18,7 @@ use crate::local_cluster::{Topology, Zone, ZoneFault};
 use crate::workload::{Sample, Workload, levels};
 use figures::acknowledged;
 use fulcrum_client::Client;
-use fulcrum_types::{GroupId, Mode, NodeId};
+use fulcrum_types::Mode;
 use futures::future::{join_all, try_join_all};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -90,13 +90,7 @@ struct Measurement<'a> {
 impl Measurement<'_> {
     /// Moves all primaries to zone a, and starts the workloads.
     async fn prepare(&self) -> Result<(), LabError> {
-        let mut moves = Vec::new();
-        for group in self.lab.settle().await?.groups.iter().filter(|group| !group.is_leaderless()) {
-            let near = group.in_sync.iter().copied().map(NodeId).find(|node| Zone::of(*node) == Zone::A);
-            let near = near.ok_or_else(|| LabError(format!("g{} has no replica in zone a", group.id)))?;
-            moves.push(self.lab.move_primary(GroupId(group.id), near));
-        }
-        try_join_all(moves).await?;
+        self.lab.move_primaries_to(Zone::A).await?;
         for load in &self.loads {
             load.set_clients(CLIENTS);
             sleep(STAGGER).await;
@@ -129,8 +123,10 @@ impl Measurement<'_> {
         for &level in levels(mode) {
             stale.push((level, probes::misses_a_write(&self.near, &self.far, keyspace, level).await?));
         }
+        let near = probes::level_within_target(&self.near, keyspace, mode).await?;
+        let far = probes::level_within_target(&self.far, keyspace, mode).await?;
         sleep_until(began + duration).await;
-        Ok(ModeFigures::of(mode, &self.samples(mode, began), &stale, transactions))
+        Ok(ModeFigures::of(mode, &self.samples(mode, began), &stale, transactions, [near, far]))
     }
 
     /// Causes a fault and heals it. Returns its effects on each mode.
@@ -216,6 +212,7 @@ mod tests {
             "leaderless [true, true, true] false Continue Continue false true Continue",
         ];
         let write_floors = [(80.0, 160.0), (0.0, 80.0), (30.0, 110.0), (30.0, 110.0), (0.0, 0.0)];
+        let lowers_far_reads = |one: &ModeFigures| one.levels_within_target == ["linearizable", "bounded"];
         let until = Instant::now() + Duration::from_secs(120);
         let matrix = loop {
             let lab = start_lab(3).await.unwrap();
@@ -223,7 +220,9 @@ mod tests {
             lab.stop().await;
             assert!(!measured.as_ref().is_ok_and(Matrix::breaks_a_guarantee), "{measured:?}");
             match measured {
-                Ok(matrix) if effects(&matrix) == expected => break matrix,
+                Ok(matrix) if effects(&matrix) == expected && matrix.modes.iter().any(lowers_far_reads) => {
+                    break matrix;
+                }
                 other => assert!(Instant::now() < until, "{:#?}", other.as_ref().map(effects)),
             }
         };

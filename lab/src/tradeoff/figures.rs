@@ -36,6 +36,8 @@ pub struct ModeFigures {
     pub write: Latency,
     /// One element for each level that the mode offers.
     pub reads: Vec<ReadFigures>,
+    /// The level that the near and the far client get if they accept all levels, with a latency target of 20 ms.
+    pub levels_within_target: [&'static str; 2],
     /// Median number of replicas that had a write when it was acknowledged.
     pub copies: Option<usize>,
     /// Whether the mode committed a transaction.
@@ -107,7 +109,13 @@ impl Writes {
 
 impl ModeFigures {
     /// Evaluates the requests of the near and of the far client. `stale` says for each level whether it missed a write.
-    pub(super) fn of(mode: Mode, [near, far]: &[Vec<Sample>; 2], stale: &[(Level, bool)], transactions: bool) -> Self {
+    pub(super) fn of(
+        mode: Mode,
+        [near, far]: &[Vec<Sample>; 2],
+        stale: &[(Level, bool)],
+        transactions: bool,
+        within_target: [Level; 2],
+    ) -> Self {
         let latency = |level| Latency { near_ms: median_ms(near, level), far_ms: median_ms(far, level) };
         let reads = stale.iter().map(|&(level, stale)| ReadFigures {
             level: level.name(),
@@ -118,6 +126,7 @@ impl ModeFigures {
             mode,
             write: latency(None),
             reads: reads.collect(),
+            levels_within_target: within_target.map(Level::name),
             copies: median(acknowledged(near).map(|(.., receipt)| receipt.acknowledged_by.len())),
             transactions,
             partition: FaultFigures::default(),

@@ -1,10 +1,14 @@
 //! Single requests that provoke what a mode gives up.
 
 use crate::lab::KEYSPACES;
-use crate::workload::{DEADLINE, latest};
+use crate::workload::{DEADLINE, latest, levels};
 use fulcrum_client::{Client, Error, Session};
 use fulcrum_types::{ErrorAction, Level, Mode};
 use futures::future::join_all;
+use std::time::Duration;
+
+const LATENCY_TARGET: Duration = Duration::from_millis(20);
+const READS_WITH_TARGET: usize = 9;
 
 /// Number of attempts to provoke a stale read. An attempt fails if the machine stalls for 40 ms.
 const ATTEMPTS: u32 = 4;
@@ -41,4 +45,19 @@ pub(super) async fn write_in_all_modes(client: &Client, key: &str, value: &str) 
 pub(super) async fn has_siblings(client: &Client, keyspace: &str, mode: Mode, key: &str) -> Result<bool, Error> {
     let keyspace = latest(client.keyspace(keyspace), mode);
     Ok(keyspace.get(key).siblings().send().await?.values.len() > 1)
+}
+
+/// Returns the most frequent level of reads that accept all levels of the mode and have a latency target.
+pub(super) async fn level_within_target(client: &Client, keyspace: &str, mode: Mode) -> Result<Level, Error> {
+    let keyspace = client.keyspace(keyspace);
+    let offered = levels(mode);
+    let mut achieved = Vec::new();
+    for _ in 0..READS_WITH_TARGET {
+        let get = keyspace.get("item/target").at(offered[0]).latency_target(LATENCY_TARGET);
+        let get = offered[1..].iter().fold(get, |get, level| get.or_at(*level));
+        achieved.push(get.await?.receipt.achieved);
+        tokio::time::sleep(LATENCY_TARGET).await;
+    }
+    let count = |level: &Level| achieved.iter().filter(|got| *got == level).count();
+    Ok(offered.iter().copied().max_by_key(count).unwrap_or(offered[0]))
 }

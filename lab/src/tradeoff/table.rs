@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 /// The columns, from the strongest mode to the weakest.
 const MODES: [Mode; 5] = [Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Async, Mode::Leaderless];
 const LEVELS: [&str; 4] = ["linearizable", "bounded", "session", "eventual"];
+const SHORT_LEVELS: [&str; 4] = ["lin", "bnd", "ses", "evt"];
 const NOTES: [&str; 3] = [
-    "if weak: only reads below linearizable can miss the other client's write.",
+    "if weak: only reads below linearizable (lin) can miss the other client's write.",
     "failover: writes pause until another replica is the primary.",
-    "bounded is 500 ms, and 10 s in leaderless, whose quorums are 1 here.",
+    "bounded (bnd) is 500 ms, and 10 s in leaderless, whose quorums are 1 here.",
 ];
 /// Above this median of a read within one zone, the table warns that the machine was busy.
 const BUSY_ABOVE_MS: f64 = 10.0;
@@ -49,6 +50,11 @@ impl Cell {
         Self { text: format!("{near} | {far:>3}"), is_cost: false, latency }
     }
 
+    fn levels(names: [&str; 2]) -> Self {
+        let short = |name| LEVELS.iter().position(|level| *level == name).map_or(name, |place| SHORT_LEVELS[place]);
+        Self::word(&names.map(short).join(" | "), false)
+    }
+
     fn seen(was_seen: bool) -> Self {
         Self::word(if was_seen { "yes" } else { "no" }, was_seen)
     }
@@ -82,6 +88,7 @@ impl Matrix {
             };
             self.row(&format!("{level} read"), cell)
         }));
+        latencies.push(self.row("best level in 20 ms", |one| Cell::levels(one.levels_within_target)));
         let guarantees = vec![
             self.row("disks waited for", |one| Cell::word(&one.copies.unwrap_or(0).to_string(), false)),
             self.row("stale reads", Cell::stale_reads),
