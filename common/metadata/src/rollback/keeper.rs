@@ -1,8 +1,9 @@
 //! Writes a shard-node's copy of the metadata to its disk, and increments the node's witness counter in the store.
 
-use super::super::{Metadata, MetadataError, Op, Revision, TxnOutcome};
+use super::super::{Compare, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::guard::GuardState;
-use super::{count, file};
+use super::saved::mark_revision;
+use super::{count, file, revision_of};
 use fulcrum_api::entropy::random_u64;
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,19 +100,27 @@ fn random_delay(shared: &GuardState) -> Duration {
 
 /// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every
 /// change that this node has seen.
-async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
+///
+/// The write is a compare-and-swap. A write that has timed out can still arrive after later ones, for example when a
+/// partition heals. It must not lower the counter, because that would prove a rollback.
+pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
+    let stored = shared.store.get(&key).await?;
     let next = {
         let memory = shared.memory.lock();
-        memory.witness.max(count(memory.copy.get(&key))) + 1
+        memory.witness.max(count(memory.copy.get(&key))).max(count(stored.as_ref())) + 1
     };
+
+    let unchanged = Compare::new(key.clone(), revision_of(stored.as_ref()));
     let put = Op::put(key, next.to_string());
-    if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.unmarked()], vec![put]).await? {
+    if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.unmarked(), unchanged], vec![put]).await? {
         let mut memory = shared.memory.lock();
         memory.witness = next;
         memory.is_unsaved = true;
         shared.unsaved.notify_one();
+    } else if mark_revision(&*shared.store, &shared.keys).await? == Revision::ABSENT {
+        return Err(MetadataError::Unavailable("an earlier write of the witness arrived late".to_owned()));
     }
     Ok(())
 }

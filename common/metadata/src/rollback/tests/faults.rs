@@ -2,6 +2,7 @@
 //! restored store.
 
 use super::*;
+use crate::rollback::keeper::write_witness;
 use crate::{LeaseId, TxnOutcome, WatchStream};
 use async_trait::async_trait;
 use std::sync::Mutex;
@@ -11,11 +12,13 @@ use std::sync::Mutex;
 struct Faulty {
     store: Mutex<EmbeddedMetadata>,
     writes: Mutex<usize>,
+    /// All transactions, including the refused ones.
+    sent: Mutex<Vec<(Vec<Compare>, Vec<Op>)>>,
 }
 
 impl Faulty {
     fn new(store: &EmbeddedMetadata, writes: usize) -> Arc<Self> {
-        Arc::new(Self { store: Mutex::new(store.clone()), writes: Mutex::new(writes) })
+        Arc::new(Self { store: Mutex::new(store.clone()), writes: Mutex::new(writes), sent: Mutex::default() })
     }
 
     fn store(&self) -> EmbeddedMetadata {
@@ -48,6 +51,7 @@ impl Metadata for Faulty {
         self.store().list(prefix).await
     }
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
+        self.sent.lock().unwrap().push((compare.clone(), ops.clone()));
         let left = self.writes().checked_sub(1).ok_or_else(no_write)?;
         self.allow(left);
         self.store().txn(compare, ops).await
@@ -79,6 +83,30 @@ fn info(port: u64) -> NodeInfo {
 }
 
 const TTL: Duration = Duration::from_secs(60);
+
+#[tokio::test]
+async fn a_late_write_of_a_witness_is_not_taken_for_a_rollback() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let metadata = open(directory.path());
+    let store = Faulty::new(&metadata, usize::MAX);
+    let node = GuardedMetadata::of_node(store.clone(), &cluster(), NODE, data_dir.path());
+    ClusterStore::open(Arc::new(node.clone()), cluster()).await.unwrap();
+    let root = Keys::of(&cluster()).root;
+    node.list(&root).await.unwrap();
+
+    store.allow(0);
+    write_witness(&node.shared).await.unwrap_err();
+    let (compare, ops) = store.sent.lock().unwrap().pop().unwrap();
+    store.allow(usize::MAX);
+    write_witness(&node.shared).await.unwrap();
+    write_witness(&node.shared).await.unwrap();
+
+    metadata.txn(compare, ops).await.unwrap();
+    node.list(&root).await.unwrap();
+    assert_eq!(node.rollback(), None);
+    assert_eq!(node.shared.memory.lock().witness, 2);
+}
 
 #[tokio::test]
 async fn a_repair_that_dies_after_any_write_can_be_repeated() {
