@@ -107,7 +107,7 @@ services:
       - ./prometheus/rules:/etc/prometheus/rules:ro
       - prometheus:/prometheus
     healthcheck:
-      test: [CMD, promtool, check, healthy, "--url=http://localhost:9090"]
+      test: [CMD, promtool, query, instant, "http://localhost:9090", up]
       interval: 5s
       timeout: 3s
       retries: 5
