@@ -197,6 +197,18 @@ impl Kubernetes {
         Ok(())
     }
 
+    /// Routers change their numbers while a pod is replaced, so a router has started only when all routers have. The
+    /// check begins with the last number, which exists only after the replacement.
+    async fn has_started(&mut self, member: Member) -> Result<bool> {
+        for (other, wanted) in self.numbers.iter().rev() {
+            let is_needed = *other == member || matches!((member, other), (Member::Router(_), Member::Router(_)));
+            if is_needed && !self.processes.have_started(*other, *wanted).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     fn volume(&self, node: NodeId) -> Result<&Volume> {
         self.volumes.get(&node).with_context(|| format!("node-{} has no volume", node.0))
     }
@@ -260,9 +272,8 @@ impl Backend for Kubernetes {
 
     async fn start(&mut self, member: Member) -> Result<()> {
         self.processes.let_start(member).await?;
-        let wanted = self.numbers.get(&member).copied().unwrap_or(1);
         let until = now() + nanos(STARTS_WITHIN);
-        while !self.processes.have_started(member, wanted).await? {
+        while !self.has_started(member).await? {
             if now() > until {
                 bail!("{member} has not started after {} s; see its pod", STARTS_WITHIN.as_secs());
             }
