@@ -8,7 +8,7 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Table, bytes_field, number_of, receipt_json, visible};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{Receipt, Row, Scan};
+use fulcrum_client::{Level, Receipt, Row, Scan};
 use fulcrum_types::GroupId;
 use futures::TryStreamExt;
 use serde_json::{Value, json};
@@ -40,7 +40,7 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     if let Some(token) = &args.resume {
         scan = scan.after(resume_token(token)?);
     }
-    let result = read(scan.limit(args.limit)).await.or_fail(what)?;
+    let result = read(scan.limit(args.limit), &args.read.accept).await.or_fail(what)?;
     session.save()?;
     let values = (!args.keys_only).then(|| args.encoding.encoding());
     if context.json() {
@@ -58,15 +58,25 @@ pub(super) fn resume_token(text: &str) -> Result<Bytes, CliError> {
         .ok_or_else(|| CliError::usage("--resume", "invalid token: use the token that an earlier command printed"))
 }
 
-async fn read(scan: Scan) -> Result<ScanResult, fulcrum_client::Error> {
+async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_client::Error> {
     let mut result = ScanResult::default();
     let mut pages = std::pin::pin!(scan.pages());
     while let Some(page) = pages.try_next().await? {
         result.rows.extend(page.rows);
         result.resume = page.resume;
-        result.receipts.extend(page.receipts.into_iter().map(|receipt| (receipt.group, receipt)));
+        for receipt in page.receipts {
+            keep_weakest(&mut result.receipts, receipt, accepted);
+        }
     }
     Ok(result)
+}
+
+/// A resumed scan starts again at its strongest level, so only a group's weakest receipt holds for all its rows.
+fn keep_weakest(receipts: &mut BTreeMap<GroupId, Receipt>, receipt: Receipt, accepted: &[Level]) {
+    let weakness = |of: &Receipt| of.lowered.and(accepted.iter().position(|level| *level == of.achieved));
+    if receipts.get(&receipt.group).is_none_or(|kept| weakness(kept) <= weakness(&receipt)) {
+        receipts.insert(receipt.group, receipt);
+    }
 }
 
 /// `values` is the encoding of the values, or `None` if the scan has read only keys.
@@ -125,6 +135,40 @@ fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_types::{Epoch, Index, LoweredBy, MapVersion, Mode, NodeId, Role, StalenessBasis};
+    use std::time::Duration;
+
+    fn receipt_at(achieved: Level) -> Receipt {
+        Receipt {
+            mode: Mode::Sync,
+            asked: Level::Linearizable,
+            achieved,
+            lowered: (achieved != Level::Linearizable).then_some(LoweredBy::Silence),
+            group: GroupId(1),
+            replica: NodeId(1),
+            zone: None,
+            role: Role::Primary,
+            epoch: Epoch(1),
+            index: Index(1),
+            acknowledged_by: Vec::new(),
+            durable: false,
+            staleness: None,
+            basis: StalenessBasis::None,
+            map_version: MapVersion(1),
+            rounds: 0,
+            elapsed: Duration::ZERO,
+            quorum: None,
+        }
+    }
+
+    #[test]
+    fn a_stronger_page_does_not_hide_a_lowered_one() {
+        let mut receipts = BTreeMap::new();
+        for level in [Level::Linearizable, Level::Session, Level::Eventual, Level::Session, Level::Linearizable] {
+            keep_weakest(&mut receipts, receipt_at(level), &[Level::Session, Level::Eventual]);
+        }
+        assert_eq!(receipts[&GroupId(1)].achieved, Level::Eventual);
+    }
 
     #[test]
     fn invalid_resume_tokens_are_rejected() {
