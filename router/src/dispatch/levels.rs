@@ -185,7 +185,9 @@ impl Dispatch {
         let mut lowered_to = fallback.lowered_to;
         let mut reads = Vec::with_capacity(fallback.levels.len() + 1);
         for level in once(read.level).chain(fallback.levels.iter().copied()) {
-            let mut plain = self.plain_read(request, ReadRequest { level, ..read.clone() }, rotation, &reads);
+            // A replica rejects a position from a later epoch, which an eventual read does not need.
+            let seen = if level == Level::Eventual { None } else { read.seen };
+            let mut plain = self.plain_read(request, ReadRequest { level, seen, ..read.clone() }, rotation, &reads);
             lowered_to.take_if(|(achieved, _)| *achieved == level);
             if reads.len() < fallback.levels.len() {
                 let is_illegal = level == Level::Linearizable && !request.keyspace.options.mode.is_strict();

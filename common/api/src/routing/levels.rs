@@ -15,6 +15,7 @@ mod history;
 pub use history::{ReadHistory, ReadPath};
 
 use fulcrum_types::{LoweredBy, Mono};
+use history::STALLED_AFTER;
 use std::time::Duration;
 
 /// A level counts as silent if it has not responded this long after the read has stopped waiting for it.
@@ -95,6 +96,11 @@ impl LevelRead {
     /// A level that queues for half of the deadline does not fit. All its reads would also send the weaker levels.
     fn fits(&self, target: Duration, deadline: Duration) -> bool {
         self.expected < target && self.expected < self.candidate.round_trip + deadline / 2
+    }
+
+    fn is_stalled(&self, now: Mono, history: &ReadHistory) -> bool {
+        let Progress::Sent(sent) = self.progress else { return false };
+        history.is_stalled(now, &self.candidate.path, sent + self.candidate.round_trip)
     }
 
     fn is_unsent_and_near(&self, target: Duration) -> bool {
@@ -233,11 +239,16 @@ impl LevelChoice {
         }
         let is_overdue = self.hedge_at.take_if(|at| *at <= now).is_some();
         let is_last_call = self.last_call_at.take_if(|at| *at <= now).is_some();
+        let may_hedge = history.may_hedge() || self.levels[preferred].is_stalled(now, history);
+        if is_overdue && !may_hedge {
+            self.hedge_at = Some(now + STALLED_AFTER);
+        }
+
         let mut hedges = 0;
         for (position, level) in self.levels.iter_mut().enumerate().skip(preferred) {
             if level.progress == Progress::Unsent && (position == preferred || is_last_call) {
                 level.progress = Progress::Due;
-            } else if is_overdue && level.is_unsent_and_near(self.target) && history.may_hedge() {
+            } else if is_overdue && level.is_unsent_and_near(self.target) && may_hedge {
                 level.progress = Progress::Due;
                 hedges += 1;
             }
@@ -265,7 +276,11 @@ impl LevelChoice {
             let is_far = level.candidate.round_trip.is_zero() && level.reason != LoweredBy::Lag;
             let reason = if is_far { LoweredBy::Distance } else { level.reason };
             history.record_response(now, level.candidate.path, sent, reason);
+            history.record_node_response(now, &level.candidate.path, sent + level.candidate.round_trip);
             history.charge_hedges(&level.candidate.path, sent, level.hedges);
+            if !level.is_timely && now.since(sent) < self.target {
+                history.record_timely_probe(now, &level.candidate.path);
+            }
         }
     }
 

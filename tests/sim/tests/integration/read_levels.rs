@@ -113,9 +113,11 @@ impl Plan {
     /// Checks a read that has ended at `now` with this level and reason.
     fn judge(&self, read: &Read, now: Time, response: Option<(usize, Option<LoweredBy>)>) -> Verdict {
         let took = now - read.began;
-        let check = |rule, holds: bool| match holds {
-            true => Ok(()),
-            false => Err((rule, format!("the read at {} ms got {response:?} in {} ms", read.began / MS, took / MS))),
+        let check = |rule, holds: bool| {
+            if holds {
+                return Ok(());
+            }
+            Err((rule, format!("the read at {} ms got {response:?} in {} ms", read.began / MS, took / MS)))
         };
         // In every condition, the weakest level alone succeeds in half of the deadline.
         let Some((achieved, reason)) = response else { return check(AVAILABLE, false) };
@@ -282,6 +284,58 @@ fn run(seed: u64) -> Verdict {
 #[test]
 fn reads_get_the_strongest_level_that_arrives_in_time() {
     assert_eq!((1..=SEEDS).try_for_each(run), Ok(()));
+}
+
+/// Begins a read with a target of 20 ms whose primary does not answer. Returns the times at which it sends each level.
+fn unanswered(began: Time, group: u64, history: &mut ReadHistory) -> (LevelChoice, [Option<Time>; 3]) {
+    let candidates = LEVELS.map(|level| Candidate {
+        path: ReadPath { group: GroupId(group), node: NodeId(1), level, is_bulk: false },
+        round_trip: Duration::from_millis(1),
+        far_because: LoweredBy::Distance,
+        excluded: None,
+    });
+    let mut now = Mono(began);
+    let mut choice =
+        LevelChoice::new(now, candidates, Some(Duration::from_millis(20)), Duration::from_secs(5), history);
+    let mut sent = [None; 3];
+    loop {
+        match choice.step(now, history) {
+            LevelStep::Send(level) => sent[level] = Some(now.0 - began),
+            LevelStep::Wait(Some(until)) => now = until,
+            _ => return (choice, sent),
+        }
+    }
+}
+
+/// Returns the history after a node with 200 groups has answered nothing for this long.
+fn after_a_pause(pause: Time) -> ReadHistory {
+    let mut history = ReadHistory::default();
+    let starts = (1..=200).flat_map(|group| [(SEC, group), (SEC + 20 * MS, group)]);
+    let reads: Vec<_> = starts.map(|(began, group)| unanswered(began, group, &mut history).0).collect();
+    for mut read in reads {
+        read.answered(Mono(SEC + pause), 0, &mut history);
+    }
+    history
+}
+
+#[test]
+fn a_stall_leaves_the_budget_for_the_next_fault() {
+    let (_, sent) = unanswered(2 * SEC, 201, &mut after_a_pause(300 * MS));
+    assert!(sent[BOUNDED].unwrap() < 20 * MS, "{sent:?}");
+}
+
+#[test]
+fn a_read_without_budget_hedges_once_its_node_has_stalled() {
+    let (_, sent) = unanswered(2 * SEC, 201, &mut after_a_pause(50 * MS));
+    assert!((100 * MS..120 * MS).contains(&sent[BOUNDED].unwrap()), "{sent:?}");
+}
+
+#[test]
+fn one_timely_probe_restores_all_groups_of_its_node() {
+    let mut history = after_a_pause(300 * MS);
+    let (mut probe, _) = unanswered(2 * SEC, 1, &mut history);
+    probe.answered(Mono(2 * SEC + MS), 0, &mut history);
+    assert!((2..=200).all(|group| unanswered(2 * SEC + MS, group, &mut history).1[0] == Some(0)));
 }
 
 #[cfg(planted)]

@@ -13,6 +13,8 @@ const PROBE_EVERY: Duration = Duration::from_millis(100);
 const UNPAID_PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Interval between such probes of all paths together.
 const UNPAID_PROBE_GAP: Duration = Duration::from_millis(250);
+/// A node that answers none of its waiting reads for this long has stalled. An overloaded node keeps answering.
+pub(super) const STALLED_AFTER: Duration = Duration::from_millis(100);
 /// Older latencies are ignored.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// The history starts again at this size. Clients choose the staleness bounds, so the number of paths has no limit.
@@ -29,6 +31,13 @@ pub struct ReadPath {
     pub level: Level,
     /// Whether the read is a scan or a large batch. Its latency says little about a get.
     pub is_bulk: bool,
+}
+
+impl ReadPath {
+    /// The path that stands for all groups of the node.
+    fn of_node(&self) -> Self {
+        Self { group: GroupId::ZERO, ..*self }
+    }
 }
 
 /// A token bucket that reads fill. Amounts count reads, and the balance can be negative.
@@ -82,10 +91,20 @@ impl PathRecord {
     }
 }
 
+/// What the paths to one node have in common at one level. A fault of the node hits all its groups at once.
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeRecord {
+    responded_at: Mono,
+    stall_ended_at: Mono,
+    /// When a probe last arrived in time.
+    recovered_at: Mono,
+}
+
 /// The state that all [`LevelChoice`](super::LevelChoice)s of a router share.
 #[derive(Debug)]
 pub struct ReadHistory {
     paths: HashMap<ReadPath, PathRecord>,
+    nodes: HashMap<ReadPath, NodeRecord>,
     hedges: Budget,
     probes: Budget,
     unpaid_probe_at: Mono,
@@ -93,7 +112,7 @@ pub struct ReadHistory {
 
 impl Default for ReadHistory {
     fn default() -> Self {
-        Self { paths: HashMap::new(), hedges: HEDGES, probes: PROBES, unpaid_probe_at: Mono(0) }
+        Self { paths: HashMap::new(), nodes: HashMap::new(), hedges: HEDGES, probes: PROBES, unpaid_probe_at: Mono(0) }
     }
 }
 
@@ -101,7 +120,8 @@ impl ReadHistory {
     /// Returns the shorter of the last two latencies, or zero.
     pub(super) fn latency(&self, now: Mono, path: &ReadPath) -> Duration {
         let recent = self.paths.get(path).filter(|record| now.since(record.measured_at) < REMEMBERED_FOR);
-        recent.map_or(Duration::ZERO, |record| record.latencies[0].min(record.latencies[1]))
+        let valid = recent.filter(|record| record.is_silent || record.measured_at >= self.node(path).recovered_at);
+        valid.map_or(Duration::ZERO, |record| record.latencies[0].min(record.latencies[1]))
     }
 
     /// Returns why a path is slow.
@@ -118,10 +138,31 @@ impl ReadHistory {
         self.hedges.has_room()
     }
 
-    /// Charges the hedges of a read whose overdue `path` has responded after all. Hedges against a silent replica are
-    /// free, so that the budget cannot run out at the moment of a fault.
+    /// Returns whether the node of a read that was due at `due` has stalled. A bulk read can take that long anyway.
+    pub(super) fn is_stalled(&self, now: Mono, path: &ReadPath, due: Mono) -> bool {
+        !path.is_bulk && now >= due.max(self.node(path).responded_at) + STALLED_AFTER
+    }
+
+    /// Records that the node has answered a read that was due at `due`.
+    pub(super) fn record_node_response(&mut self, now: Mono, path: &ReadPath, due: Mono) {
+        let was_stalled = self.is_stalled(now, path, due);
+        let node = self.nodes.entry(path.of_node()).or_default();
+        node.responded_at = now;
+        if was_stalled {
+            node.stall_ended_at = now;
+        }
+    }
+
+    /// Forgets the latencies of the node's other groups, because a probe for each would exceed the budget.
+    pub(super) fn record_timely_probe(&mut self, now: Mono, path: &ReadPath) {
+        self.nodes.entry(path.of_node()).or_default().recovered_at = now;
+    }
+
+    /// Charges the hedges of a read whose overdue `path` has responded after all. Hedges against a silent or stalled
+    /// replica are free, so that the budget cannot run out at the moment of a fault.
     pub(super) fn charge_hedges(&mut self, path: &ReadPath, sent: Mono, hedges: u32) {
-        if self.paths.get(path).is_none_or(|record| sent >= record.recovered_at) {
+        let was_silent = self.paths.get(path).is_some_and(|record| sent < record.recovered_at);
+        if !was_silent && sent >= self.node(path).stall_ended_at {
             self.hedges.charge(hedges);
         }
     }
@@ -172,9 +213,14 @@ impl ReadHistory {
         }
     }
 
+    fn node(&self, path: &ReadPath) -> NodeRecord {
+        self.nodes.get(&path.of_node()).copied().unwrap_or_default()
+    }
+
     fn record(&mut self, path: ReadPath) -> &mut PathRecord {
         if self.paths.len() >= PATHS_MAX {
             self.paths.clear();
+            self.nodes.clear();
         }
         self.paths.entry(path).or_default()
     }
