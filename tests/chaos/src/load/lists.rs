@@ -126,14 +126,18 @@ async fn transact(
     attempts: &Mutex<Vec<Attempt>>,
     next_element: &AtomicU64,
 ) -> Result<(), Error> {
+    // A retry can read its keys before the closure runs again, so it begins with the last step of the previous attempt.
+    let last_step = AtomicU64::new(now());
     let step = |step: Step| {
+        last_step.store(now(), Ordering::Relaxed);
         let mut attempts = attempts.lock().unwrap_or_else(PoisonError::into_inner);
         attempts.last_mut().into_iter().for_each(|attempt| attempt.steps.push(step.clone()));
     };
     let done = client.transactions().within(DEADLINE);
     let done = done
         .run(async |t| -> Result<(), Error> {
-            attempts.lock().unwrap_or_else(PoisonError::into_inner).push(Attempt { began: now(), steps: Vec::new() });
+            let began = last_step.swap(now(), Ordering::Relaxed);
+            attempts.lock().unwrap_or_else(PoisonError::into_inner).push(Attempt { began, steps: Vec::new() });
             for (list, append) in lists {
                 let (keyspace, key) = (&*list.shelf.keyspace, list.key());
                 let found = t.get(keyspace, &key).await?.unwrap_or_default();
