@@ -37,6 +37,7 @@ prepare() {
     local with_libraries="#!/bin/sh"$'\n'"LD_LIBRARY_PATH='$(echo "$K8S"/debian/usr/lib/*-linux-gnu)' exec"
     echo "$with_libraries '$K8S/debian/usr/bin/crun' --cgroup-manager=disabled \"\$@\"" >"$run/bin/crun"
     echo "$with_libraries '$K8S/debian/usr/sbin/nft' \"\$@\"" >"$run/bin/nft"
+    echo "$with_libraries env XTABLES_LIBDIR='$(echo "$K8S"/debian/usr/lib/*/xtables)' '$K8S/debian/usr/sbin/iptables-nft' \"\$@\"" >"$run/bin/iptables"
     chmod +x "$run"/bin/*
     unshare --net --mount-proc --pid --fork sh -c 'ip link add lan type bridge && ip link add type veth && nft add table ip probe' ||
         cannot "it needs namespaces, bridges and nftables"

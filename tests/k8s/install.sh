@@ -29,7 +29,8 @@ for part; do
     client) unpack client conda kubernetes-client=1.34 kubernetes-helm=4 ;;
     cluster)
         unpack server conda kubernetes-{server,node}=1.34 coredns
-        unpack debian debian containerd containernetworking-plugins crun libyajl2 nftables libnftables1 libnftnl11 libjansson4 libedit2
+        unpack debian debian containerd containernetworking-plugins crun libyajl2 nftables libnftables1 libnftnl11 libjansson4 libedit2 \
+            iptables
         ;;
     # Debian's Prometheus cannot discover targets in Kubernetes.
     prometheus) unpack prometheus conda prometheus ;;

@@ -1,6 +1,6 @@
 //! Selects the backend for clusters, and configures it for each scenario.
 
-use crate::args::{LinksChoice, Options};
+use crate::args::{BackendKind, LinksChoice, Options};
 use crate::backend::process::{self, Links};
 use crate::backend::{Ability, Setup, kubernetes};
 use crate::scenario::Scenario;
@@ -33,7 +33,7 @@ impl Site {
     pub fn refuses(&self, options: &Options, scenario: &Scenario) -> Option<String> {
         let offer = match self {
             Site::Process(links) => process::offer(links_for(*links, options, scenario)),
-            Site::Kubernetes => kubernetes::offer(),
+            Site::Kubernetes => kubernetes::offer(options.backend == BackendKind::Kind),
         };
         offer.lacks(scenario.needs)
     }
@@ -103,6 +103,7 @@ mod tests {
         assert_eq!(skipped(&namespaces, &[]), machines);
         assert_eq!(skipped(&namespaces, &["--links", "namespaces"]), and_machines(&["slow-links"]));
         assert_eq!(skipped(&proxies, &[]), and_machines(&["disk-full"]));
-        assert!(skipped(&Site::Kubernetes, &[]).is_empty());
+        assert_eq!(skipped(&Site::Kubernetes, &["--backend", "kubernetes"]), ["disk-full"]);
+        assert!(skipped(&Site::Kubernetes, &["--backend", "kind"]).is_empty());
     }
 }

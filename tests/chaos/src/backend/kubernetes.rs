@@ -78,11 +78,12 @@ pub struct Setup {
 
 /// Which faults this backend can inject.
 #[must_use]
-pub fn offer() -> SupportedFaults {
+pub fn offer(is_kind: bool) -> SupportedFaults {
+    let fill = if is_kind { Ok(()) } else { Err("only the volumes of kind can move to a tmpfs".to_owned()) };
     SupportedFaults::new([
         (Ability::Partition, Ok(())),
         (Ability::Delay, Ok(())),
-        (Ability::Fill, Ok(())),
+        (Ability::Fill, fill),
         (Ability::Failpoints, Ok(())),
         (Ability::Machines, Ok(())),
         (Ability::Rollouts, Ok(())),
@@ -251,7 +252,7 @@ impl Backend for Kubernetes {
     }
 
     fn abilities(&self) -> BTreeSet<Ability> {
-        let mut abilities = offer().abilities();
+        let mut abilities = offer(true).abilities();
         if !self.has_failpoints {
             abilities.remove(&Ability::Failpoints);
         }
