@@ -86,6 +86,8 @@ machine() {
     local name=$2 n=${2#node-}
     echo "$name" >/proc/sys/kernel/hostname && mkdir -p "$run/$name"/{log,cni} "$run/memory/$name" && cd "$run/$name"
     mount -t tmpfs none /run && mount --bind "$run/memory/$name" /var/lib && mount --bind log /var/log && mount --make-rshared /
+    # crun gives the standard input of a container to its user. That would change the owner of the host's /dev/null.
+    mknod -m 666 /run/null c 1 3 && mount --bind /run/null /dev/null
     (cd "$run/sysctl" && find . -type f -exec mount --bind {} /proc/sys/{} \;)
     wait_for ip link set eth0 up
     ip link set lo up && ip address add "172.30.0.1$n/24" dev eth0 && ip route add default via 172.30.0.1
