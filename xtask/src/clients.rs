@@ -20,7 +20,7 @@ use crate::etcd::{self, Etcd};
 use crate::npm;
 use crate::process::{run_silently, succeeds};
 use crate::python::{self, Python};
-use crate::report::Report;
+use crate::report::{Report, measured};
 use crate::workspace::{self, VERSION, cargo, root};
 
 /// Exit code if a tool is missing.
@@ -111,16 +111,20 @@ impl Shell {
         command
     }
 
-    /// Runs the scripts in parallel. Each becomes a step of the report, with the time that it outlasts the previous ones.
+    /// Runs the scripts in parallel. Each becomes a step of the report.
     fn run(&self, report: &mut Report, scripts: &[Script]) -> Result<()> {
         thread::scope(|scope| {
             let commands = scripts.iter().map(|script| self.command(script.folder, &script.commands));
-            let running: Vec<_> = commands.map(|command| scope.spawn(move || run_silently(command))).collect();
+            let running: Vec<_> =
+                commands.map(|command| scope.spawn(move || measured(|| run_silently(command)))).collect();
             scripts.iter().zip(running).try_for_each(|(script, thread)| {
-                report.step(script.name, || {
-                    let (code, output) = thread.join().ok().context("the thread of the script panicked")??;
-                    print!("{output}");
-                    Ok(code)
+                let (result, took) = thread.join().ok().context("the thread of the script panicked")?;
+                report.measured_step(script.name, || {
+                    let code = result.map(|(code, output)| {
+                        print!("{output}");
+                        code
+                    });
+                    (code, took)
                 })
             })
         })
