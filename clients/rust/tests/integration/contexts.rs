@@ -73,7 +73,7 @@ async fn a_lost_put_without_siblings_is_repeated_only_if_write_quorums_overlap()
                 keyspace.put("a", "v").blind().await
             };
             assert_eq!(matches!(written, Err(Error::Unknown { .. })), write_quorum == 1, "{written:?}");
-            assert_eq!(fake.with(|state| state.requests), write_quorum as _);
+            assert_eq!(fake.with(|state| state.requests), write_quorum as usize);
         }
     }
 }
