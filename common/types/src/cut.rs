@@ -6,7 +6,7 @@
 //! moment.
 //!
 //! Each replica **pins** a snapshot of its state at the pause, and serves reads of the cut from it.
-//! `docs/guides/backup.md` states what a backup guarantees. `docs/decisions/2026-11-28-backup-cut.md` gives the
+//! `docs/guides/backup.md` states what a backup guarantees. `docs/design/backups.md` gives the
 //! reasons.
 
 use crate::entry::LogPosition;

@@ -3,7 +3,7 @@
 //! A **move** transfers slots from a source group to a destination group while both serve requests. A **driver** copies
 //! the keys of all these slots in one pass. It then transfers the slots in small batches. For each batch, the source
 //! **seals** the slots, the driver copies the last changes, and one change of the cluster map **decides** the new
-//! owner. The destination then **adopts** the slots, and the source **releases** them. `docs/explanations/scaling.md`
+//! owner. The destination then **adopts** the slots, and the source **releases** them. `docs/design/scaling.md`
 //! describes the protocol.
 
 use crate::entry::LogPosition;

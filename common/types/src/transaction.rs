@@ -6,7 +6,7 @@
 //!
 //! A transaction with several parts uses two-phase commit. Each group receives a [`PrepareRequest`] and returns a
 //! [`Vote`]. The **home group** prepares last, and its yes vote is the commit point. Afterwards each participant
-//! receives a [`Resolution`]. `docs/reference/transactions.md` lists the preconditions and effects of each command.
+//! receives a [`Resolution`]. `docs/design/transactions.md` lists the preconditions and effects of each command.
 
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
@@ -377,7 +377,7 @@ pub struct Decide {
     pub id: TransactionId,
     /// Fingerprint of the transaction, if the sender knows its contents. A sender that knows only the id sends `None`.
     /// With `None`, the group records an abort only if it is responsible for the decision. See
-    /// `docs/reference/transactions.md`.
+    /// `docs/design/transactions.md`.
     pub fingerprint: Option<Fingerprint>,
     /// Reason for the abort.
     pub cause: AbortCause,

@@ -1,6 +1,6 @@
 //! The first phase: collects the votes of all participants. The home group votes last.
 //!
-//! `docs/reference/transactions.md` has a table of the votes and their effects. A one-group transaction has no second
+//! `docs/design/transactions.md` has a table of the votes and their effects. A one-group transaction has no second
 //! phase: the group's vote is the decision.
 
 use crate::contract::{Effect, Ended, Observation, Phase, Plan, PlannedPart, RequestId};

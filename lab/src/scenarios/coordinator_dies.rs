@@ -30,7 +30,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// The delay of every link. The coordinator dies while the home group replicates the commit, which takes twice as long.
 const DELAY: Duration = Duration::from_millis(200);
-/// The limit that `docs/reference/transactions.md` states for a transaction in doubt.
+/// The limit that `docs/design/transactions.md` states for a transaction in doubt.
 const DECIDED_WITHIN: Duration = Duration::from_secs(5);
 const AFTER_FIRST: [i64; 2] = [90, 110];
 const AFTER_SECOND: [i64; 2] = [80, 120];

@@ -103,7 +103,7 @@ async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
 
 #[test]
 fn the_concepts_page_has_the_command_of_each_scenario_in_its_chapter() {
-    let page = include_str!("../../../docs/explanations/concepts.md");
+    let page = include_str!("../../../docs/concepts.md");
     for scenario in all() {
         let heading = format!("{}\n", scenario.chapter.title());
         let section = page.split("\n## ").find(|section| section.starts_with(&heading));

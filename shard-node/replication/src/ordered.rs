@@ -38,7 +38,7 @@
 //!    "data id"). Kafka KIP-966 does the same with eligible leader replicas.
 //!
 //! # Rules
-//! `docs/protocols.md` states the rules that comments cite by name.
+//! `docs/design/replication.md` and `mode-changes.md` state the rules that comments cite by name.
 //!
 //! # Messages
 //! | message | from, to | content |

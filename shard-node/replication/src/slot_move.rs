@@ -5,7 +5,7 @@
 //!
 //! **Protocol.** [`Driver::step`] takes the result of the previous effect and returns the next one. The driver keeps
 //! only what it has learned from the two groups and the cluster map, and derives each action from that. A new driver
-//! therefore needs no recovery code. `docs/explanations/scaling.md` describes the steps.
+//! therefore needs no recovery code. `docs/design/scaling.md` describes the steps.
 //!
 //! **Out of scope.** The cluster map decides which slots move. The groups decide what a page contains.
 

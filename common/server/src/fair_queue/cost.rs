@@ -1,4 +1,4 @@
-//! Estimates the work of requests. The weights follow the CPU times in `docs/explanations/performance.md`.
+//! Estimates the work of requests. The weights follow measured CPU times.
 
 use bytes::Bytes;
 use fulcrum_api::wire::shard::Reply;

@@ -11,7 +11,7 @@
 //! | between `raft` and `paxos` | like a change of the voters (`voting::voters`) |
 //! | `raft` or `paxos` to `sync` | all voters stop voting, then a compare-and-swap (`voting::to_sync`) |
 //!
-//! `docs/protocols.md` states the rules of mode changes.
+//! `docs/design/mode-changes.md` states the rules of mode changes.
 
 use super::body::Body;
 use super::core::OrderedReplica;

@@ -10,7 +10,7 @@
 //!
 //! Log, snapshots, flow control, leases, staleness bounds and replicated time are the same in all modes.
 //!
-//! `docs/protocols.md` states the rules of voting.
+//! `docs/design/replication.md` states the rules of voting.
 
 pub(in crate::ordered) mod election;
 pub(in crate::ordered) mod fetch;

@@ -1,4 +1,4 @@
-//! Invariant: all groups record the same outcome for a transaction. See `docs/reference/transactions.md`.
+//! Invariant: all groups record the same outcome for a transaction. See `docs/design/transactions.md`.
 //!
 //! If one group has committed a transaction, no other group has aborted it. A record never changes its verdict, and
 //! clients receive the recorded outcome. The check runs after every iteration of a node's event loop, on the state that

@@ -140,7 +140,7 @@ fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, S
 }
 
 /// Returns whether a session missed a write that an `async` group lost before the key moved to another group. Only the
-/// earlier owner can report that loss. `docs/explanations/scaling.md` states this limit.
+/// earlier owner can report that loss. `docs/design/scaling.md` states this limit.
 fn is_loss_at_an_earlier_owner(
     history: &History,
     violation: &Violation,

@@ -56,7 +56,7 @@ pub struct Summary {
     /// Event counts of voting groups, keyed by the names in [`VOTING_EVENTS`].
     pub voting: Counts,
     /// How often each transaction crash point was hit. The keys are the rows of the crash table in
-    /// `docs/reference/transactions.md`.
+    /// `docs/design/transactions.md`.
     pub rows: Counts,
     /// The effects that coordinators were about to execute when they crashed.
     pub died_before: Counts,

@@ -35,7 +35,7 @@ pub struct RunRecord {
     /// Event counts of voting groups, keyed by the names in [`VOTING_EVENTS`].
     pub voting: Counts,
     /// How often each transaction crash point was hit. The keys are the rows of the crash table in
-    /// `docs/reference/transactions.md`.
+    /// `docs/design/transactions.md`.
     pub rows: Counts,
     /// The effects that coordinators were about to execute when they crashed.
     pub died_before: Counts,
@@ -82,7 +82,7 @@ impl RunRecord {
     }
 
     /// Counts the step that a transaction had reached when its coordinator or a primary crashed. `row` names a row of
-    /// the crash table in `docs/reference/transactions.md`.
+    /// the crash table in `docs/design/transactions.md`.
     pub fn row(&mut self, row: &'static str) {
         *self.rows.entry(row).or_default() += 1;
     }

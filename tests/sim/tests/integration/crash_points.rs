@@ -1,5 +1,5 @@
 //! Runs the scripts in `testscripts/crash_points`. Each row of the crash point table in
-//! `docs/reference/transactions.md` needs at least one script. The script's file name starts with the name of the row.
+//! `docs/design/transactions.md` needs at least one script. The script's file name starts with the name of the row.
 
 use crate::story::{Story, scripts};
 use fulcrum_sim::sim::transactions::rows::ROWS;

@@ -1,4 +1,4 @@
-//! A simulated shard group. It runs the commands of `docs/reference/transactions.md` on an in-memory map, without
+//! A simulated shard group. It runs the commands of `docs/design/transactions.md` on an in-memory map, without
 //! replication. Where a real group waits for a lock, the simulated group answers `LOCKED` at once.
 
 use bytes::Bytes;

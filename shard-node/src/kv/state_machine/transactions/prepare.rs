@@ -2,7 +2,7 @@
 //! transaction, each participant except the home group takes its locks and keeps them until the decision. The home
 //! group prepares last and commits immediately, so it takes no locks.
 //!
-//! The checks run in the order of the table in `docs/reference/transactions.md`. The first one that fails determines
+//! The checks run in the order of the table in `docs/design/transactions.md`. The first one that fails determines
 //! the answer.
 
 use super::locks::Mode;

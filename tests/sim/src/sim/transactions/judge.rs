@@ -14,7 +14,7 @@ use fulcrum_types::{Fsync, GroupId, NodeId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum time that a transaction may stay in doubt. The time counts from when both the home group and the participant
-/// have a primary (see `docs/reference/transactions.md`).
+/// have a primary (see `docs/design/transactions.md`).
 const IN_DOUBT_MAX: Time = 5 * SEC;
 /// Interval between checks for transactions in doubt.
 const LOOK: Time = 20 * MS;

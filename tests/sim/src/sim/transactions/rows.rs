@@ -1,4 +1,4 @@
-//! Counts the crash points that a run has covered, by row of the table in `docs/reference/transactions.md`. The row
+//! Counts the crash points that a run has covered, by row of the table in `docs/design/transactions.md`. The row
 //! depends on the step that a transaction had reached when its coordinator or a primary crashed. The step is derived
 //! from the groups' records rather than from the state of the crashed process.
 
@@ -19,7 +19,7 @@ pub struct CommitProgress {
     request: fulcrum_two_phase::RequestId,
 }
 
-/// The crash points, one for each row of the table in `docs/reference/transactions.md`. The report prints all of them,
+/// The crash points, one for each row of the table in `docs/design/transactions.md`. The report prints all of them,
 /// including those that the run never reached.
 pub const ROWS: [&str; 19] = [
     "C1 before any prepare",

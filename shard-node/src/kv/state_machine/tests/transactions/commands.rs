@@ -1,4 +1,4 @@
-//! Tests every row of the table of commands in `docs/reference/transactions.md`.
+//! Tests every row of the table of commands in `docs/design/transactions.md`.
 
 use super::*;
 
