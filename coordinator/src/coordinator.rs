@@ -11,12 +11,11 @@ use crate::plan::plan;
 use crate::read_locks::ReadLocks;
 use crate::slot_history::SlotHistory;
 use fulcrum_api::Clock;
-use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
-use fulcrum_server::routing::GroupClient;
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{Options, Plan, Reply, RequestId, TwoPhase};
 use fulcrum_types::{

@@ -1,6 +1,6 @@
 //! The events of a coordinator's event loop.
 
-use fulcrum_api::budget::Account;
+use fulcrum_server::pools::Account;
 use fulcrum_two_phase::{CallId, Input, Plan, PlannedRead, Reply, RequestId};
 use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, Slot, TraceContext, TransactionId};
 use tokio::sync::oneshot;

@@ -5,7 +5,6 @@ mod pipeline;
 
 use crate::coordinator::Coordinator;
 use crate::metrics::Metrics;
-use fulcrum_api::budget::Account;
 use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
 use fulcrum_api::wire::{status, timeout, v1};
@@ -17,6 +16,7 @@ use fulcrum_server::call::{begin_for, end, respond};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::RequestMetrics;
+use fulcrum_server::pools::Account;
 use fulcrum_server::server::ServerContext;
 use fulcrum_types::{
     CommitRequest, Locking, OutcomeRequest, RequestError, ResolveRequest, Right, TraceContext, TransactionRead,

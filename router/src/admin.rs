@@ -17,8 +17,6 @@ use crate::service::until;
 use crate::visible;
 use cluster_status::status_response;
 use fulcrum_api::Clock;
-use fulcrum_api::budget::{Account, Charge};
-use fulcrum_api::routing::{AttemptError, Primary, RoutingView};
 use fulcrum_api::wire::{internal, map, status, v1};
 use fulcrum_cluster::keyspace::KeyspaceSpec;
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError};
@@ -27,7 +25,8 @@ use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::{Caller, Guard, Verb};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
-use fulcrum_server::routing::NodeClient;
+use fulcrum_server::pools::{Account, Charge};
+use fulcrum_server::routing::{AttemptError, NodeClient, Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError, Right};
 use futures::future::join_all;
 use futures::stream::BoxStream;
@@ -398,7 +397,7 @@ impl v1::admin_server::Admin for AdminService {
             let mut changes = table.changes();
             loop {
                 changes.mark_unchanged();
-                let mut map = map::view_to_wire(&table.view());
+                let mut map = table.view().to_wire();
                 visible::map(&caller, &mut map);
                 let pause = Duration::from_secs_f64(map.encoded_len() as f64 / MAP_BYTES_A_SECOND as f64);
                 let next = async {

@@ -1,9 +1,9 @@
 //! Continues the changes that `fulcrum keyspace alter` has begun, and ends seals whose driver has stopped. Every router
 //! does this, so a change survives the crash of a router.
 
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_metadata::{ClusterStore, StoreError};
+use fulcrum_server::routing::RoutingTable;
 use fulcrum_types::{KeyspaceId, MoveChange, MoveId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

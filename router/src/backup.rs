@@ -20,9 +20,7 @@ pub(crate) use metadata::follow_verified;
 use crate::admin::{invalid, store_error};
 use crate::service::{GROUP_BYTES, charge_call, unexpected};
 use fulcrum_api::Clock;
-use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::wire::backup::{cut_from_wire, points_to_wire};
 use fulcrum_api::wire::{Malformed, map, status, v1};
 use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
@@ -30,7 +28,8 @@ use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_metadata::ClusterStore;
 use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::Verb;
-use fulcrum_server::routing::{GroupCall, GroupClient};
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
 use fulcrum_two_phase::cut::{Asks, Cutting, NotCut, is_partition};
 use fulcrum_types::{
     Answer, Cut, CutAnswer, CutId, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,

@@ -8,11 +8,11 @@ use crate::dispatch::Dispatch;
 use crate::requests::{self, RoutedRequest};
 use crate::service::{KvService, map_read, map_seen, unexpected, written};
 use bytes::Bytes;
-use fulcrum_api::wire::batch_get::BatchGetCollector;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
+use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_server::routing::{ReadConsistency, understood};
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,

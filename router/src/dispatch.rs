@@ -12,16 +12,18 @@ use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
 use crate::requests::RoutedRequest;
-use fulcrum_api::budget::Account;
-use fulcrum_api::routing::levels::ReadHistory;
-use fulcrum_api::routing::{AttemptError, Attempts, RequestKind, RoutingTable, RoutingView, has_moved, requires_split};
 use fulcrum_api::trace::{self, Span};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_server::fair_queue::{FairQueue, Response, Ticket, reply_cost};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
-use fulcrum_server::routing::{Backends, InFlightRequest, RequestOwner, RoutedRequestRef, understood};
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::levels::ReadHistory;
+use fulcrum_server::routing::{
+    AttemptError, Attempts, Backends, InFlightRequest, RequestKind, RequestOwner, RoutedRequestRef, RoutingTable,
+    RoutingView, has_moved, requires_split, understood,
+};
 use fulcrum_server::threads::PerThread;
 use fulcrum_types::{
     Answered, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError, Slot, TraceContext, WriteRequest,

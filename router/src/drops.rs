@@ -12,10 +12,9 @@
 //!    knows that the transaction was not committed, and aborts it.
 
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StoreError};
-use fulcrum_server::routing::GroupClient;
+use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutOperation, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER, Participant,
     Pending, RequestError, TransactionAnswer, TransactionOperation,

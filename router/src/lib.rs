@@ -3,7 +3,7 @@
 //! Path of a request:
 //!
 //! - `methods` decodes it and determines its deadline.
-//! - `dispatch` finds the group in the [view](fulcrum_api::routing::RoutingView) and sends the request to a replica
+//! - `dispatch` finds the group in the [view](fulcrum_server::routing::RoutingView) and sends the request to a replica
 //!   that can serve the requested level. After an error, it follows the retry policy in `routing::Attempts`.
 //! - The streams of [`fulcrum_server::routing`] carry the request in batches, one long-lived stream per shard-node.
 //! - `proof` checks that the receipt of the response proves the requested guarantees.

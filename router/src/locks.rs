@@ -18,13 +18,12 @@ pub(crate) mod queues;
 use crate::requests::{self, RoutedRequest};
 use crate::service::{KvService, charge_call, unexpected, written};
 use bytes::Bytes;
-use fulcrum_api::budget::Account;
-use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
-use fulcrum_server::routing::understood;
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{RequestKind, understood};
 use fulcrum_types::{
     Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
     Receipt, RequestError, ScanQuery, Selection, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,

@@ -1,10 +1,10 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
 use crate::proof::ViolationReason;
-use fulcrum_api::routing::{RequestKind, RoutingTable};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
+use fulcrum_server::routing::{RequestKind, RoutingTable};
 use fulcrum_types::{GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
 use std::sync::Arc;

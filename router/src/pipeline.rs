@@ -17,8 +17,6 @@ use crate::key_issuer::IdempotencyKeyGuard;
 use crate::requests::{self, RoutedRequest};
 use crate::scan::Scan;
 use crate::service::{KvService, map_read, map_seen, misplaced};
-use fulcrum_api::budget::Account;
-use fulcrum_api::routing::RoutingView;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{BatchBuilder, PassthroughKind, PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -32,7 +30,8 @@ use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::call;
 use fulcrum_server::listener::Batches;
-use fulcrum_server::routing::ReadConsistency;
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{ReadConsistency, RoutingView};
 use fulcrum_types::{ErrorAction, MapVersion, RequestError, SessionToken, TraceContext};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -65,7 +64,7 @@ struct Answers {
 impl Outbox {
     fn new() -> Self {
         Self {
-            answers: Mutex::new(Answers { batch: BatchBuilder::for_responses(), count: 0 }),
+            answers: Mutex::new(Answers { batch: fulcrum_server::pools::response_batches(), count: 0 }),
             filled: Notify::new(),
             gone: CancellationToken::new(),
         }

@@ -12,15 +12,15 @@
 //! claims in recorded histories.
 //!
 //! A router cannot detect a false receipt that claims all requested guarantees. Some responses do not pass through this
-//! check: those of transactions, of backup cuts, and of requests that smart clients send to nodes directly.
+//! check: those of transactions, of backup cuts, and of requests that tools send to nodes directly.
 
 use crate::requests::RoutedRequest;
 use bytes::Bytes;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::wire::Malformed;
 use fulcrum_api::wire::claims::{Claims, receipt_of};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_server::routing::RoutingTable;
 use fulcrum_types::{GroupId, Index, Level, LogPosition, Mode, NodeId, Operation, ReadRequest, Role, StalenessBasis};
 use std::fmt;
 

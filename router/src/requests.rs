@@ -1,10 +1,9 @@
 //! Converts requests of the public API into requests to one group, using a view of the cluster.
 
-use fulcrum_api::routing::{RequestKind, RoutingView};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::{Fallback, ReadConsistency};
+use fulcrum_server::routing::{Fallback, ReadConsistency, RequestKind, RoutingView};
 use fulcrum_types::{GroupId, Level, Operation, Query, RequestError, SessionToken};
 use std::sync::Arc;
 use tokio::time::Instant;

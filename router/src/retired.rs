@@ -71,7 +71,6 @@ async fn remove(
 mod tests {
     use super::*;
     use fulcrum_api::ManualClock;
-    use fulcrum_api::routing::RoutingTable;
     use fulcrum_api::wire::internal::GroupLosses;
     use fulcrum_api::wire::v1::failover_report_response::Certificate;
     use fulcrum_cluster::map::ClusterId;
@@ -79,6 +78,7 @@ mod tests {
     use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_metadata::{ClusterStore, Revision};
     use fulcrum_server::routing::GroupClient;
+    use fulcrum_server::routing::RoutingTable;
     use fulcrum_types::{
         Answer, Answered, CutAnswer, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic,
     };

@@ -284,7 +284,7 @@ fn resume_at(token: &Bytes, direction: Direction) -> Result<Bytes, RequestError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::budget::{Account, Pools};
+    use fulcrum_server::pools::{Account, Pools};
 
     #[tokio::test]
     async fn scans_are_rejected_when_their_state_in_the_groups_fills_the_pool() {

@@ -43,8 +43,7 @@ pub(crate) fn status(caller: &Caller, map: &ClusterMap, response: &mut v1::Statu
     placement.rebuilds.retain(|rebuild| seen(rebuild.group));
 }
 
-/// Removes the keyspaces in which the caller has no right at all. A write right is enough to see a keyspace, because a
-/// smart client must find the groups of the keys that it writes.
+/// Removes the keyspaces in which the caller has no right at all. A write right is enough to see a keyspace.
 pub(crate) fn map(caller: &Caller, map: &mut v1::ClusterMap) {
     map.keyspaces.retain(|keyspace| caller.knows(&keyspace.name));
     let known: BTreeSet<u64> = map.keyspaces.iter().map(|keyspace| keyspace.id).collect();

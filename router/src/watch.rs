@@ -32,12 +32,12 @@ use crate::dispatch::validate_bound;
 use crate::requests::RoutedRequest;
 use crate::service::KvService;
 use follow::WatchOutput;
-use fulcrum_api::budget::{Account, Charge};
-use fulcrum_api::routing::RequestKind;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
 use fulcrum_server::metrics::cause;
+use fulcrum_server::pools::{Account, Charge};
+use fulcrum_server::routing::RequestKind;
 use fulcrum_types::{
     Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier,
     WatchToken,

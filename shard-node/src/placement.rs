@@ -11,12 +11,11 @@
 
 use crate::metrics::PlacementMetrics;
 use fulcrum_api::Clock;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
-use fulcrum_server::routing::Backends;
+use fulcrum_server::routing::{Backends, RoutingTable};
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -19,7 +19,6 @@ use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transp
 use crate::version_file::VersionFile;
 use fulcrum_api::Clock;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
 use fulcrum_metadata::{Metadata, StartError};
@@ -29,7 +28,7 @@ use fulcrum_server::auth::Guard;
 use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
 use fulcrum_server::metrics::{Metrics, register_metadata, register_release};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
-use fulcrum_server::routing::{Backends, GroupClient, StreamedGroupClient};
+use fulcrum_server::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_types::{BootId, Mode, NodeId, Role};
 use prometheus::Registry;

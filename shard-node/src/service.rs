@@ -52,15 +52,6 @@ impl ServiceContext {
         let asked = timeout::asked(request);
         asked.map_or(self.default_deadline, |asked| bounded(timeout::in_time(asked)))
     }
-
-    /// Returns the deadline of an operation on a stream. If `ms` is 0, the client set no deadline and the default
-    /// applies.
-    fn deadline_ms(&self, ms: u32) -> Duration {
-        match ms {
-            0 => self.default_deadline,
-            ms => bounded(timeout::in_time(Duration::from_millis(ms.into()))),
-        }
-    }
 }
 
 fn bounded(deadline: Duration) -> Duration {

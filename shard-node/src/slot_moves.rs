@@ -3,16 +3,15 @@
 //! A node drives a keyspace's move while its routing table names it as the primary of the source. The table can be
 //! outdated, so two nodes may drive the same move for a short time. The protocol tolerates that. It also tolerates that
 //! a driver stops at any point, so the node simply drops a driver that it no longer needs.
-//! [`RoutingView::driver_of`](fulcrum_api::routing::RoutingView::driver_of) names the node for a leaderless source.
+//! [`RoutingView::driver_of`](fulcrum_server::routing::RoutingView::driver_of) names the node for a leaderless source.
 
 use crate::metrics::MoveMetrics;
 use fulcrum_api::Clock;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::Keyspace;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_replication::slot_move::{CALL_TIMEOUT, Driver, Effect, Input, Progress, Settings};
-use fulcrum_server::routing::{GroupCall, GroupClient};
+use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
 use fulcrum_types::{
     Answer, KeyspaceId, MoveAssignment, MoveChange, MoveId, MoveOperation, NodeId, Operation, Participant,
     RequestError, SlotMove,

@@ -157,32 +157,29 @@ fn an_encrypted_cluster_accepts_only_clients_with_valid_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn routers_and_nodes_accept_clients_as_configured() {
+async fn routers_accept_clients_as_configured() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("certs");
     assert!(cert_dev(&dir, &[]).status.success());
     let nameless = Tls::by(dir.join("ca.pem"));
     let named = nameless.clone().certificate(dir.join("client.pem"), dir.join("client.key"));
-    let ways = [(false, ClientCertificates::None), (true, ClientCertificates::Optional)];
-    for (direct_clients, client_certificates) in ways {
-        let tls = TlsConfig { direct_clients, client_certificates, ..config_of(&dir) };
+    for client_certificates in [ClientCertificates::None, ClientCertificates::Optional] {
+        let tls = TlsConfig { client_certificates, ..config_of(&dir) };
         let options = LocalClusterOptions { tls, ..LocalClusterOptions::default() };
         let cluster = LocalCluster::start(options).await.unwrap();
         let to = |tls: &Tls| {
             let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
             config.tls(tls.clone()).unwrap()
         };
-        // A client without a certificate must use a router. A client with a certificate connects directly to the nodes
-        // if `direct_clients` allows it, and otherwise uses a router.
         let client = Client::connect(to(&nameless)).await.unwrap();
         let made = client.admin().create_keyspace("k", KeyspaceSpec::default()).await;
         assert!(made.is_ok(), "{made:?}");
         let written = client.keyspace("k").put("key", "value").await;
         assert!(written.is_ok(), "{written:?}");
-        let smart = Client::connect_smart(to(&named)).await.unwrap();
-        let written = smart.keyspace("k").put("key", "other").await;
-        assert!(written.is_ok(), "direct: {direct_clients}: {written:?}");
-        drop((client, smart));
+        let certified = Client::connect(to(&named)).await.unwrap();
+        let written = certified.keyspace("k").put("key", "other").await;
+        assert!(written.is_ok(), "{client_certificates:?}: {written:?}");
+        drop((client, certified));
         assert_eq!(cluster.stop().await, []);
     }
 }

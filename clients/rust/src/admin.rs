@@ -121,7 +121,7 @@ impl Admin {
 
     pub(crate) async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Answer, Error> {
         let inner = &self.client.inner;
-        Ok(inner.call(request, inner.until(None)).await?)
+        Ok(inner.call(&request, inner.until(None)).await?)
     }
 
     /// Creates a keyspace. The keyspace is usable when this call returns.

@@ -84,7 +84,7 @@ impl Client {
         // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
         // attempts.
         let inner = &self.inner;
-        let wire = inner.call_router(request, inner.until(None), Retries::once()).await?;
+        let wire = inner.call_with(&request, inner.until(None), Retries::once()).await?;
         Cut::new(self.clone(), wire)
     }
 

@@ -1,321 +1,161 @@
-//! Sends the calls of many callers over one stream to a server. Transactions have one such stream. Gets, puts,
-//! deletes and short scans have another.
+//! Sends the calls of many callers over one stream to a router. Transactions have one such stream. Gets, puts,
+//! deletes and short scans have another. Each [pipeline](crate::pipeline) has its own.
 //!
 //! A separate gRPC call per request would multiply the work of client and server. On a shared stream, calls that arrive
 //! together share messages.
 //!
-//! - The stream is opened on first use, after it has broken, and after the token has changed.
-//! - Nothing is sent before the server has accepted the stream. A stream that failed to open has therefore sent
-//!   nothing.
-//! - If the stream breaks, all its unanswered calls fail with [`AttemptError::Lost`]. The [`retry`](crate::retry)
+//! - A background task, the [`driver`], sends each call once, in the order of arrival. The [`retry`](crate::retry)
 //!   module decides about further attempts.
+//! - While 4,096 calls are unanswered, further callers wait for room.
 //! - The server is not notified when a caller stops waiting. A read then continues until its deadline, and a write or
 //!   a commit runs to its end.
 
-use crate::rpc;
+mod driver;
+mod kinds;
+
+pub(crate) use kinds::{KeyCalls, StreamKind, TransactionCalls};
+
 use crate::transport::Transport;
-use fulcrum_api::in_flight_table::InFlightTable;
-use fulcrum_api::routing::AttemptError;
-use fulcrum_api::wire::batch::{Batch, BatchBuilder};
-use fulcrum_api::wire::trace::to_wire;
-use fulcrum_api::wire::v1::{pipeline_answer, pipeline_op, transaction_answer, transaction_call};
-use fulcrum_api::wire::{Malformed, status, v1};
+use driver::Driver;
+use fulcrum_api::error::AttemptError;
+use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_types::{RequestError, TraceContext};
 use http::HeaderValue;
 use parking_lot::Mutex;
-use prost::Message;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 
-/// Maximum number of calls queued for the background task.
-const QUEUE: usize = 1024;
-/// Maximum number of unanswered calls on the stream.
-const IN_FLIGHT_MAX: usize = 4096;
-/// Maximum number of calls that wait to be sent in the next message. Servers reject a message with more calls, so the
-/// stream accepts no further calls at this limit.
-const WAITING_CALLS: usize = fulcrum_cluster::limits::MAX_BATCH_OPS;
-/// The stream accepts no more calls while this many bytes wait to be sent.
-const WAITING_BYTES: usize = 2 * 1024 * 1024;
-/// Maximum number of messages buffered in the transport.
-const MESSAGES_AHEAD: usize = 4;
-/// Time limit for the server to accept the stream, unless the time limit for connecting is longer.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of unanswered calls on a stream. A router stops reading a stream at the same number.
+pub(crate) const UNANSWERED_MAX: usize = 4096;
 
-type CallResult<K> = Result<<K as Calls>::Answer, AttemptError>;
-type Opened<K> = Result<Response<Streaming<Batch<<K as Calls>::Response>>>, Status>;
+/// The result of one attempt on a stream.
+pub(crate) type CallResult<K> = Result<<K as StreamKind>::Answer, AttemptError>;
 
-/// The method and the messages of one kind of stream.
-pub(crate) trait Calls: Default + Send + 'static {
-    type Call: Send;
-    type Answer: Send;
-    /// A call with its id.
-    type Request: Message + Default;
-    /// An answer with the id of its call.
-    type Response: Message + Default;
+/// A call, as the driver sees it. It must hold a permit from a [`Capacity`], because the driver's queue has no limit.
+pub(crate) trait QueuedCall<K: StreamKind>: Send {
+    /// The deadline. The driver fails the call shortly afterwards.
+    fn until(&self) -> Instant;
 
-    fn open(
-        server: Transport,
-        calls: ReceiverStream<Batch<Self::Request>>,
-    ) -> impl Future<Output = Opened<Self>> + Send;
+    /// Whether the call need not be sent any more.
+    fn is_cancelled(&self) -> bool;
 
-    fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request;
+    /// Adds the call to a message.
+    fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>);
 
-    /// Returns the id of the call, and its answer or error. The answer is `None` if the response is empty.
-    fn answer(response: Self::Response) -> (u64, Result<Option<Self::Answer>, Box<v1::Error>>);
+    /// Takes the result of the attempt. It runs in the driver's task, so it must not block.
+    fn complete(self: Box<Self>, result: CallResult<K>);
 }
 
-/// Implements `Calls` for one kind of stream. A macro is needed because the generated types of the key-value and
-/// transaction streams have the same shape but share no trait.
-macro_rules! calls {
-    ($(#[$doc:meta])* $kind:ident: $service:ident($request:ident.$field:ident: $call:ty) -> $response:ident: $answer:ident) => {
-        $(#[$doc])*
-        #[derive(Debug, Default)]
-        pub(crate) struct $kind;
+/// Room for [`UNANSWERED_MAX`] calls. Callers get it in the order of their arrival.
+#[derive(Debug)]
+pub(crate) struct Capacity(Arc<Semaphore>);
 
-        impl Calls for $kind {
-            type Call = $call;
-            type Answer = $answer::Answer;
-            type Request = v1::$request;
-            type Response = v1::$response;
+impl Default for Capacity {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(UNANSWERED_MAX)))
+    }
+}
 
-            async fn open(server: Transport, calls: ReceiverStream<Batch<Self::Request>>) -> Opened<Self> {
-                rpc::$service(server).pipeline(calls).await
-            }
+impl Capacity {
+    /// Waits until there is room for this number of calls. Dropping the permit frees the room.
+    pub(crate) async fn reserve(&self, calls: usize, until: Instant) -> Result<OwnedSemaphorePermit, RequestError> {
+        let calls = calls.min(UNANSWERED_MAX) as u32;
 
-            fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request {
-                v1::$request {
-                    id,
-                    $field: Some(call),
-                    deadline_ms,
-                    trace: to_wire(trace),
-                }
-            }
-
-            fn answer(response: Self::Response) -> (u64, Result<Option<Self::Answer>, Box<v1::Error>>) {
-                match response.answer {
-                    Some($answer::Answer::Error(error)) => (response.id, Err(error)),
-                    answer => (response.id, Ok(answer)),
-                }
-            }
+        // The usual case needs no timer.
+        if let Ok(permit) = self.0.clone().try_acquire_many_owned(calls) {
+            return Ok(permit);
         }
-    };
+        match timeout_at(until, self.0.clone().acquire_many_owned(calls)).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(RequestError::DeadlineExceeded),
+        }
+    }
 }
 
-calls!(
-    /// Gets, puts, deletes and short scans.
-    KeyCalls: kv(PipelineOp.op: pipeline_op::Op) -> PipelineAnswer: pipeline_answer
-);
-calls!(
-    /// Reads and commits of transactions.
-    TransactionCalls: transactions(TransactionCall.call: transaction_call::Call) -> TransactionAnswer: transaction_answer
-);
-
-/// The stream to one server and its background task. The task starts with the first call.
-#[derive(Debug, Default)]
-pub(crate) struct CallStream<K: Calls> {
-    task: Mutex<Option<Task<K>>>,
-    /// Every unanswered call holds a clone, even after its caller has stopped waiting.
-    unanswered: Arc<()>,
+/// The stream to one router. Its driver starts with the first call.
+#[derive(Debug)]
+pub(crate) struct CallStream<K: StreamKind> {
+    transport: Transport,
+    driver: Mutex<Option<DriverHandle<K>>>,
+    capacity: Capacity,
 }
 
 #[derive(Debug)]
-struct Task<K: Calls> {
-    queue: mpsc::Sender<QueuedCall<K>>,
-    /// The `authorization` header at the time the task started. A stream keeps the rights of the token that opened it.
+struct DriverHandle<K: StreamKind> {
+    queue: mpsc::UnboundedSender<Box<dyn QueuedCall<K>>>,
+    /// The `authorization` header at the driver's start. A stream keeps the rights of the token that opened it.
     authorization: Option<HeaderValue>,
 }
 
-struct QueuedCall<K: Calls> {
-    call: K::Call,
+impl<K: StreamKind> CallStream<K> {
+    pub(crate) fn new(transport: Transport) -> Self {
+        Self { transport, driver: Mutex::new(None), capacity: Capacity::default() }
+    }
+
+    /// Sends a call once and waits for the response. `trace` is the caller's span, if its trace is recorded.
+    pub(crate) async fn attempt(&self, call: K::Call, until: Instant, trace: Option<TraceContext>) -> CallResult<K> {
+        let permit = self.capacity.reserve(1, until).await.map_err(AttemptError::Rejected)?;
+        let (caller, response) = oneshot::channel();
+        self.enqueue(Box::new(AwaitedCall::<K> { call: Some(call), until, trace, caller, _permit: permit }));
+
+        // The caller has its own timer, because the driver may belong to a runtime that is not running.
+        match timeout_at(until, response).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(AttemptError::Lost("the stream's background task has stopped".into())),
+            Err(_) => Err(no_response()),
+        }
+    }
+
+    /// Passes a call to the driver. Starts a new driver if the token has changed or the old driver has ended. An old
+    /// driver still completes the calls that it has.
+    pub(crate) fn enqueue(&self, call: Box<dyn QueuedCall<K>>) {
+        let authorization = self.transport.authorization();
+        let mut current = self.driver.lock();
+        let driver = match &mut *current {
+            Some(driver) if !driver.queue.is_closed() && driver.authorization == authorization => driver,
+            outdated => outdated.insert(DriverHandle { queue: Driver::spawn(self.transport.clone()), authorization }),
+        };
+
+        // This fails only if the runtime has just stopped. Dropping the call then wakes its caller.
+        let _ = driver.queue.send(call);
+    }
+}
+
+/// A call whose caller waits in [`CallStream::attempt`].
+struct AwaitedCall<K: StreamKind> {
+    /// `None` once it is encoded.
+    call: Option<K::Call>,
     until: Instant,
     trace: Option<TraceContext>,
-    reply: Reply<K>,
-}
-
-/// Delivers the result of a call.
-struct Reply<K: Calls> {
     caller: oneshot::Sender<CallResult<K>>,
-    _unanswered: Arc<()>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl<K: Calls> Reply<K> {
-    fn send(self, result: CallResult<K>) {
+impl<K: StreamKind> QueuedCall<K> for AwaitedCall<K> {
+    fn until(&self) -> Instant {
+        self.until
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.caller.is_closed()
+    }
+
+    fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>) {
+        if let Some(call) = self.call.take() {
+            message.push(&K::request(id, call, deadline_ms, self.trace));
+        }
+    }
+
+    fn complete(self: Box<Self>, result: CallResult<K>) {
         // Ignore a send error, because the caller may have stopped waiting.
         let _ = self.caller.send(result);
     }
 }
 
-impl<K: Calls> CallStream<K> {
-    /// Whether so many calls are unanswered that another one might have to wait for them.
-    pub(crate) fn is_crowded(&self) -> bool {
-        Arc::strong_count(&self.unanswered) > QUEUE
-    }
-
-    /// Sends a call once and waits up to `left` for the response. `trace` is the caller's span, if its trace is
-    /// recorded.
-    pub(crate) async fn ask(
-        &self,
-        server: &Transport,
-        call: K::Call,
-        left: Duration,
-        trace: Option<TraceContext>,
-    ) -> CallResult<K> {
-        let (caller, answered) = oneshot::channel();
-        let _unanswered = self.unanswered.clone();
-        let reply = Reply { caller, _unanswered };
-        let until = Instant::now() + left;
-        let queued = QueuedCall { call, until, trace, reply };
-        let queue = self.queue(server);
-        let exchange = async move {
-            if queue.send(queued).await.is_err() {
-                return Err(AttemptError::NotSent("the stream's background task has stopped".into()));
-            }
-            answered
-                .await
-                .unwrap_or_else(|_| Err(AttemptError::Lost("the stream's background task has stopped".into())))
-        };
-        tokio::time::timeout_at(until, exchange)
-            .await
-            .unwrap_or_else(|_| Err(AttemptError::Lost("no response before the deadline".into())))
-    }
-
-    /// Returns the queue of the background task. Starts a new task if the token has changed or the old task has ended.
-    /// Waiting callers keep the old queue open, so the old task still answers them.
-    fn queue(&self, server: &Transport) -> mpsc::Sender<QueuedCall<K>> {
-        let authorization = server.authorization();
-        let mut known = self.task.lock();
-        let is_usable = |task: &&Task<K>| !task.queue.is_closed() && task.authorization == authorization;
-        if let Some(task) = known.as_ref().filter(is_usable) {
-            return task.queue.clone();
-        }
-        let (queue, queued) = mpsc::channel(QUEUE);
-        tokio::spawn(run(server.clone(), queued));
-        known.insert(Task { queue, authorization }).queue.clone()
-    }
-}
-
-/// Opens a stream when calls are queued, and uses the stream until it breaks. Returns when the queue is closed.
-async fn run<K: Calls>(server: Transport, mut queue: mpsc::Receiver<QueuedCall<K>>) {
-    while let Some(first) = queue.recv().await {
-        let (messages, outbound) = mpsc::channel(MESSAGES_AHEAD);
-        let opening = K::open(server.clone(), ReceiverStream::new(outbound));
-        let limit = OPEN_TIMEOUT.max(server.connect_timeout());
-        let failure = match rpc::accepted(limit, opening).await {
-            Ok(answers) => {
-                let mut stream = CallConnection::default();
-                stream.take(first, Instant::now());
-                let failure = stream.exchange(&messages, answers, &mut queue).await;
-                stream.lost(&failure);
-                continue;
-            }
-            Err(failure) => failure,
-        };
-        for waiting in std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok())) {
-            waiting.reply.send(Err(failure.clone()));
-        }
-    }
-}
-
-/// The state of one gRPC stream, from the time it is opened until it breaks.
-#[derive(Default)]
-struct CallConnection<K: Calls> {
-    last_id: u64,
-    in_flight: InFlightTable<Reply<K>>,
-    message: BatchBuilder<K::Request>,
-    /// Number of calls in `message`.
-    waiting: usize,
-}
-
-impl<K: Calls> CallConnection<K> {
-    /// Sends calls and delivers responses until the stream breaks or no more calls can arrive. Returns why the exchange
-    /// ended.
-    async fn exchange(
-        &mut self,
-        messages: &mpsc::Sender<Batch<K::Request>>,
-        mut answers: Streaming<Batch<K::Response>>,
-        queue: &mut mpsc::Receiver<QueuedCall<K>>,
-    ) -> String {
-        loop {
-            tokio::select! {
-                // Poll for responses first. The loop then notices the end of the stream before it sends another call on
-                // it.
-                biased;
-                received = answers.message() => match received {
-                    Ok(Some(message)) => if let Err(malformed) = self.answered(message) {
-                        return malformed.to_string();
-                    },
-                    Ok(None) => return "the server closed the stream".into(),
-                    // The status does not show which calls the server executed, so all unanswered calls count as lost.
-                    Err(status) => return status::error_from_status(&status).why(),
-                },
-                permit = messages.reserve(), if !self.message.is_empty() => {
-                    let Ok(permit) = permit else {
-                        return "the stream broke".into();
-                    };
-                    permit.send(self.message.take());
-                    if self.message.is_empty() {
-                        self.waiting = 0;
-                    }
-                }
-                queued = queue.recv(), if self.has_room() => {
-                    let Some(queued) = queued else {
-                        return "the client was dropped".into();
-                    };
-                    let now = Instant::now();
-                    self.take(queued, now);
-                    while self.has_room() && let Ok(queued) = queue.try_recv() {
-                        self.take(queued, now);
-                    }
-                }
-            }
-        }
-    }
-
-    fn has_room(&self) -> bool {
-        self.in_flight.len() < IN_FLIGHT_MAX && self.waiting < WAITING_CALLS && self.message.bytes() < WAITING_BYTES
-    }
-
-    fn take(&mut self, queued: QueuedCall<K>, now: Instant) {
-        if queued.reply.caller.is_closed() {
-            return;
-        }
-        let left = queued.until.saturating_duration_since(now);
-        // Round up to at least 1 ms: 0 would select the server's default deadline.
-        let left = u32::try_from(left.as_micros().div_ceil(1000).max(1)).unwrap_or(u32::MAX);
-        self.last_id += 1;
-        self.waiting += 1;
-        self.message.push(&K::request(self.last_id, queued.call, left, queued.trace));
-        match self.message.remove_oversized() {
-            Some(error) => queued.reply.send(Err(AttemptError::Rejected(error.into()))),
-            None => self.in_flight.insert(self.last_id, queued.reply),
-        }
-    }
-
-    fn answered(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {
-        for response in message.items() {
-            let (id, answer) = K::answer(response?);
-            let Some(reply) = self.in_flight.remove(id) else {
-                continue;
-            };
-            let outcome = match answer {
-                Ok(answer) => answer.ok_or_else(|| AttemptError::Lost("the response is empty".into())),
-                Err(error) => Err(AttemptError::Rejected(status::error_from_wire(*error))),
-            };
-            reply.send(outcome);
-        }
-        Ok(())
-    }
-
-    /// Fails all unanswered calls. The server may or may not have received them.
-    fn lost(&mut self, why: &str) {
-        for (_, reply) in self.in_flight.extract(|_, _| true) {
-            reply.send(Err(AttemptError::Lost(why.to_owned())));
-        }
-    }
+/// The error for a call that reaches its deadline without a response.
+pub(crate) fn no_response() -> AttemptError {
+    AttemptError::Lost("no response before the deadline".into())
 }
 
 /// The error for a response of the wrong type. The outcome of the call is then unknown.

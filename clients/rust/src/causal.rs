@@ -174,16 +174,9 @@ impl Keyspace {
     }
 
     async fn learn_mode(&self, until: Instant) -> Result<(), FinalError> {
-        let inner = &self.client.inner;
-        let options = match inner.smart.as_ref().and_then(|smart| smart.options_of(&self.name)) {
-            Some(options) => Some(options),
-            None => {
-                let name = self.name.clone();
-                let found = inner.call(v1::GetKeyspaceRequest { name }, until).await?;
-                found.options.and_then(|options| KeyspaceOptions::try_from(options).ok())
-            }
-        };
-        if let Some(options) = options {
+        let request = v1::GetKeyspaceRequest { name: self.name.clone() };
+        let keyspace = self.client.inner.call(&request, until).await?;
+        if let Some(Ok(options)) = keyspace.options.map(KeyspaceOptions::try_from) {
             self.options.contexts.is_leaderless.store(!options.mode.is_ordered(), Ordering::Relaxed);
         }
         Ok(())
@@ -205,9 +198,9 @@ impl ClientInner {
     /// Sends a put, delete or increment as it is.
     pub(crate) async fn call_write(&self, op: &Op, until: Instant) -> Result<v1::WriteResponse, FinalError> {
         match op {
-            Op::Put(put) => self.call_borrowed(put, until).await,
-            Op::Delete(delete) => self.call_borrowed(delete, until).await,
-            Op::Increment(increment) => self.call_borrowed(increment, until).await,
+            Op::Put(put) => self.call(put, until).await,
+            Op::Delete(delete) => self.call(delete, until).await,
+            Op::Increment(increment) => self.call(increment, until).await,
             Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => {
                 Err(FinalError::Rejected(RequestError::Invalid {
                     reason: "internal error: a get or a batch was handled as a write of one key".into(),
@@ -217,7 +210,11 @@ impl ClientInner {
     }
 
     /// Reads the context of a put or delete, and then sends the write with it.
-    pub(crate) async fn write_unguessed(&self, mut op: Op, until: Instant) -> Result<v1::WriteResponse, FinalError> {
+    pub(crate) async fn write_with_fresh_context(
+        &self,
+        mut op: Op,
+        until: Instant,
+    ) -> Result<v1::WriteResponse, FinalError> {
         let (keyspace, key, session, context) = match &mut op {
             Op::Put(put) => (&put.keyspace, &put.key, &put.session, &mut put.context),
             Op::Delete(delete) => (&delete.keyspace, &delete.key, &delete.session, &mut delete.context),
@@ -228,7 +225,7 @@ impl ClientInner {
             key: key.clone(),
             options: Some(context_read(session.clone())),
         };
-        *context = self.call(get, until).await?.context;
+        *context = self.call(&get, until).await?.context;
         self.call_write(&op, until).await
     }
 }

@@ -2,22 +2,21 @@
 
 use crate::admin::Admin;
 use crate::answer::Outcome;
-use crate::backoff::Backoff;
+use crate::backoff;
 use crate::causal::KnownKeyspaces;
 use crate::client_id::{self, CurrentId, IdempotencyKeyGuard, IssuedId};
 use crate::config::Config;
 use crate::error::{Error, UnfinishedWrite};
 use crate::keyspace::Keyspace;
 use crate::pipeline::Pipeline;
+use crate::repeats::WriteKinds;
 use crate::retry::{FinalError, Retries, RetryDecision};
-use crate::routers::Routers;
+use crate::routers::{ChosenRouter, Routers};
 use crate::rpc::Unary;
-use crate::smart::{DirectError, SmartRouting};
-use crate::transport::Transport;
-use fulcrum_api::routing::AttemptError;
+use fulcrum_api::error::AttemptError;
 use fulcrum_api::trace::{self, Failed, Span, SpanSide};
 use fulcrum_api::wire::v1;
-use fulcrum_types::{ClientId, NodeId, RequestError, TransactionId};
+use fulcrum_types::{ClientId, RequestError, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,13 +41,12 @@ pub struct Client {
     pub(crate) inner: Arc<ClientInner>,
 }
 
+/// The state that all clones of a client and all their handles share.
 pub(crate) struct ClientInner {
     pub(crate) config: Config,
-    pub(crate) routers: Arc<Routers>,
-    pub(crate) backoff: Backoff,
+    pub(crate) routers: Routers,
     pub(crate) current_id: CurrentId,
     pub(crate) keyspaces: KnownKeyspaces,
-    pub(crate) smart: Option<SmartRouting>,
 }
 
 impl Client {
@@ -57,36 +55,10 @@ impl Client {
     /// # Errors
     /// An address is invalid, or no router answers before the default deadline.
     pub async fn connect(config: Config) -> Result<Self, Error> {
-        Self::start(config, false).await
-    }
-
-    /// Connects to a router and keeps a copy of the cluster map up to date. Requests for one key then go directly to a
-    /// shard-node that can serve them. All other requests go through a router.
-    ///
-    /// # Errors
-    /// An address is invalid, or no router answers before the default deadline.
-    pub async fn connect_smart(config: Config) -> Result<Self, Error> {
-        Self::start(config, true).await
-    }
-
-    async fn start(config: Config, smart: bool) -> Result<Self, Error> {
-        if config.routers().is_empty() {
-            return Err(Error::Config {
-                reason: "no router address configured; use Config::new(\"http://host:port\")".into(),
-            });
-        }
-        let routers = Arc::new(Routers::new(&config)?);
-        let until = Instant::now() + config.default_deadline();
-        let smart = if smart { Some(SmartRouting::start(&config, routers.clone(), until).await?) } else { None };
-        let inner = ClientInner {
-            config,
-            routers,
-            backoff: Backoff::new(),
-            current_id: CurrentId::default(),
-            keyspaces: KnownKeyspaces::default(),
-            smart,
-        };
-        inner.renew_client_id(until).await?;
+        let routers = Routers::new(&config)?;
+        let inner =
+            ClientInner { config, routers, current_id: CurrentId::default(), keyspaces: KnownKeyspaces::default() };
+        inner.renew_client_id(inner.until(None)).await?;
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -102,11 +74,10 @@ impl Client {
         Admin::new(self.clone())
     }
 
-    /// Opens a pipeline: a stream for many small requests. A pipeline is by far the fastest way to send such requests.
-    /// See [`Pipeline`].
+    /// Opens a pipeline: a stream on which one task can have many requests in flight. See [`Pipeline`].
     #[must_use]
     pub fn pipeline(&self) -> Pipeline {
-        Pipeline::start(self.clone())
+        Pipeline::new(self.inner.clone())
     }
 
     /// Returns the newest time of the cluster's groups, in milliseconds since the Unix epoch. Values expire by the time
@@ -145,93 +116,34 @@ impl Client {
 }
 
 impl ClientInner {
-    /// Sends a request, directly to a shard-node if possible. Retries until the request succeeds, fails permanently or
-    /// runs out of time.
-    pub(crate) async fn call<Q: Unary>(&self, request: Q, until: Instant) -> Result<Q::Answer, FinalError> {
-        self.call_borrowed(&request, until).await
+    /// Sends a request. Retries until it succeeds, fails permanently or runs out of time.
+    pub(crate) async fn call<Q: Unary>(&self, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
+        self.call_with(request, until, request.retries()).await
     }
 
-    /// Like [`Self::call`], for a request that the caller still needs.
-    pub(crate) async fn call_borrowed<Q: Unary>(&self, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
-        let mut span = self.begin(Q::SPAN);
-        let result = self.call_in(&mut span, request, until).await;
-        end(span, result)
-    }
-
-    async fn call_in<Q: Unary>(&self, span: &mut Span, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
-        if let Some(smart) = &self.smart
-            && let Some(route) = smart.route(request)
-        {
-            match smart.call(route, request, until, span).await {
-                Ok(answer) => return Ok(answer),
-                Err(DirectError::Final(final_error)) => return Err(final_error),
-                Err(DirectError::AskRouter(retries)) => {
-                    return self.call_router_in(span, request, until, retries).await;
-                }
-            }
-        }
-        let retries = Retries::new(request.is_write());
-        self.call_router_in(span, request, until, retries).await
-    }
-
-    pub(crate) async fn call_router<Q: Unary>(
+    /// Like [`Self::call`], with other retry rules than those of the request's method.
+    pub(crate) async fn call_with<Q: Unary>(
         &self,
-        request: Q,
+        request: &Q,
         until: Instant,
         retries: Retries,
     ) -> Result<Q::Answer, FinalError> {
-        let mut span = self.begin(Q::SPAN);
-        let result = self.call_router_in(&mut span, &request, until, retries).await;
-        end(span, result)
-    }
+        let span = match Q::SPAN {
+            Some(name) => self.start_span(name),
+            None => Span::none(),
+        };
 
-    async fn call_router_in<Q: Unary>(
-        &self,
-        span: &mut Span,
-        request: &Q,
-        until: Instant,
-        mut retries: Retries,
-    ) -> Result<Q::Answer, FinalError> {
-        let mut failed_at = retries.is_in_doubt().then(Instant::now);
-        loop {
-            if let Some(failed_at) = failed_at
-                && let Some(writes) = request.writes()
-                && !self.may_repeat(writes, failed_at, until).await
-            {
-                return Err(retries.out_of_time());
-            }
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(retries.out_of_time());
-            }
-            let chosen = self.routers.choose();
-            let failure = match request.clone().ask(&chosen.link, left, span.context()).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
-            span.event(|| format!("attempt failed: {failure:?}").into());
-            match retries.after(failure) {
-                RetryDecision::Again { elsewhere } => {
-                    failed_at = retries.is_in_doubt().then(Instant::now);
-                    if elsewhere {
-                        self.routers.failed(&chosen);
-                    }
-                    let pause = self.backoff.pause(retries.failed());
-                    if Instant::now() + pause >= until {
-                        return Err(retries.out_of_time());
-                    }
-                    tokio::time::sleep(pause).await;
-                }
-                RetryDecision::Fail(final_error) => return Err(final_error),
-            }
-        }
+        let mut call = ActiveCall::new(until, retries, span);
+        let result = call.run(self, request).await;
+        call.end(&result);
+        result
     }
 
     /// Starts the span of a call, as a child of the caller's current span.
-    pub(crate) fn begin(&self, name: Option<&'static str>) -> Span {
-        match (name, self.config.trace_parent) {
-            (Some(name), Some(parent)) => trace::follow(SpanSide::Client, name, parent()),
-            _ => Span::none(),
+    pub(crate) fn start_span(&self, name: &'static str) -> Span {
+        match self.config.trace_parent {
+            Some(current_span) => trace::follow(SpanSide::Client, name, current_span()),
+            None => Span::none(),
         }
     }
 
@@ -296,32 +208,88 @@ impl ClientInner {
         {
             return Ok(issued);
         }
-        let answer = self.call_router(v1::OpenSessionRequest {}, until, Retries::new(false)).await?;
+        let answer = self.call(&v1::OpenSessionRequest {}, until).await?;
         let issued = IssuedId::new(ClientId(answer.client), answer.issued_at_ms);
         self.current_id.set(issued.clone());
         Ok(issued)
     }
 
-    /// A connection to a shard-node.
-    pub(crate) fn node_channel(&self, node: NodeId) -> Result<Transport, AttemptError> {
-        match &self.smart {
-            Some(smart) => Ok(smart.link(node)?.transport.clone()),
-            None => Err(AttemptError::NotSent("this client sends requests only to routers".into())),
-        }
-    }
-
+    /// Returns the time at which a request that starts now must end. `None` selects the default time limit.
     pub(crate) fn until(&self, deadline: Option<Duration>) -> Instant {
         Instant::now() + deadline.unwrap_or(self.config.default_deadline())
     }
 }
 
-/// Ends the span of a call with the result of the call.
-fn end<T>(span: Span, result: Result<T, FinalError>) -> Result<T, FinalError> {
-    match &result {
-        Ok(_) => span.end(None),
-        Err(final_error) => final_error.end(span),
+/// The state of one call over all its attempts.
+pub(crate) struct ActiveCall {
+    until: Instant,
+    retries: Retries,
+    span: Span,
+}
+
+impl ActiveCall {
+    pub(crate) fn new(until: Instant, retries: Retries, span: Span) -> Self {
+        Self { until, retries, span }
     }
-    result
+
+    pub(crate) fn until(&self) -> Instant {
+        self.until
+    }
+
+    async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
+        while Instant::now() < self.until {
+            let router = client.routers.choose();
+            let link = client.routers.link(router);
+            let failure = match request.clone().attempt(link, self.until, self.span.context()).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
+            self.prepare_retry(client, router, failure, request.writes()).await?;
+        }
+        Err(self.retries.out_of_time())
+    }
+
+    /// Handles a failed attempt at `router`. Returns when the next attempt is due, or fails if there must be none.
+    pub(crate) async fn prepare_retry(
+        &mut self,
+        client: &ClientInner,
+        router: ChosenRouter,
+        failure: AttemptError,
+        writes: Option<WriteKinds<'_>>,
+    ) -> Result<(), FinalError> {
+        let failed_at = Instant::now();
+        self.span.event(|| format!("attempt failed: {failure:?}").into());
+        match self.retries.after(failure) {
+            RetryDecision::Fail(error) => return Err(error),
+            RetryDecision::Again { elsewhere: true } => client.routers.switch_from(router),
+            RetryDecision::Again { elsewhere: false } => {}
+        }
+
+        let pause = backoff::pause_after(self.retries.failures());
+        if failed_at + pause >= self.until {
+            return Err(self.retries.out_of_time());
+        }
+        tokio::time::sleep(pause).await;
+
+        // Some keyspaces would apply a repeated write twice.
+        if let Some(writes) = writes
+            && self.retries.is_in_doubt()
+        {
+            let may_repeat = client.may_repeat(writes, failed_at, self.until).await;
+            if !may_repeat {
+                return Err(self.retries.out_of_time());
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the span of the call.
+    pub(crate) fn end<T>(self, result: &Result<T, FinalError>) {
+        match result {
+            Ok(_) => self.span.end(None),
+            Err(error) => error.end(self.span),
+        }
+    }
 }
 
 impl FinalError {

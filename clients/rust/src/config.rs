@@ -32,7 +32,6 @@ pub struct Config {
     token: Option<Token>,
     token_in_clear: bool,
     tls: Option<Arc<ClientTls>>,
-    pub(crate) zone: Option<String>,
 }
 
 /// TLS settings: the authority that the client trusts and, optionally, the client's own certificate. All files are in
@@ -84,7 +83,6 @@ impl Config {
             token: None,
             token_in_clear: false,
             tls: None,
-            zone: None,
         }
     }
 
@@ -97,8 +95,8 @@ impl Config {
         Self { routers: listed.split(',').map(|router| router.trim().to_owned()).collect(), ..Self::new("") }
     }
 
-    /// Encrypts all connections, including those to shard-nodes. The client never falls back to plain text and rejects
-    /// addresses that begin with `http://`.
+    /// Encrypts all connections. The client never falls back to plain text, and rejects addresses that begin with
+    /// `http://`.
     ///
     /// # Errors
     /// A file cannot be read or has invalid contents, or the certificate has expired.
@@ -112,14 +110,6 @@ impl Config {
     #[must_use]
     pub fn or(mut self, router: impl Into<String>) -> Self {
         self.routers.push(router.into());
-        self
-    }
-
-    /// The zone of a smart client, which then prefers replicas in this zone. For all other clients, the zone of their
-    /// router counts.
-    #[must_use]
-    pub fn zone(mut self, zone: impl Into<String>) -> Self {
-        self.zone = Some(zone.into());
         self
     }
 

@@ -137,7 +137,7 @@ struct ActiveDelete {
 impl ActiveDelete {
     fn new(delete: DeleteRange) -> Self {
         let inner = &delete.keyspace.client.inner;
-        let span = inner.begin(Some("fulcrum.v1.Kv/DeleteRange"));
+        let span = inner.start_span("fulcrum.v1.Kv/DeleteRange");
         let pages = Pages::of_writes(inner.until(delete.options.deadline)).under(span);
         Self {
             total: DeleteProgress { resume: Some(delete.resume.clone()), ..DeleteProgress::default() },

@@ -7,12 +7,14 @@ use crate::causal::KnownContexts;
 use crate::client::Client;
 use crate::error::Error;
 use crate::pipeline::{PendingResponse, Pipeline};
+use crate::retry::FinalError;
 use crate::scan::{Range, Scan};
 use crate::session::Session;
 use crate::watch::Watch;
-use crate::write::{BatchWrite, Write};
+use crate::write::{BatchWrite, Guess, Write};
 use bytes::Bytes;
-use fulcrum_api::wire::v1;
+use fulcrum_api::wire::Malformed;
+use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::{Condition, Level, Mutation, Version, WriteOp};
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -113,15 +115,18 @@ impl RequestOptions {
         }
     }
 
-    /// Records the receipt and the context of a get, even if the key has siblings.
-    pub(crate) fn observe_get(&self, key: &[u8], got: &Result<GetResult, Error>) {
-        let (context, receipt) = match got {
-            Ok(got) => (&got.context, &got.receipt),
+    /// Converts the response to a get. Records its receipt and its context, even if the key has siblings.
+    pub(crate) fn finish_get(&self, key: &Bytes, response: v1::GetResponse) -> Result<GetResult, Error> {
+        let result = GetResult::from_wire(key, response);
+        let (context, receipt) = match &result {
+            Ok(found) => (&found.context, &found.receipt),
             Err(Error::Conflict(conflict)) => (&conflict.context, &conflict.receipt),
-            Err(_) => return,
+            Err(_) => return result,
         };
+
         self.observe(receipt);
         self.contexts.observe_read(key, context, receipt);
+        result
     }
 
     pub(crate) fn observe_write(&self, key: &[u8], is_put: bool, written: &WriteResult) {
@@ -283,8 +288,7 @@ macro_rules! levels {
         }
 
         /// Accepts this weaker level if the requested one cannot arrive in time. Repeat the call to add more levels,
-        /// best first. The receipt names the achieved level and the reason. A router chooses the level, so a smart
-        /// client sends such a read to a router.
+        /// best first. The receipt names the achieved level and the reason.
         pub fn or_at(mut self, level: Level) -> Self {
             self.options.acceptable.push(level);
             self
@@ -364,10 +368,8 @@ impl<'a> Get<'a> {
     pub async fn send(self) -> Result<GetResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let answer = inner.call(self.request(), until).await?;
-        let got = GetResult::from_wire(&self.key, answer);
-        self.options.observe_get(&self.key, &got);
-        got
+        let answer = inner.call(&self.request(), until).await?;
+        self.options.finish_get(&self.key, answer)
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -376,8 +378,24 @@ impl<'a> Get<'a> {
     /// # Errors
     /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<GetResult>, Error> {
+        self.submit_as(pipeline, |result| result).await
+    }
+
+    /// Submits the request. `convert` gives the result its type.
+    async fn submit_as<T: Send + 'static>(
+        self,
+        pipeline: &Pipeline,
+        convert: impl FnOnce(Result<GetResult, Error>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<PendingResponse<T>, Error> {
         let until = self.keyspace.client.inner.until(self.options.deadline);
-        pipeline.get(self.request(), self.options, until).await
+        let op = Op::Get(self.request());
+
+        let Self { options, key, .. } = self;
+        let finish = move |result: Result<Answer, FinalError>| match result? {
+            Answer::Get(response) => convert(options.finish_get(&key, response)),
+            _ => Err(Malformed("unexpected response type for a get".into()).into()),
+        };
+        pipeline.submit(op, Guess::None, until, finish).await
     }
 }
 awaited!(Get -> GetResult);
@@ -407,7 +425,7 @@ impl GetSiblings<'_> {
     /// # Errors
     /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<SiblingsResult>, Error> {
-        Ok(self.0.submit(pipeline).await?.with_siblings())
+        self.0.submit_as(pipeline, SiblingsResult::of).await
     }
 }
 awaited!(GetSiblings -> SiblingsResult);
@@ -458,7 +476,7 @@ impl<'a> BatchGet<'a> {
             keys: self.keys.clone(),
             options: self.options.read_options(),
         };
-        let answer = inner.call(request, inner.until(self.options.deadline)).await?;
+        let answer = inner.call(&request, inner.until(self.options.deadline)).await?;
         for (key, item) in self.keys.iter().zip(&answer.items) {
             self.options.contexts.forget_other(key, &item.context);
         }

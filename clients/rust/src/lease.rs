@@ -1,6 +1,7 @@
 //! Leases: keys with a time to live that a background task renews.
 
 use crate::answer::WriteResult;
+use crate::backoff;
 use crate::client_id::now;
 use crate::error::Error;
 use crate::keyspace::{IntoBytes, Keyspace};
@@ -193,7 +194,7 @@ impl LeaseState {
                 self.added.notified().await;
                 continue;
             };
-            let pause = if failed == 0 { Duration::ZERO } else { self.keyspace.client.inner.backoff.pause(failed) };
+            let pause = if failed == 0 { Duration::ZERO } else { backoff::pause_after(failed) };
             let renewal = async {
                 tokio::time::sleep((sent + self.ttl / 3).since(now()).max(pause)).await;
                 self.renew_all().await

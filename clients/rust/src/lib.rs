@@ -1,7 +1,6 @@
 //! The Rust client of Fulcrum.
 //!
-//! - [`Client::connect`] sends all requests through routers. [`Client::connect_smart`] keeps a copy of the cluster map
-//!   and sends requests for one key directly to the shard-nodes.
+//! - [`Client::connect`] sends all requests through routers.
 //! - A [`Keyspace`] creates requests. Awaiting a request sends it. Every response carries a [`Receipt`] that proves its
 //!   consistency level and shows its cost.
 //! - A [`Session`] remembers what the client has seen, so that no replica returns older data.
@@ -34,7 +33,7 @@
 //! - `keyspace` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
 //! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
 //!   `client_id`.
-//! - `routers` and `smart` choose the `link` to a server, whose connection `transport` implements.
+//! - `routers` chooses the `link` to a router, whose connection `transport` implements.
 //! - `rpc` defines the methods. `calls` has the streams that gets, puts, deletes and transactions share. `pages`
 //!   handles the streams of scans and cuts.
 //! - `answer` defines the responses.
@@ -70,7 +69,6 @@ mod retry;
 mod link;
 mod routers;
 mod rpc;
-mod smart;
 mod transport;
 
 mod answer;

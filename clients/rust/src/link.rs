@@ -28,20 +28,23 @@ impl Link {
         let runtime = Handle::current().id();
         let mut links = LINKS.lock();
         links.retain(|link| link.strong_count() > 0);
-        let mut here = links.iter().filter_map(Weak::upgrade).filter(|link| link.runtime == runtime);
-        if let Some(link) = here.find(|link| link.transport.has_settings_of(&transport)) {
-            return link;
+
+        for link in links.iter().filter_map(Weak::upgrade) {
+            if link.runtime == runtime && link.transport.has_settings_of(&transport) {
+                return link;
+            }
         }
-        let link =
-            Arc::new(Self { runtime, transport, keys: CallStream::default(), transactions: CallStream::default() });
+
+        let keys = CallStream::new(transport.clone());
+        let transactions = CallStream::new(transport.clone());
+        let link = Arc::new(Self { runtime, transport, keys, transactions });
         links.push(Arc::downgrade(&link));
         link
     }
 
-    /// Whether a get, put or delete should use the shared stream now. If calls to an unavailable group fill the stream,
-    /// other calls bypass it. Calls from another runtime also bypass it, because that runtime must not host its task.
-    pub(crate) fn takes_key_call(&self) -> bool {
-        !self.keys.is_crowded() && Handle::current().id() == self.runtime
+    /// Whether the caller runs on the runtime that created the link.
+    pub(crate) fn is_on_current_runtime(&self) -> bool {
+        Handle::current().id() == self.runtime
     }
 }
 

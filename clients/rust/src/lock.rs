@@ -1,13 +1,14 @@
 //! Locks and elections. A lock is a put with the condition `absent` under a [`Lease`]. The router orders the clients
 //! that wait for it.
 
+use crate::backoff;
 use crate::error::Error;
 use crate::keyspace::{IntoBytes, Keyspace, awaited};
 use crate::lease::Lease;
 use crate::rpc;
 use crate::watch::WatchEvent;
 use bytes::Bytes;
-use fulcrum_api::routing::AttemptError;
+use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{ErrorAction, Level, RequestError, Version, Versioned};
@@ -135,7 +136,7 @@ impl LockRequest<'_> {
                 Err(error) if is_temporary(&error) => {
                     tracing::debug!(%error, "cannot acquire the lock; retrying");
                     failed += 1;
-                    tokio::time::sleep(self.keyspace.client.inner.backoff.pause(failed)).await;
+                    tokio::time::sleep(backoff::pause_after(failed)).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -144,13 +145,13 @@ impl LockRequest<'_> {
 
     async fn await_turn(&self) -> Result<Turn, Error> {
         let inner = &self.keyspace.client.inner;
-        let span = inner.begin(Some("fulcrum.v1.Kv/AwaitLock"));
+        let span = inner.start_span("fulcrum.v1.Kv/AwaitLock");
         let (keyspace, key) = (self.keyspace.name.clone(), self.key.clone());
         let mut request = Request::new(v1::AwaitLockRequest { keyspace, key });
         into_metadata(span.context(), request.metadata_mut());
         let chosen = inner.routers.choose();
         let waiting = async {
-            let opened = rpc::kv(chosen.link.transport.clone()).await_lock(request).await;
+            let opened = rpc::kv(inner.routers.transport(chosen)).await_lock(request).await;
             let mut turn = opened.map_err(|status| rpc::failure(&status))?.into_inner();
             match turn.message().await.map_err(|status| rpc::broke(&status))? {
                 Some(_) => Ok(turn),
@@ -163,7 +164,7 @@ impl LockRequest<'_> {
         });
         // A router can also be cut off from the group, or have too many waiting clients.
         if result.as_ref().is_err_and(|error| error.action() != ErrorAction::FixRequest) {
-            inner.routers.failed(&chosen);
+            inner.routers.switch_from(chosen);
         }
         span.end(result.as_ref().err());
         result.map_err(Error::Request)

@@ -1,13 +1,14 @@
 //! Streams of pages, for scans, range deletes and consistent cuts. If a stream breaks, the client opens a new one at the
 //! current position.
 
+use crate::backoff;
 use crate::calls::unexpected_response;
 use crate::client::ClientInner;
 use crate::error::Error;
 use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
 use crate::transport::Transport;
-use fulcrum_api::routing::AttemptError;
+use fulcrum_api::error::AttemptError;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::TraceContext;
@@ -20,8 +21,6 @@ pub(crate) struct Pages<T> {
     /// Deadline for the next page.
     until: Instant,
     retries: Retries,
-    /// Whether a page changes data. A lost page then has an unknown outcome.
-    writes: bool,
     stream: Option<Streaming<T>>,
     span: Span,
 }
@@ -29,12 +28,12 @@ pub(crate) struct Pages<T> {
 impl<T> Pages<T> {
     /// Creates a reader that has no stream yet. `until` is the deadline for the first page.
     pub(crate) fn new(until: Instant) -> Self {
-        Self { until, retries: Retries::new(false), writes: false, stream: None, span: Span::none() }
+        Self { until, retries: Retries::for_read(), stream: None, span: Span::none() }
     }
 
     /// Like [`Self::new`], for pages that report writes.
     pub(crate) fn of_writes(until: Instant) -> Self {
-        Self { retries: Retries::new(true), writes: true, ..Self::new(until) }
+        Self { retries: Retries::for_write(), ..Self::new(until) }
     }
 
     /// Attaches a span that covers all pages, from the first to the last.
@@ -55,7 +54,7 @@ impl<T> Pages<T> {
     /// Sets the deadline for the next page and resets the retries.
     pub(crate) fn renew(&mut self, until: Instant) {
         self.until = until;
-        self.retries = Retries::new(self.writes);
+        self.retries.reset();
     }
 
     /// Whether a page may have been applied and lost since the last [`Self::renew`].
@@ -76,7 +75,7 @@ impl<T> Pages<T> {
         loop {
             match self.read(inner, &open).await {
                 Ok(page) => return Ok(page),
-                Err(failure) => self.recover(inner, failure).await?,
+                Err(failure) => self.recover(failure).await?,
             }
         }
     }
@@ -98,13 +97,13 @@ impl<T> Pages<T> {
         page.ok_or_else(|| AttemptError::Lost("the stream ended before its last page".into()))
     }
 
-    async fn recover(&mut self, inner: &ClientInner, failure: AttemptError) -> Result<(), Error> {
+    async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
         self.span.event(|| format!("attempt failed: {failure:?}").into());
         match self.retries.after(failure) {
             RetryDecision::Fail(final_error) => return Err(self.fail(final_error)),
             RetryDecision::Again { .. } => {
-                let pause = inner.backoff.pause(self.retries.failed());
+                let pause = backoff::pause_after(self.retries.failures());
                 if Instant::now() + pause >= self.until {
                     let final_error = self.retries.out_of_time();
                     return Err(self.fail(final_error));
@@ -129,21 +128,18 @@ impl Pages<v1::ScanPage> {
         request: &v1::ScanRequest,
     ) -> Result<Option<v1::ScanPage>, Error> {
         let chosen = inner.routers.choose();
-        let link = &chosen.link;
+        let link = inner.routers.link(chosen);
         if rpc::needs_own_call(request, link, self.context()) {
             return Ok(None);
         }
 
-        let left = self.until.saturating_duration_since(Instant::now());
-        let failure = match link.keys.ask(&link.transport, Op::Scan(request.clone()), left, None).await {
+        let failure = match link.keys.attempt(Op::Scan(request.clone()), self.until, None).await {
             Ok(Answer::Scan(page)) => return Ok(Some(page)),
             Ok(_) => unexpected_response(),
             Err(failure) => failure,
         };
-        if !matches!(failure, AttemptError::Rejected(_)) {
-            inner.routers.failed(&chosen);
-        }
-        self.recover(inner, failure).await?;
+        inner.routers.switch_if_silent(chosen, &failure);
+        self.recover(failure).await?;
         Ok(None)
     }
 }
@@ -158,11 +154,9 @@ where
     F: Future<Output = Result<Response<Streaming<T>>, Status>>,
 {
     let chosen = inner.routers.choose();
-    open(chosen.link.transport.clone(), until).await.map(Response::into_inner).map_err(|status| {
+    open(inner.routers.transport(chosen), until).await.map(Response::into_inner).map_err(|status| {
         let failure = rpc::failure(&status);
-        if !matches!(failure, AttemptError::Rejected(_)) {
-            inner.routers.failed(&chosen);
-        }
+        inner.routers.switch_if_silent(chosen, &failure);
         failure
     })
 }

@@ -1,42 +1,34 @@
-//! Batches many small requests on a few streams. This is the fastest way to send them.
+//! Pipelines: one task sends many requests without waiting for each response.
 //!
-//! Tasks submit requests and receive futures. Each request goes into a [lane](lanes). A plain client has one lane, to
-//! the routers. A smart client also has one lane per shard-node. The background task ([`runner`]) of a lane puts all
-//! waiting requests into one message. It delivers responses in the order in which they arrive.
-//!
-//! When a router stream breaks, the task opens another one, if necessary to another router. It then sends all
-//! unanswered requests again. This is safe: reads change nothing, and writes carry idempotency keys. Requests that a
-//! shard-node does not answer move to the router lane. An increment for a leaderless keyspace is never sent again
-//! after it may have been applied.
-//!
-//! The queues, the number of requests in flight, the message size and the time for each request are limited.
+//! A pipeline is a [call stream](crate::calls) of its own, so that bulk work does not delay ordinary calls. A submitted
+//! request needs neither a task nor a timer. It gets a task only after a failed attempt, and then follows the same
+//! [retry rules](crate::retry) as an ordinary call.
 
-mod lanes;
-mod runner;
-
-use crate::answer::{GetResult, SiblingsResult, WriteResult};
-use crate::causal::check_ordered;
-use crate::client::Client;
-use crate::client_id::IdempotencyKeyGuard;
-use crate::error::{Error, UnfinishedWrite};
-use crate::keyspace::RequestOptions;
-use crate::retry::FinalError;
+use crate::calls::{CallResult, CallStream, Capacity, KeyCalls, QueuedCall, StreamKind, UNANSWERED_MAX};
+use crate::causal::is_wrong_guess;
+use crate::client::{ActiveCall, ClientInner};
+use crate::error::Error;
+use crate::repeats::WriteKinds;
+use crate::retry::{FinalError, Retries};
+use crate::routers::ChosenRouter;
 use crate::write::Guess;
-use bytes::Bytes;
-use fulcrum_api::wire::v1::pipeline_op::Op;
-use fulcrum_api::wire::{Malformed, v1};
+use fulcrum_api::error::AttemptError;
+use fulcrum_api::wire::batch::{BatchBuilder, payload_bytes};
+use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::RequestError;
-use lanes::Lanes;
-use prost::Message;
-use runner::QueuedRequest;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
+/// A request takes the room of one more call for each multiple of this size. A pipeline thus holds at most 64 MiB.
+const BYTES_PER_CALL: usize = 64 * 1024 * 1024 / UNANSWERED_MAX;
+
 /// A stream for many requests. Clones share it. It ends when the last clone is dropped and all requests are answered.
+///
+/// The pipeline sends requests in the order of their submission. Later requests can overtake one that needs a retry. At
+/// most 4,096 requests, or 64 MiB of keys and values, are unanswered at a time.
 ///
 /// ```no_run
 /// use fulcrum_client::Client;
@@ -55,77 +47,125 @@ use tokio::time::Instant;
 /// ```
 #[derive(Clone)]
 pub struct Pipeline {
-    lanes: Arc<Lanes>,
+    inner: Arc<PipelineInner>,
 }
 
-/// The error message for a request that gets no response because the pipeline's background task has stopped.
-const ENDED: &str = "the pipeline's runtime has stopped";
-
-/// An encoded response. The task that awaits the response decodes it.
-enum EncodedResponse {
-    Get(Bytes),
-    Write(Bytes),
+struct PipelineInner {
+    client: Arc<ClientInner>,
+    /// One stream for each router. A stream opens when it is first used.
+    streams: Vec<CallStream<KeyCalls>>,
+    /// Limits the unanswered requests, including those that wait for a retry.
+    capacity: Capacity,
 }
-
-type PipelineResult = Result<EncodedResponse, FinalError>;
 
 impl Pipeline {
-    pub(crate) fn start(client: Client) -> Self {
-        Self { lanes: Arc::new(Lanes::new(client.inner)) }
+    pub(crate) fn new(client: Arc<ClientInner>) -> Self {
+        let streams = client.routers.transports().map(CallStream::new).collect();
+        Self { inner: Arc::new(PipelineInner { client, streams, capacity: Capacity::default() }) }
     }
 
-    pub(crate) async fn get(
-        &self,
-        request: v1::GetRequest,
-        options: RequestOptions,
-        until: Instant,
-    ) -> Result<PendingResponse<GetResult>, Error> {
-        let subject = Subject::Get(request.key.clone());
-        let reply = self.submit(Op::Get(request), Guess::None, until).await?;
-        Ok(PendingResponse { reply, request: Some(RequestContext { options, subject }), finish: got })
-    }
-
-    pub(crate) async fn write(
+    /// Waits for room, and starts a get or a write of one key. `convert` turns its result into that of the caller.
+    pub(crate) async fn submit<T: Send + 'static>(
         &self,
         op: Op,
         guess: Guess,
-        key_guard: Arc<IdempotencyKeyGuard>,
-        options: RequestOptions,
         until: Instant,
-    ) -> Result<PendingResponse<WriteResult>, Error> {
-        let (keyspace, key) = match &op {
-            Op::Put(request) => (&request.keyspace, &request.key),
-            Op::Delete(request) => (&request.keyspace, &request.key),
-            Op::Increment(request) => (&request.keyspace, &request.key),
-            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => {
-                unreachable!("the caller passes a write of one key")
+        convert: impl FnOnce(Result<Answer, FinalError>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<PendingResponse<T>, Error> {
+        let calls = 1 + payload_bytes(&op) / BYTES_PER_CALL;
+        let permit = self.inner.capacity.reserve(calls, until).await.map_err(Error::Request)?;
+
+        let client = &self.inner.client;
+        let is_write = !matches!(op, Op::Get(_));
+        let retries = if is_write { Retries::for_write() } else { Retries::for_read() };
+        let span = client.start_span("fulcrum.v1.Kv/Pipeline");
+        let (caller, response) = oneshot::channel();
+        let request = Box::new(SubmittedRequest {
+            pipeline: self.inner.clone(),
+            wire: KeyCalls::request(0, op, 0, span.context()),
+            guess,
+            call: ActiveCall::new(until, retries, span),
+            router: client.routers.choose(),
+            // The send fails if the caller has dropped its `PendingResponse`.
+            respond: move |result| drop(caller.send(convert(result))),
+            _permit: permit,
+        });
+
+        if guess == Guess::UnknownContext {
+            tokio::spawn(request.write_with_fresh_context());
+        } else {
+            self.inner.streams[request.router.index()].enqueue(request);
+        }
+        Ok(PendingResponse { response, is_write })
+    }
+}
+
+/// A request, from its submission to its final result.
+struct SubmittedRequest<F> {
+    pipeline: Arc<PipelineInner>,
+    /// Each attempt sets its own id and deadline in this message.
+    wire: v1::PipelineOp,
+    guess: Guess,
+    call: ActiveCall,
+    /// The router of the current attempt.
+    router: ChosenRouter,
+    /// Passes the final result to the caller.
+    respond: F,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F> {
+    /// Sends the request again after a pause, unless the failure is final.
+    async fn retry(mut self: Box<Self>, failure: AttemptError) {
+        let pipeline = self.pipeline.clone();
+        let writes = self.wire.op.as_ref().and_then(WriteKinds::of_op);
+
+        match self.call.prepare_retry(&pipeline.client, self.router, failure, writes).await {
+            Ok(()) => {
+                self.router = pipeline.client.routers.choose();
+                pipeline.streams[self.router.index()].enqueue(self);
             }
-        };
-        let write =
-            Box::new(UnfinishedWrite { keyspace: keyspace.clone(), key: key.clone(), key_guard, is_leaderless: false });
-        let is_put = matches!(op, Op::Put(_));
-        let reply = self.submit(op, guess, until).await?;
-        Ok(PendingResponse {
-            reply,
-            request: Some(RequestContext { options, subject: Subject::Write { write, is_put, guess } }),
-            finish: written,
-        })
+            Err(FinalError::Rejected(error)) if self.guess == Guess::KnownContext && is_wrong_guess(&error) => {
+                self.write_with_fresh_context().await;
+            }
+            Err(error) => self.finish(Err(error)),
+        }
     }
 
-    async fn submit(&self, op: Op, guess: Guess, until: Instant) -> Result<oneshot::Receiver<PipelineResult>, Error> {
-        let (reply, replied) = oneshot::channel();
-        let lane = self.lanes.of(&op);
-        let span = self.lanes.begin();
-        let mut queued = Box::new(QueuedRequest::new(op, until, reply, span));
-        queued.guess = guess;
-        let queued = match lane.try_send(queued) {
-            Ok(()) => return Ok(replied),
-            Err(mpsc::error::TrySendError::Full(queued) | mpsc::error::TrySendError::Closed(queued)) => queued,
-        };
-        match tokio::time::timeout_at(until, lane.send(queued)).await {
-            Ok(Ok(())) => Ok(replied),
-            Ok(Err(_)) => Err(ended()),
-            Err(_) => Err(Error::Request(RequestError::DeadlineExceeded)),
+    /// Reads the causal context of a write and sends the write, both as ordinary calls.
+    async fn write_with_fresh_context(mut self: Box<Self>) {
+        let Some(op) = self.wire.op.take() else { return };
+        let result = self.pipeline.client.write_with_fresh_context(op, self.call.until()).await;
+        self.finish(result.map(Answer::Write));
+    }
+
+    fn finish(self, result: Result<Answer, FinalError>) {
+        self.call.end(&result);
+        (self.respond)(result);
+    }
+}
+
+impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls> for SubmittedRequest<F> {
+    fn until(&self) -> Instant {
+        self.call.until()
+    }
+
+    fn is_cancelled(&self) -> bool {
+        false
+    }
+
+    fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<v1::PipelineOp>) {
+        self.wire.id = id;
+        self.wire.deadline_ms = deadline_ms;
+        message.push(&self.wire);
+    }
+
+    fn complete(self: Box<Self>, result: CallResult<KeyCalls>) {
+        match result {
+            Ok(answer) => self.finish(Ok(answer)),
+            Err(failure) => {
+                tokio::spawn(self.retry(failure));
+            }
         }
     }
 }
@@ -133,92 +173,24 @@ impl Pipeline {
 /// The response to a pipelined request. Await it. If it is dropped, the request is still executed.
 #[must_use = "await it to get the response"]
 pub struct PendingResponse<T> {
-    reply: oneshot::Receiver<PipelineResult>,
-    request: Option<RequestContext>,
-    finish: fn(RequestContext, Option<PipelineResult>) -> Result<T, Error>,
-}
-
-/// Information about a request that is needed when its response arrives.
-struct RequestContext {
-    options: RequestOptions,
-    subject: Subject,
-}
-
-/// What a request reads or writes.
-enum Subject {
-    /// The key of a get.
-    Get(Bytes),
-    Write {
-        /// Identifies the write for an outcome lookup. It is boxed to save memory, because thousands of requests can be
-        /// pending at once.
-        write: Box<UnfinishedWrite>,
-        is_put: bool,
-        guess: Guess,
-    },
-}
-
-impl PendingResponse<GetResult> {
-    pub(crate) fn with_siblings(self) -> PendingResponse<SiblingsResult> {
-        PendingResponse {
-            reply: self.reply,
-            request: self.request,
-            finish: |request, reply| SiblingsResult::of(got(request, reply)),
-        }
-    }
+    response: oneshot::Receiver<Result<T, Error>>,
+    is_write: bool,
 }
 
 impl<T> Future for PendingResponse<T> {
     type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let reply = ready!(Pin::new(&mut self.reply).poll(context));
-        match self.request.take() {
-            Some(request) => Poll::Ready((self.finish)(request, reply.ok())),
-            None => Poll::Ready(Err(ended())),
+        if let Ok(result) = ready!(Pin::new(&mut self.response).poll(context)) {
+            return Poll::Ready(result);
         }
+
+        let reason = "the pipeline's runtime has stopped".to_owned();
+        let error = if self.is_write {
+            Error::Request(RequestError::Unknown { reason })
+        } else {
+            Error::Unreachable { reason }
+        };
+        Poll::Ready(Err(error))
     }
-}
-
-fn got(request: RequestContext, reply: Option<PipelineResult>) -> Result<GetResult, Error> {
-    let Subject::Get(key) = request.subject else {
-        return Err(Malformed("internal error: a write was handled as a get".into()).into());
-    };
-    let got = match reply {
-        Some(Ok(EncodedResponse::Get(encoded))) => GetResult::from_wire(&key, decode(encoded)?),
-        Some(Ok(_)) => return Err(Malformed("unexpected response type for a get".into()).into()),
-        Some(Err(final_error)) => return Err(final_error.into()),
-        None => return Err(ended()),
-    };
-    request.options.observe_get(&key, &got);
-    got
-}
-
-fn written(request: RequestContext, reply: Option<PipelineResult>) -> Result<WriteResult, Error> {
-    let Subject::Write { mut write, is_put, guess } = request.subject else {
-        return Err(Malformed("internal error: a get was handled as a write".into()).into());
-    };
-    let reason = match reply {
-        Some(Ok(EncodedResponse::Write(encoded))) => {
-            let written = WriteResult::from_wire(decode(encoded)?, write.idempotency())?;
-            request.options.observe_write(&write.key, is_put, &written);
-            if guess == Guess::Ordered {
-                check_ordered(&written.receipt)?;
-            }
-            return Ok(written);
-        }
-        Some(Ok(_)) => "unexpected response type for a write".into(),
-        Some(Err(FinalError::Unknown(reason))) => reason,
-        Some(Err(final_error)) => return Err(final_error.into()),
-        None => ENDED.into(),
-    };
-    write.is_leaderless = request.options.contexts.is_leaderless();
-    Err(Error::Unknown { reason, write: *write })
-}
-
-fn decode<M: Message + Default>(encoded: Bytes) -> Result<M, Malformed> {
-    M::decode(encoded).map_err(|error| Malformed(error.to_string()))
-}
-
-fn ended() -> Error {
-    Error::Unreachable { reason: ENDED.into() }
 }

@@ -4,10 +4,8 @@
 //! options at any time, so the client asks a router after each lost response. Writes that fail together share one call.
 
 use crate::client::ClientInner;
-use crate::retry::Retries;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::pipeline_op::Op;
-use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::WriteOp;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -60,11 +58,6 @@ impl<'a> WriteKinds<'a> {
         }
     }
 
-    /// Whether the writes may be repeated, according to the cluster map of a smart client.
-    pub(crate) fn are_repeatable_with(self, options: &KeyspaceOptions) -> bool {
-        self.are_repeatable(options.recognises_late_attempts(), options.may_repeat_increments())
-    }
-
     fn are_repeatable(self, puts: bool, increments: bool) -> bool {
         (puts || !self.has_put) && (increments || !self.has_increment)
     }
@@ -84,7 +77,7 @@ impl ClientInner {
             let Ok(mut rules) = tokio::time::timeout_at(until, known.repeat_rules.lock()).await else { return false };
             if rules.is_none_or(|rules| rules.asked < failed_at) {
                 let (request, asked) = (v1::GetKeyspaceRequest { name: writes.keyspace.to_owned() }, Instant::now());
-                let Ok(found) = self.call_router(request, until, Retries::new(false)).await else { return false };
+                let Ok(found) = self.call(&request, until).await else { return false };
                 *rules =
                     Some(RepeatRules { asked, puts: found.may_repeat_puts, increments: found.may_repeat_increments });
             }

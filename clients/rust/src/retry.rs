@@ -8,7 +8,7 @@
 //! response or an abort of the transaction settles the outcome. Before the client repeats such a write, it consults
 //! [`crate::repeats`].
 
-use fulcrum_api::routing::AttemptError;
+use fulcrum_api::error::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
 
 /// What to do after a failed attempt.
@@ -49,8 +49,14 @@ pub(crate) struct Retries {
 }
 
 impl Retries {
-    pub(crate) fn new(write: bool) -> Self {
-        Self { write, ..Self::default() }
+    /// Creates the state for a request that changes nothing, or whose repetition has the same effect.
+    pub(crate) fn for_read() -> Self {
+        Self::default()
+    }
+
+    /// Creates the state for a request whose outcome is unknown if its response is lost.
+    pub(crate) fn for_write() -> Self {
+        Self { write: true, ..Self::default() }
     }
 
     /// Creates the state for a request that is sent at most once, such as a cut request. Each attempt is expensive for
@@ -59,18 +65,19 @@ impl Retries {
         Self { once: true, ..Self::default() }
     }
 
-    pub(crate) fn failed(&self) -> u32 {
+    /// Forgets all failures, after a stream has made progress.
+    pub(crate) fn reset(&mut self) {
+        *self = Self { write: self.write, once: self.once, ..Self::default() };
+    }
+
+    /// The number of failed attempts.
+    pub(crate) fn failures(&self) -> u32 {
         self.failed
     }
 
     /// Whether an earlier attempt of the write may have been applied.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.in_doubt
-    }
-
-    /// Whether the last attempt could not be sent.
-    pub(crate) fn not_reached(&self) -> bool {
-        matches!(self.last, Some(AttemptError::NotSent(_)))
     }
 
     pub(crate) fn after(&mut self, failure: AttemptError) -> RetryDecision {
@@ -163,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_read_with_a_lost_response_is_not_in_doubt() {
-        let mut read = Retries::new(false);
+        let mut read = Retries::for_read();
         assert_eq!(read.after(lost()), ELSEWHERE);
         let error = RequestError::UnknownKeyspace { keyspace: "x".into() };
         assert_eq!(read.after(AttemptError::Rejected(error.clone())), RetryDecision::Fail(FinalError::Rejected(error)));
@@ -171,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_write_with_a_lost_response_stays_in_doubt_after_later_errors() {
-        let mut write = Retries::new(true);
+        let mut write = Retries::for_write();
         assert_eq!(write.after(AttemptError::NotSent("connection refused".into())), ELSEWHERE);
         assert!(!write.in_doubt);
         assert_eq!(write.after(lost()), ELSEWHERE);
@@ -183,7 +190,7 @@ mod tests {
 
     #[test]
     fn an_abort_settles_a_transaction_in_doubt() {
-        let mut commit = Retries::new(true);
+        let mut commit = Retries::for_write();
         commit.after(lost());
         let aborted = RequestError::Aborted { id: TransactionId::default(), cause: AbortCause::Abandoned };
         let next = commit.after(AttemptError::Rejected(aborted.clone()));
@@ -192,7 +199,7 @@ mod tests {
 
     #[test]
     fn the_error_action_decides_whether_to_retry() {
-        let after = |error| Retries::new(true).after(AttemptError::Rejected(error));
+        let after = |error| Retries::for_write().after(AttemptError::Rejected(error));
         assert_eq!(after(RequestError::NotReady), AGAIN);
         assert_eq!(after(RequestError::DeadlineExceeded), AGAIN);
         assert_eq!(after(RequestError::Stopped { reason: "r".into() }), ELSEWHERE);
@@ -218,7 +225,7 @@ mod tests {
 
     #[test]
     fn an_expired_deadline_reports_the_last_failure() {
-        let mut read = Retries::new(false);
+        let mut read = Retries::for_read();
         assert_eq!(read.out_of_time(), FinalError::Rejected(RequestError::DeadlineExceeded));
         read.after(AttemptError::NotSent("no route".into()));
         assert_eq!(read.out_of_time(), FinalError::Unreachable("no route".into()));

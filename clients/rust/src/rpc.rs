@@ -4,9 +4,10 @@
 use crate::calls::unexpected_response;
 use crate::link::Link;
 use crate::repeats::WriteKinds;
-use crate::routers::attempt;
+use crate::retry::Retries;
 use crate::transport::Transport;
-use fulcrum_api::routing::AttemptError;
+use fulcrum_api::error::AttemptError;
+use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1::admin_client::AdminClient;
 use fulcrum_api::wire::v1::backup_client::BackupClient;
 use fulcrum_api::wire::v1::kv_client::KvClient;
@@ -17,11 +18,12 @@ use fulcrum_api::wire::v1::transaction_call::Call;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
-use fulcrum_types::{Level, RequestError, TraceContext};
+use fulcrum_types::{RequestError, TraceContext};
 use prost::Message;
 use std::error::Error as _;
 use std::future::Future;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Maximum size in bytes of a get, put or delete that is sent on the shared stream. A larger request gets its own gRPC
@@ -42,15 +44,20 @@ pub(crate) trait Unary: Clone + Send + Sync {
         request: Request<Self>,
     ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 
-    /// Sends the request to a server once and waits up to `left` for the response. `trace` is the caller's span, if its
-    /// trace is recorded.
-    fn ask(
+    /// Sends the request to a router once and waits for the response. `trace` is the caller's span, if its trace is
+    /// recorded.
+    fn attempt(
         self,
         link: &Link,
-        left: Duration,
+        until: Instant,
         trace: Option<TraceContext>,
     ) -> impl Future<Output = Result<Self::Answer, AttemptError>> + Send {
-        attempt(link.transport.clone(), self, left, trace)
+        attempt_own_call(self, link, until, trace)
+    }
+
+    /// The retry rules that apply to this request.
+    fn retries(&self) -> Retries {
+        if self.is_write() { Retries::for_write() } else { Retries::for_read() }
     }
 
     /// Whether this request changes anything. Some methods are a read or a write, depending on the request.
@@ -62,22 +69,31 @@ pub(crate) trait Unary: Clone + Send + Sync {
     fn writes(&self) -> Option<WriteKinds<'_>> {
         None
     }
+}
 
-    /// The data needed to find the responsible group. `None` if the request needs a router, because it is not for a
-    /// single key or accepts several levels.
-    fn one_key(&self) -> Option<OneKey<'_>> {
-        None
+/// Sends a request once, as a gRPC call of its own.
+async fn attempt_own_call<Q: Unary>(
+    message: Q,
+    link: &Link,
+    until: Instant,
+    trace: Option<TraceContext>,
+) -> Result<Q::Answer, AttemptError> {
+    let mut request = Request::new(message);
+    into_metadata(trace, request.metadata_mut());
+    request.set_timeout(in_whole_ms(until.saturating_duration_since(Instant::now())));
+
+    match tokio::time::timeout_at(until, Q::call(link.transport.clone(), request)).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(failure(&status)),
+        Err(_) => Err(AttemptError::Lost("no response before the timeout".into())),
     }
 }
 
-/// The routing data of a request for one key.
-#[derive(Clone, Copy)]
-pub(crate) struct OneKey<'a> {
-    pub(crate) keyspace: &'a str,
-    pub(crate) key: &'a [u8],
-    /// Consistency level of a read. `None` selects the keyspace's default.
-    pub(crate) level: Option<Level>,
-    pub(crate) session: Option<&'a v1::SessionToken>,
+/// Rounds a timeout up to whole milliseconds. The first attempts of different requests then have identical timeout
+/// headers, which HTTP/2 header compression encodes as one byte.
+fn in_whole_ms(timeout: Duration) -> Duration {
+    let ms = timeout.as_micros().div_ceil(1000);
+    Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX))
 }
 
 pub(crate) fn kv(channel: Transport) -> KvClient<Transport> {
@@ -98,7 +114,7 @@ pub(crate) fn transactions(channel: Transport) -> TransactionsClient<Transport> 
 
 /// Whether a request needs a gRPC call of its own instead of the shared stream.
 pub(crate) fn needs_own_call(request: &impl Message, link: &Link, trace: Option<TraceContext>) -> bool {
-    trace.is_some() || request.encoded_len() > STREAMED_BYTES || !link.takes_key_call()
+    trace.is_some() || request.encoded_len() > STREAMED_BYTES || !link.is_on_current_runtime()
 }
 
 macro_rules! unary {
@@ -113,16 +129,16 @@ macro_rules! unary {
             }
 
             $(
-                async fn ask(
+                async fn attempt(
                     self,
                     link: &Link,
-                    left: Duration,
+                    until: Instant,
                     trace: Option<TraceContext>,
                 ) -> Result<Self::Answer, AttemptError> {
                     $(if $own_call(&self, link, trace) {
-                        return attempt(link.transport.clone(), self, left, trace).await;
+                        return attempt_own_call(self, link, until, trace).await;
                     })?
-                    match link.$stream.ask(&link.transport, $call(self), left, trace).await? {
+                    match link.$stream.attempt($call(self), until, trace).await? {
                         $result(answer) => Ok(answer),
                         _ => Err(unexpected_response()),
                     }
@@ -139,9 +155,6 @@ macro_rules! key_write {
     ($method:ident($request:ident) as $op:ident; span: $span:literal; |$write:ident| $kinds:expr) => {
         unary!(kv.$method($request) -> WriteResponse, write: true; span: $span;
             streamed: keys(Op::$op) -> (KeyAnswer::Write) unless needs_own_call,
-            fn one_key(&self) -> Option<OneKey<'_>> {
-                Some(OneKey { keyspace: &self.keyspace, key: &self.key, level: None, session: self.session.as_ref() })
-            },
             fn writes(&self) -> Option<WriteKinds<'_>> {
                 let $write = self;
                 Some($kinds)
@@ -152,20 +165,7 @@ macro_rules! key_write {
 
 unary!(kv.open_session(OpenSessionRequest) -> OpenSessionResponse, write: false);
 unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get";
-    streamed: keys(Op::Get) -> (KeyAnswer::Get) unless needs_own_call,
-    fn one_key(&self) -> Option<OneKey<'_>> {
-        let options = self.options.as_ref();
-        if options.is_some_and(|options| !options.acceptable.is_empty()) {
-            return None;
-        }
-        let level = options.and_then(|options| options.consistency);
-        Some(OneKey {
-            keyspace: &self.keyspace,
-            key: &self.key,
-            level: level.and_then(|level| level.try_into().ok()),
-            session: options.and_then(|options| options.session.as_ref()),
-        })
-    }
+    streamed: keys(Op::Get) -> (KeyAnswer::Get) unless needs_own_call
 );
 key_write!(put(PutRequest) as Put; span: "fulcrum.v1.Kv/Put"; |put| WriteKinds::put(&put.keyspace, &put.context));
 key_write!(delete(DeleteRequest) as Delete; span: "fulcrum.v1.Kv/Delete";
@@ -235,7 +235,7 @@ pub(crate) fn failure(status: &Status) -> AttemptError {
 }
 
 /// Waits up to `limit` until the server accepts a stream, and returns the stream of its responses.
-pub(crate) async fn accepted<T>(
+pub(crate) async fn wait_until_accepted<T>(
     limit: Duration,
     opening: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, AttemptError> {
@@ -267,15 +267,6 @@ pub(crate) fn broke(status: &Status) -> AttemptError {
     }
 }
 
-/// Converts the gRPC status of a stream that broke with unanswered requests. Every rejection becomes a lost response,
-/// because the status does not show which requests were applied.
-pub(crate) fn lost(status: &Status) -> AttemptError {
-    match broke(status) {
-        AttemptError::Rejected(error) => AttemptError::Lost(error.why()),
-        other => other,
-    }
-}
-
 /// Whether the attempt failed because no connection could be made.
 fn never_left(status: &Status) -> bool {
     let mut source = status.source();
@@ -291,13 +282,6 @@ fn never_left(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_rejected_stream_leaves_its_requests_in_doubt() {
-        let reason = "the message has too many operations".to_owned();
-        let rejected = status::error_to_status(&RequestError::Invalid { reason: reason.clone() });
-        assert_eq!(lost(&rejected), AttemptError::Lost(reason));
-    }
 
     #[test]
     fn reading_the_placement_settings_is_not_a_write() {

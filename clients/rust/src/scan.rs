@@ -222,7 +222,7 @@ impl Scan {
         let inner = &self.keyspace.client.inner;
         let span = match self.limit {
             Some(0) => Span::none(),
-            _ => inner.begin(Some("fulcrum.v1.Kv/Scan")),
+            _ => inner.start_span("fulcrum.v1.Kv/Scan"),
         };
         let cursor = ScanCursor {
             left: self.limit,

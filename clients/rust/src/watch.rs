@@ -7,12 +7,13 @@
 //! - The stream ends with an error if it cannot be resumed. Examples: the log was compacted, or an `async` failover has
 //!   lost changes that were already reported.
 
+use crate::backoff;
 use crate::error::Error;
 use crate::keyspace::{IntoBytes, Keyspace};
 use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
 use crate::scan::Row;
-use fulcrum_api::routing::AttemptError;
+use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1::watch_request::Keys;
 use fulcrum_api::wire::{Malformed, v1};
@@ -146,7 +147,7 @@ impl Watch {
             is_loading: self.include_current || self.from.as_ref().is_some_and(WatchToken::is_loading),
             watch: self,
             stream: None,
-            retries: Retries::new(false),
+            retries: Retries::for_read(),
             ready: VecDeque::new(),
         };
         let events = stream::try_unfold(watching, |mut watching| async move {
@@ -215,7 +216,7 @@ impl ActiveWatch {
             match self.read().await {
                 Ok(response) => {
                     self.last_contact = Instant::now();
-                    self.retries = Retries::new(false);
+                    self.retries = Retries::for_read();
                     self.take(response)?;
                 }
                 Err(failure) => self.recover(failure).await?,
@@ -252,11 +253,11 @@ impl ActiveWatch {
     async fn open(&self) -> Result<Streaming<v1::WatchResponse>, AttemptError> {
         let inner = &self.watch.keyspace.client.inner;
         // The trace span covers only the request that opens the watch, because a watch can last indefinitely.
-        let mut span = inner.begin(Some("fulcrum.v1.Kv/Watch"));
+        let mut span = inner.start_span("fulcrum.v1.Kv/Watch");
         let mut request = Request::new(self.watch.request(self.with_token(|token| token.clone())));
         into_metadata(span.context(), request.metadata_mut());
         let chosen = inner.routers.choose();
-        let mut client = rpc::kv(chosen.link.transport.clone());
+        let mut client = rpc::kv(inner.routers.transport(chosen));
         let deadline = inner.config.default_deadline();
         let opened = match tokio::time::timeout(deadline, client.watch(request)).await {
             Ok(Ok(response)) => {
@@ -272,9 +273,7 @@ impl ActiveWatch {
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => FinalError::Unreachable(reason.clone()),
         };
         final_error.end(span);
-        if !matches!(opened, AttemptError::Rejected(_)) {
-            inner.routers.failed(&chosen);
-        }
+        inner.routers.switch_if_silent(chosen, &opened);
         Err(opened)
     }
 
@@ -298,11 +297,10 @@ impl ActiveWatch {
 
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
-        let inner = &self.watch.keyspace.client.inner;
         match self.retries.after(failure) {
             RetryDecision::Fail(final_error) => Err(final_error.into()),
             RetryDecision::Again { .. } => {
-                let pause = inner.backoff.pause(self.retries.failed());
+                let pause = backoff::pause_after(self.retries.failures());
                 if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
                     return Err(self.retries.out_of_time().into());
                 }

@@ -1,15 +1,16 @@
 //! Requests that change keys: puts, deletes, increments, batches and read-modify-write.
 
 use crate::answer::{BatchSiblingsResult, BatchWriteResult, SiblingsResult, WriteResult};
+use crate::backoff;
 use crate::causal::{check_ordered, context_read, is_wrong_guess};
-use crate::error::Error;
+use crate::error::{Error, UnfinishedWrite};
 use crate::keyspace::{IntoBytes, Keyspace, RequestOptions, awaited, deadline};
 use crate::pipeline::{PendingResponse, Pipeline};
 use crate::retry::FinalError;
 use bytes::Bytes;
 use fulcrum_api::wire::types::{condition_to_wire, ttl_to_wire};
 use fulcrum_api::wire::v1;
-use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_api::wire::v1::{pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::{Condition, Mutation, RequestError, Sibling, WriteOp};
 use futures::future::BoxFuture;
 use std::collections::HashMap;
@@ -147,17 +148,11 @@ impl<'a> Write<'a> {
                     }
                 }
                 // The box keeps the future of all other writes small.
-                Box::pin(inner.write_unguessed(op, until)).await
+                Box::pin(inner.write_with_fresh_context(op, until)).await
             }
         };
         let (answer, key_guard) = inner.write(self.keyspace, &self.op.key, until, send).await?;
-        let written = WriteResult::from_wire(answer, key_guard.key)?;
-        let is_put = self.op.mutation.value().is_some();
-        self.options.observe_write(&self.op.key, is_put, &written);
-        if guess == Guess::Ordered {
-            check_ordered(&written.receipt)?;
-        }
-        Ok(written)
+        finish_write(&self.options, &self.op, guess, WriteResult::from_wire(answer, key_guard.key)?)
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -169,9 +164,26 @@ impl<'a> Write<'a> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
         let guess = self.guess(until).await?;
-        let key_guard = Arc::new(inner.next_key(until).await?);
-        let op = self.request(key_guard.key.into());
-        pipeline.write(op, guess, key_guard, self.options, until).await
+        let key_guard = inner.next_key(until).await?;
+        let request = self.request(key_guard.key.into());
+
+        // The closure keeps the idempotency key unfinished, even if the caller drops the `PendingResponse`.
+        let keyspace = self.keyspace.name.clone();
+        let Self { options, op, .. } = self;
+        let finish = move |result| {
+            let reason = match result {
+                Ok(Answer::Write(response)) => {
+                    return finish_write(&options, &op, guess, WriteResult::from_wire(response, key_guard.key)?);
+                }
+                Ok(_) => "unexpected response type for a write".into(),
+                Err(FinalError::Unknown(reason)) => reason,
+                Err(error) => return Err(error.into()),
+            };
+            let is_leaderless = options.contexts.is_leaderless();
+            let write = UnfinishedWrite { keyspace, key: op.key, key_guard: Arc::new(key_guard), is_leaderless };
+            Err(Error::Unknown { reason, write })
+        };
+        pipeline.submit(request, guess, until, finish).await
     }
 
     /// Learns the mode if the write depends on it, and adds the known context to the write.
@@ -249,6 +261,21 @@ impl<'a> Write<'a> {
 }
 awaited!(Write -> WriteResult);
 
+/// Records the result of a write in the session and the known contexts. Fails if the guess about the mode was wrong.
+fn finish_write(
+    options: &RequestOptions,
+    op: &WriteOp,
+    guess: Guess,
+    written: WriteResult,
+) -> Result<WriteResult, Error> {
+    let is_put = op.mutation.value().is_some();
+    options.observe_write(&op.key, is_put, &written);
+    if guess == Guess::Ordered {
+        check_ordered(&written.receipt)?;
+    }
+    Ok(written)
+}
+
 impl Keyspace {
     /// Reads a key, passes its values to `merge`, and replaces them with the result. An absent key has no values. Only
     /// a key of a leaderless keyspace can have more than one.
@@ -288,7 +315,7 @@ impl Keyspace {
                 Ok(written) if !written.applied() => failed += 1,
                 answer => return answer,
             }
-            let pause = inner.backoff.pause(failed);
+            let pause = backoff::pause_after(failed);
             if left() <= 2 * pause {
                 return Err(Error::Request(RequestError::DeadlineExceeded));
             }
@@ -393,7 +420,7 @@ impl<'a> BatchWrite<'a> {
             keys: keys.to_vec(),
             options: Some(context_read(self.options.token())),
         };
-        let answer = self.keyspace.client.inner.call(request, until).await?;
+        let answer = self.keyspace.client.inner.call(&request, until).await?;
         BatchSiblingsResult::from_wire(answer, keys.len())
     }
 
@@ -410,7 +437,7 @@ impl<'a> BatchWrite<'a> {
                 session: self.options.token(),
                 write_quorum: self.options.write_quorum,
             };
-            inner.call(request, until)
+            async move { inner.call(&request, until).await }
         };
         let (answer, key_guard) = inner.write(self.keyspace, &first, until, send).await?;
         let written = BatchWriteResult::from_wire(answer, &self.keyspace.name, keys, key_guard)?;

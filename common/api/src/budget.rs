@@ -1,14 +1,4 @@
-//! Limits the number of bytes in flight.
-//!
-//! - [`Pools`] hold the memory of a server for its clients. Each call has an [`Account`] that draws on them.
-//! - A [`Budget`] is a plain counter for one queue.
-
-mod account;
-mod pools;
-
-pub use account::{Account, Allowance, UNRESERVED_BYTES};
-pub use pools::TICK;
-pub use pools::{Awaits, Charge, ClientConnection, Pool, Pools};
+//! Limits the number of bytes that one queue holds. Each item of the queue keeps a [`Share`] of its [`Budget`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -56,4 +46,19 @@ impl Drop for Share {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dropped_share_returns_its_bytes() {
+        let budget = Budget::new(10);
+        let first = budget.take(6);
+        assert!(!budget.is_spent());
+        let beyond = budget.clone().take(7);
+        assert!(budget.is_spent());
+        drop(first);
+        assert!(!budget.is_spent());
+        drop(beyond);
+        assert!(!budget.is_spent());
+    }
+}

@@ -87,6 +87,11 @@ impl<T> InFlightTable<T> {
         Some(removed)
     }
 
+    /// Iterates over all items, in no particular order.
+    pub fn values(&self) -> impl Iterator<Item = &T> {
+        self.old_items.values().chain(self.recent.iter().flatten())
+    }
+
     /// Removes the selected items and returns them, ordered by id.
     pub fn extract(&mut self, mut chosen: impl FnMut(u64, &T) -> bool) -> Vec<(u64, T)> {
         let old_items = self.old_items.extract_if(|number, thing| chosen(*number, thing));

@@ -1,7 +1,6 @@
 //! What clients and services share to call each other.
 //!
 //! - [`wire`]: the protocol buffers, and their conversions to and from Fulcrum's types.
-//! - [`routing`] chooses the replica for a request, and decides about retries.
 //! - [`tls`] encrypts a client's connections. [`secret`] is the text form of tokens.
 //! - [`in_flight_table`] and [`budget`] track requests in flight, and limit their size.
 //! - [`sockets`] opens ports. [`trace`] records spans.
@@ -14,7 +13,6 @@ pub mod config;
 pub mod entropy;
 pub mod error;
 pub mod in_flight_table;
-pub mod routing;
 pub mod secret;
 pub mod sockets;
 pub mod tls;

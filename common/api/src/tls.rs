@@ -5,8 +5,6 @@ mod connect;
 pub mod explain;
 pub mod material;
 pub mod pem;
-pub mod validity;
 
 pub use client::{ClientFiles, ClientTls, check_server_name, name_of};
 pub use connect::{Encrypted, Heard, handshake};
-pub use validity::has_expired;

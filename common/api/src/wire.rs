@@ -4,12 +4,11 @@
 //! field.
 //!
 //! - [`batch`] - messages that carry many items.
-//! - [`batch_get`] - size limit for `BatchGet` responses.
 //! - [`decoded_size`] - the memory that a request needs after decoding.
 //! - [`types`] - types that all services share.
 //! - [`leaderless`] - siblings, clocks and quorums.
 //! - [`kv`] - requests and responses of the public key-value API.
-//! - [`map`] - cluster map and keyspaces, for operators and for clients that route requests themselves.
+//! - [`map`] - cluster map and keyspaces.
 //! - [`shard`] - requests and responses between routers and shard-nodes.
 //! - [`watch`] - watches.
 //! - [`transactions`] - transaction types that all services share.
@@ -22,7 +21,6 @@
 mod admin;
 pub mod backup;
 pub mod batch;
-pub mod batch_get;
 pub mod claims;
 mod codec;
 pub mod decoded_size;

@@ -56,7 +56,7 @@ pub const MAX_DECODED_BYTES: usize = 32 * 1024 * 1024;
 pub const LARGE_BYTES: usize = 64 * 1024;
 /// Maximum number of groups in all keyspaces of a cluster.
 pub const MAX_CLUSTER_GROUPS: usize = 10_000;
-/// Maximum number of keyspaces of a cluster. Smart clients receive about 3 KiB for each of them in one message.
+/// Maximum number of keyspaces of a cluster. `Admin.WatchMap` sends about 3 KiB for each of them in one message.
 pub const MAX_KEYSPACES: usize = 4_000;
 /// Maximum number of nodes of a cluster, alive or not.
 pub const MAX_NODES: usize = 1_000;

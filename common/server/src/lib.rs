@@ -5,12 +5,14 @@
 //! - [`http_server`] accepts the connections of the metrics port and of the console.
 //! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces. [`open_files`]
 //!   and [`memory`] say how much of the machine a process may use. [`machine`] identifies the machine.
+//! - [`pools`] limits the memory that clients cause. [`batch_get`] limits the size of a response.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`routing`] sends requests to shard groups. [`call`] traces and answers the calls of clients.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
 
 pub mod audit;
 pub mod auth;
+pub mod batch_get;
 pub mod call;
 pub mod config;
 pub mod fair_queue;
@@ -23,6 +25,7 @@ pub mod memory;
 pub mod metrics;
 pub mod metrics_server;
 pub mod open_files;
+pub mod pools;
 #[cfg(feature = "etcd")]
 pub mod process;
 pub mod routing;

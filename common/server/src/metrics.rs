@@ -11,7 +11,7 @@ mod requests;
 pub use outcomes::{FAILED_OUTCOMES, action_name, cause};
 pub use requests::{DEFAULT_LATENCY_GOAL, RequestMetrics, RequestSample};
 
-use fulcrum_api::routing::RoutingTable;
+use crate::routing::RoutingTable;
 use fulcrum_types::{MapVersion, Release};
 use parking_lot::RwLock;
 use prometheus::core::{Atomic, Collector, Desc, GenericGauge, GenericGaugeVec, MetricVec, MetricVecBuilder};

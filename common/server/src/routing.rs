@@ -1,24 +1,45 @@
 //! Sends requests to shard groups. Routers, coordinators and shard-nodes that call other groups share this code.
 //!
+//! The choice of a replica does no I/O:
+//!
+//! - [`RoutingView`] is a consistent snapshot of the cluster map, each group's last known primary, and the distance
+//!   to each node.
+//! - [`Attempts`] is the retry policy of one request. It returns the next node, a pause, or the error for the caller.
+//! - [`levels`] chooses the level of a read that accepts several.
+//! - [`has_moved`] detects that a request's slot now belongs to another group. The request then ends with
+//!   `WrongGroup`, and its caller sends it to the new owner.
+//!
+//! The other parts send the requests, and keep the view current:
+//!
 //! - [`Backends`] keeps the streams to shard-nodes. A [`RoutedRequestRef`] sends a request over these streams, and
-//!   retries as [`fulcrum_api::routing::Attempts`] decides. An [`InFlightRequest`] does the same, but needs no task
+//!   retries as [`Attempts`] decides. An [`InFlightRequest`] does the same, but needs no task
 //!   until an attempt fails.
 //! - [`GroupClient`] calls a group without knowing its primary. [`StreamedGroupClient`] implements it.
 //! - [`follow()`] updates the routing view from the metadata store.
 //! - [`ClusterClock`] shows the groups' replicated time. Use it for timestamps that groups will check.
 
+mod attempts;
 mod backends;
 mod cluster_clock;
+mod distance;
 mod follow;
 mod group_client;
 mod in_flight;
+pub mod levels;
+mod moved;
 mod request;
 mod streamed;
+mod view;
+mod view_wire;
 
+pub use attempts::{Attempts, Next, RequestKind, requires_split};
 pub use backends::{AttemptEnded, Backends, NodeClient, RequestTap};
 pub use cluster_clock::ClusterClock;
 pub use follow::follow;
+pub use fulcrum_api::error::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
 pub use in_flight::{InFlightRequest, RequestOwner};
+pub use moved::{has_moved, home_slot};
 pub use request::{Fallback, ReadConsistency, RoutedRequestRef, understood};
 pub use streamed::StreamedGroupClient;
+pub use view::{Primary, RoutingTable, RoutingView};

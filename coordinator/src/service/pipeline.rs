@@ -33,7 +33,7 @@ pub(crate) async fn serve(
     answers: mpsc::Sender<Result<TransactionPipelineResponse, Status>>,
 ) {
     let mut in_flight = FuturesUnordered::new();
-    let mut ready = BatchBuilder::for_responses();
+    let mut ready = fulcrum_server::pools::response_batches();
     let mut open = true;
     let lifecycle = service.lifecycle.clone();
     let mut stopped = pin!(lifecycle.stopped());

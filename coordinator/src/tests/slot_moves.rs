@@ -1,8 +1,8 @@
 //! Tests of requests that meet a moved slot.
 
 use super::*;
-use fulcrum_api::routing::has_moved;
 use fulcrum_cluster::map::ScaleRequest;
+use fulcrum_server::routing::has_moved;
 
 /// Fake groups that serve only their keys in `newest`. The first call installs that map at the coordinator.
 struct MovedGroups {

@@ -2,10 +2,10 @@
 //!
 //! Each node describes a group as its own replica sees it. In that report, only the node's replica is `reachable`.
 
-use fulcrum_api::routing::RoutingView;
 use fulcrum_api::wire::v1::status_response::{Group, Node, Replica, UnreadableKeyspace};
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_cluster::{Keyspace, NodeInfo, ShardGroup};
+use fulcrum_server::routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

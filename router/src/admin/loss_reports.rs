@@ -1,8 +1,8 @@
 //! Collects the loss certificates of the nodes, for reports and for the ledger of losses (module `losses`).
 
 use super::{AdminService, invalid, store_error, timed};
-use fulcrum_api::routing::RoutingView;
 use fulcrum_api::wire::{internal, v1};
+use fulcrum_server::routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
 use futures::future::join_all;
 use std::collections::BTreeMap;

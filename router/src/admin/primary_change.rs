@@ -7,9 +7,9 @@
 
 use super::cluster_status::is_from_primary;
 use super::{AdminService, ShardClient, timed};
-use fulcrum_api::routing::{Primary, RoutingView};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::status::error_to_status;
+use fulcrum_server::routing::{Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

@@ -2,12 +2,12 @@
 
 use super::cluster_status::NodeAnswers;
 use super::{AdminService, in_time, invalid, store_error};
-use fulcrum_api::routing::RoutingView;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::list_moves_response::{Move, Pauses, Report};
 use fulcrum_api::wire::v1::status_response::Group;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::keyspace::{PlannedMove, Scale};
+use fulcrum_server::routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId, SlotMove, Traffic};
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -193,10 +193,10 @@ fn pauses(mut micros: Vec<u64>) -> Pauses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::routing::Primary;
     use fulcrum_api::wire::internal::{NodeStatusResponse, node_status_response as node};
     use fulcrum_cluster::map::ScaleRequest;
     use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+    use fulcrum_server::routing::Primary;
     use fulcrum_types::{Epoch, Mode};
     use std::sync::Arc;
     use v1::status_response::Replica;

@@ -1,10 +1,9 @@
 //! Reads the pinned snapshots of a cut.
 
 use super::{CutPageSender, READ_WITHIN, ask, name_of, to_status};
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
-use fulcrum_server::routing::GroupClient;
+use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_two_phase::cut::{Unsettled, Verdicts};
 use fulcrum_types::{Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, Participant, RequestError, SlotSet};
 use std::sync::Arc;

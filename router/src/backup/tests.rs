@@ -255,7 +255,7 @@ async fn a_cut_can_be_ended_by_its_id_alone() {
     service.store.create_keyspace("stock", lossy).await.unwrap();
     let mut request = Request::new(v1::EndCutRequest { cut: Some(v1::Cut { id: 78, ..v1::Cut::default() }) });
     request.extensions_mut().insert(fulcrum_server::auth::Caller::anyone());
-    let pools = fulcrum_api::budget::Pools::new(1 << 20);
+    let pools = fulcrum_server::pools::Pools::new(1 << 20);
     let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
     account.clone().scope(service.end(request)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;

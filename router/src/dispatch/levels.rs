@@ -3,12 +3,11 @@
 use super::{ClientRequest, Dispatch, RequestCallback};
 use crate::requests::RoutedRequest;
 use bytes::Bytes;
-use fulcrum_api::budget::Account;
-use fulcrum_api::routing::levels::{Candidate, LevelChoice, LevelStep, ReadPath, SILENT_AFTER};
-use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, requires_split};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
-use fulcrum_server::routing::{Fallback, RequestOwner};
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::levels::{Candidate, LevelChoice, LevelStep, ReadPath, SILENT_AFTER};
+use fulcrum_server::routing::{AttemptError, Attempts, Fallback, Next, RequestKind, RequestOwner, requires_split};
 use fulcrum_types::{Level, LoweredBy, Mono, NodeId, Operation, Query, ReadRequest, RequestError, TraceContext};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};

@@ -6,9 +6,9 @@
 use super::Watch;
 use super::fan_out::FanOut;
 use super::poll::{GroupReader, Origin, SHORT_WAIT, WatchPage};
-use fulcrum_api::budget::{Account, Charge};
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
+use fulcrum_server::pools::{Account, Charge};
 use fulcrum_types::{
     Change, Cursor, GroupId, LogPosition, OwnershipChange, RequestError, WatchFrontier, WatchPosition, WatchToken,
 };

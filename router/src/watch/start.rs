@@ -7,8 +7,8 @@ use super::poll::FRESH;
 use super::{Watches, request};
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
-use fulcrum_api::budget::Account;
 use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_server::pools::Account;
 use fulcrum_types::{
     Answer, ChangesQuery, GroupId, KeyspaceId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection,
     SlotSet, TraceContext, WatchPosition, WatchToken,

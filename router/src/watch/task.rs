@@ -12,7 +12,7 @@ use super::follow::{GroupWatcher, StepOutcome};
 use super::members::MEMBER_BYTES;
 use super::poll::{Origin, STALENESS_MAX, WATCH_PAGE_BYTES, WatchPage};
 use super::subscription::SubscriptionId;
-use fulcrum_api::budget::{Account, Awaits, Charge};
+use fulcrum_server::pools::{Account, Awaits, Charge};
 use fulcrum_types::{Cursor, GroupId, RequestError};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock};

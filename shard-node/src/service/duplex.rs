@@ -44,7 +44,11 @@ pub(crate) trait StreamResponse: Message {
 impl<A: StreamResponse> Outbox<A> {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
-            state: Mutex::new(ResponseQueue { ready: BatchBuilder::for_responses(), outstanding: 0, waker: None }),
+            state: Mutex::new(ResponseQueue {
+                ready: fulcrum_server::pools::response_batches(),
+                outstanding: 0,
+                waker: None,
+            }),
         })
     }
 
@@ -77,11 +81,6 @@ impl<A: StreamResponse> Outbox<A> {
         }
     }
 
-    /// Number of expected responses that are not finished yet.
-    pub(super) fn outstanding(&self) -> usize {
-        self.state.lock().outstanding
-    }
-
     /// Size of the responses that wait to be sent.
     pub(super) fn unsent_bytes(&self) -> usize {
         self.state.lock().ready.queued_bytes()
@@ -109,18 +108,13 @@ pub(crate) struct Duplex<In, A> {
     pub(super) input: Batches<In>,
     pub(super) outbox: Arc<Outbox<A>>,
     pub(super) take_in: TakeIn<In, A>,
-    /// Number of outstanding responses at which the stream stops accepting requests.
-    pub(super) pause_at: usize,
     pub(super) ended: bool,
 }
 
 impl<In: Message + Default, A: StreamResponse> Duplex<In, A> {
     fn accept_messages(&mut self, context: &mut Context<'_>) {
         for _ in 0..MESSAGES_A_POLL {
-            if self.ended
-                || self.outbox.outstanding() >= self.pause_at
-                || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX
-            {
+            if self.ended || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX {
                 return;
             }
             match self.input.poll_next_unpin(context) {
@@ -157,6 +151,17 @@ mod tests {
     use fulcrum_api::wire::v1;
     use std::future::poll_fn;
 
+    impl StreamResponse for v1::PipelineAnswer {
+        fn id(&self) -> u64 {
+            self.id
+        }
+
+        fn failure(id: u64, error: RequestError) -> Self {
+            let error = fulcrum_api::wire::status::error_to_wire(&error);
+            Self { id, answer: Some(v1::pipeline_answer::Answer::Error(Box::new(error))) }
+        }
+    }
+
     fn answer(id: u64) -> v1::PipelineAnswer {
         v1::PipelineAnswer { id, answer: None }
     }
@@ -179,7 +184,7 @@ mod tests {
         outbox.deliver(&answer(1));
         outbox.deliver(&answer(2));
         assert_eq!(ids(waiting.await.unwrap()), Some(vec![1, 2]));
-        assert_eq!(outbox.outstanding(), 1);
+        assert_eq!(outbox.state.lock().outstanding, 1);
         outbox.deliver(&answer(3));
         assert_eq!(ids(poll_fn(|context| outbox.poll_take(context, true)).await), Some(vec![3]));
         assert_eq!(ids(poll_fn(|context| outbox.poll_take(context, true)).await), None);

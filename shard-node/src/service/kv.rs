@@ -1,25 +1,17 @@
-//! The public API for the groups on this node. It serves clients that route their requests themselves, without a
-//! router.
+//! The public API for the groups on this node. It serves unary calls on one key, with which tools and tests examine
+//! one replica. Applications use a router.
 
 use super::convert::{self, Frame};
-use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::{ServiceContext, asked_by, respond};
 use crate::inquiry::Inquiry;
-use fulcrum_api::budget::Account;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_api::wire::Malformed;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
-use fulcrum_api::wire::status::{error_to_status, error_to_wire};
-use fulcrum_api::wire::trace;
-use fulcrum_api::wire::v1::{self, PipelineAnswer};
-use fulcrum_cluster::ClusterMap;
-use fulcrum_cluster::limits::MAX_BATCH_OPS;
-use fulcrum_server::auth::Caller;
+use fulcrum_api::wire::status::error_to_status;
+use fulcrum_api::wire::v1;
 use fulcrum_server::auth::needs::{Needs, permitted};
-use fulcrum_server::listener::StreamMessages;
-use fulcrum_types::{Answered, GroupRequest, Mono, RequestError};
+use fulcrum_server::pools::Account;
+use fulcrum_types::{Answered, GroupRequest, RequestError};
 use futures::stream::BoxStream;
-use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) struct KvService {
@@ -46,102 +38,8 @@ impl KvService {
 
 /// Rejects a request that spans the groups of a keyspace.
 fn only_at_routers<T>(request: &str) -> Result<T, Status> {
-    Err(error_to_status(&needs_router(request)))
-}
-
-fn needs_router(request: &str) -> RequestError {
     let reason = format!("a shard-node holds only some groups of a keyspace; send the {request} to a router");
-    RequestError::Invalid { reason }
-}
-
-impl StreamResponse for PipelineAnswer {
-    fn id(&self) -> u64 {
-        self.id
-    }
-
-    fn failure(id: u64, error: RequestError) -> Self {
-        ResponseKind::Get.answer(id, Err(error))
-    }
-}
-
-/// Response type of a pipelined operation.
-#[derive(Clone, Copy)]
-enum ResponseKind {
-    Get,
-    Write,
-}
-
-impl ResponseKind {
-    fn answer(self, id: u64, result: Result<Answered, RequestError>) -> PipelineAnswer {
-        use v1::pipeline_answer::Answer;
-        let answer = result.and_then(|answered| match self {
-            ResponseKind::Get => convert::get_response(answered).map(Answer::Get),
-            ResponseKind::Write => convert::write_response(answered).map(Answer::Write),
-        });
-        let answer = answer.unwrap_or_else(|error| Answer::Error(Box::new(error_to_wire(&error))));
-        PipelineAnswer { id, answer: Some(answer) }
-    }
-}
-
-impl ServiceContext {
-    /// Submits all operations of a pipeline message. Rejects a message with more than `MAX_BATCH_OPS` operations,
-    /// because even an empty operation needs memory for its response.
-    fn take_in(
-        &self,
-        caller: &Caller,
-        batch: PipelineRequest,
-        outbox: &Arc<Outbox<PipelineAnswer>>,
-    ) -> Result<(), Malformed> {
-        let count = batch.count();
-        if count > MAX_BATCH_OPS {
-            let reason = format!("{count} operations in one message, the limit is {MAX_BATCH_OPS}; split the message");
-            return Err(Malformed(reason));
-        }
-        let (now, map) = (self.clock.now().mono, self.map());
-        batch.items().try_for_each(|op| {
-            self.pipelined(caller, now, &map, op?, outbox);
-            Ok(())
-        })
-    }
-
-    /// Submits one pipelined operation. Its response goes to the outbox.
-    fn pipelined(
-        &self,
-        caller: &Caller,
-        now: Mono,
-        map: &Arc<ClusterMap>,
-        op: v1::PipelineOp,
-        outbox: &Arc<Outbox<PipelineAnswer>>,
-    ) {
-        use v1::pipeline_op::Op;
-        let (id, trace) = (op.id, trace::from_wire(&op.trace));
-        let frame = Frame { map: map.clone(), deadline: self.deadline_ms(op.deadline_ms) };
-        let checked = op.op.as_ref().map_or(Ok(()), |op| op.check(caller));
-        let (kind, asked) = match op.op {
-            Some(Op::Get(get)) => (ResponseKind::Get, frame.get(get)),
-            Some(Op::Put(put)) => (ResponseKind::Write, frame.write(put)),
-            Some(Op::Delete(delete)) => (ResponseKind::Write, frame.write(delete)),
-            Some(Op::Increment(increment)) => (ResponseKind::Write, frame.write(increment)),
-            Some(Op::Scan(_)) => (ResponseKind::Get, Err(needs_router("scan"))),
-            Some(Op::BatchGet(_) | Op::BatchWrite(_)) => (ResponseKind::Get, Err(needs_router("batch"))),
-            None => (
-                ResponseKind::Get,
-                Err(RequestError::Invalid {
-                    reason: "op is missing, or its lists are too long; set it to get, put, delete or increment"
-                        .to_owned(),
-                }),
-            ),
-        };
-        outbox.expect();
-        let submitted = checked.and(asked).and_then(|request| {
-            let to = outbox.clone();
-            let deliver = move |result| to.deliver(&kind.answer(id, result));
-            self.ask_then(request, trace, now, deliver)
-        });
-        if let Err(error) = submitted {
-            outbox.deliver(&kind.answer(id, Err(error)));
-        }
-    }
+    Err(error_to_status(&RequestError::Invalid { reason }))
 }
 
 #[tonic::async_trait]
@@ -218,56 +116,7 @@ impl v1::kv_server::Kv for KvService {
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
-    async fn pipeline(
-        &self,
-        request: Request<Streaming<PipelineRequest>>,
-    ) -> Result<Response<Self::PipelineStream>, Status> {
-        let context = self.context.clone();
-        let caller = Caller::of(&request)?;
-        let messages = StreamMessages::of(&request);
-        let duplex = Duplex {
-            input: messages.requests(request.into_inner()),
-            outbox: Outbox::new(),
-            take_in: Box::new(move |batch, outbox| context.take_in(&caller, batch, outbox)),
-            pause_at: self.context.outstanding_per_stream,
-            ended: false,
-        };
-        Ok(Response::new(messages.responses(duplex)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::inbox::{Bounds, Inbox};
-    use fulcrum_api::ManualClock;
-    use fulcrum_cluster::ClusterId;
-    use std::time::Duration;
-    use tokio::sync::watch;
-
-    /// Creates a message with `count` empty operations. Each operation takes 2 bytes, but its response takes about 100
-    /// bytes.
-    fn empty(count: usize) -> PipelineRequest {
-        std::iter::repeat_n(v1::PipelineOp::default(), count).collect()
-    }
-
-    #[test]
-    fn a_message_with_too_many_operations_is_malformed() {
-        let bounds = Bounds { requests: 1, outstanding: 1, peer_messages: 1 };
-        let (_publish, map) = watch::channel(Arc::new(ClusterMap::new(ClusterId::new("test").unwrap())));
-        let context = ServiceContext {
-            inbox: Arc::new(Inbox::new(bounds)),
-            map,
-            metadata: None,
-            scales: Arc::default(),
-            clock: Arc::new(ManualClock::default()),
-            default_deadline: Duration::from_secs(1),
-            outstanding_per_stream: 1,
-            budgets: crate::service::RequestBudgets::new(1),
-        };
-        let outbox = Outbox::new();
-        let take_in = |count| context.take_in(&Caller::anyone(), empty(count), &outbox);
-        assert!(take_in(MAX_BATCH_OPS).is_ok());
-        assert!(take_in(MAX_BATCH_OPS + 1).is_err());
+    async fn pipeline(&self, _: Request<Streaming<PipelineRequest>>) -> Result<Response<Self::PipelineStream>, Status> {
+        only_at_routers("pipeline")
     }
 }

@@ -96,7 +96,6 @@ impl internal::shard_server::Shard for ShardService {
                     Ok(())
                 })
             }),
-            pause_at: usize::MAX,
             ended: false,
         }))
     }

@@ -6,8 +6,9 @@
 use super::ServiceContext;
 use crate::event::RequestId;
 use crate::inbox::Inbox;
-use fulcrum_api::budget::{Account, Budget, Charge, Share, UNRESERVED_BYTES};
+use fulcrum_api::budget::{Budget, Share};
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_VALUE_BYTES};
+use fulcrum_server::pools::{Account, Charge, UNRESERVED_BYTES};
 use fulcrum_types::{Answered, GroupRequest, KeyspaceId, Mono, Operation, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,31 +112,6 @@ impl ServiceContext {
             };
             pause = (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         }
-    }
-
-    /// Like [`Self::ask`], but without a task unless the request is throttled. `deliver` gets the result, unless this
-    /// method returns an error.
-    pub(super) fn ask_then(
-        &self,
-        request: GroupRequest,
-        trace: Option<TraceContext>,
-        now: Mono,
-        deliver: impl FnOnce(Outcome) + Send + 'static,
-    ) -> Result<(), RequestError> {
-        let (context, account, mut again) = (self.clone(), Account::current(), request.clone());
-        let reply = move |outcome| match charged(outcome, Charge::default(), &account) {
-            (Err(RequestError::Throttled { .. }), _) => account.spawn(async move {
-                again.deadline = again.deadline.saturating_sub(context.clock.now().mono.since(now));
-                let (outcome, _charge) = context.ask(again, trace).await;
-                deliver(outcome);
-            }),
-            (outcome, _charge) => deliver(outcome),
-        };
-        if let Err(throttled) = self.budgets.admit(request.keyspace, request.operation.bytes()) {
-            reply(Err(throttled));
-            return Ok(());
-        }
-        self.submit(request, trace, now, reply).map(drop)
     }
 
     async fn attempt(&self, request: GroupRequest, trace: Option<TraceContext>, reserved: Charge) -> (Outcome, Charge) {

@@ -1,8 +1,8 @@
-//! Tests of the API for clients and operators: pipelines, errors, status, loss certificates and metrics.
+//! Tests of the API for clients and operators: errors, status, loss certificates and metrics.
 
 use crate::support::{Cluster, channel, get, put, scrape};
 use bytes::Bytes;
-use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest};
+use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::internal::{self, CertificatesRequest, HandOverRequest};
 use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
@@ -19,46 +19,6 @@ use std::time::Duration;
 
 fn one(mode: Mode) -> KeyspaceOptions {
     KeyspaceOptions::of(mode, 1)
-}
-
-fn op(id: u64, op: v1::pipeline_op::Op) -> v1::PipelineOp {
-    v1::PipelineOp { id, op: Some(op), deadline_ms: 0, trace: Default::default() }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pipeline_answers_every_operation_by_its_id() {
-    use v1::pipeline_answer::Answer as A;
-    use v1::pipeline_op::Op;
-    let cluster = Cluster::start(1).await;
-    cluster.create("users", one(Mode::Sync)).await;
-    let puts = (0..500).map(|id| op(id, Op::Put(put("users", &format!("k{id}"), "v")))).collect();
-    let others = vec![
-        op(1000, Op::Get(get("users", "first"))),
-        op(1001, Op::Get(get("nope", "k"))),
-        op(1002, Op::Put(put("users", "", "v"))),
-        v1::PipelineOp { id: 1003, op: None, deadline_ms: 0, trace: Default::default() },
-    ];
-    let requests = [puts, others].map(|ops: Vec<v1::PipelineOp>| ops.into_iter().collect::<PipelineRequest>());
-    let mut kv = cluster.kv(1).await;
-    let mut answers = kv.pipeline(futures::stream::iter(requests)).await.unwrap().into_inner();
-    let mut seen = std::collections::BTreeMap::new();
-    let mut batches = 0;
-    while let Some(batch) = answers.message().await.unwrap() {
-        batches += 1;
-        for answer in batch.items() {
-            let answer = answer.unwrap();
-            assert!(seen.insert(answer.id, answer.answer.unwrap()).is_none());
-        }
-    }
-    assert_eq!(seen.len(), 504);
-    assert!((0..500).all(|id| matches!(seen[&id], A::Write(_))));
-    assert!(matches!(&seen[&1000], A::Get(read) if read.value.is_some()));
-    let code = |id| match &seen[&id] {
-        A::Error(error) => error.code.clone(),
-        other => panic!("{other:?}"),
-    };
-    assert_eq!([code(1001), code(1002), code(1003)], ["UNKNOWN_KEYSPACE", "INVALID", "INVALID"]);
-    assert!(batches < 100, "{batches} batches for 504 responses");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -398,34 +398,28 @@ async fn the_client_library_sends_its_token_with_every_request() {
     let address = world.router().to_string();
     let stranger = Client::connect(Config::new(&address)).await.err().unwrap();
     assert_eq!(stranger.request_error(), Some(&RequestError::Unauthenticated), "{stranger}");
-    let stranger = Client::connect_smart(Config::new(&address)).await.err().unwrap();
-    assert_eq!(stranger.request_error(), Some(&RequestError::Unauthenticated), "{stranger}");
 
     let path = world.folder.path().join("token");
     std::fs::write(&path, world.token("app", &["a:read", "a:write"]).await).unwrap();
     let config = Config::new(&address).token(Token::from_file(&path).unwrap());
-    for client in [Client::connect(config.clone()).await.unwrap(), Client::connect_smart(config.clone()).await.unwrap()]
-    {
-        let (a, b) = (client.keyspace("a"), client.keyspace("b"));
-        a.put("x", "1").await.unwrap();
-        assert_eq!(a.get("x").await.unwrap().value.unwrap().value, "1");
-        let pipeline = client.pipeline();
-        assert!(a.put("x", "2").submit(&pipeline).await.unwrap().await.unwrap().applied());
-        let denied = b.put("x", "1").submit(&pipeline).await.unwrap().await.unwrap_err();
-        let needs = RequestError::Denied { scope: "b".into(), right: Right::Write };
-        assert_eq!(denied.request_error(), Some(&needs));
-        assert_eq!(b.put("x", "1").await.unwrap_err().request_error(), Some(&needs));
-        let moved = client.transaction(async |t| {
-            let seen = t.get("a", "x").await?;
-            t.put("a", "y", seen.unwrap_or_default());
-            Ok::<_, fulcrum_client::Error>(())
-        });
-        moved.await.unwrap();
-    }
+    let client = Client::connect(config).await.unwrap();
+    let (a, b) = (client.keyspace("a"), client.keyspace("b"));
+    a.put("x", "1").await.unwrap();
+    assert_eq!(a.get("x").await.unwrap().value.unwrap().value, "1");
+    let pipeline = client.pipeline();
+    assert!(a.put("x", "2").submit(&pipeline).await.unwrap().await.unwrap().applied());
+    let denied = b.put("x", "1").submit(&pipeline).await.unwrap().await.unwrap_err();
+    let needs = RequestError::Denied { scope: "b".into(), right: Right::Write };
+    assert_eq!(denied.request_error(), Some(&needs));
+    assert_eq!(b.put("x", "1").await.unwrap_err().request_error(), Some(&needs));
+    let moved = client.transaction(async |t| {
+        let seen = t.get("a", "x").await?;
+        t.put("a", "y", seen.unwrap_or_default());
+        Ok::<_, fulcrum_client::Error>(())
+    });
+    moved.await.unwrap();
 
     // The token file changes while the client and its pipeline are running.
-    let client = Client::connect(config).await.unwrap();
-    let (a, pipeline) = (client.keyspace("a"), client.pipeline());
     assert!(a.put("x", "3").submit(&pipeline).await.unwrap().await.unwrap().applied());
     std::fs::write(&path, world.token("next", &["a:read", "a:write"]).await).unwrap();
     tokio::time::sleep(Duration::from_millis(1_100)).await;

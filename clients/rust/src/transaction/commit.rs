@@ -121,7 +121,8 @@ impl ClientInner {
 
     async fn send(&self, wire: v1::CommitRequest, writes: usize, until: Instant) -> Result<Committed, CommitSendError> {
         let client = ClientId(wire.id.unwrap_or_default().client);
-        let answer = match self.call_router(wire, until, Retries::new(writes > 0)).await {
+        let retries = if writes > 0 { Retries::for_write() } else { Retries::for_read() };
+        let answer = match self.call_with(&wire, until, retries).await {
             Ok(answer) => answer,
             Err(FinalError::Unknown(reason)) => return Err(CommitSendError::Unknown(reason)),
             // For a commit with writes, `OutcomeExpired` does not prove that nothing was applied. The transaction may
@@ -142,8 +143,8 @@ impl ClientInner {
         request: v1::TransactionOutcomeRequest,
         until: Instant,
     ) -> Result<OutcomeResponse, Error> {
-        let retries = Retries::new(request.settle);
-        let answer = self.call_router(request, until, retries).await?;
+        let retries = if request.settle { Retries::for_write() } else { Retries::for_read() };
+        let answer = self.call_with(&request, until, retries).await?;
         Ok(answer.try_into()?)
     }
 }

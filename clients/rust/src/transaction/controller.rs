@@ -8,6 +8,7 @@ use super::TransactionOptions;
 use super::answer::{ConditionFailed, PhaseTimes, TransactionResult};
 use super::handle::{Attempt, FinishedAttempt};
 use super::reader::Reader;
+use crate::backoff;
 use crate::client::Client;
 use crate::error::Error;
 use fulcrum_types::{CommitOutcome, Committed, Priority, RequestError, TransactionId};
@@ -105,7 +106,7 @@ impl AttemptController {
     }
 
     async fn pause(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
-        let pause = client.inner.backoff.pause(self.retries.values().sum::<u32>() + 1);
+        let pause = backoff::pause_after(self.retries.values().sum::<u32>() + 1);
         if Instant::now() + pause >= self.until {
             return Err(self.gave_up(error));
         }

@@ -97,7 +97,7 @@ impl Reader {
             self.state.lock().releases.push(TransactionRead { locking: Locking::Release, ..read.clone() });
         }
         let request = v1::TransactionReadRequest::from(read);
-        let answer = self.client.inner.call_router(request, self.until, Retries::new(false)).await?;
+        let answer = self.client.inner.call_with(&request, self.until, Retries::for_read()).await?;
         let values = TransactionValues::try_from(answer)?;
         check_count("values", values.observed.len(), asked.0)?;
         check_count("ranges", values.ranges.len(), asked.1)?;
@@ -131,7 +131,7 @@ impl Drop for Reader {
             let client = self.client.clone();
             runtime.spawn(async move {
                 let request = v1::TransactionReadRequest::from(release);
-                let _ = client.inner.call_router(request, Instant::now() + RELEASE_WITHIN, Retries::new(false)).await;
+                let _ = client.inner.call_with(&request, Instant::now() + RELEASE_WITHIN, Retries::for_read()).await;
             });
         }
     }

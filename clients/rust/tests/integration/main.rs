@@ -6,7 +6,6 @@ mod increments;
 mod pipeline;
 mod promises;
 mod shared_stream;
-mod smart;
 mod support;
 mod transactions;
 mod watch;

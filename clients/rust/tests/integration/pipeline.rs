@@ -1,6 +1,7 @@
 //! Tests that a pipeline answers every request, even if its stream breaks.
 
 use crate::support::{Reaction, connected};
+use fulcrum_client::v1::pipeline_op::Op;
 use fulcrum_client::{ErrorAction, RequestError};
 use std::time::Duration;
 
@@ -63,4 +64,41 @@ async fn submitted_requests_complete_after_the_pipeline_is_dropped() {
     let written = client.keyspace("k").put("a", "v").submit(&pipeline).await.unwrap();
     drop(pipeline);
     assert!(written.await.unwrap().applied());
+}
+
+#[tokio::test]
+async fn writes_are_sent_in_order_even_if_they_are_large_or_wait_for_room() {
+    const WRITES: usize = 5_000;
+    let (fake, client) = connected().await;
+    let (pipeline, orders) = (client.pipeline(), client.keyspace("k").within(Duration::from_secs(60)));
+    let mut pending = Vec::new();
+    for n in 0..WRITES {
+        let bytes = if n % 1000 == 7 { 100_000 } else { 1 };
+        pending.push(orders.put(n.to_string(), "v".repeat(bytes)).submit(&pipeline).await.unwrap());
+    }
+    for written in pending.into_iter().rev() {
+        written.await.unwrap();
+    }
+    let arrivals = fake.with(|state| std::mem::take(&mut state.arrivals));
+    assert_eq!(arrivals.len(), WRITES);
+    for (n, op) in arrivals.iter().enumerate() {
+        assert!(matches!(op, Op::Put(put) if put.key == n.to_string()), "write {n}");
+    }
+}
+
+#[tokio::test]
+async fn a_write_whose_response_is_dropped_is_retried_and_holds_the_low_water_mark() {
+    let (fake, client) = connected().await;
+    let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
+    fake.react([Reaction::Refuse(RequestError::NotReady)]);
+    for key in ["a", "b"] {
+        drop(orders.put(key, "v").submit(&pipeline).await.unwrap());
+    }
+    let both_applied = async {
+        while fake.with(|state| state.index) < 2 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), both_applied).await.unwrap();
+    assert!(fake.with(|state| state.writes.iter().all(|key| key.low_water == 1)));
 }

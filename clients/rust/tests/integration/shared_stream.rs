@@ -3,6 +3,7 @@
 use crate::support::{FakeServer, Reaction, connected};
 use fulcrum_client::{Client, Config, RequestError};
 use futures::future::join_all;
+use std::time::Duration;
 
 /// A value size above the limit of 64 KiB for requests on the shared stream.
 const LARGE_BYTES: usize = 65 * 1024;
@@ -57,14 +58,18 @@ async fn a_unary_write_with_a_lost_response_is_retried_with_the_same_idempotency
 }
 
 #[tokio::test]
-async fn a_call_bypasses_a_stream_that_is_full_of_unanswered_calls() {
-    const STUCK: usize = 1024;
+async fn calls_wait_for_room_in_a_full_stream() {
+    const ROOM: usize = 4096;
     let (fake, client) = connected().await;
-    let orders = client.keyspace("k");
-    fake.react((0..STUCK).map(|_| Reaction::Hang));
-    let stuck = join_all((0..STUCK).map(|n| orders.put(format!("{n}"), "v").send()));
+    let orders = client.keyspace("k").within(Duration::from_secs(60));
+    let gets = join_all((0..ROOM + 100).map(|_| orders.get("a").send())).await;
+    assert!(gets.iter().all(Result::is_ok));
+
+    fake.with(|state| state.requests = 0);
+    fake.react((0..ROOM).map(|_| Reaction::Hang));
+    let stuck = join_all((0..ROOM).map(|_| orders.get("a").send()));
     let all_arrived = async {
-        while fake.with(|state| state.requests) < STUCK {
+        while fake.with(|state| state.requests) < ROOM {
             tokio::task::yield_now().await;
         }
     };
@@ -73,6 +78,15 @@ async fn a_call_bypasses_a_stream_that_is_full_of_unanswered_calls() {
         _ = stuck => panic!("the server must not answer"),
         () = all_arrived => {}
     }
-    orders.put("other", "v").await.unwrap();
-    assert_eq!(fake.with(|state| state.unary_calls), 1);
+    let error = orders.put("a", "v").within(Duration::from_millis(50)).await.unwrap_err();
+    assert_eq!(error.request_error(), Some(&RequestError::DeadlineExceeded));
+    assert_eq!(fake.with(|state| (state.requests, state.unary_calls)), (ROOM, 0));
+}
+
+#[tokio::test]
+async fn a_rejected_stream_leaves_its_writes_in_doubt() {
+    let (fake, client) = connected().await;
+    let invalid = RequestError::Invalid { reason: "the message has too many operations".into() };
+    fake.react([Reaction::Abort(invalid.clone()), Reaction::Refuse(invalid)]);
+    assert!(!client.keyspace("k").put("a", "v").await.unwrap_err().nothing_applied());
 }

@@ -1,15 +1,13 @@
 //! A fake server for client tests. A test decides whether it answers, returns errors, loses responses or breaks
 //! streams. It records all requests.
 
-use fulcrum_api::routing::{Primary, RoutingView};
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1::admin_server::{Admin, AdminServer};
 use fulcrum_api::wire::v1::kv_server::{Kv, KvServer};
 use fulcrum_api::wire::v1::transactions_server::TransactionsServer;
-use fulcrum_api::wire::{map, status, v1};
+use fulcrum_api::wire::{status, v1};
 use fulcrum_client::{Client, Config, Level, Mode, NodeId, Receipt, RequestError, Role, StalenessBasis};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
-use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
 use fulcrum_types::{Epoch, Feature, GroupId, Index, MapVersion, Version, WriteOutcome};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -18,8 +16,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
-use tokio_stream::wrappers::{TcpListenerStream, WatchStream};
+use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 use transactions::FakeTransactions;
 
@@ -44,6 +41,8 @@ pub enum Reaction {
     Lose,
     /// Do not apply the request, and break the connection.
     Vanish,
+    /// Apply the request, and end the call or stream with this error.
+    Abort(RequestError),
     /// Apply the request and never answer.
     Hang,
 }
@@ -75,6 +74,8 @@ pub struct ServerState {
     pub streams: usize,
     /// Number of request messages received on these streams.
     pub messages: usize,
+    /// The operations of these messages, in the order of their arrival.
+    pub arrivals: Vec<v1::pipeline_op::Op>,
     /// Number of gets and puts received as unary calls.
     pub unary_calls: usize,
     pub opened: u64,
@@ -93,14 +94,11 @@ pub struct ServerState {
 pub struct FakeServer {
     pub state: Arc<Mutex<ServerState>>,
     pub node: u64,
-    map: Arc<watch::Sender<v1::ClusterMap>>,
 }
 
 impl FakeServer {
     pub fn new(node: u64) -> Self {
-        let empty = ClusterMap::new(ClusterId::new("fake").unwrap());
-        let wire = map::view_to_wire(&RoutingView::new(Arc::new(empty)));
-        Self { state: Arc::default(), node, map: Arc::new(watch::Sender::new(wire)) }
+        Self { state: Arc::default(), node }
     }
 
     /// Starts the server and returns its address.
@@ -121,22 +119,6 @@ impl FakeServer {
 
     pub fn with<T>(&self, look: impl FnOnce(&mut ServerState) -> T) -> T {
         look(&mut self.state.lock().unwrap())
-    }
-
-    /// Publishes a cluster map with the keyspace `k`. It has a single group on the given nodes, led by `primary`.
-    pub fn publish(&self, version: u64, nodes: &[(u64, SocketAddr)], primary: u64) {
-        let mut map = ClusterMap::new(ClusterId::new("fake").unwrap());
-        for (id, address) in nodes {
-            let address = address.to_string();
-            map.set_node(NodeId(*id), NodeInfo::new(address));
-        }
-        let mut options = KeyspaceOptions::of(self.mode(), u32::try_from(nodes.len()).unwrap());
-        options.groups = 1;
-        map.add_keyspace("k", options).unwrap();
-        let primary = Primary { node: NodeId(primary), epoch: Epoch(version) };
-        let map = Arc::new(map.with_version(MapVersion(version)));
-        let view = RoutingView::with_primaries(map, [(GroupId(1), primary)]);
-        self.map.send_replace(map::view_to_wire(&view));
     }
 
     fn mode(&self) -> Mode {
@@ -296,7 +278,7 @@ fn lost() -> Status {
 async fn conclude<T>(reaction: Reaction, answer: T) -> Result<T, Status> {
     match reaction {
         Reaction::Answer => Ok(answer),
-        Reaction::Refuse(error) => Err(status::error_to_status(&error)),
+        Reaction::Refuse(error) | Reaction::Abort(error) => Err(status::error_to_status(&error)),
         Reaction::Lose | Reaction::Vanish => Err(lost()),
         Reaction::Hang => std::future::pending().await,
     }
@@ -418,6 +400,7 @@ impl Kv for FakeServer {
                 };
                 fake.with(|state| state.messages += 1);
                 let mut ops: Vec<_> = message.items().map(Result::unwrap).collect();
+                fake.with(|state| state.arrivals.extend(ops.iter().filter_map(|op| op.op.clone())));
                 ops.reverse();
                 let mut answers = Vec::new();
                 for op in ops {
@@ -467,6 +450,7 @@ impl FakeServer {
             Reaction::Answer => answer,
             Reaction::Refuse(error) => Answer::Error(Box::new(status::error_to_wire(&error))),
             Reaction::Lose | Reaction::Vanish => return Err(lost()),
+            Reaction::Abort(error) => return Err(status::error_to_status(&error)),
             Reaction::Hang => return Ok(None),
         };
         Ok(Some(v1::PipelineAnswer { id: op.id, answer: Some(answer) }))
@@ -495,8 +479,7 @@ macro_rules! not_needed {
             type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;
 
             async fn watch_map(&self, _: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
-                let maps = WatchStream::new(self.map.subscribe()).map(Ok);
-                Ok(Response::new(maps.boxed()))
+                Err(Status::unimplemented("not implemented by the fake server"))
             }
         }
     };

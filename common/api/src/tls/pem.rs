@@ -28,7 +28,7 @@ pub fn read(setting: &str, file: &Path, must_have: &str) -> Result<String, Confi
 }
 
 /// All certificates in the text, in order.
-pub(super) fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match all {
         Ok(all) if !all.is_empty() => Ok(all),

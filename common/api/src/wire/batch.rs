@@ -6,7 +6,6 @@
 use super::types::micros;
 use super::v1::pipeline_op::Op;
 use super::{Malformed, internal, v1};
-use crate::budget::{Account, Awaits, Charge, Pool};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_MESSAGE_BYTES};
 use fulcrum_types::{GroupRequest, Operation, codec};
@@ -38,8 +37,6 @@ const ITEMS: u32 = 1;
 const ANSWER_BYTES: usize = 48 * 1024;
 /// Maximum size of a batch, in bytes. A larger item is sent alone.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// The batch that is being filled can exceed its charge by this much.
-const CHARGE_STEP: usize = 4 * 1024;
 
 /// A batch of encoded items.
 pub struct Batch<M> {
@@ -54,11 +51,17 @@ pub struct BatchBuilder<M> {
     /// Completed batches, oldest first.
     full: VecDeque<Bytes>,
     full_bytes: usize,
-    /// Pays for the batches until they are dropped.
-    account: Account,
-    /// The charge for `encoded`. It grows in steps.
-    charge: Charge,
+    meter: Option<Box<dyn BatchMeter>>,
     item: PhantomData<fn(M)>,
+}
+
+/// Accounts for the memory of a builder's batches. A server charges them to the client that will receive them.
+pub trait BatchMeter: Send + Sync {
+    /// Reports the size that the current batch is about to reach.
+    fn grow_to(&mut self, bytes: usize);
+
+    /// Completes the current batch. The returned bytes stay charged until they are dropped.
+    fn seal(&mut self, batch: Bytes) -> Bytes;
 }
 
 /// Length of a length-delimited field, including its key and length prefix.
@@ -73,18 +76,17 @@ impl<M> Default for BatchBuilder<M> {
             encoded: BytesMut::new(),
             full: VecDeque::new(),
             full_bytes: 0,
-            account: Account::default(),
-            charge: Charge::default(),
+            meter: None,
             item: PhantomData,
         }
     }
 }
 
 impl<M> BatchBuilder<M> {
-    /// Creates a builder for responses. They are charged to the current account.
+    /// Creates a builder for responses. `meter` accounts for their memory.
     #[must_use]
-    pub fn for_responses() -> Self {
-        Self { most: ANSWER_BYTES, account: Account::current(), ..Self::default() }
+    pub fn for_responses(meter: Box<dyn BatchMeter>) -> Self {
+        Self { most: ANSWER_BYTES, meter: Some(meter), ..Self::default() }
     }
 }
 
@@ -102,9 +104,8 @@ impl<M: Message> BatchBuilder<M> {
             self.full_bytes += full.len();
             self.full.push_back(full);
         }
-        let needed = self.encoded.len() + length;
-        if needed > self.charge.bytes() + CHARGE_STEP {
-            self.charge = self.account.take(Pool::Responses, needed);
+        if let Some(meter) = &mut self.meter {
+            meter.grow_to(self.encoded.len() + length);
         }
         self.encoded.reserve(length + 11);
         encode_key(ITEMS, WireType::LengthDelimited, &mut self.encoded);
@@ -160,9 +161,10 @@ impl<M: Message> BatchBuilder<M> {
         } else {
             self.encoded.split()
         };
-        let mut charge = std::mem::take(&mut self.charge);
-        charge.renew(encoded.len(), Awaits::Reader);
-        charge.attach(encoded.freeze())
+        match &mut self.meter {
+            Some(meter) => meter.seal(encoded.freeze()),
+            None => encoded.freeze(),
+        }
     }
 }
 

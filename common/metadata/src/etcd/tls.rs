@@ -8,8 +8,8 @@ use crate::etcd::config::EtcdConfig;
 use etcd_client::{Certificate, Identity, TlsOptions};
 use fulcrum_api::config::{ConfigError, invalid};
 use fulcrum_api::error::chain_of;
-use fulcrum_api::tls::has_expired;
-use fulcrum_api::tls::pem::{CERTIFICATE, KEY, read};
+use fulcrum_api::tls::pem::{CERTIFICATE, KEY, certificates, read};
+use fulcrum_api::{Clock, SystemClock};
 use tonic::transport::Endpoint;
 
 /// TLS options for a connection. `None` if the connection is not encrypted.
@@ -24,7 +24,7 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         let certificate = read("etcd.certificate_file", file, CERTIFICATE)?;
         // Check the expiry here, because etcd rejects an expired certificate by closing the connection without a
         // reason. The client might notice that only after it has sent a request.
-        if has_expired(authority.as_bytes(), certificate.as_bytes()) {
+        if has_expired(&certificate) {
             let reason = format!("the certificate in {} has expired: renew it", file.display());
             return Err(invalid("etcd.certificate_file", reason));
         }
@@ -35,6 +35,16 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         options = options.domain_name(name);
     }
     check(options).map(Some)
+}
+
+/// Whether the first certificate in a PEM text has expired. The TLS library reports a certificate that is unreadable.
+fn has_expired(pem: &str) -> bool {
+    let Ok(chain) = certificates(pem) else { return false };
+    let Some(first) = chain.first() else { return false };
+    let Ok((_, certificate)) = x509_parser::parse_x509_certificate(first) else { return false };
+
+    let now_seconds = SystemClock.now().wall_ms / 1000;
+    certificate.validity().not_after.timestamp() < now_seconds.cast_signed()
 }
 
 /// Detects an invalid server name, or a private key that does not match the certificate, before any connection is made.

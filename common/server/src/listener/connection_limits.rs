@@ -8,7 +8,7 @@ use crate::log_rate_limiter::LogRateLimiters;
 use crate::memory::ByteSize;
 use crate::metrics::{Metrics, gauge};
 use crate::open_files;
-use fulcrum_api::budget::{ClientConnection, Pools};
+use crate::pools::{ClientConnection, Pools};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};

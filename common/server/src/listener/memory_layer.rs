@@ -8,9 +8,9 @@
 //! body is read.
 
 use super::stream_messages::{PREFIX_BYTES, StreamMessages};
+use crate::pools::{Account, Awaits, Charge, Pool};
 use crate::tls::ConnectionInfo;
 use bytes::{Buf, Bytes, BytesMut};
-use fulcrum_api::budget::{Account, Awaits, Charge, Pool};
 use fulcrum_api::wire::decoded_size::Method;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::timeout;

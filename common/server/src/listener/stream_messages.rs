@@ -5,8 +5,8 @@
 //! the [`MemoryLayer`](super::MemoryLayer) and the service. Errors and the end of a stream still pass through tonic and
 //! the authentication check.
 
+use crate::pools::{Account, Pool};
 use bytes::{BufMut, Bytes};
-use fulcrum_api::budget::{Account, Pool};
 use fulcrum_api::wire::batch::Batch;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};

@@ -13,12 +13,12 @@ mod tap;
 pub use liveness::OnSilence;
 pub use tap::{AttemptEnded, RequestTap};
 
+use crate::pools::Allowance;
+use crate::routing::AttemptError;
 use crate::threads::PerThread;
 use crate::tls::Dialer;
 use foldhash::fast::RandomState;
-use fulcrum_api::budget::Allowance;
 use fulcrum_api::in_flight_table::InFlightTable;
-use fulcrum_api::routing::AttemptError;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch, item_id};
 use fulcrum_api::wire::internal::shard_client::ShardClient;

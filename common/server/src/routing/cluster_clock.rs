@@ -8,8 +8,8 @@
 //! The same polls measure the round-trip time to each node.
 
 use super::Backends;
+use crate::routing::RoutingTable;
 use fulcrum_api::Clock;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_api::wire::internal::GroupTimesRequest;
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 use fulcrum_types::{Mono, NodeId, Now};

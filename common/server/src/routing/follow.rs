@@ -2,7 +2,7 @@
 //! primaries by following redirects from shard-nodes. The receipts in the responses then update the table.
 
 use crate::auth::Guard;
-use fulcrum_api::routing::RoutingTable;
+use crate::routing::RoutingTable;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterEvent, ClusterStore};
 use fulcrum_types::UnsupportedVersion;

@@ -33,7 +33,7 @@ pub trait GroupClient: Send + Sync {
     /// [`RequestError::Unknown`].
     ///
     /// If a key of the operation has moved to another group, the error is [`RequestError::WrongGroup`]. An operation
-    /// with a [home slot](fulcrum_api::routing::home_slot) goes to the slot's new owner instead. The receipt names that group.
+    /// with a [home slot](crate::routing::home_slot) goes to the slot's new owner instead. The receipt names that group.
     async fn ask(&self, to: Participant, operation: Operation, deadline: Duration) -> Result<Answered, RequestError>;
 
     /// Like [`Self::ask`], but returns at once and reports the result to `callback`. Use it for many concurrent calls.

@@ -4,8 +4,8 @@
 use super::RoutedRequestRef;
 use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
 use super::request::not_in_map;
-use fulcrum_api::budget::Account;
-use fulcrum_api::routing::{AttemptError, Attempts, Next, RoutingTable, RoutingView};
+use crate::pools::Account;
+use crate::routing::{AttemptError, Attempts, Next, RoutingTable, RoutingView};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_types::{MapVersion, NodeId, RequestError};
 use std::time::Duration;

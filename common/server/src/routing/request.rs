@@ -1,8 +1,8 @@
 //! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
 
 use super::backends::{Attempt, Backends, OnSilence, Outcome};
-use fulcrum_api::budget::{Account, Allowance};
-use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
+use crate::pools::{Account, Allowance};
+use crate::routing::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::keyspace::Keyspace;

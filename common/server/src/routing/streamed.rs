@@ -2,9 +2,9 @@
 
 use super::request::understood;
 use super::{Backends, GroupCall, GroupClient, InFlightRequest, RequestOwner, ResponseCallback, RoutedRequestRef};
+use crate::pools::Account;
+use crate::routing::{Attempts, RequestKind, RoutingTable, home_slot};
 use async_trait::async_trait;
-use fulcrum_api::budget::Account;
-use fulcrum_api::routing::{Attempts, RequestKind, RoutingTable, home_slot};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
 use std::sync::Arc;

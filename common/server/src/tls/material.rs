@@ -8,7 +8,6 @@ use fulcrum_api::tls::explain::own_certificate;
 use fulcrum_api::tls::material::{
     CertificateAndKey, Contents, HTTP_2, VERSIONS, as_client, authorities, client_config, mismatch, provider, wall,
 };
-use fulcrum_api::tls::validity;
 use rustls::client::WebPkiServerVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
@@ -40,6 +39,12 @@ pub(super) struct Material {
     pub(super) client: Arc<ClientConfig>,
     /// Last second in which the service's certificate is valid, in seconds since the Unix epoch.
     pub(super) not_after: Option<u64>,
+}
+
+/// Last second in which a certificate in DER format is valid, in seconds since the Unix epoch.
+fn not_after(certificate: &[u8]) -> Option<u64> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    u64::try_from(certificate.validity().not_after.timestamp()).ok()
 }
 
 impl Material {
@@ -75,7 +80,7 @@ impl Material {
             clients: server_config(&identity, clients, HTTP_2)?,
             services: server_config(&identity, Some(services), HTTP_2)?,
             metrics: server_config(&identity, None, HTTP_1)?,
-            not_after: identity.chain.first().and_then(|own| validity::not_after(&roots, own)),
+            not_after: identity.chain.first().and_then(|own| not_after(own)),
             client: client_config(roots, Some(&identity), Some(Arc::new(servers)))?,
         })
     }

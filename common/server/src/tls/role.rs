@@ -6,7 +6,7 @@
 //! connecting process, and the cluster's own processes check every server that they connect to.
 
 use crate::log_rate_limiter::LogRateLimiters;
-use fulcrum_api::budget::ClientConnection;
+use crate::pools::ClientConnection;
 use fulcrum_api::config::{ConfigError, invalid};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};

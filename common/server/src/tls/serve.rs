@@ -7,7 +7,7 @@ use super::live::Tls;
 use super::material::Port;
 use super::role::{ConnectionInfo, PeerRole};
 use crate::listener::{ConnectionLimits, Place, PrefaceTimeout};
-use fulcrum_api::budget::TICK;
+use crate::pools::TICK;
 use fulcrum_api::sockets;
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
 use futures::stream::BoxStream;

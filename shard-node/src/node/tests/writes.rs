@@ -294,7 +294,7 @@ fn a_session_of_another_history_delays_no_other_request() {
     bench.iterate(1);
     let [coalesced, alone] = &bench.replies()[..] else { panic!("both requests must fail at once") };
     let Err(error) = &coalesced.1 else { panic!("{coalesced:?}") };
-    assert!(fulcrum_api::routing::requires_split(error), "{error:?}");
+    assert!(fulcrum_server::routing::requires_split(error), "{error:?}");
     assert!(matches!(alone, (21, Err(RequestError::NotPrimary { .. }))), "{alone:?}");
 }
 

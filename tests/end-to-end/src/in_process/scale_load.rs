@@ -50,14 +50,13 @@ pub struct Scene {
     /// The fixed rows. Every second one expires in an hour.
     pub fixed: Vec<Row>,
     mode: Mode,
-    config: Config,
 }
 
 impl Scene {
     pub async fn new(nodes: u64, mode: Mode, groups: u32) -> Self {
         let cluster = start(nodes).await;
         let config = Config::new(cluster.router_address().to_string()).deadline(LIMIT);
-        let client = Client::connect(config.clone()).await.unwrap();
+        let client = Client::connect(config).await.unwrap();
         let spec = KeyspaceSpec {
             groups: Some(groups),
             mode: Some(mode.to_string()),
@@ -75,7 +74,7 @@ impl Scene {
         orders.batch_write(puts.collect::<Vec<_>>()).await.unwrap();
         let fixed = scan_fixed(&orders).await;
         assert_eq!(fixed.len(), FIXED_ROWS);
-        Self { cluster, client, orders, fixed, mode, config }
+        Self { cluster, client, orders, fixed, mode }
     }
 
     pub async fn map(&self) -> Arc<ClusterMap> {
@@ -165,13 +164,10 @@ impl Scene {
     /// Starts writers of all kinds, a scanner and, if the mode allows transactions, transfers.
     pub async fn load(&self) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
-        let smart = Client::connect_smart(self.config.clone()).await.unwrap();
         let writers = [
             ("single", &self.client, Style::Single),
             ("batch", &self.client, Style::Batch),
             ("pipeline", &self.client, Style::Pipeline),
-            ("smart", &smart, Style::Single),
-            ("smart-pipeline", &smart, Style::Pipeline),
         ];
         let writers = writers.map(|(name, client, style)| write(client.clone(), name, style, stop.clone()));
         let mut tasks: Vec<_> = writers.into_iter().map(tokio::spawn).collect();

@@ -12,25 +12,21 @@ const KEYS: usize = 40;
 async fn a_client_without_a_session_reads_its_own_writes() {
     let cluster = start(3).await;
     let router = cluster.router_address().to_string();
-    let config = || Config::new(router.clone()).deadline(TIMEOUT);
-    let through_routers = Client::connect(config()).await.unwrap();
+    let client = Client::connect(Config::new(router).deadline(TIMEOUT)).await.unwrap();
     let spec = KeyspaceSpec { mode: Some("async".into()), ..KeyspaceSpec::default() };
-    through_routers.admin().create_keyspace("carts", spec).await.unwrap();
-    let direct = Client::connect_smart(config()).await.unwrap();
+    client.admin().create_keyspace("carts", spec).await.unwrap();
 
-    for (name, client) in [("router", through_routers), ("smart", direct)] {
-        let carts = client.keyspace("carts");
-        for number in 0..KEYS {
-            let key = format!("{name}-{number}");
-            carts.put(&key, "v").await.unwrap();
-            let got = carts.get(&key).await.unwrap();
-            assert!(got.value.is_some(), "{key} is not found");
-            assert_eq!((got.receipt.achieved, got.receipt.role), (Level::Session, Role::Primary));
-            let many = carts.batch_get([&key]).await.unwrap();
-            assert!(matches!(&many.items[0], Ok(Some(_))), "a batch does not find {key}");
-            let rows: Vec<_> = carts.scan(Range::prefix(&key)).pages().try_collect().await.unwrap();
-            assert!(rows.iter().any(|page| !page.rows.is_empty()), "a scan does not find {key}");
-        }
+    let carts = client.keyspace("carts");
+    for number in 0..KEYS {
+        let key = format!("key-{number}");
+        carts.put(&key, "v").await.unwrap();
+        let got = carts.get(&key).await.unwrap();
+        assert!(got.value.is_some(), "{key} is not found");
+        assert_eq!((got.receipt.achieved, got.receipt.role), (Level::Session, Role::Primary));
+        let many = carts.batch_get([&key]).await.unwrap();
+        assert!(matches!(&many.items[0], Ok(Some(_))), "a batch does not find {key}");
+        let rows: Vec<_> = carts.scan(Range::prefix(&key)).pages().try_collect().await.unwrap();
+        assert!(rows.iter().any(|page| !page.rows.is_empty()), "a scan does not find {key}");
     }
     cluster.stop().await;
 }

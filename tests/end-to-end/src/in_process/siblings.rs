@@ -115,18 +115,16 @@ async fn batches_scans_and_pipelines_return_and_replace_siblings() {
     assert_eq!(written.items.iter().filter(|item| item.is_ok()).count(), 3);
     assert_eq!((values(&carts, "a").await, values(&carts, "d").await), (vec!["5".into()], vec!["4".into()]));
 
-    for client in [Client::connect(config(&cluster)).await, Client::connect_smart(config(&cluster)).await] {
-        let client = client.unwrap();
-        let (pipeline, piped) = (client.pipeline(), client.keyspace("carts"));
-        // The first put has no context, and the second one has the context of the first.
-        for value in ["6", "7"] {
-            piped.put("b", value).submit(&pipeline).await.unwrap().await.unwrap();
-            assert_eq!(values(&carts, "b").await, [value]);
-        }
-        carts.put("b", "8").blind().await.unwrap();
-        let got = piped.get("b").siblings().submit(&pipeline).await.unwrap().await.unwrap();
-        assert_eq!(texts(&got.values), ["7", "8"]);
+    let client = Client::connect(config(&cluster)).await.unwrap();
+    let (pipeline, piped) = (client.pipeline(), client.keyspace("carts"));
+    // The first put has no context, and the second one has the context of the first.
+    for value in ["6", "7"] {
+        piped.put("b", value).submit(&pipeline).await.unwrap().await.unwrap();
+        assert_eq!(values(&carts, "b").await, [value]);
     }
+    carts.put("b", "8").blind().await.unwrap();
+    let got = piped.get("b").siblings().submit(&pipeline).await.unwrap().await.unwrap();
+    assert_eq!(texts(&got.values), ["7", "8"]);
     cluster.stop().await;
 }
 
@@ -155,10 +153,10 @@ async fn concurrent_updates_and_increments_are_not_lost_in_any_mode() {
 }
 
 #[tokio::test]
-async fn a_smart_client_uses_the_other_replicas_while_one_is_down() {
+async fn requests_use_the_other_replicas_while_one_is_down() {
     let mut cluster = start(3).await;
     create(&cluster, "carts", Mode::Leaderless, None).await;
-    let carts = Client::connect_smart(config(&cluster)).await.unwrap().keyspace("carts");
+    let carts = Client::connect(config(&cluster)).await.unwrap().keyspace("carts");
     let preferred = carts.put("a", "1").await.unwrap().receipt.replica;
     assert!(cluster.crash_node(preferred).await);
     assert_ne!(carts.put("a", "2").await.unwrap().receipt.replica, preferred);

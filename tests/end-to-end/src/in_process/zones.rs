@@ -75,12 +75,9 @@ async fn weak_reads_stay_in_their_zone_and_primaries_return_to_theirs() {
             && zone_of_read(&orders, BOUNDED).await == "a"
     });
     assert_eq!(zone_of_read(&orders, Level::Bounded(Duration::from_millis(10))).await, "c");
-    let smart = Client::connect_smart(config_in(&cluster, Zone::A).zone("a")).await.unwrap().keyspace("orders");
-    for keyspace in [&orders, &smart] {
-        eventually!("two reads in a row stay in the zone", {
-            [zone_of_read(keyspace, Level::Eventual).await, zone_of_read(keyspace, Level::Eventual).await] == ["a"; 2]
-        });
-    }
+    eventually!("two reads in a row stay in the zone", {
+        [zone_of_read(&orders, Level::Eventual).await, zone_of_read(&orders, Level::Eventual).await] == ["a"; 2]
+    });
     let session = orders.clone().in_session(&Session::new());
     eventually!("the near replica serves a session's own write", {
         session.put("k", "own").await.unwrap();

@@ -126,8 +126,8 @@ async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
         never_reads(router, "Kv/Pipeline", 1, gets(&get("siblings", "k"), 300)).await,
         never_reads(coordinator, "Transactions/Read", 300, read).await,
     ];
+    held.push(never_reads(router, "Kv/Pipeline", 1, gets(&large, 300)).await);
     for server in [router, &node] {
-        held.push(never_reads(server, "Kv/Pipeline", 1, gets(&large, 300)).await);
         held.push(stalled(server, "Kv/Put", 8, &framed(MAX_MESSAGE_BYTES, &[0; 5000]), false).await);
     }
     held

@@ -171,16 +171,15 @@ async fn tokens_stay_valid_while_etcd_is_down(tokens: &mut Tokens, app: &Path) {
 
 async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &Path) {
     let token = Token::from_file(app).unwrap();
-    let client = Client::connect_smart(Config::new(&tokens.world.router_address).token(token)).await.unwrap();
-    let orders = client.keyspace("orders").within(TIMEOUT);
-    assert!(orders.get("k").await.is_ok());
+    let at_node = Config::new(tokens.world.node_address(0)).token(token).deadline(TIMEOUT);
+    assert!(Client::connect(at_node.clone()).await.is_ok());
     eventually!(
         "the token is revoked after etcd has restarted",
         tokens.fulcrum(Some(root), &["token", "revoke", "app"]).status.success()
     );
     assert_eq!(tokens.refused(Some(app), &["get", "orders", "k"]), "UNAUTHENTICATED");
     // The node must also reject the token, once its watch on the metadata store delivers the revocation.
-    let error = eventually!("the node rejects the revoked token", orders.get("k").await.err());
+    let error = eventually!("the node rejects the revoked token", Client::connect(at_node.clone()).await.err());
     assert_eq!(error.request_error(), Some(&RequestError::Unauthenticated));
 }
 

@@ -2,7 +2,7 @@
 //!
 //! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_coordinator::plan()`]),
 //! the participants (the simulated shard-nodes), and the routing decisions for calls
-//! ([`Attempts`](fulcrum_api::routing::Attempts)). **Simulated:** the processes around them ([`group_calls`],
+//! ([`Attempts`](fulcrum_server::routing::Attempts)). **Simulated:** the processes around them ([`group_calls`],
 //! [`coordinators`]), the clients ([`clients`]) and backups ([`backups`]). All messages use the simulated network.
 //!
 //! **Faults:** all faults of nodes. In addition, a coordinator can crash before any effect, and several coordinators

@@ -1,9 +1,8 @@
 //! Tests with a metadata store that was restored to an earlier state, or has unreadable tokens.
 
 use super::*;
-use crate::routing::follow;
+use crate::routing::{RoutingTable, follow};
 use async_trait::async_trait;
-use fulcrum_api::routing::RoutingTable;
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_metadata::{
     ClusterStore, Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, TxnOutcome,

@@ -5,7 +5,7 @@
 //! cause no probes.
 
 use super::{NodeClient, Outbox};
-use fulcrum_api::routing::AttemptError;
+use crate::routing::AttemptError;
 use fulcrum_api::wire::internal::GroupTimesRequest;
 use parking_lot::Mutex;
 use std::sync::Arc;

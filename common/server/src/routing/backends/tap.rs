@@ -1,7 +1,7 @@
 //! An optional observer of the requests that a process sends to shard-nodes. Only the lab installs one.
 
 use super::{Attempt, Outcome, ResponseHandler};
-use fulcrum_api::routing::AttemptError;
+use crate::routing::AttemptError;
 use fulcrum_types::{GroupRequest, NodeId, Operation};
 use tokio::time::Instant;
 

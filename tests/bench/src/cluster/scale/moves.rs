@@ -2,10 +2,10 @@
 
 use crate::cluster::processes::Processes;
 use anyhow::{Context, Result, bail, ensure};
-use fulcrum_api::wire::{map, v1};
+use fulcrum_api::wire::v1;
 use fulcrum_client::{GroupStatus, NodeId, ScaleReport};
 use fulcrum_cluster::SlotTable;
-use fulcrum_types::{SLOTS, Slot, SlotSet};
+use fulcrum_types::{GroupId, SLOTS, Slot, SlotSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Streaming;
@@ -81,9 +81,9 @@ async fn report(processes: &Processes, request: ScaleRequest) -> Result<ScaleRep
 
 async fn next_owners(maps: &mut Streaming<v1::ClusterMap>, name: &str) -> Result<SlotTable> {
     let wire = maps.message().await?.context("the router closed the map stream")?;
-    let view = map::view_from_wire(wire)?;
-    let keyspace = view.map.keyspace_by_name(name).context("the keyspace is missing")?;
-    Ok(keyspace.slots.clone())
+    let keyspace =
+        wire.keyspaces.into_iter().find(|keyspace| keyspace.name == name).context("the keyspace is missing")?;
+    SlotTable::new(keyspace.slots.into_iter().map(GroupId).collect()).context("the map lacks some slots")
 }
 
 /// Starts the scale, and waits until both groups of the first move are ready. Returns [`Scaled::prepared`].

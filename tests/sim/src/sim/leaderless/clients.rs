@@ -14,7 +14,7 @@ use crate::sim::plan::Profile;
 use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::sim::world::{SimulationEvent, World};
 use bytes::Bytes;
-use fulcrum_api::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
+use fulcrum_server::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
 use fulcrum_types::{
     Answer, Answered, ClientId, Conflicts, Direction, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyRange,
     KeyspaceId, Level, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery, Sequence,

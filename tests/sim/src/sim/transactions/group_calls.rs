@@ -10,8 +10,8 @@ use crate::sim::network::Endpoint;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MS, Time};
 use crate::sim::world::{SimulationEvent, World};
-use fulcrum_api::routing::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingView, has_moved, home_slot};
 use fulcrum_cluster::ClusterMap;
+use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingView, has_moved, home_slot};
 use fulcrum_shard_node::event::Event;
 use fulcrum_types::{
     Answered, BootId, CutOperation, GroupRequest, Level, NodeId, Operation, Participant, RequestError,

@@ -11,6 +11,12 @@
 //! not moved for 0.5 s, the server closes the stalled connections that hold most. It also closes the largest holders if
 //! a pool is far above its limit. Only closing a connection frees the buffers of the HTTP/2 library.
 
+mod account;
+mod batches;
+
+pub use account::{Account, Allowance, UNRESERVED_BYTES};
+pub use batches::response_batches;
+
 use foldhash::fast::RandomState;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -96,17 +102,17 @@ pub struct ClientConnection {
     /// The task that reads and writes the socket.
     task: AtomicWaker,
     /// Size of the connection's recent responses, per key.
-    pub(super) recent_bytes: AtomicUsize,
+    recent_bytes: AtomicUsize,
 }
 
 /// One gRPC call, or one transaction call of a pipeline.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) connection: Arc<ClientConnection>,
+struct Call {
+    connection: Arc<ClientConnection>,
     id: u64,
     held: [AtomicUsize; 4],
     /// Hash of the method and the keyspace of the latest message.
-    pub(super) class: AtomicUsize,
+    class: AtomicUsize,
 }
 
 /// Bytes of a pool that a call holds. Dropping the charge releases them. The default holds nothing.
@@ -124,12 +130,12 @@ struct Held {
 
 /// A request for bytes of a pool.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Demand {
-    pub(super) pool: Pool,
-    pub(super) bytes: usize,
-    pub(super) awaits: Awaits,
+struct Demand {
+    pool: Pool,
+    bytes: usize,
+    awaits: Awaits,
     /// Whether the call may be unable to release its other bytes of the pool before it gets these.
-    pub(super) may_overdraw: bool,
+    may_overdraw: bool,
 }
 
 #[derive(Debug)]
@@ -181,7 +187,7 @@ impl Call {
         self.class.load(Relaxed) % CLASSES
     }
 
-    pub(super) fn pools(&self) -> &Pools {
+    fn pools(&self) -> &Pools {
         &self.connection.pools
     }
 }
@@ -191,7 +197,7 @@ impl ClientConnection {
         self.held[pool as usize].load(Relaxed)
     }
 
-    pub(super) fn call(self: &Arc<Self>, class: usize) -> Arc<Call> {
+    fn call(self: &Arc<Self>, class: usize) -> Arc<Call> {
         Arc::new(Call {
             connection: self.clone(),
             id: self.pools.last_id.fetch_add(1, Relaxed),
@@ -200,7 +206,7 @@ impl ClientConnection {
         })
     }
 
-    pub(super) fn is_evicted(&self) -> bool {
+    fn is_evicted(&self) -> bool {
         self.is_evicted.load(Relaxed)
     }
 
@@ -472,12 +478,12 @@ impl Pools {
         evicted
     }
 
-    pub(super) fn take(&self, call: &Arc<Call>, demand: &Demand) -> Charge {
+    fn take(&self, call: &Arc<Call>, demand: &Demand) -> Charge {
         self.state.lock().charge(call, demand)
     }
 
     /// Meets a demand unless the pool is full and the connection is among its large holders.
-    pub(super) fn take_if_fair(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
+    fn take_if_fair(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
         let mut state = self.state.lock();
         let pool = &state.pools[demand.pool as usize];
         if demand.pool == Pool::Watches && pool.used + demand.bytes > pool.ceiling(demand.pool) {
@@ -488,7 +494,7 @@ impl Pools {
     }
 
     /// Meets a demand only if a quarter of the pool stays free for the demands that wait.
-    pub(super) fn take_if_plenty(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
+    fn take_if_plenty(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
         let mut state = self.state.lock();
         let pool = &state.pools[demand.pool as usize];
         let is_plenty = pool.used + demand.bytes <= pool.limit / 4 * 3 && !pool.is_capped(call, demand.pool);
@@ -496,7 +502,7 @@ impl Pools {
     }
 
     /// Meets a demand at once, or queues it. The queue drops the sender if the connection is evicted.
-    pub(super) fn reserve(&self, call: &Arc<Call>, demand: &Demand) -> Result<Charge, oneshot::Receiver<Charge>> {
+    fn reserve(&self, call: &Arc<Call>, demand: &Demand) -> Result<Charge, oneshot::Receiver<Charge>> {
         let mut state = self.state.lock();
         let since = state.tick;
         let pool = &mut state.pools[demand.pool as usize];
@@ -550,3 +556,6 @@ impl Drop for Charge {
         hand_over(grants);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,9 +1,9 @@
 //! The routing view: what this process knows about the cluster.
 
 use super::distance::Distances;
-use crate::wire::claims::{Claims, receipt_of};
-use crate::wire::shard::Reply;
 use bytes::Bytes;
+use fulcrum_api::wire::claims::{Claims, receipt_of};
+use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
@@ -191,14 +191,6 @@ impl RoutingTable {
         });
     }
 
-    /// Merges another view: installs its map and primaries where they are newer.
-    pub fn merge(&self, newer: RoutingView) {
-        self.set_map(newer.map);
-        for (group, primary) in newer.primaries {
-            self.set_primary(group, primary);
-        }
-    }
-
     /// Takes the primary from a group's configuration, unless a primary of the same or a later epoch is known.
     pub fn set_configuration(&self, group: GroupId, configuration: &GroupConfiguration) {
         if let Some(node) = configuration.primary {
@@ -249,7 +241,7 @@ impl RoutingTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::v1;
+    use fulcrum_api::wire::v1;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_types::Level;
     use prost::Message;

@@ -1,6 +1,7 @@
 //! The retry policy of one request: where to send it, and how to handle each result.
 
 use super::view::{RoutingTable, RoutingView};
+use fulcrum_api::error::AttemptError;
 use fulcrum_types::{
     CutOperation, Epoch, ErrorAction, GroupId, Level, LogPosition, MoveRequest, NodeId, Operation, RequestError,
     TransactionOperation,
@@ -136,17 +137,6 @@ impl RequestKind {
     fn needs_primary(self) -> bool {
         !matches!(self, RequestKind::Read(_))
     }
-}
-
-/// Why an attempt failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AttemptError {
-    /// The node answered with an error.
-    Rejected(RequestError),
-    /// The request was not sent, so it was not applied.
-    NotSent(String),
-    /// The request was sent but no response arrived. It may have been applied.
-    Lost(String),
 }
 
 /// The next step for a request.

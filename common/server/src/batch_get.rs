@@ -4,9 +4,9 @@
 //! error for their key, starting with the last key. The client therefore receives the first keys and can request the
 //! rest again.
 
-use super::v1::batch_get_response::{Item, item::Result as R};
-use super::v1::{BatchGetResponse, Receipt};
-use crate::budget::{Account, Awaits, Charge, Pool};
+use crate::pools::{Account, Awaits, Charge, Pool};
+use fulcrum_api::wire::v1::batch_get_response::{Item, item::Result as R};
+use fulcrum_api::wire::v1::{BatchGetResponse, Receipt};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::RequestError;
 use prost::Message;
@@ -97,7 +97,7 @@ fn limit_size(response: &mut BatchGetResponse) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::v1;
+    use fulcrum_api::wire::v1;
     use fulcrum_cluster::limits::{MAX_BATCH_OPS, MAX_VALUE_BYTES};
 
     fn response(sizes: impl IntoIterator<Item = usize>) -> BatchGetResponse {

@@ -28,19 +28,6 @@ fn evicted_in(pools: &Pools, ticks: usize) -> Vec<u16> {
 }
 
 #[test]
-fn a_dropped_share_returns_its_bytes() {
-    let budget = Budget::new(10);
-    let first = budget.take(6);
-    assert!(!budget.is_spent());
-    let beyond = budget.clone().take(7);
-    assert!(budget.is_spent());
-    drop(first);
-    assert!(!budget.is_spent());
-    drop(beyond);
-    assert!(!budget.is_spent());
-}
-
-#[test]
 fn a_full_pool_passes_small_demands_and_serves_the_least_holder_first() {
     let pools = pools();
     let [first, greedy, modest] = [1, 2, 3].map(|port| client(&pools, port));

@@ -3,7 +3,7 @@
 //! The listener makes the account *current* while it polls the call. Code that continues the call in another task or in
 //! a callback must carry the account along. Work of the server itself has the default account, which never waits.
 
-use super::pools::{Awaits, Call, Charge, ClientConnection, Demand, Pool};
+use super::{Awaits, Call, Charge, ClientConnection, Demand, Pool};
 use bytes::Bytes;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_RANGE_ROWS};
 use fulcrum_types::{CutOperation, Operation, Query, RequestError, TransactionOperation};
