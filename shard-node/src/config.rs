@@ -3,8 +3,10 @@
 //! A node runs only one event loop, on one thread, because several loops would compete for the lock of the node's
 //! journal (its write-ahead log). To use more cores, run more nodes (`nodes_per_machine`).
 
-use crate::inbox::Bounds;
-use crate::memory::{MEMORY_MIN, MemoryShares, default_memory};
+pub(crate) mod memory;
+
+use crate::config::memory::{MEMORY_MIN, MemoryShares, default_memory};
+use crate::runtime::inbox::Bounds;
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use fulcrum_cluster::ClusterId;
 use fulcrum_cluster::limits::MAX_LOCATION_BYTES;

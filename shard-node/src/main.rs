@@ -1,15 +1,15 @@
 //! The `fulcrum-shard-node` process.
 
+mod command_line;
 mod own_cluster;
-mod settings;
 
+use crate::command_line::{ShardNodeArguments, ShardNodeSettings};
 use crate::own_cluster::OwnCluster;
-use crate::settings::{ShardNodeArguments, ShardNodeSettings};
 use clap::Parser;
-use fulcrum_api::SystemClock;
 use fulcrum_metadata::GuardedMetadata;
 use fulcrum_metadata::Metadata;
 use fulcrum_metadata::etcd::EtcdMetadata;
+use fulcrum_os::SystemClock;
 use fulcrum_server::config::load;
 use fulcrum_server::process::{ExitReason, Signals, announce, run};
 use fulcrum_server::telemetry::TelemetryConfig;

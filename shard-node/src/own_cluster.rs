@@ -21,13 +21,13 @@ mod claim;
 
 use async_trait::async_trait;
 use claim::{Claim, Place, Taken};
-use fulcrum_api::entropy::random_u64;
 use fulcrum_cluster::ClusterId;
-use fulcrum_metadata::durable_file;
 use fulcrum_metadata::{
     Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace,
     TxnOutcome, WatchStream,
 };
+use fulcrum_os::durable_file;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::NodeId;
 use parking_lot::Mutex;
 use std::fs;
@@ -315,8 +315,8 @@ fn not_applied(error: MetadataError) -> MetadataError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::ManualClock;
     use fulcrum_metadata::EmbeddedMetadata;
+    use fulcrum_os::ManualClock;
 
     fn etcd() -> Arc<dyn Metadata> {
         let cluster = ClusterId::new("test").unwrap();

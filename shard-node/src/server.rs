@@ -12,9 +12,9 @@
 use crate::config::ShardNodeConfig;
 use crate::runtime::{self, Orders, Started};
 use crate::transport::Network;
-use fulcrum_api::Clock;
 use fulcrum_api::config::Validate;
 use fulcrum_metadata::{Metadata, StartError};
+use fulcrum_os::Clock;
 use fulcrum_server::lifecycle::ServiceThread;
 use fulcrum_server::routing::GroupClient;
 use fulcrum_types::NodeId;

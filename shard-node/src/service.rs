@@ -9,6 +9,7 @@ mod convert;
 mod duplex;
 mod force;
 mod kv;
+pub(crate) mod listen;
 mod shard;
 mod submit;
 
@@ -16,13 +17,13 @@ pub(crate) use kv::KvService;
 pub(crate) use shard::ShardService;
 pub(crate) use submit::RequestBudgets;
 
-use crate::inbox::Inbox;
-use crate::slot_moves::ScaleReports;
-use fulcrum_api::Clock;
+use crate::metadata::slot_moves::ScaleReports;
+use crate::runtime::inbox::Inbox;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::{timeout, trace};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::GuardedMetadata;
+use fulcrum_os::Clock;
 use fulcrum_types::{RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;

@@ -23,11 +23,11 @@ pub(crate) use accept::{PeerIncarnations, PeerService};
 pub use network::Network;
 pub(crate) use queue::Depth;
 
-use crate::event::Event;
-use crate::inbox::Inbox;
+use crate::runtime::inbox::Inbox;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_cluster::{ClusterId, ClusterMap};
+use fulcrum_node::event::Event;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
 use fulcrum_server::tls::Dialer;

@@ -2,15 +2,12 @@
 //!
 //! - [`wire`]: the protocol buffers, and their conversions to and from Fulcrum's types.
 //! - [`tls`] encrypts a client's connections. [`secret`] is the text form of tokens.
-//! - [`in_flight_table`] and [`budget`] track requests in flight, and limit their size.
+//! - [`in_flight_table`] tracks requests in flight.
 //! - [`sockets`] opens ports. [`trace`] records spans.
 //! - [`clock`] and [`entropy`]: the only sources of real time and randomness.
 //! - [`config`] and [`error`]: the forms of settings, and the text of errors.
 
-pub mod budget;
-pub mod clock;
 pub mod config;
-pub mod entropy;
 pub mod error;
 pub mod in_flight_table;
 pub mod secret;
@@ -19,4 +16,4 @@ pub mod tls;
 pub mod trace;
 pub mod wire;
 
-pub use clock::{Clock, ManualClock, SystemClock};
+pub use fulcrum_os::{Clock, ManualClock, SystemClock, clock, entropy};

@@ -10,7 +10,7 @@
 //!
 //! The timers are implemented in `in_sync/{election,membership,failover_backoff}.rs` and `voting/election.rs` under
 //! `shard-node/replication/src/ordered`. `Options::promise` of that crate has the length of a promise.
-//! `shard-node/src/context/settings.rs` passes the configured values there.
+//! `shard-node/node/src/context/settings.rs` passes the configured values there.
 
 use crate::keyspace::{CAMPAIGN_INTERVAL, KeyspaceOptions};
 use fulcrum_types::Mode;

@@ -2,7 +2,7 @@
 //!
 //! A file consists of the CRC-32 of its content (4 bytes, little-endian), followed by the content.
 
-use crate::durable_file;
+use fulcrum_os::durable_file;
 use std::fs;
 use std::io;
 use std::path::Path;

@@ -27,7 +27,6 @@ mod checked_file;
 mod cluster_store;
 #[cfg(test)]
 mod conformance;
-pub mod durable_file;
 mod embedded;
 pub mod error;
 #[cfg(feature = "etcd")]

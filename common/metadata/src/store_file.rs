@@ -9,9 +9,9 @@
 use super::snapshot::MetadataSnapshot;
 use super::state::MetadataState;
 use super::{MetadataError, checked_file};
-use crate::durable_file;
 use crate::error::StartError;
 use fulcrum_cluster::map::ClusterId;
+use fulcrum_os::durable_file;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};

@@ -3,8 +3,8 @@
 //! - `process` runs a program. It needs the feature `etcd`. [`config`] loads its settings. [`server`] starts and stops
 //!   a router or coordinator, and [`lifecycle`] runs the thread of any service.
 //! - [`http_server`] accepts the connections of the metrics port and of the console.
-//! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces. [`open_files`]
-//!   and [`memory`] say how much of the machine a process may use. [`machine`] identifies the machine.
+//! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces.
+//!   [`memory`] says how much of the machine a process may use. [`machine`] identifies the machine.
 //! - [`pools`] limits the memory that clients cause. [`batch_get`] limits the size of a response.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`routing`] sends requests to shard groups. [`call`] traces and answers the calls of clients.
@@ -24,7 +24,6 @@ pub mod machine;
 pub mod memory;
 pub mod metrics;
 pub mod metrics_server;
-pub mod open_files;
 pub mod pools;
 #[cfg(feature = "etcd")]
 pub mod process;

@@ -20,12 +20,14 @@
 //! - [`transaction_request`] - transactions as clients see them, without groups.
 //! - [`range_read`] - range reads in transactions.
 //! - [`window`] - the congestion window of floods, scans, slot moves and rebuilds.
+//! - [`budget`] - a limit on the bytes in a queue.
 //! - [`codec`] - the binary encoding of all these types.
 //! - [`release`] - releases, and the cluster versions that they support.
 
 pub mod ids;
 pub mod time;
 
+pub mod budget;
 pub mod causal;
 pub mod certificate;
 pub mod codec;

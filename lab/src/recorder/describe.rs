@@ -2,10 +2,10 @@
 
 use super::event::{Content, DottedValue, Kind, Pairing, Party, Replica, Traffic};
 use bytes::Bytes;
+use fulcrum_node::ReplicaView;
 use fulcrum_replication::Message;
 use fulcrum_replication::leaderless::{self, Imported, Outline, Purpose};
 use fulcrum_replication::ordered::Body;
-use fulcrum_shard_node::node::ReplicaView;
 use fulcrum_types::{
     Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, MoveOperation,
     MoveRequest, MoveStep, Mutation, Operation, Payload, Query, RequestError, TransactionAnswer, TransactionOperation,

@@ -5,10 +5,10 @@ use super::event::Party;
 use super::tracker::{Route, Tracker, groups_of};
 use crate::lock;
 use fulcrum_metadata::{Op, TxnOutcome};
+use fulcrum_node::Node;
+use fulcrum_node::event::{Event, Output};
 use fulcrum_server::routing::{AttemptEnded, AttemptError, RequestTap};
 use fulcrum_shard_node::Tap;
-use fulcrum_shard_node::event::{Event, Output};
-use fulcrum_shard_node::node::Node;
 use fulcrum_types::{Epoch, GroupId, GroupRequest, NodeId, Now, Operation};
 use std::sync::{Arc, Mutex};
 

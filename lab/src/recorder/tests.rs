@@ -3,9 +3,9 @@
 use super::recording::BYTES_MAX;
 use super::tracker::Route;
 use super::*;
+use fulcrum_node::event::RequestId;
 use fulcrum_replication::Header;
 use fulcrum_replication::ordered::Body;
-use fulcrum_shard_node::event::RequestId;
 use fulcrum_types::{Epoch, LogPosition, Mutation, NodeId, Operation, WriteOp, WriteRequest};
 
 const GROUP: GroupId = GroupId(1);

@@ -1,9 +1,9 @@
 //! Converts this node's loss certificates to wire types. A router combines the certificates of all nodes.
 
-use crate::kv::state_machine::{Command, VersionBases};
-use crate::storage::{Certificate, EpochNeverLed, Opening};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::v1::failover_report_response as report;
+use fulcrum_node::state_machine::{Command, VersionBases};
+use fulcrum_storage::{Certificate, EpochNeverLed, Opening};
 use fulcrum_types::{Entry, Epoch, LogPosition, Member, NodeId, Payload};
 
 /// Converts one certificate into several parts: one for its `Opening`, then one for each record of diverged entries.

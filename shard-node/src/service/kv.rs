@@ -3,11 +3,11 @@
 
 use super::convert::{self, Frame};
 use super::{ServiceContext, asked_by, respond};
-use crate::inquiry::Inquiry;
-use fulcrum_api::entropy::random_u64;
+use crate::runtime::inquiry::Inquiry;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::v1;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_server::auth::needs::{Needs, permitted};
 use fulcrum_server::pools::Account;
 use fulcrum_types::{Answered, GroupRequest, RequestError};

@@ -6,12 +6,10 @@ use super::convert;
 use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::force::may_force;
 use super::{ServiceContext, bounded};
-use crate::event::Event;
-use crate::failover_history::PastFailover;
-use crate::inbox::Notice;
-use crate::inquiry::{Inquiry, NodeHealth};
-use crate::node::{GroupStatus, NodeStatus};
-use crate::slot_moves::ScaleProgress;
+use crate::metadata::slot_moves::ScaleProgress;
+use crate::runtime::inbox::Notice;
+use crate::runtime::inquiry::{Inquiry, NodeHealth};
+use crate::telemetry::failover_history::PastFailover;
 use fulcrum_api::wire::batch::{About, RequestBatch};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::kv::KeyValues;
@@ -22,6 +20,8 @@ use fulcrum_api::wire::types::{micros, millis};
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
 use fulcrum_cluster::limits::LARGE_BYTES;
+use fulcrum_node::event::Event;
+use fulcrum_node::{GroupStatus, NodeStatus};
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_types::{
     Answer, Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, Release, RequestError, Role, WriteOutcome,

@@ -4,11 +4,11 @@
 //! For a client without a router, the node itself waits and retries.
 
 use super::ServiceContext;
-use crate::event::RequestId;
-use crate::inbox::Inbox;
-use fulcrum_api::budget::{Budget, Share};
+use crate::runtime::inbox::Inbox;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_VALUE_BYTES};
+use fulcrum_node::event::RequestId;
 use fulcrum_server::pools::{Account, Charge, UNRESERVED_BYTES};
+use fulcrum_types::budget::{Budget, Share};
 use fulcrum_types::{Answered, GroupRequest, KeyspaceId, Mono, Operation, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;

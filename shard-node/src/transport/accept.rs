@@ -7,8 +7,8 @@
 //! The receiver drops a message that it cannot decode. The link stays open, because all groups share it.
 
 use super::{LocalPeer, Network};
-use crate::inbox::{FromPeer, Inbox};
-use crate::metrics::NodeMetrics;
+use crate::runtime::inbox::{FromPeer, Inbox};
+use crate::telemetry::metrics::NodeMetrics;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_server::Peer;
 use fulcrum_api::wire::internal::{LinkClosed, PeerBatch};

@@ -1,6 +1,6 @@
 //! Simulated partitions, delays and pauses of the nodes of one process, for tests, the demo and the lab.
 
-use crate::tap::Tap;
+use crate::telemetry::tap::Tap;
 use fulcrum_types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};

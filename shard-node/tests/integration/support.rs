@@ -1,6 +1,5 @@
 //! Test cluster: shard-nodes in one process, connected over loopback, with an embedded metadata store.
 
-use fulcrum_api::SystemClock;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::internal::{NodeStatusRequest, NodeStatusResponse};
 use fulcrum_api::wire::status::error_from_status;
@@ -8,6 +7,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_cluster::{ClusterId, KeyspaceOptions};
 use fulcrum_metadata::{ClusterStore, EmbeddedMetadata};
+use fulcrum_os::SystemClock;
 use fulcrum_shard_node::{Network, RunningShardNode, ShardNode, ShardNodeConfig};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{ErrorAction, RequestError};

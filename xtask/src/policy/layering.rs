@@ -23,15 +23,18 @@ const IMPURE_CRATES: [&str; 30] = [
 ];
 
 /// The workspace crates that a crate may depend on. A crate that is not listed may depend on all.
-const LAYERS: [(&str, &[&str]); 8] = [
+const LAYERS: [(&str, &[&str]); 11] = [
     ("fulcrum-types", &[]),
     ("fulcrum-replication", &["fulcrum-types"]),
     ("fulcrum-two-phase", &["fulcrum-types"]),
     ("fulcrum-cluster", &["fulcrum-types"]),
-    ("fulcrum-api", &["fulcrum-types", "fulcrum-cluster"]),
-    ("fulcrum-client", &["fulcrum-types", "fulcrum-cluster", "fulcrum-api"]),
-    ("fulcrum-metadata", &["fulcrum-types", "fulcrum-cluster", "fulcrum-api"]),
-    ("fulcrum-server", &["fulcrum-types", "fulcrum-cluster", "fulcrum-api", "fulcrum-metadata"]),
+    ("fulcrum-os", &["fulcrum-types"]),
+    ("fulcrum-storage", &["fulcrum-types", "fulcrum-os", "fulcrum-replication"]),
+    ("fulcrum-node", &["fulcrum-types", "fulcrum-cluster", "fulcrum-replication", "fulcrum-storage"]),
+    ("fulcrum-api", &["fulcrum-types", "fulcrum-cluster", "fulcrum-os"]),
+    ("fulcrum-client", &["fulcrum-types", "fulcrum-cluster", "fulcrum-os", "fulcrum-api"]),
+    ("fulcrum-metadata", &["fulcrum-types", "fulcrum-cluster", "fulcrum-os", "fulcrum-api"]),
+    ("fulcrum-server", &["fulcrum-types", "fulcrum-cluster", "fulcrum-os", "fulcrum-api", "fulcrum-metadata"]),
 ];
 
 /// The crate with the controls that break a cluster.

@@ -7,9 +7,9 @@
 use crate::log_rate_limiter::LogRateLimiters;
 use crate::memory::ByteSize;
 use crate::metrics::{Metrics, gauge};
-use crate::open_files;
 use crate::pools::{ClientConnection, Pools};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
+use fulcrum_os::open_files;
 use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

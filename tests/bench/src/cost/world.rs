@@ -5,10 +5,10 @@
 use anyhow::{Context, Result, bail, ensure};
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions, NodeInfo};
+use fulcrum_node::event::{Event, Output, RequestId};
+use fulcrum_node::{Boot, Node, NodeSettings};
 use fulcrum_replication::CasOutcome;
-use fulcrum_shard_node::event::{Event, Output, RequestId};
-use fulcrum_shard_node::node::{Boot, Node, NodeSettings};
-use fulcrum_shard_node::storage::{MemoryDisk, Store};
+use fulcrum_storage::{MemoryDisk, Store};
 use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Options, Reply, TwoPhase};
 use fulcrum_types::{
     Answer, BootId, ConfigVersion, GroupConfiguration, GroupId, GroupRequest, MapVersion, Mode, Mono, NodeId, Now,

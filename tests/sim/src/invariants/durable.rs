@@ -1,7 +1,7 @@
 //! Every node that a receipt names has the write on disk when the response is sent.
 
 use crate::sim::inspect::holds;
-use fulcrum_shard_node::storage::MemoryDisk;
+use fulcrum_storage::MemoryDisk;
 use fulcrum_types::{NodeId, Receipt};
 
 /// Compares the receipt of a write with the disks of the nodes that it names.

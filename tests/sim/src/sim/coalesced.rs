@@ -8,8 +8,8 @@
 use super::host::Caller;
 use super::time::MS;
 use super::world::{SimulationEvent, World};
+use fulcrum_node::event::Event;
 use fulcrum_server::routing::requires_split;
-use fulcrum_shard_node::event::Event;
 use fulcrum_types::{Answer, Answered, GroupId, GroupRequest, NodeId, Operation, RequestError, WriteRequest};
 use std::collections::BTreeMap;
 

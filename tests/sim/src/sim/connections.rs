@@ -6,7 +6,7 @@
 use super::network::Endpoint;
 use super::time::{MS, SEC, Time};
 use super::world::{SimulationEvent, World};
-use fulcrum_shard_node::event::Event;
+use fulcrum_node::event::Event;
 use fulcrum_types::NodeId;
 
 /// The first and the longest pause between two attempts to connect, as in the node's transport.

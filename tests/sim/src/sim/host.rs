@@ -4,9 +4,9 @@
 use super::coalesced::CoalescedWrites;
 use super::rng::Rng;
 use super::time::{NodeClock, Time};
-use fulcrum_shard_node::event::{Event, RequestId};
-use fulcrum_shard_node::node::{Boot, Cores, Node, NodeSettings};
-use fulcrum_shard_node::storage::{BatchId, MemoryDisk, StorageError, Store};
+use fulcrum_node::event::{Event, RequestId};
+use fulcrum_node::{Boot, Cores, Node, NodeSettings};
+use fulcrum_storage::{BatchId, MemoryDisk, StorageError, Store};
 use fulcrum_types::{BootId, DataId, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

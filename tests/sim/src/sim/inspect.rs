@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
 use fulcrum_checker::convergence::ReplicaState;
+use fulcrum_node::state_machine::{Limits, StateMachine};
 use fulcrum_replication::HardState;
-use fulcrum_shard_node::state_machine::{Limits, StateMachine};
-use fulcrum_shard_node::storage::{GroupStore, LogBase, MemoryDisk, Store, certificates, disk_version};
+use fulcrum_storage::{GroupStore, LogBase, MemoryDisk, Store, certificates, disk_version};
 use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, NodeId, Payload};
 use std::collections::BTreeMap;
 use std::error::Error;

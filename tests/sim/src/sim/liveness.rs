@@ -2,7 +2,7 @@
 
 use super::distance::{LIVENESS, WARM_UP};
 use super::world::World;
-use fulcrum_shard_node::event::Observation;
+use fulcrum_node::event::Observation;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{AbortCause, NodeId, Receipt, RequestError, StalenessBasis};
 

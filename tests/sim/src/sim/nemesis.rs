@@ -4,7 +4,7 @@ use super::faults::Fault;
 use super::network::{Endpoint, Quality, ZONES};
 use super::time::{MS, SEC, Time, US};
 use super::world::{SimulationEvent, World, rate};
-use fulcrum_shard_node::event::Event;
+use fulcrum_node::event::Event;
 use fulcrum_types::{BootId, Fsync, GroupId, Mode, NodeId};
 
 /// The end of a fault.

@@ -9,11 +9,11 @@ use super::transactions::group_calls::Owner;
 use super::transactions::moments::CrashStep;
 use super::world::{SimulationEvent, World};
 use crate::invariants::durable;
+use fulcrum_node::Cores;
+use fulcrum_node::event::{Event, Observation, Output, RequestId};
 use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Message, Options};
-use fulcrum_shard_node::event::{Event, Observation, Output, RequestId};
-use fulcrum_shard_node::node::Cores;
-use fulcrum_shard_node::storage::{MemoryDisk, StorageError};
+use fulcrum_storage::{MemoryDisk, StorageError};
 use fulcrum_types::{Answer, Answered, BootId, Fsync, GroupId, NodeId, Receipt, RequestError, Role};
 use std::collections::VecDeque;
 

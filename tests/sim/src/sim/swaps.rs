@@ -7,8 +7,8 @@ use super::network::Endpoint;
 use super::time::MS;
 use super::world::{SimulationEvent, Swap, World};
 use crate::invariants::configurations;
+use fulcrum_node::event::Event;
 use fulcrum_replication::{CasId, CasOutcome};
-use fulcrum_shard_node::event::Event;
 use fulcrum_types::{BootId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
 
 impl World {

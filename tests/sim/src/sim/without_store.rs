@@ -12,7 +12,7 @@ use super::network::Endpoint;
 use super::time::{MS, SEC, Time};
 use super::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_shard_node::event::Event;
+use fulcrum_node::event::Event;
 use fulcrum_types::{Fsync, NodeId};
 use std::collections::BTreeMap;
 

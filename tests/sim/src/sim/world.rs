@@ -1,7 +1,7 @@
 //! The simulated cluster in one thread: a queue of future events, and the code that executes each of them.
 //!
 //! The simulation uses no real time, no threads and no randomness except from the seed. Each node runs the production
-//! [`Node`](fulcrum_shard_node::node::Node). The simulated clocks, network, disks, metadata store and clients produce
+//! [`Node`](fulcrum_node::Node). The simulated clocks, network, disks, metadata store and clients produce
 //! its events and receive its outputs.
 
 use super::applications::Applications;
@@ -23,8 +23,8 @@ use super::transactions::{TransactionSimEvent, Transactions};
 use super::watcher::Watcher;
 use super::without_store::WithoutStore;
 use crate::invariants::InvariantChecker;
+use fulcrum_node::event::RequestId;
 use fulcrum_replication::{CasId, CasOutcome, Message};
-use fulcrum_shard_node::event::RequestId;
 use fulcrum_types::{
     Answered, BootId, ClientId, ConfigVersion, GroupConfiguration, GroupId, GroupRequest, NodeId, RequestError,
 };

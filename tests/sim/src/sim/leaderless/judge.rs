@@ -13,7 +13,7 @@ use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_replication::leaderless::context_entries;
-use fulcrum_shard_node::storage::Space;
+use fulcrum_storage::Space;
 use fulcrum_types::{Answer, Conflicts, GroupId, Level, NodeId, RequestError};
 use std::time::Duration;
 

@@ -9,11 +9,9 @@ use crate::sim::time::{MS, Time, WALL_ORIGIN_MS};
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
+use fulcrum_node::state_machine::{StateMachine, changes_of, ownership_change_of};
 use fulcrum_replication::{Effect, Idle, Input, LogChange, Replica, Status};
-use fulcrum_shard_node::state_machine::{StateMachine, changes_of, ownership_change_of};
-use fulcrum_shard_node::storage::{
-    Generation, MemoryDisk, Noted, Reader, Space, StateKind, Store, annotations, state_range,
-};
+use fulcrum_storage::{Generation, MemoryDisk, Noted, Reader, Space, StateKind, Store, annotations, state_range};
 use fulcrum_types::{
     Change, Entry, GroupId, Index, KeyspaceId, LogPosition, MapVersion, Mono, Now, OwnershipChange, Payload,
     ReplicatedTime, Slot, SlotSet, Versioned,

@@ -9,7 +9,7 @@ use crate::sim::without_store::{MAP_FROM_PEER, StoreLoss};
 use crate::sim::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::map::ScaleRequest;
-use fulcrum_shard_node::event::Event;
+use fulcrum_node::event::Event;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -11,8 +11,8 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MS, Time};
 use crate::sim::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
+use fulcrum_node::event::Event;
 use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingView, has_moved, home_slot};
-use fulcrum_shard_node::event::Event;
 use fulcrum_types::{
     Answered, BootId, CutOperation, GroupRequest, Level, NodeId, Operation, Participant, RequestError,
     TransactionOperation,
@@ -24,7 +24,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// A node, its incarnation and its call id.
-    Node(NodeId, BootId, fulcrum_shard_node::event::CallId),
+    Node(NodeId, BootId, fulcrum_node::event::CallId),
     /// A coordinator, its incarnation and its call id.
     Coordinator(usize, u64, fulcrum_two_phase::CallId),
     /// A client and its attempt number.

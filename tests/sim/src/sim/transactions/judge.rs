@@ -9,7 +9,7 @@ use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::{RunFailure, World};
 use fulcrum_checker::bank::{self, Ledger};
 use fulcrum_checker::{TransactionHistory, TransactionOutcome, convergence, serializability};
-use fulcrum_shard_node::node::Unfinished;
+use fulcrum_node::Unfinished;
 use fulcrum_types::{Fsync, GroupId, NodeId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,7 @@ use super::rows::name_of_operation;
 use crate::sim::host::Caller;
 use crate::sim::time::Time;
 use crate::sim::world::{SimulationEvent, World};
-use fulcrum_shard_node::event::{Event, Output, RequestId};
+use fulcrum_node::event::{Event, Output, RequestId};
 use fulcrum_types::{Answer, GroupId, GroupRequest, NodeId, Operation, TransactionAnswer};
 
 /// When the primary crashes while it processes a request. The crash happens just before the named step.

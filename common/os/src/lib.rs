@@ -1,0 +1,12 @@
+//! What Fulcrum needs from the operating system, without an async runtime or a network.
+//!
+//! - [`clock`] and [`entropy`]: the only sources of real time and randomness.
+//! - [`durable_file`] replaces a small file atomically.
+//! - [`open_files`] shares the limit on open files between connections and storage.
+
+pub mod clock;
+pub mod durable_file;
+pub mod entropy;
+pub mod open_files;
+
+pub use clock::{Clock, ManualClock, SystemClock};

@@ -1,0 +1,190 @@
+//! The parts of a node that its replicas share.
+
+mod requests;
+mod settings;
+
+pub use settings::NodeSettings;
+
+use crate::event::{Observation, Output, RequestId};
+use crate::log::{LogLoad, NodeIo};
+use fulcrum_cluster::limits::LARGE_BYTES;
+use fulcrum_cluster::map::ClusterMap;
+use fulcrum_replication::ProposalId;
+use fulcrum_storage::{Fullness, Store};
+use fulcrum_types::budget::{Budget, Share};
+use fulcrum_types::{
+    Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, Mono, Mutation, NodeId, RequestError,
+};
+use requests::{PendingCalls, Requests};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
+/// the two kinds of id do not collide.
+const OWN: u64 = 1 << 63;
+/// Limit for the large results of reads that are evaluated and have not left the node.
+const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
+/// All replicas together stop applying entries and evaluating reads after this much work in one iteration of the event
+/// loop. A small record counts 1, and so does each KiB.
+const WORK_PER_ITERATION: usize = 32_768;
+/// Each replica may do this much work in every iteration, so that other groups cannot starve it.
+const WORK_RESERVED: usize = 64;
+/// Clients count as writing for this long after a write.
+const WRITING_FOR: Duration = Duration::from_secs(2);
+
+/// The parts of a node that its replicas share.
+pub(crate) struct NodeContext {
+    /// The resources that the replicated logs use: node id, store and output queue.
+    pub(crate) io: NodeIo,
+    pub(crate) settings: NodeSettings,
+    pub(crate) boot: BootId,
+    /// The cluster map. `None` until the first map arrives from the metadata store.
+    pub(crate) map: Option<Arc<ClusterMap>>,
+    /// Unanswered requests.
+    pub(crate) requests: Requests,
+    /// Calls to other groups that are in flight.
+    pub(crate) calls: PendingCalls,
+    /// When the node last completed a write of a client.
+    pub(crate) last_write: Option<Mono>,
+    own_proposals: u64,
+    read_results: Budget,
+    /// The shares of the read results in `io.out`.
+    pub(crate) replied: Vec<Share>,
+    /// How many bytes of hot records each replica may cache.
+    pub(crate) cache_share: usize,
+    /// The peers whose disks are full, each with the time at which that report expires.
+    pub(crate) full_peers: BTreeMap<NodeId, Mono>,
+    /// The work of the entries and reads of this iteration.
+    pub(crate) work: usize,
+}
+
+impl NodeContext {
+    pub(crate) fn new(settings: NodeSettings, boot: BootId, store: Store) -> Self {
+        Self {
+            io: NodeIo {
+                node: settings.node,
+                store,
+                transfer_bytes: settings.cache_bytes / 4,
+                replicas: 0,
+                logs: LogLoad::default(),
+                out: Vec::new(),
+            },
+            cache_share: settings.cache_bytes,
+            settings,
+            boot,
+            map: None,
+            requests: Default::default(),
+            calls: Default::default(),
+            last_write: None,
+            own_proposals: 0,
+            work: 0,
+            full_peers: BTreeMap::new(),
+            read_results: Budget::new(READ_RESULT_BYTES),
+            replied: Vec::new(),
+        }
+    }
+
+    /// Runs the checks that do not depend on the request's group: map version, keyspace, deadline and the node's load.
+    pub(crate) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
+        let map_version = self.map_version();
+        let Some(map) = &self.map else {
+            return Err(RequestError::NotReady);
+        };
+        if request.map_version > map_version {
+            return Err(RequestError::WrongGroup { map_version });
+        }
+        if map.keyspace(request.keyspace).is_none() {
+            return Err(RequestError::UnknownKeyspace { keyspace: request.keyspace.to_string() });
+        }
+        if request.deadline.is_zero() {
+            return Err(RequestError::DeadlineExceeded);
+        }
+        if self.requests.len() >= self.settings.waiting_max {
+            return Err(RequestError::Overloaded);
+        }
+        Ok(())
+    }
+
+    /// Rejects writes while the journal lags, and writes that add data while a replica of the group has a full disk.
+    pub(crate) fn check_room<'a>(
+        &self,
+        group: GroupId,
+        mut mutations: impl Iterator<Item = &'a Mutation>,
+    ) -> Result<(), RequestError> {
+        if self.io.store.pending_bytes() > self.settings.staged_bytes_max {
+            return Err(RequestError::Overloaded);
+        }
+        let adds_data = |mutation| !matches!(mutation, &Mutation::Delete | &Mutation::Renew { .. });
+        match self.full_node(group) {
+            Some(node) if mutations.any(adds_data) => Err(RequestError::DiskFull { node }),
+            _ => Ok(()),
+        }
+    }
+
+    fn full_node(&self, group: GroupId) -> Option<NodeId> {
+        if self.io.store.fullness() != Fullness::Normal {
+            return Some(self.io.node);
+        }
+        let map = self.map.as_ref()?;
+        self.full_peers.keys().copied().find(|peer| map.replicas(group).contains(peer))
+    }
+
+    /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.
+    pub(crate) fn allows_work(&self, done: usize, limit: usize) -> bool {
+        done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
+    }
+
+    /// Whether the disk keeps up well enough for a page of a slot move. A move alone leaves room for client writes.
+    /// While these complete, its window limits the move instead, because a flood of them would starve it.
+    pub(crate) fn may_import(&self, group: GroupId, now: Mono) -> bool {
+        let max = self.settings.staged_bytes_max;
+        let has_writes = self.last_write.is_some_and(|last| now.since(last) <= WRITING_FOR);
+        self.full_node(group).is_none() && self.io.store.pending_bytes() <= max / 2 + if has_writes { max } else { 0 }
+    }
+
+    pub(crate) fn map_version(&self) -> MapVersion {
+        self.map.as_ref().map_or(MapVersion::ZERO, |map| map.version())
+    }
+
+    /// Returns this node's zone, for a receipt.
+    pub(crate) fn zone(&self) -> Option<String> {
+        self.map.as_ref()?.zone(self.io.node).map(str::to_owned)
+    }
+
+    /// Whether a group was removed with its keyspace.
+    pub(crate) fn is_removed(&self, group: GroupId) -> bool {
+        self.map.as_ref().is_some_and(|map| map.is_removed(group))
+    }
+
+    /// Whether the group `home` was removed after all its commits had been resolved. If so, any in-doubt transaction
+    /// with this home group did not commit.
+    pub(crate) fn is_drained(&self, home: GroupId) -> bool {
+        self.map.as_ref().is_some_and(|map| map.is_drained(home))
+    }
+
+    /// Counts the result of a read while the share lives. Fails if it is large and the node holds too many others.
+    pub(crate) fn hold_result(&self, answer: &Answer) -> Result<Option<Share>, RequestError> {
+        match answer.read_bytes() {
+            bytes if bytes < LARGE_BYTES => Ok(None),
+            bytes if self.read_results.is_spent() => Err(RequestError::throttled(bytes)),
+            bytes => Ok(Some(self.read_results.take(bytes))),
+        }
+    }
+
+    pub(crate) fn reply(&mut self, id: RequestId, result: Result<Answered, RequestError>) {
+        self.requests.remove(id);
+        self.io.out.push(Output::Reply { id, result });
+    }
+
+    /// Returns an id for an internal proposal, which belongs to no request.
+    pub(crate) fn own_proposal(&mut self) -> ProposalId {
+        self.own_proposals += 1;
+        ProposalId(OWN | self.own_proposals)
+    }
+
+    /// Emits an observation for metrics and logs.
+    pub(crate) fn observe(&mut self, observation: Observation) {
+        self.io.observe(observation);
+    }
+}

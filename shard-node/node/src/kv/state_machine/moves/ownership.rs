@@ -1,0 +1,98 @@
+//! The record of a group's slots and of its current move.
+
+use crate::kv::state_machine::place::Place;
+use crate::kv::state_machine::{VersionBases, read_decoded};
+use bytes::Bytes;
+use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store, state_key};
+use fulcrum_types::codec;
+use fulcrum_types::{Adoption, Index, LogPosition, MoveId, ReplicatedTime, Seal, SlotSet};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::kv::state_machine) struct Ownership {
+    /// `None` until the first step of a move states the group's slots.
+    pub(super) owned: Option<SlotSet>,
+    /// The newest move that the group has begun or ended. Steps of older moves have no effect.
+    pub(super) latest: MoveId,
+    pub(super) task: Task,
+    /// Position of the group's first adoption.
+    pub(super) first_adoption: Option<LogPosition>,
+    pub(in crate::kv::state_machine) bases: VersionBases,
+    /// The highest `Seal::time` of the slots that the group has adopted.
+    pub(super) adopted_time: ReplicatedTime,
+    /// No expiry is postponed beyond this time.
+    pub(super) postponed_until: ReplicatedTime,
+}
+
+/// The group's part in the move `Ownership::latest`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) enum Task {
+    #[default]
+    Idle,
+    Source(Box<Outgoing>),
+    Destination(Box<Incoming>),
+    /// The group deletes the `Touched` index, and then the keys of other groups.
+    Purge(PurgeCursor),
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Outgoing {
+    pub(super) begun: LogPosition,
+    /// The moving slots that the group has not released.
+    pub(super) moving: SlotSet,
+    /// The group accepts no seal of an earlier round.
+    pub(super) round: u64,
+    pub(super) seal: Option<Seal>,
+    /// The slots that could not be sealed because of locks. They get no new locks until `locked_until`.
+    pub(super) locked: SlotSet,
+    pub(super) locked_until: ReplicatedTime,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Incoming {
+    /// Position of `Begin` in the source's log.
+    pub(super) begun: LogPosition,
+    /// The moving slots that the group has not adopted.
+    pub(super) moving: SlotSet,
+    /// The key at which the copy continues. `None` if the copy is complete.
+    pub(super) copy_start: Option<Bytes>,
+    /// The source's index at which the newest imported page was read.
+    pub(super) imported: Index,
+    /// The highest `MovePage::shift_ms` of the imported pages, and at least 0.
+    pub(super) shift_ms: u64,
+    pub(super) adoption: Option<Adoption>,
+}
+
+/// The next record that a purge examines.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct PurgeCursor {
+    /// Whether `key` is the key of a value. Otherwise it is a key of the `Touched` index.
+    pub(super) in_values: bool,
+    pub(super) key: Bytes,
+}
+
+fn key(place: Place) -> Bytes {
+    state_key(place.group, place.generation, StateKind::Slots, &[])
+}
+
+impl Ownership {
+    /// Reads the record from the current state or from a pinned snapshot.
+    pub(in crate::kv::state_machine) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
+        Ok(read_decoded(reader, &key(place), "slots")?.unwrap_or_default())
+    }
+
+    pub(in crate::kv::state_machine) fn stage(&self, store: &mut Store, place: Place) {
+        store.put(Space::State, key(place), codec::encode(self));
+    }
+
+    pub(in crate::kv::state_machine) fn owned(&self) -> Option<SlotSet> {
+        self.owned
+    }
+
+    pub(super) fn sealed(&self) -> Option<&SlotSet> {
+        match &self.task {
+            Task::Source(outgoing) => outgoing.seal.as_ref().map(|seal| &seal.slots),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The encodings of commands, internal requests, messages between replicas and stored records.
+
+use crate::kv::state_machine::annotation::EntryAnnotation;
+use crate::kv::state_machine::cut::Pause;
+use crate::kv::state_machine::moves::{Listed, MovedRecord, Ownership};
+use crate::kv::state_machine::retry::{Client, Recorded};
+use crate::kv::state_machine::transactions::TransactionRecord;
+use crate::kv::state_machine::value::{Content, ValueRecord};
+use bytes::Bytes;
+use fulcrum_replication::Message;
+use fulcrum_replication::contract::{Divergence, HardState};
+use fulcrum_storage::{Applied, EpochNeverLed, LogBase, Opening};
+use fulcrum_test_support::encodings::{Encodings, check_decoder};
+use fulcrum_types::{Answered, Command, GroupRequest, RequestError, Version};
+
+#[test]
+fn encodings_match_the_golden_file() {
+    Encodings::default()
+        .with::<Command>("Command")
+        .with::<GroupRequest>("Request")
+        .with::<Result<Answered, RequestError>>("Response")
+        .with::<Message>("Message")
+        .with::<HardState>("HardState")
+        .with::<LogBase>("LogBase")
+        .with::<Applied>("Applied")
+        .with::<Opening>("Opening")
+        .with::<Divergence>("Divergence")
+        .with::<EpochNeverLed>("EpochNeverLed")
+        .with::<EntryAnnotation>("EntryAnnotation")
+        .with::<Pause>("Pause")
+        .with::<Ownership>("Ownership")
+        .with::<Listed>("Listed")
+        .with::<Client>("Client")
+        .with::<Recorded>("Recorded")
+        .with::<TransactionRecord>("TransactionRecord")
+        .with::<MovedRecord>("MovedRecord")
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
+}
+
+#[test]
+fn stored_values_keep_their_bytes() {
+    let value = |expires_at_ms| Content::Value { value: "v".into(), expires_at_ms };
+    let tombstone = Content::Tombstone { until_ms: 5 };
+    for (content, bytes) in [(value(0), "\x01\x09v"), (value(5), "\x02\x09\x05v"), (tombstone, "\x03\x09\x05")] {
+        let record = ValueRecord { version: Version(9), content };
+        assert_eq!(record.encode(), bytes);
+        assert_eq!(ValueRecord::decode(bytes.into()), Ok(record));
+    }
+    check_decoder(b"\x03\x09\x05", |bytes| ValueRecord::decode(Bytes::copy_from_slice(bytes)).is_ok());
+}

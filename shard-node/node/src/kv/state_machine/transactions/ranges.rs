@@ -1,0 +1,273 @@
+//! Range reads in transactions, and their checks.
+//!
+//! **Guarantees.** A prepare or a one-group transaction passes only if each of its ranges has the same keys and
+//! versions as at the read. That is enough, because all its reads are valid together at the commit. A validation takes
+//! no locks, so it must also prove that no key was inserted and removed in between. Such a key leaves a tombstone or an
+//! expired value above [`RangeCheck::since`], which outlives the transaction.
+//!
+//! **Work.** A walk jumps over the runs of removed keys that the store knows. Replicas know different runs, so the work
+//! of a walk and [`Tally::removed`] must never affect replicated state. A replica spreads a long walk over several
+//! steps.
+
+use crate::kv::state_machine::value::Summary;
+use crate::kv::state_machine::{Command, StateMachine};
+use bytes::Bytes;
+use fulcrum_cluster::key::LimitError;
+use fulcrum_cluster::limits::{MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES};
+use fulcrum_storage::{STATE_PREFIX, StorageError, Store};
+use fulcrum_types::{
+    Direction, Entry, KeyRange, LogPosition, ObservedRange, RangeCheck, RangeQuery, ReplicatedTime, RequestError,
+    Version,
+};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+/// Maximum work that a read spends on the removed keys of one range, and that one step spends on the ranges of a log
+/// entry. A small record counts 1.
+const WORK_MAX: usize = 8_192;
+/// Maximum work that one removed key counts in a read. One record must not exhaust the limit of every attempt.
+const REMOVED_WORK_MAX: usize = 64;
+
+/// Why a read or a validation of a transaction has no result.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TransactionReadError {
+    /// Storage failed.
+    Storage(StorageError),
+    /// The walk over a range has reached its limit of work. The next attempt gets further.
+    Unfinished,
+    /// The request fails with this error.
+    Rejected(RequestError),
+}
+
+impl From<StorageError> for TransactionReadError {
+    fn from(error: StorageError) -> Self {
+        TransactionReadError::Storage(error)
+    }
+}
+
+impl From<LimitError> for TransactionReadError {
+    fn from(error: LimitError) -> Self {
+        TransactionReadError::Rejected(error.into())
+    }
+}
+
+/// A record that a walk has found.
+struct RangeRecord {
+    key: Bytes,
+    /// The stored record. `None` if the key is deleted or its value has expired.
+    stored: Option<Bytes>,
+    /// For a run of removed keys, this is their highest version.
+    version: Version,
+    work: usize,
+}
+
+/// The sum of the records of a walk.
+#[derive(Default)]
+struct Tally {
+    rows: usize,
+    digest: u128,
+    /// No removed key of the range has a higher version. It can come from a key just outside the range.
+    removed: Version,
+}
+
+impl Tally {
+    fn add(&mut self, record: &RangeRecord) {
+        if record.stored.is_none() {
+            self.removed = self.removed.max(record.version);
+            return;
+        }
+        self.rows += 1;
+        self.digest = self.digest.wrapping_add(xxh3_128_with_seed(&record.key, record.version.0));
+    }
+
+    /// Whether the range has more rows than any read returns, so that the walk can end.
+    fn is_overfull(&self) -> bool {
+        self.rows > MAX_RANGE_ROWS
+    }
+
+    fn has_same_rows(&self, check: &RangeCheck) -> bool {
+        !self.is_overfull() && self.digest == check.digest
+    }
+}
+
+/// Limits the work that a read spends on removed keys.
+///
+/// The store records the runs of removed keys that a read passes, so each attempt gets further than the last one. The
+/// store leaves out the first 4,096 of work and runs below 4. Both together stay below [`WORK_MAX`] for 1,024 rows.
+#[derive(Default)]
+struct SkipBudget {
+    spent: usize,
+    is_in_run: bool,
+}
+
+impl SkipBudget {
+    fn spend(&mut self, record: &RangeRecord) -> Result<(), TransactionReadError> {
+        let was_in_run = std::mem::replace(&mut self.is_in_run, record.stored.is_none());
+        // The first key of a run is free, because every attempt must read it.
+        if was_in_run && self.is_in_run {
+            self.spent += record.work.min(REMOVED_WORK_MAX);
+        }
+        if self.spent > WORK_MAX { Err(TransactionReadError::Unfinished) } else { Ok(()) }
+    }
+}
+
+/// The walks over the ranges of the next log entry.
+#[derive(Default)]
+pub(super) struct EntryRanges {
+    entry: LogPosition,
+    /// For each range: what the walk has found, and the part of the range that it has not covered.
+    walks: Vec<(Tally, KeyRange)>,
+    finished: usize,
+}
+
+impl StateMachine {
+    /// Walks over a range. Values count as removed if they have expired at `at`, which must not precede the applied
+    /// time.
+    fn range_records<'a>(
+        &self,
+        store: &'a Store,
+        range: &KeyRange,
+        direction: Direction,
+        at: ReplicatedTime,
+    ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
+        self.visible_values(store, range, direction).map(move |record| {
+            let record = record?;
+            let (key, work) = (record.key.slice(STATE_PREFIX..), record.work());
+            let Some(stored) = record.value else {
+                return Ok(RangeRecord { key, stored: None, version: record.hidden, work });
+            };
+            let summary = Summary::decode(stored.clone())?;
+            let version = summary.version.unwrap_or_default();
+            Ok(RangeRecord { key, stored: summary.current(at).and(Some(stored)), version, work })
+        })
+    }
+
+    /// Reads a range as of the applied position, without its intents. Adds the size of the rows to `bytes`, which is
+    /// the size of the whole response.
+    pub fn observe_range(
+        &self,
+        store: &Store,
+        query: &RangeQuery,
+        bytes: &mut usize,
+    ) -> Result<ObservedRange, TransactionReadError> {
+        let RangeQuery { range, direction, limit } = query;
+        let (mut tally, mut budget, mut rows, mut next) = (Tally::default(), SkipBudget::default(), Vec::new(), None);
+        for record in self.range_records(store, range, *direction, self.time()) {
+            let record = record?;
+            budget.spend(&record)?;
+            tally.add(&record);
+            let RangeRecord { key, stored: Some(stored), .. } = record else { continue };
+            if tally.is_overfull() {
+                return Err(LimitError::TooManyRows.into());
+            }
+            let row = self.place().record(store, &key, stored)?.visible(self.time());
+            *bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
+            if *bytes > MAX_TRANSACTION_BYTES {
+                return Err(LimitError::ReadTooLarge.into());
+            }
+            rows.extend(row.map(|row| (key.clone(), row)));
+            if tally.rows == *limit as usize {
+                next = Some(direction.after(&key));
+                break;
+            }
+        }
+        let range = range.covered(*direction, next.as_ref());
+        let applied = self.version_bases().version_at(self.applied.position.index);
+        let below_intents = self.writers_in(&range).map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
+        let since = below_intents.fold(applied, Version::min);
+        Ok(ObservedRange { rows, check: RangeCheck { range, since, digest: tally.digest } })
+    }
+
+    /// Whether a range has had the same rows at all times since it was read. The caller must check for intents first.
+    ///
+    /// The result can be false for an unchanged range, if a key just outside of it was removed. It can also be false if
+    /// the read found an intent that was aborted later.
+    pub fn is_range_untouched(&self, store: &Store, check: &RangeCheck) -> Result<bool, TransactionReadError> {
+        let (mut tally, mut budget) = (Tally::default(), SkipBudget::default());
+        for record in self.range_records(store, &check.range, Direction::Forward, self.time()) {
+            let record = record?;
+            budget.spend(&record)?;
+            tally.add(&record);
+            if tally.is_overfull() {
+                break;
+            }
+        }
+        Ok(tally.has_same_rows(check) && tally.removed <= check.since)
+    }
+
+    /// Continues the walks over the ranges that the next entry checks. Returns whether they are complete. The state
+    /// does not change between two calls, because the entry is applied only afterwards.
+    pub(in crate::kv::state_machine) fn walk_ranges(
+        &mut self,
+        store: &Store,
+        entry: &Entry,
+        command: Option<&Command>,
+    ) -> Result<bool, StorageError> {
+        let checks = match command {
+            Some(Command::Transact { request, .. }) => &request.part.ranges,
+            Some(Command::Prepare { request, .. }) => &request.part.ranges,
+            _ => return Ok(true),
+        };
+        let mut ranges = std::mem::take(&mut self.transactions.entry_ranges);
+        if ranges.entry != entry.position {
+            let walks = checks.iter().map(|check| (Tally::default(), check.range.clone())).collect();
+            ranges = EntryRanges { entry: entry.position, walks, finished: 0 };
+        }
+        let is_complete = self.continue_walks(store, &mut ranges, entry.time);
+        self.transactions.entry_ranges = ranges;
+        is_complete
+    }
+
+    /// Adds records to the tallies until the work reaches its limit. A failed read keeps the progress before it.
+    fn continue_walks(
+        &self,
+        store: &Store,
+        ranges: &mut EntryRanges,
+        at: ReplicatedTime,
+    ) -> Result<bool, StorageError> {
+        let mut work = 0;
+        while let Some((tally, rest)) = ranges.walks.get_mut(ranges.finished) {
+            for record in self.range_records(store, rest, Direction::Forward, at) {
+                let record = record?;
+                tally.add(&record);
+                rest.start = Direction::Forward.after(&record.key);
+                work += record.work;
+                if tally.is_overfull() {
+                    break;
+                }
+                if work >= WORK_MAX {
+                    return Ok(false);
+                }
+            }
+            ranges.finished += 1;
+        }
+        Ok(true)
+    }
+
+    /// Returns the position of the first range of the current entry whose rows have changed since the read.
+    pub(super) fn changed_range(&self, checks: &[RangeCheck]) -> Option<usize> {
+        let walks = &self.transactions.entry_ranges.walks;
+        walks.iter().zip(checks).position(|((tally, _), check)| !tally.has_same_rows(check))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_cluster::{Partitioning, lock_queue};
+    use fulcrum_test_support::encodings::Encodings;
+
+    /// Replicas with different digests would decide a transaction differently. Routers with different prefixes would
+    /// use two queues for one lock.
+    #[test]
+    fn hashes_match_the_golden_file() {
+        let mut tally = Tally::default();
+        for (key, version) in [("a", Version(1)), ("b", Version(2))] {
+            tally.add(&RangeRecord { key: key.into(), stored: Some(Bytes::new()), version, work: 1 });
+        }
+        Encodings::default()
+            .with_text("range digest", &tally.digest.to_string())
+            .with_bytes("lock queue", &lock_queue::prefix_of(b"lock", Partitioning::HashTag))
+            .with_bytes("lock queue with a delimiter", &lock_queue::prefix_of(b"lock", Partitioning::Delimiter(b'/')))
+            .assert_golden(env!("CARGO_MANIFEST_DIR"), "hashes");
+    }
+}

@@ -1,0 +1,42 @@
+//! The cluster version of a group.
+//!
+//! Replicas receive cluster maps at different times, so the version in the map must not influence the effect of an
+//! entry. Each group therefore has its own version, which only [`Command::Upgrade`] raises. It is part of the state, so
+//! snapshots carry it.
+//!
+//! [`Command::Upgrade`]: super::Command::Upgrade
+
+use super::place::Place;
+use super::{ApplyOutcome, StateMachine, read_decoded};
+use fulcrum_storage::{Space, StateKind, StorageError, Store};
+use fulcrum_types::{ClusterVersion, Release, codec};
+
+/// Reads the version of a state. Call it before any other read: a newer record would look damaged, and the node would
+/// delete the replica.
+pub(super) fn load(store: &Store, place: Place) -> Result<ClusterVersion, StorageError> {
+    let stored = read_decoded(store, &place.key(StateKind::ClusterVersion, &[]), "cluster version")?;
+    stored.map_or(Ok(ClusterVersion::FIRST), supported)
+}
+
+/// Rejects a version that is too new. An older one is valid, because every log begins in the first version.
+fn supported(version: ClusterVersion) -> Result<ClusterVersion, StorageError> {
+    let release = Release::current();
+    release.check(version.max(release.oldest))?;
+    Ok(version)
+}
+
+impl StateMachine {
+    /// The version by which the state machine applies the next entry.
+    #[must_use]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.cluster_version
+    }
+
+    pub(super) fn upgrade(&mut self, store: &mut Store, version: ClusterVersion) -> Result<ApplyOutcome, StorageError> {
+        if version > self.cluster_version {
+            self.cluster_version = supported(version)?;
+            store.put(Space::State, self.place().key(StateKind::ClusterVersion, &[]), codec::encode(&version));
+        }
+        Ok(ApplyOutcome::Noop)
+    }
+}

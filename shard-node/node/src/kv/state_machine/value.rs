@@ -1,0 +1,196 @@
+//! The record of a key: a value, or a tombstone. The tombstone preserves the version of a deleted key, so that versions
+//! never repeat.
+//!
+//! The bytes of a large value have a record of their own, and the key's record holds its [`Summary`]. Writes, renewals,
+//! expiries and walks over the keys need only summaries. Otherwise a batch of 1,024 would read up to 1 GiB in one step.
+
+use super::damaged;
+use super::place::Place;
+use bytes::Bytes;
+use fulcrum_storage::{Reader, Space, StateKind, StorageError};
+use fulcrum_types::codec::{self, Malformed};
+use fulcrum_types::{DataSize, Mutation, ReplicatedTime, Version, Versioned};
+use serde::{Deserialize, Serialize};
+
+const VALUE: u8 = 1;
+const EXPIRING: u8 = 2;
+const TOMBSTONE: u8 = 3;
+const LARGE: u8 = 4;
+
+/// A value of at least this size is large. All replicas must use the same number.
+pub(super) const LARGE_VALUE_BYTES: usize = 16 * 1024;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ValueRecord {
+    /// Version of the last write.
+    pub(super) version: Version,
+    pub(super) content: Content,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Content {
+    /// A value. An `expires_at_ms` of 0 means that it never expires.
+    Value { value: Bytes, expires_at_ms: u64 },
+    /// The key was deleted or has expired. The group keeps the record until `until_ms`, which is 0 in an intent.
+    Tombstone { until_ms: u64 },
+}
+
+impl ValueRecord {
+    /// Returns the value, unless the key is deleted or the value has expired by `at`.
+    pub(super) fn visible(self, at: ReplicatedTime) -> Option<Versioned> {
+        match self.content {
+            Content::Value { value, expires_at_ms } if expires_at_ms == 0 || expires_at_ms > at.0 => {
+                Some(Versioned { value, version: self.version, expires_at_ms })
+            }
+            _ => None,
+        }
+    }
+
+    /// Encodes the stored record. It ends with the value, so that reads need not copy the value.
+    pub(super) fn encode(&self) -> Bytes {
+        let (value, due_ms) = match &self.content {
+            Content::Value { value, expires_at_ms } => (Some(&value[..]), *expires_at_ms),
+            Content::Tombstone { until_ms } => (None, *until_ms),
+        };
+        let mut buffer = Vec::with_capacity(value.map_or(0, <[u8]>::len) + 21);
+        put_record(&mut buffer, self.version, due_ms, value);
+        buffer.into()
+    }
+
+    pub(super) fn decode(mut rest: Bytes) -> Result<Self, Malformed> {
+        let (tag, version): (u8, Version) = codec::take(&mut rest)?;
+        let content = match tag {
+            VALUE => Content::Value { expires_at_ms: 0, value: rest },
+            EXPIRING => Content::Value { expires_at_ms: codec::take(&mut rest)?, value: rest },
+            TOMBSTONE => Content::Tombstone { until_ms: codec::decode(&rest)? },
+            _ => return Err(Malformed::Invalid),
+        };
+        Ok(ValueRecord { version, content })
+    }
+}
+
+/// Appends an encoded [`ValueRecord`]. Without a value, it is a tombstone.
+fn put_record(buffer: &mut Vec<u8>, version: Version, due_ms: u64, value: Option<&[u8]>) {
+    match value {
+        Some(_) if due_ms == 0 => codec::put(buffer, &(VALUE, version)),
+        Some(_) => codec::put(buffer, &(EXPIRING, version, due_ms)),
+        None => codec::put(buffer, &(TOMBSTONE, version, due_ms)),
+    }
+    buffer.extend_from_slice(value.unwrap_or_default());
+}
+
+/// The record of a key without its large value. The default stands for a key without a record.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Summary {
+    /// Version of the last write.
+    pub(super) version: Option<Version>,
+    /// Size of the value, even if it has expired. `None` for a tombstone.
+    pub(super) length: Option<usize>,
+    /// When the value expires (0 means never), or until when the group keeps the tombstone.
+    pub(super) due_ms: u64,
+    /// The value, unless it is large.
+    pub(super) small_value: Option<Bytes>,
+}
+
+impl From<ValueRecord> for Summary {
+    fn from(record: ValueRecord) -> Self {
+        let (value, due_ms) = match record.content {
+            Content::Value { value, expires_at_ms } => (Some(value), expires_at_ms),
+            Content::Tombstone { until_ms } => (None, until_ms),
+        };
+        Self {
+            version: Some(record.version),
+            length: value.as_ref().map(Bytes::len),
+            due_ms,
+            small_value: value.filter(|value| value.len() < LARGE_VALUE_BYTES),
+        }
+    }
+}
+
+impl Summary {
+    /// Whether the record is a tombstone that the group no longer needs at `now`.
+    pub(super) fn is_due_tombstone(&self, now: ReplicatedTime) -> bool {
+        self.version.is_some() && self.length.is_none() && self.due_ms <= now.0
+    }
+
+    /// Decodes a record of the kind `Value`.
+    pub(super) fn decode(stored: Bytes) -> Result<Self, StorageError> {
+        let large = |(version, length, due_ms)| Self {
+            version: Some(version),
+            length: Some(length),
+            due_ms,
+            small_value: None,
+        };
+        let summary = match stored.first() {
+            Some(&LARGE) => codec::decode(&stored[1..]).map(large),
+            _ => ValueRecord::decode(stored).map(Self::from),
+        };
+        summary.map_err(|e| damaged("value", e))
+    }
+
+    /// Appends a record of the kind `Value`.
+    pub(super) fn encode(&self, buffer: &mut Vec<u8>) {
+        let version = self.version.unwrap_or_default();
+        match self.length {
+            Some(length) if self.is_large() => codec::put(buffer, &(LARGE, version, length, self.due_ms)),
+            _ => put_record(buffer, version, self.due_ms, self.small_value.as_deref()),
+        }
+    }
+
+    /// Returns the whole record, given its value. `None` gives a tombstone.
+    fn record(&self, value: Option<Bytes>) -> ValueRecord {
+        let content = match value {
+            Some(value) => Content::Value { value, expires_at_ms: self.due_ms },
+            None => Content::Tombstone { until_ms: self.due_ms },
+        };
+        ValueRecord { version: self.version.unwrap_or_default(), content }
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.length.is_some() && self.small_value.is_none()
+    }
+
+    /// Whether the record holds a counter, even if it has expired.
+    pub(super) fn is_counter(&self) -> bool {
+        self.small_value.as_deref().is_some_and(|value| Mutation::add_to_counter(Some(value), 0).is_ok())
+    }
+
+    /// Returns the version of the value, unless the key is deleted or the value has expired by `at`.
+    pub(super) fn current(&self, at: ReplicatedTime) -> Option<Version> {
+        self.length.and(self.version).filter(|_| self.expired(at).is_none())
+    }
+
+    /// Returns the version of the value if it has expired by `at`.
+    pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
+        self.length.and(self.version).filter(|_| (1..=at.0).contains(&self.due_ms))
+    }
+
+    /// Returns the contribution of the record to the data size. A tombstone adds nothing.
+    pub(super) fn size(&self, key: &[u8]) -> DataSize {
+        self.length.map_or_else(DataSize::default, |length| DataSize { keys: 1, bytes: (key.len() + length) as u64 })
+    }
+}
+
+impl Place {
+    /// Turns a record of the kind `Value` into an encoded [`ValueRecord`]. Reads the value if it is large.
+    pub(super) fn load(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<Bytes, StorageError> {
+        if stored.first() != Some(&LARGE) {
+            return Ok(stored);
+        }
+        Ok(self.record(reader, key, stored)?.encode())
+    }
+
+    /// Decodes a record of the kind `Value`. Reads the value if it is large.
+    pub(super) fn record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<ValueRecord, StorageError> {
+        if stored.first() != Some(&LARGE) {
+            return ValueRecord::decode(stored).map_err(|e| damaged("value", e));
+        }
+        let summary = Summary::decode(stored)?;
+        let large = match reader.get(Space::State, &self.key(StateKind::LargeValue, key)) {
+            // The attempt has failed. It continues, so that the pool reads the other values of a page at the same time.
+            Err(StorageError::NotInMemory) => vec![0; summary.length.unwrap_or(0)].into(),
+            found => found?.ok_or_else(|| damaged("large value", "the record is missing"))?,
+        };
+        Ok(summary.record(Some(large)))
+    }
+}

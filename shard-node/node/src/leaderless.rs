@@ -1,0 +1,332 @@
+//! One replica of a `leaderless` group on this node. It runs the [protocol core](fulcrum_replication::leaderless).
+//!
+//! **Guarantees.** The service answers every request exactly once. The changes of one event loop iteration reach the
+//! disk atomically, in the batch that all groups of the node share.
+//!
+//! **Protocol.** The core reads and stages its `records` while it handles a request or a message. At the end of the
+//! iteration, the service flushes the core. The core then stages its clock, asks for a disk write, and sends one
+//! message to each peer. The core itself holds back acknowledgements until the service reports that write as durable.
+//!
+//! `admission` checks requests and builds receipts. `membership` follows the group's configuration in the metadata
+//! store. `moves` takes part in slot moves.
+
+mod admission;
+mod membership;
+mod moves;
+mod records;
+mod status;
+
+use crate::context::NodeContext;
+use crate::event::{Observation, Output, RequestId};
+use crate::kv::{Forgotten, HotSlots, Tick};
+use crate::log::{ReplicaFault, durability};
+use admission::{LargeRequests, PendingRequest};
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Header, Message};
+use fulcrum_storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
+use fulcrum_types::{Answered, ConfigVersion, DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
+use membership::Membership;
+use moves::Moves;
+use records::Records;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval at which the service checks its membership and reports its counts.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// A replica of a leaderless group.
+pub(crate) struct LeaderlessService {
+    id: GroupId,
+    keyspace: Arc<Keyspace>,
+    /// The slots that `keyspace` assigns to this group.
+    mapped_slots: SlotSet,
+    /// The mapped slots that no slot move has sealed.
+    served_slots: SlotSet,
+    core: Core,
+    /// The options that the core has.
+    options: Options,
+    /// Holds the data id and the configuration, as the hard state of a group without a log.
+    pub(crate) storage: GroupStore,
+    records: Records,
+    membership: Membership,
+    moves: Moves,
+    requests: HashMap<RequestId, PendingRequest, RandomState>,
+    large_gets: LargeRequests,
+    large_writes: LargeRequests,
+    /// Responses that wait for [`Self::release`], each with the clock reading of its evaluation.
+    evaluated_reads: Vec<(RequestId, Mono, Answered)>,
+    /// Disk writes of the core that are not durable yet, each with its storage batch, in order.
+    writes: VecDeque<(WriteId, BatchId)>,
+    /// The core's timeline at its last disk write.
+    synced_timeline: DataId,
+    /// Reused buffer for the effects of one step.
+    effects: Vec<Effect>,
+    hot_slots: HotSlots,
+    /// The counts of the last report. `None` before the first one.
+    reported: Option<Counts>,
+    next_check: Mono,
+    disk_healthy: bool,
+    /// The node has not compared its disk version with the metadata store yet.
+    is_disk_unchecked: bool,
+    /// The node is about to stop.
+    is_stopping: bool,
+}
+
+impl LeaderlessService {
+    /// Opens a replica on the data on disk. `keyspace` must have the options of this group.
+    pub(crate) fn open(
+        node: &mut NodeContext,
+        now: Now,
+        opened: OpenedGroup,
+        keyspace: Arc<Keyspace>,
+        start: Start,
+        is_disk_unchecked: bool,
+    ) -> Result<Self, ReplicaFault> {
+        let (id, storage) = (opened.storage.group(), opened.storage);
+        let options = options(node, id, &keyspace, is_disk_unchecked);
+        let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
+        let mut records = Records::new(id, storage.generation(), node.cache_share);
+        let core =
+            records.with(&mut node.io.store, &keyspace, |store| Core::open(options.clone(), start, now, store))?;
+        let mut service = Self {
+            id,
+            mapped_slots: keyspace.slots.set_of(id),
+            served_slots: keyspace.served_slots(id),
+            keyspace,
+            core,
+            options,
+            storage,
+            records,
+            membership,
+            moves: Moves::default(),
+            requests: HashMap::default(),
+            large_gets: LargeRequests::default(),
+            large_writes: LargeRequests::default(),
+            evaluated_reads: Vec::new(),
+            writes: VecDeque::new(),
+            synced_timeline: DataId::ZERO,
+            effects: Vec::new(),
+            hot_slots: HotSlots::default(),
+            reported: None,
+            next_check: now.mono,
+            disk_healthy: true,
+            is_disk_unchecked,
+            is_stopping: false,
+        };
+        service.load_oldest_map(node)?;
+        service.resume_membership(node, now)?;
+        service.check(node, now)?;
+        service.flush(node, now)?;
+        Ok(service)
+    }
+
+    /// Handles a tick. The node can write its batch right afterwards, so the service also flushes the core.
+    pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
+        self.disk_healthy = tick.disk_healthy;
+        if now.mono >= self.next_check {
+            self.check(node, now)?;
+        }
+        if now.mono >= self.core.next_tick() {
+            self.core.share_thread(tick.replicas);
+            self.step(node, now, Input::Tick)?;
+        }
+        self.tidy_moves(node)?;
+        self.flush(node, now)
+    }
+
+    fn check(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        self.next_check = now.mono + CHECK_EVERY;
+        let options = options(node, self.id, &self.keyspace, self.is_disk_unchecked);
+        if options != self.options {
+            self.options = options.clone();
+            self.step(node, now, Input::Alter(Box::new(options)))?;
+        }
+        let status = self.core.status(now.mono);
+        self.check_membership(node, now.mono, &status);
+        self.report(node, status.counts);
+        Ok(())
+    }
+
+    /// Handles a message from another replica.
+    pub(crate) fn receive(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        from: NodeId,
+        message: Message,
+    ) -> Result<(), ReplicaFault> {
+        // Peers that reach their quorums elsewhere do not wait for a stalled disk. Their writes would fill the memory,
+        // so the service drops messages. Repair fetches the writes later.
+        let is_full = node.io.store.pending_bytes() / 2 > node.settings.staged_bytes_max;
+        if !self.admit_message(node, from, &message.header) {
+            return Ok(());
+        }
+        match message.body {
+            Body::MoveProbe(probe) => {
+                self.receive_probe(from, probe);
+                Ok(())
+            }
+            Body::Leaderless(bytes) if !is_full => {
+                let message = leaderless::Message(bytes);
+                self.step(node, now, Input::Message { from, message })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the records that a message will need.
+    pub(crate) fn prefetch_message(&mut self, node: &mut NodeContext, bytes: &Bytes) -> Result<(), ReplicaFault> {
+        self.with_core(node, |core, store| core.prefetch_message(&leaderless::Message(bytes.clone()), store))
+    }
+
+    /// Handles a message from the metadata store or a command of an operator. Those about primaries have no effect.
+    pub(crate) fn control(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        input: fulcrum_replication::Input,
+    ) -> Result<(), ReplicaFault> {
+        use fulcrum_replication::Input as Control;
+        match input {
+            Control::Configuration { configuration } => self.adopt(node, now, configuration)?,
+            Control::CasOutcome { attempt, outcome } => self.admission_ended(node, now, attempt, outcome)?,
+            // The node opens the replica again if the disk is an older copy.
+            Control::DiskChecked { reverted } => self.is_disk_unchecked &= reverted,
+            Control::Leave => self.is_stopping = true,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles the notice that storage batch `done` and all earlier batches are durable.
+    pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
+        self.send_probe_reply(node, done);
+        self.send_proposal(node, done);
+        let count = self.writes.partition_point(|(_, batch)| *batch <= done);
+        let last = self.writes.drain(..count).next_back();
+        match last {
+            Some((write, _)) => self.step(node, now, Input::Persisted(write)),
+            None => Ok(()),
+        }
+    }
+
+    /// Ends an iteration of the event loop. Returns whether the loop must iterate again even without new events.
+    pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
+        self.flush(node, now)?;
+        self.continue_moves(node, now)?;
+        self.flush(node, now)?;
+        self.release(node, now.mono);
+        Ok(false)
+    }
+
+    /// Completes the staged changes. The store must not write a batch while the core needs a flush.
+    fn flush(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        while self.core.needs_flush() {
+            self.step(node, now, Input::Flush)?;
+        }
+        Ok(())
+    }
+
+    /// Calls `work` with the core and its records.
+    fn with_core<T>(
+        &mut self,
+        node: &mut NodeContext,
+        work: impl FnOnce(&mut Core, &mut dyn Store) -> Result<T, Fault>,
+    ) -> Result<T, ReplicaFault> {
+        let core = &mut self.core;
+        let work = |store: &mut dyn Store| work(core, store);
+        self.records.with(&mut node.io.store, &self.keyspace, work)
+    }
+
+    /// Steps the core and runs its effects.
+    fn step(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
+        let mut effects = std::mem::take(&mut self.effects);
+        let fullness = node.io.store.fullness();
+        self.core.pause_transfers(fullness == Fullness::Full, fullness == Fullness::Exhausted);
+        self.with_core(node, |core, store| core.step(now, input, store, &mut effects))?;
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Send { to, message } => self.send(node, to, Body::Leaderless(message.0)),
+                Effect::Persist(write) => self.persist(node, write),
+                Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
+                Effect::Admit => self.admit_self(node),
+                Effect::Leave(version) => self.remove_self(node, version),
+                Effect::BeginTimeline { version, epoch, in_sync } => self.begin_timeline(node, version, epoch, in_sync),
+                Effect::Discarded => node.observe(Observation::DataDiscarded { group: self.id }),
+            }
+        }
+        self.effects = effects;
+        Ok(())
+    }
+
+    fn send(&self, node: &mut NodeContext, to: NodeId, body: Body) {
+        let header =
+            Header { version: ConfigVersion(node.map_version().0), data: self.membership.data, ..Header::default() };
+        let (group, message) = (self.id, Message { header, body });
+        node.io.out.push(Output::Send { to, group, message });
+    }
+
+    fn persist(&mut self, node: &mut NodeContext, write: WriteId) {
+        if std::mem::replace(&mut self.synced_timeline, self.core.timeline()) != self.synced_timeline {
+            node.io.store.require(Durability::Synced);
+        }
+        let batch = node.io.store.require(durability(self.keyspace.options.fsync));
+        self.writes.push_back((write, batch));
+    }
+
+    /// Removes a request without answering it. The core may still apply a write.
+    pub(crate) fn forget(&mut self, id: RequestId) -> Forgotten {
+        match self.requests.remove(&id) {
+            Some(request) if request.is_write() => Forgotten::Ordered,
+            _ => Forgotten::NotOrdered,
+        }
+    }
+
+    /// Fails all reads with `error`, because this replica is stopping. Writes get an unknown outcome.
+    pub(crate) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
+        self.fail_waiting_step(node, error.clone());
+        for (id, ..) in self.evaluated_reads.drain(..) {
+            node.reply(id, Err(error.clone()));
+        }
+        let mut requests: Vec<_> = self.requests.drain().collect();
+        requests.sort_unstable_by_key(|(id, _)| *id);
+        for (id, request) in requests {
+            let error = if request.is_write() { RequestError::Unknown { reason: error.why() } } else { error.clone() };
+            node.reply(id, Err(error));
+        }
+    }
+
+    pub(crate) fn keyspace(&self) -> &Arc<Keyspace> {
+        &self.keyspace
+    }
+
+    /// Applies changed options and slots of the keyspace. The core gets new options with the next tick.
+    pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
+        self.mapped_slots = keyspace.slots.set_of(self.id);
+        let served = keyspace.served_slots(self.id);
+        if !std::mem::replace(&mut self.served_slots, served).is_subset(&served) {
+            // The replica may confirm the seal at once, and must not apply a write of a sealed slot afterwards.
+            self.core.cancel_attempts();
+        }
+        self.keyspace = keyspace;
+        self.next_check = Mono::default();
+    }
+
+    /// Changes how many bytes of hot objects the replica may cache.
+    pub(crate) fn resize_cache(&mut self, bytes: usize) {
+        self.records.resize_cache(bytes);
+    }
+}
+
+/// Returns the options of a replica's core.
+fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unchecked: bool) -> Options {
+    let mut options = node.settings.leaderless_options(group, keyspace);
+    options.wait_after_restart |= is_disk_unchecked;
+    options.page_bytes = options.page_bytes.min(node.io.page_bytes(node.io.replicas));
+    options
+}

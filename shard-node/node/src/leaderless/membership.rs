@@ -1,0 +1,210 @@
+//! The replica's place in the group's configuration.
+//!
+//! A replica that has taken over the data adds itself to `in_sync` by compare-and-swap. Placement removes it. The
+//! replica keeps its last configuration on disk, so it serves after a restart without reading the configuration again.
+//!
+//! A removed replica can have the only copy of a write. It stays until the remaining replicas have all its writes,
+//! or no longer accept them.
+
+use super::LeaderlessService;
+use crate::context::NodeContext;
+use crate::event::{Observation, Output};
+use crate::log::{ReplicaFault, durability};
+use fulcrum_replication::leaderless::{Input, Status};
+use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};
+use fulcrum_storage::{BatchId, Durability};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Member, Mono, Now};
+
+/// What a replica knows about its membership.
+pub(super) struct Membership {
+    pub(super) data: DataId,
+    /// The newest known configuration.
+    pub(super) configuration: GroupConfiguration,
+    /// Whether a configuration has arrived from the metadata store since the replica started.
+    is_confirmed: bool,
+    /// The next compare-and-swap, and the storage batch that it waits for.
+    proposal: Option<(BatchId, GroupConfiguration)>,
+    /// The compare-and-swap in flight.
+    attempt: Option<CasId>,
+    /// Since when this replica has been removed and has reached all members, and `backlog` has not changed.
+    handing_over_since: Option<Mono>,
+    /// The writes of this replica that the members lacked at the last check.
+    backlog: u64,
+    has_handed_over: bool,
+}
+
+impl Membership {
+    pub(super) fn new(data: DataId, configuration: GroupConfiguration) -> Self {
+        Self {
+            data,
+            configuration,
+            is_confirmed: false,
+            proposal: None,
+            attempt: None,
+            handing_over_since: None,
+            backlog: 0,
+            has_handed_over: false,
+        }
+    }
+}
+
+impl LeaderlessService {
+    /// Stores the data id, and passes the stored configuration to the core.
+    pub(super) fn resume_membership(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        self.store_membership(node)?;
+        // An empty in-sync set tells the core that the group has no data yet. That may have changed since.
+        if self.membership.configuration.in_sync.is_empty() {
+            return Ok(());
+        }
+        self.step(node, now, Input::Configuration(self.membership.configuration.clone()))
+    }
+
+    fn store_membership(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
+        let state = HardState {
+            data: self.membership.data,
+            configuration: self.membership.configuration.clone(),
+            ..HardState::default()
+        };
+        self.storage.change(&mut node.io.store, &LogChange::HardState(state))?;
+        node.io.store.require(durability(self.keyspace.options.fsync));
+        Ok(())
+    }
+
+    /// Handles a configuration from the metadata store. It may be outdated or repeated.
+    pub(super) fn adopt(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        configuration: GroupConfiguration,
+    ) -> Result<(), ReplicaFault> {
+        let known = self.membership.configuration.version;
+        if configuration.version < known {
+            return Ok(());
+        }
+        self.membership.is_confirmed = true;
+        if configuration.version > known {
+            // Every member reports it, because the outcome of the compare-and-swap can be late or unknown.
+            let me = Member::new(node.io.node, self.membership.data);
+            if configuration.epoch > self.membership.configuration.epoch && configuration.has_member(me) {
+                node.observe(Observation::TimelineBegun { group: self.id });
+            }
+            self.membership.configuration = configuration.clone();
+            self.membership.has_handed_over = false;
+            self.store_membership(node)?;
+        }
+        self.step(node, now, Input::Configuration(configuration))
+    }
+
+    /// Starts to add this replica to the in-sync set.
+    pub(super) fn admit_self(&mut self, node: &mut NodeContext) {
+        let me = Member::new(node.io.node, self.membership.data);
+        let known = &self.membership.configuration;
+        if known.has_member(me) {
+            return;
+        }
+        let mut proposal = known.clone();
+        proposal.in_sync.retain(|member| member.node != me.node);
+        proposal.in_sync.push(me);
+        proposal.in_sync.sort_unstable();
+        self.propose(node, proposal);
+    }
+
+    /// Starts to remove this replica from the in-sync set of the configuration `version`.
+    pub(super) fn remove_self(&mut self, node: &mut NodeContext, version: ConfigVersion) {
+        let mut proposal = self.membership.configuration.clone();
+        if proposal.version == version {
+            proposal.in_sync.retain(|member| member.node != node.io.node);
+            self.propose(node, proposal);
+        }
+    }
+
+    /// Starts to replace all members of the configuration `version`, after they have lost their data.
+    pub(super) fn begin_timeline(
+        &mut self,
+        node: &mut NodeContext,
+        version: ConfigVersion,
+        epoch: Epoch,
+        in_sync: Vec<Member>,
+    ) {
+        let known = self.membership.configuration.clone();
+        if known.version == version {
+            self.propose(node, GroupConfiguration { epoch, in_sync, ..known });
+        }
+    }
+
+    /// Syncs the replica's data, whatever the keyspace's `fsync` is. [`Self::send_proposal`] then continues.
+    fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
+        let membership = &mut self.membership;
+        let is_busy = membership.proposal.is_some() || membership.attempt.is_some();
+        if !is_busy && proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node) {
+            membership.proposal = Some((node.io.store.require(Durability::Synced), proposal));
+        }
+    }
+
+    /// Starts the compare-and-swap that has waited for the storage batch `done`.
+    pub(super) fn send_proposal(&mut self, node: &mut NodeContext, done: BatchId) {
+        let Some((_, proposal)) = self.membership.proposal.take_if(|(batch, _)| *batch <= done) else {
+            return;
+        };
+        // The id is unique on this node, because the outcome can arrive after the replica was opened again.
+        let attempt = CasId(node.own_proposal().0);
+        node.io.out.push(Output::CompareAndSwap {
+            group: self.id,
+            attempt,
+            expected: proposal.store_version(),
+            proposal,
+        });
+        self.membership.attempt = Some(attempt);
+    }
+
+    /// Handles the outcome of a compare-and-swap. After an unknown outcome, the core asks for another attempt.
+    pub(super) fn admission_ended(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        attempt: CasId,
+        outcome: CasOutcome,
+    ) -> Result<(), ReplicaFault> {
+        self.membership.attempt.take_if(|pending| *pending == attempt);
+        match outcome {
+            CasOutcome::Won(configuration) => {
+                let (group, admitted) = (self.id, node.io.node);
+                if configuration.is_in_sync(admitted) {
+                    node.observe(Observation::Admitted { group, node: admitted });
+                }
+                self.adopt(node, now, configuration)
+            }
+            CasOutcome::Lost(configuration) => self.adopt(node, now, configuration),
+            CasOutcome::Unknown => Ok(()),
+        }
+    }
+
+    /// Reads the configuration if it is outdated, and decides whether a removed replica may be deleted.
+    pub(super) fn check_membership(&mut self, node: &mut NodeContext, now: Mono, status: &Status) {
+        let membership = &mut self.membership;
+        let known = &membership.configuration;
+        let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.id) != known.replicas);
+        if !membership.is_confirmed || status.version > known.version || differs_from_map {
+            node.io.out.push(Output::ReadConfiguration { group: self.id });
+        }
+        let is_removed =
+            membership.is_confirmed && !known.replicas.contains(&node.io.node) && !known.is_in_sync(node.io.node);
+        let reaches_members = status.peers.iter().all(|peer| peer.reachable || !peer.in_sync);
+        let members = status.peers.iter().filter(|peer| peer.in_sync);
+        let backlog = members.map(|peer| peer.backlog).fold(0, u64::saturating_add);
+        let is_stalled = std::mem::replace(&mut membership.backlog, backlog) == backlog;
+        let since = membership.handing_over_since.filter(|_| is_stalled).unwrap_or(now);
+        membership.handing_over_since = (is_removed && reaches_members).then_some(since);
+        // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
+        let is_refused = now.since(since) > 2 * self.options.hand_over_within;
+        let is_done = is_removed && (status.handed_over || is_refused);
+        if !std::mem::replace(&mut membership.has_handed_over, is_done) && is_done && !status.handed_over {
+            node.observe(Observation::DataDiscarded { group: self.id });
+        }
+    }
+
+    /// Whether the replica was removed and has no write that it can still pass to the group.
+    pub(crate) fn has_handed_over(&self) -> bool {
+        self.membership.has_handed_over
+    }
+}

@@ -1,0 +1,229 @@
+//! The first replica of a source. It reads pages from its own objects.
+
+use super::super::LeaderlessService;
+use super::page::{Budget, position, put_mark, put_object, slot_of, split_position};
+use super::{Attempt, Outcome, Task, done, is_over};
+use crate::context::NodeContext;
+use crate::log::ReplicaFault;
+use bytes::{Bytes, BytesMut};
+use fulcrum_replication::leaderless::{Request, Table};
+use fulcrum_storage::{BYTES_PER_WORK, Record};
+use fulcrum_types::{
+    Direction, Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal,
+    SlotSet, Version,
+};
+
+/// The numbers of changes start at the wall clock in microseconds, so they exceed those that an earlier move has left.
+const CHANGES_PER_MS: u64 = 1_000;
+
+pub(super) struct Outgoing {
+    /// Identifies this beginning of the move. After a restart it differs, and the driver cancels the move.
+    begun: LogPosition,
+    /// The last seal that all replicas have confirmed.
+    seal: Option<Seal>,
+}
+
+/// The keys of one page with their stored objects, its marks, and the start of the next page.
+#[derive(Default)]
+pub(super) struct Selection {
+    objects: Vec<(Bytes, Option<Bytes>)>,
+    marks: Vec<Request>,
+    examined: u32,
+    next: Option<Bytes>,
+}
+
+impl Selection {
+    fn add(&mut self, table: Table, key: Bytes, record: Option<Bytes>, budget: &mut Budget) {
+        budget.take(key.len() + record.as_ref().map_or(0, Bytes::len));
+        match table {
+            Table::Marks => self.marks.extend(record.and(Request::from_key(&key))),
+            _ => self.objects.push((key, record)),
+        }
+    }
+}
+
+impl LeaderlessService {
+    pub(super) fn serve_as_source(
+        &mut self,
+        node: &mut NodeContext,
+        attempt: &Attempt,
+    ) -> Result<Outcome, ReplicaFault> {
+        let (record, time) = (attempt.record, ReplicatedTime(self.core.group_time_ms(attempt.now)));
+        if self.moves.task.is_none()
+            && !is_over(record)
+            && matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }))
+        {
+            (self.records.touched).begin(record.remaining, time.0.saturating_mul(CHANGES_PER_MS));
+            let begun = LogPosition::new(Epoch(node.boot.0), Index(node.own_proposal().0));
+            self.moves.task = Some((record.id, Task::Source(Box::new(Outgoing { begun, seal: None }))));
+        }
+        let Some((_, Task::Source(outgoing))) = &mut self.moves.task else {
+            return Ok(done(MoveState::NotBegun));
+        };
+        outgoing.seal.take_if(|seal| seal.round != record.round);
+        match attempt.request {
+            // The barrier before the seal shows that all replicas run. A seal would otherwise pause the slots in vain.
+            MoveRequest::Pull { pull: Pull::Changes { .. }, .. }
+                if outgoing.seal.is_none() && !attempt.is_confirmed =>
+            {
+                return Ok(Outcome::AwaitsReplicas);
+            }
+            MoveRequest::Pull { pull, budget } => return self.pull(node, attempt, pull, Budget::new(*budget)),
+            &MoveRequest::Step(MoveStep::Seal { round, slots }) if (round, slots) == (record.round, record.sealed) => {
+                if !attempt.is_confirmed {
+                    return Ok(Outcome::AwaitsReplicas);
+                }
+                let changes = self.records.touched.changes;
+                outgoing.seal = Some(Seal {
+                    round,
+                    slots,
+                    position: LogPosition::new(Epoch::ZERO, Index(changes)),
+                    time,
+                    version: Version(changes),
+                });
+            }
+            MoveRequest::Step(_) => {}
+        }
+        Ok(done(MoveState::Source {
+            begun: outgoing.begun,
+            is_swept: false,
+            owned: self.mapped_slots,
+            seal: outgoing.seal,
+        }))
+    }
+
+    /// Reads a page.
+    fn pull(
+        &mut self,
+        node: &mut NodeContext,
+        attempt: &Attempt,
+        pull: &Pull,
+        mut budget: Budget,
+    ) -> Result<Outcome, ReplicaFault> {
+        let selection = self.select_page(node, attempt.record.remaining, pull, &mut budget)?;
+        let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
+        let keys = selection.objects.len() as u32;
+        for (key, stored) in selection.objects {
+            let export = |stored| self.with_core(node, |core, _| core.export(stored));
+            let values = stored.map(export).transpose()?.unwrap_or_default();
+            put_object(&mut records, &key, &values);
+        }
+        selection.marks.into_iter().for_each(|mark| put_mark(&mut records, mark));
+        Ok(done(MoveState::Page(MovePage {
+            read_at: LogPosition::new(Epoch::ZERO, Index(changes)),
+            settled: Version(changes),
+            records: records.freeze(),
+            keys,
+            examined: selection.examined,
+            cost: u32::try_from(budget.spent).unwrap_or(u32::MAX),
+            next: selection.next,
+            shift_ms: 0,
+        })))
+    }
+
+    /// Selects the records of a page.
+    pub(super) fn select_page(
+        &mut self,
+        node: &NodeContext,
+        moving: SlotSet,
+        pull: &Pull,
+        budget: &mut Budget,
+    ) -> Result<Selection, ReplicaFault> {
+        match pull {
+            Pull::Copy { start } => self.select_copy(node, moving, start, budget),
+            Pull::Changes { slots, keys_after, keys_through, resume, .. } => {
+                self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, budget)
+            }
+        }
+    }
+
+    /// Selects the objects of `slots` in key order. Returns the keys of one step, and the key at which the next starts.
+    pub(super) fn select_keys(
+        &self,
+        node: &NodeContext,
+        slots: SlotSet,
+        start: &[u8],
+        budget: u32,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>), ReplicaFault> {
+        let mut selection = Selection::default();
+        let next = self.select(node, slots, (Table::Objects, start), &mut Budget::new(budget), &mut selection)?;
+        Ok((selection.objects.into_iter().map(|(key, _)| key).collect(), next))
+    }
+
+    /// Selects the objects of `slots` and then their marks, from the position `start` on.
+    fn select_copy(
+        &self,
+        node: &NodeContext,
+        slots: SlotSet,
+        start: &Bytes,
+        budget: &mut Budget,
+    ) -> Result<Selection, ReplicaFault> {
+        let ((mut table, start), mut selection) = (split_position(start), Selection::default());
+        let mut next = self.select(node, slots, (table, &start), budget, &mut selection)?;
+        if table == Table::Objects && next.is_none() {
+            table = Table::Marks;
+            next = self.select(node, slots, (table, &[]), budget, &mut selection)?;
+        }
+        selection.next = next.map(|key| position(table, &key));
+        Ok(selection)
+    }
+
+    /// Adds records of one table to a selection. Returns the first key that exceeds the budget.
+    fn select(
+        &self,
+        node: &NodeContext,
+        slots: SlotSet,
+        (table, start): (Table, &[u8]),
+        budget: &mut Budget,
+        selection: &mut Selection,
+    ) -> Result<Option<Bytes>, ReplicaFault> {
+        for record in self.records.range(&node.io.store, table, start, &[], Direction::Forward) {
+            let Record { key, value: record, overhead, .. } = record?;
+            if budget.is_used_up() {
+                return Ok(Some(key));
+            }
+            if overhead > 0 {
+                budget.skip(overhead * BYTES_PER_WORK);
+            }
+            let Some(record) = record else {
+                budget.skip(key.len());
+                continue;
+            };
+            selection.examined += u32::from(table == Table::Objects);
+            let slot = slot_of(&self.keyspace, table, &key);
+            // The copy leaves changed keys to the batches, so that it overtakes appends.
+            let is_copy = matches!(self.moves.task, Some((_, Task::Source(_))));
+            let is_listed = || self.records.touched.lists(&node.io.store, slot, &position(table, &key));
+            if slots.contains(slot) && !(is_copy && is_listed()?) {
+                selection.add(table, key, Some(record), budget);
+            } else {
+                budget.skip(key.len() + record.len());
+            }
+        }
+        Ok(None)
+    }
+
+    /// Selects the keys of `slots` whose last change is after the first of `changes`, and not after the second.
+    fn select_changes(
+        &mut self,
+        node: &NodeContext,
+        slots: SlotSet,
+        changes: (Version, Version),
+        start: &[u8],
+        budget: &mut Budget,
+    ) -> Result<Selection, ReplicaFault> {
+        let (store, mut selection) = (&node.io.store, Selection::default());
+        for slot in slots.iter() {
+            for touched in self.records.touched.of_slot(store, slot, changes, start) {
+                let touched = touched?;
+                if budget.is_used_up() {
+                    selection.next = Some(touched.cursor);
+                    return Ok(selection);
+                }
+                let record = self.records.get(store, touched.table, &touched.key)?;
+                selection.add(touched.table, touched.key, record, budget);
+            }
+        }
+        Ok(selection)
+    }
+}

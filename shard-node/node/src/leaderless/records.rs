@@ -1,0 +1,204 @@
+//! The tables of a leaderless core, as records in the node's store.
+//!
+//! Each table is one kind of state record. The store writes all state of a group in one batch, so objects, clock and
+//! dot index always match after a crash.
+
+use super::moves::TouchedKeys;
+use crate::kv::state_machine::{Cache, added_cost};
+use crate::log::ReplicaFault;
+use bytes::Bytes;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
+use fulcrum_storage::{
+    Fetch, Generation, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+};
+use fulcrum_types::{Direction, GroupId, Slot};
+
+/// Smaller records do not count towards [`Records::loaded_bytes`].
+const LARGE_RECORD_BYTES: usize = 16 * 1024;
+
+/// The records of one replica.
+pub(super) struct Records {
+    group: GroupId,
+    generation: Generation,
+    /// Recently read objects.
+    cache: Cache,
+    pub(super) touched: TouchedKeys,
+    /// See `MoveAnswer::added`. It grows only while the keyspace has a move.
+    pub(super) added: u64,
+    /// Total size of the large objects that the core has read. The service resets it.
+    pub(super) loaded_bytes: usize,
+    /// The reads of the core's background work.
+    chores: Fetch,
+}
+
+impl Records {
+    pub(super) fn new(group: GroupId, generation: Generation, cache_bytes: usize) -> Self {
+        Self {
+            group,
+            generation,
+            cache: Cache::new(cache_bytes),
+            touched: TouchedKeys::new(group, generation),
+            added: 0,
+            loaded_bytes: 0,
+            chores: Fetch::default(),
+        }
+    }
+
+    pub(super) fn resize_cache(&mut self, bytes: usize) {
+        self.cache.resize(bytes);
+    }
+
+    /// Calls `work` with the core's view of the records.
+    pub(super) fn with<T>(
+        &mut self,
+        store: &mut Store,
+        keyspace: &Keyspace,
+        work: impl FnOnce(&mut dyn leaderless::Store) -> Result<T, Fault>,
+    ) -> Result<T, ReplicaFault> {
+        let mut tables = Tables { records: self, store, keyspace, error: None };
+        let result = work(&mut tables);
+        result.map_err(|fault| match tables.error {
+            Some(error) => error.into(),
+            None => ReplicaFault::Damaged(format!("{}: {fault}", tables.records.group)),
+        })
+    }
+
+    /// Returns the records of a table from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
+    pub(super) fn range<'a>(
+        &self,
+        store: &'a Store,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
+        let end = match end {
+            [] => state_range(self.group, self.generation, kind_of(table)).1,
+            end => self.key(table, end.max(start)),
+        };
+        let records = store.walk(Space::State, &self.key(table, start), &end, direction);
+        records.map(|record| record.map(|record| Record { key: record.key.slice(STATE_PREFIX..), ..record }))
+    }
+
+    pub(super) fn get(&mut self, store: &Store, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if table != Table::Objects {
+            return store.get(Space::State, &self.key(table, key));
+        }
+        if let Some(cached) = self.cache.get(key, Bytes::copy_from_slice) {
+            return Ok(Some(cached).filter(|record| !record.is_empty()));
+        }
+        let found = store.get(Space::State, &self.key(table, key))?;
+        self.cache.insert(key, found.as_deref().unwrap_or_default());
+        Ok(found)
+    }
+
+    fn set(&mut self, store: &mut Store, table: Table, key: &[u8], value: Option<Bytes>) {
+        if table == Table::Objects {
+            self.cache.update(key, value.as_deref().unwrap_or_default());
+        }
+        match value {
+            Some(value) => store.put(Space::State, self.key(table, key), value),
+            None => store.delete(Space::State, self.key(table, key)),
+        }
+    }
+
+    fn key(&self, table: Table, key: &[u8]) -> Bytes {
+        state_key(self.group, self.generation, kind_of(table), key)
+    }
+}
+
+const fn kind_of(table: Table) -> StateKind {
+    match table {
+        Table::Objects => StateKind::Object,
+        Table::Clock => StateKind::Clock,
+        Table::Dots => StateKind::Dot,
+        Table::Tasks => StateKind::Task,
+        Table::Marks => StateKind::Mark,
+    }
+}
+
+/// The core's view of its records during one step.
+struct Tables<'a> {
+    records: &'a mut Records,
+    store: &'a mut Store,
+    keyspace: &'a Keyspace,
+    /// The cause of a [`Fault::Unreadable`].
+    error: Option<StorageError>,
+}
+
+/// Keeps the cause of a failed read.
+fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
+    *cause = Some(error);
+    Fault::Unreadable
+}
+
+impl leaderless::Store for Tables<'_> {
+    fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        if table == Table::Objects {
+            self.records.touched.prefetch(self.store, self.keyspace, key);
+        }
+        let found = self.records.get(self.store, table, key);
+        if let Ok(Some(record)) = &found
+            && record.len() >= LARGE_RECORD_BYTES
+        {
+            self.records.loaded_bytes = self.records.loaded_bytes.saturating_add(record.len());
+        }
+        match found {
+            // The attempt has failed. It continues, so that the pool reads its other keys at the same time.
+            Err(StorageError::NotInMemory) => Ok(None),
+            found => found.map_err(|error| unreadable(&mut self.error, error)),
+        }
+    }
+
+    fn scan(
+        &mut self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+        visit: Visitor<'_>,
+    ) -> Result<(), Fault> {
+        let mut overhead = 0;
+        for record in self.records.range(self.store, table, start, end, direction) {
+            let record = record.map_err(|error| unreadable(&mut self.error, error))?;
+            // The core limits the number of deleted records in a step. The overhead of the previous key counts as such
+            // records before this key, so that the core always advances.
+            if !(0..overhead).all(|_| visit(&record.key, None)) || !visit(&record.key, record.value) {
+                break;
+            }
+            overhead = record.overhead;
+        }
+        Ok(())
+    }
+
+    fn begin_attempt(&mut self) -> bool {
+        let is_ready = !self.records.chores.is_pending();
+        is_ready.then(|| self.records.chores.begin()).is_some()
+    }
+
+    fn end_attempt(&mut self) -> bool {
+        self.error.take_if(|error| *error == StorageError::NotInMemory);
+        self.records.chores.end()
+    }
+
+    fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
+        if table == Table::Objects || (table == Table::Marks && value.is_some()) {
+            self.records.touched.touch(self.store, self.keyspace, table, key);
+            if let Some(value) = value.as_ref().filter(|_| self.keyspace.scaling.current.is_some())
+                && matches!(self.records.get(self.store, table, key), Ok(None))
+            {
+                self.records.added += added_cost(key, value);
+            }
+        }
+        self.records.set(self.store, table, key, value);
+    }
+
+    fn is_reserved(&self, key: &[u8]) -> bool {
+        fulcrum_cluster::lock_queue::is_entry(key)
+    }
+
+    fn slot_of(&self, key: &[u8]) -> Slot {
+        self.keyspace.slot_of(key)
+    }
+}

@@ -1,0 +1,113 @@
+//! What the service reports about its replica.
+
+use super::LeaderlessService;
+use crate::context::NodeContext;
+use crate::event::Observation;
+use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
+use bytes::Bytes;
+use fulcrum_replication::leaderless::{self, Counts, Object, Table};
+use fulcrum_replication::{PeerStatus, Status};
+use fulcrum_storage::{Record, StorageError, Store};
+use fulcrum_types::{DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
+
+impl LeaderlessService {
+    pub(crate) fn status(&self, now: Now) -> GroupStatus {
+        let status = self.core.status(now.mono);
+        GroupStatus {
+            group: self.id,
+            keyspace: self.keyspace.id,
+            name: self.keyspace.name.clone(),
+            mode: Mode::Leaderless,
+            min_in_sync: self.keyspace.options.write_quorum,
+            missing_voters: Vec::new(),
+            core: self.common_status(&status),
+            size: DataSize { keys: status.totals.keys, bytes: status.totals.bytes },
+            traffic: self.hot_slots.traffic(now.mono),
+            transactions: TransactionsStatus::default(),
+            cluster_version: None,
+            leaderless: Some(status),
+        }
+    }
+
+    /// Returns the view of this replica. It omits keys that are absent or cannot be read.
+    pub(crate) fn view(&self, store: &Store, keys: &[Bytes], now: Now) -> ReplicaView {
+        let values = keys.iter().filter_map(|key| {
+            let end = [&key[..], &[0_u8][..]].concat();
+            let record = self.records.range(store, Table::Objects, key, &end, Direction::Forward).next()?.ok()?;
+            let object = Object::decode(&record.value?)?;
+            Some((key.clone(), object.visible(self.keyspace.options.conflicts, now.wall_ms)))
+        });
+        ReplicaView {
+            status: self.status(now),
+            epoch_starts: Vec::new(),
+            actor: self.core.actor(),
+            clock: self.core.clock().base(),
+            values: values.collect(),
+        }
+    }
+
+    /// Returns the status in the form that all modes share. Epoch and indexes are 0.
+    fn common_status(&self, status: &leaderless::Status) -> Status {
+        let configuration = self.membership.configuration.clone();
+        let peer = |peer: &leaderless::PeerStatus| PeerStatus {
+            node: peer.node,
+            in_sync: peer.in_sync,
+            matched: Index::ZERO,
+            silent_for: peer.silent,
+            lag_entries: peer.backlog,
+            lag: peer.blocking,
+            snapshot: false,
+        };
+        Status {
+            role: if status.ready { Role::Peer } else { Role::Learner },
+            epoch: Epoch::ZERO,
+            version: configuration.version,
+            configuration,
+            primary: None,
+            ready: status.ready,
+            lease_left: None,
+            last: LogPosition::default(),
+            persisted: Index::ZERO,
+            commit: Index::ZERO,
+            applied: Index::ZERO,
+            compacted: LogPosition::default(),
+            staleness: status.staleness,
+            needs_forced_start: false,
+            peers: status.peers.iter().map(peer).collect(),
+            waits_for: Vec::new(),
+            probed: Vec::new(),
+        }
+    }
+
+    /// Checks that the replica counts for quorums. Otherwise the error gives the reason.
+    pub(crate) fn readiness(&self) -> Result<(), String> {
+        if self.core.is_ready() {
+            Ok(())
+        } else {
+            Err(format!("{}: the replica on this node is not in sync yet", self.id))
+        }
+    }
+
+    /// Reports the counts since the last report. The first report makes the counters of the keyspace visible.
+    pub(super) fn report(&mut self, node: &mut NodeContext, counts: Counts) {
+        let before = self.reported.replace(counts);
+        if before == Some(counts) {
+            return;
+        }
+        let before = before.unwrap_or_default();
+        node.observe(Observation::LeaderlessCounts {
+            group: self.id,
+            dropped_writes: counts.dropped_writes - before.dropped_writes,
+            read_repairs: counts.read_repairs - before.read_repairs,
+            repair_bytes: counts.repair_bytes - before.repair_bytes,
+            scrub_differences: counts.scrub_differences - before.scrub_differences,
+        });
+    }
+
+    /// Reads all records of a table.
+    pub(crate) fn table(&self, store: &Store, table: Table) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+        let live = |record: Record| Some((record.key, record.value?));
+        let records = self.records.range(store, table, &[], &[], Direction::Forward);
+        records.filter_map(|record| record.map(live).transpose()).collect()
+    }
+}

@@ -1,0 +1,359 @@
+//! The replicated log of one group on this node.
+//!
+//! The log runs the group's protocol core, persists the core's writes, and exchanges messages with the other replicas.
+//! It knows nothing about keys or clients. A service on top of it proposes commands, asks for read permits, and applies
+//! committed entries.
+//!
+//! **Events.** [`ReplicatedLog::next_event`] steps the core and runs its effects in order. It stops at the first effect
+//! that concerns the service, and returns it as a [`LogEvent`]. Disk writes, messages and responses thus keep the order
+//! in which the core asked for them.
+//!
+//! **Durability.** A message can depend on a disk write. The log holds the message back until the storage batch that
+//! contains the write is durable.
+
+mod failover;
+mod history;
+mod io;
+mod pending_writes;
+mod run;
+mod status;
+mod transfers;
+mod voters;
+
+pub(crate) use io::{LogLoad, NodeIo, ReplicaFault};
+pub(crate) use run::durability;
+
+use failover::Failover;
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{
+    Answered, Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadId, ReadWanted, Replica, Restored,
+};
+use fulcrum_storage::{Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
+use fulcrum_types::{
+    BootId, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
+};
+use history::History;
+use pending_writes::PendingWrites;
+use status::CoreStatus;
+use std::collections::VecDeque;
+use std::time::Duration;
+use transfers::Transfers;
+use voters::VoterContacts;
+
+/// An effect of the core that the service must handle.
+#[derive(Debug)]
+pub(crate) enum LogEvent {
+    /// A proposal was ordered. Its outcome is unknown until it is acknowledged.
+    Ordered { id: ProposalId, position: LogPosition },
+    /// A proposal was not ordered and never will be.
+    Rejected { id: ProposalId, reason: ProposalError },
+    /// Entries are committed: take them from [`ReplicatedLog::next_committed`].
+    Committed,
+    /// Proposals through this index may be answered once they are applied.
+    Acknowledged {
+        through: Index,
+        /// The nodes on which the entries are durable.
+        by: Vec<NodeId>,
+        /// Whether the commit has waited for another replica.
+        has_waited: bool,
+        /// If the response is sent at or after this time, the service must check the lease again first.
+        recheck_before: Option<Mono>,
+    },
+    /// These proposals may be answered once they are applied, even while earlier proposals must still wait.
+    AcknowledgedAlone { at: Vec<Index>, by: Vec<NodeId> },
+    /// Unacknowledged proposals up to and including `through` have an unknown outcome.
+    Abandoned { through: Index, reason: &'static str },
+    /// A read permit, or the reason why there is none.
+    Read { id: ReadId, answer: Answered },
+    /// Entries from this index on were removed before they were applied.
+    Truncated { from: Index },
+    /// The state was replaced, so the service must open the state machine again. The log has discarded its unapplied
+    /// entries.
+    StateReplaced {
+        /// Position of the last entry in the installed snapshot. `None` means that the state was dropped: it is now
+        /// empty, and earlier read permits are invalid.
+        snapshot: Option<LogPosition>,
+    },
+}
+
+/// Parameters for opening a log, in addition to the data on disk.
+pub(crate) struct LogStart {
+    pub(crate) boot: BootId,
+    /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule "data id").
+    pub(crate) data: DataId,
+    /// The disk is an older copy of this node's disk.
+    pub(crate) reverted: bool,
+    /// The node could not compare its disk version with the metadata store yet.
+    pub(crate) unchecked: bool,
+    /// See [`Restored::dropped_tail`].
+    pub(crate) dropped_tail: u64,
+    /// Index of the last entry that was applied to the stored state.
+    pub(crate) applied: Index,
+    pub(crate) fsync: Fsync,
+    /// The mode with which the keyspace was created.
+    pub(crate) initial_mode: Mode,
+    pub(crate) grace: Duration,
+}
+
+/// One replica's log and the protocol core that orders it.
+pub(crate) struct ReplicatedLog {
+    id: GroupId,
+    core: Box<dyn Replica + Send>,
+    store: GroupStore,
+    history: History,
+    /// Entries that the service has not applied yet, in order.
+    unapplied: VecDeque<Entry>,
+    unapplied_bytes: usize,
+    commit: Index,
+    /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
+    /// older copy.
+    reverted_from: DataId,
+    fsync: Fsync,
+    pending: PendingWrites,
+    transfers: Transfers,
+    last_status: CoreStatus,
+    failover: Failover,
+    contacts: VoterContacts,
+    /// Inputs for the core, in order.
+    inputs: VecDeque<Input>,
+    /// Effects of the core that have not run yet, in reverse order.
+    effects: Vec<Effect>,
+}
+
+impl ReplicatedLog {
+    /// Opens the log from the data on disk. `make_core` creates the protocol core.
+    pub(crate) fn open(
+        opened: OpenedGroup,
+        start: &LogStart,
+        now: Now,
+        make_core: impl FnOnce(Restored) -> Box<dyn Replica + Send>,
+    ) -> Self {
+        let OpenedGroup { storage, hard_state, base, log, evicted } = opened;
+        let starts = hard_state.as_ref().map_or(&[][..], |h| &h.epoch_starts);
+        let history = History::new(starts, base.position, &log);
+        let is_unapplied = |entry: &&Entry| entry.position.index > start.applied;
+        let unapplied: VecDeque<Entry> = log.iter().filter(is_unapplied).cloned().collect();
+        let reverted_from = hard_state.as_ref().map_or(DataId::ZERO, |h| h.reverted_from);
+        let core = make_core(Restored {
+            boot: start.boot,
+            data: start.data,
+            reverted: start.reverted,
+            unchecked: start.unchecked,
+            dropped_tail: start.dropped_tail,
+            hard_state,
+            compacted: base.position,
+            compacted_time: base.time,
+            log,
+            evicted,
+            applied: start.applied,
+        });
+        Self {
+            id: storage.group(),
+            transfers: Transfers::new(storage.group()),
+            last_status: CoreStatus::of(&core.status(now), start.initial_mode),
+            core,
+            store: storage,
+            history,
+            unapplied_bytes: unapplied.iter().map(Entry::size).sum(),
+            unapplied,
+            commit: start.applied,
+            reverted_from,
+            fsync: start.fsync,
+            pending: PendingWrites::default(),
+            failover: Failover::new(now.mono),
+            contacts: VoterContacts::new(start.grace),
+            inputs: VecDeque::new(),
+            effects: Vec::new(),
+        }
+    }
+
+    pub(crate) fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// Queues an input for the core. [`ReplicatedLog::next_event`] steps the core.
+    pub(crate) fn input(&mut self, input: Input) {
+        if let Input::Resume { contacts } = &input
+            && let Some(contact) = contacts.iter().find(|c| Some(c.from) == self.last_status.primary)
+        {
+            self.failover.heard_primary(contact.from, contact.received);
+        }
+        self.inputs.push_back(input);
+    }
+
+    /// Proposes commands in this order. They share one log write and one message to each peer.
+    pub(crate) fn propose(&mut self, commands: Vec<Proposal>) {
+        self.input(Input::Propose { commands });
+    }
+
+    /// Asks for a read permit. The result arrives as [`LogEvent::Read`].
+    pub(crate) fn ask_read(&mut self, id: ReadId, wanted: ReadWanted) {
+        self.input(Input::Read { id, wanted });
+    }
+
+    /// Asks a primary's core to append a no-op that carries replicated time, if replicated time has reached `due`.
+    pub(crate) fn expiry_tick(&mut self, due: ReplicatedTime) {
+        self.input(Input::ExpiryTick { due });
+    }
+
+    /// Processes a message from another replica.
+    pub(crate) fn receive(&mut self, now: Now, from: NodeId, message: Message) {
+        let is_from_primary = matches!(message.body, Body::Append { .. } | Body::TakeOver { .. });
+        if is_from_primary && self.last_status.primary == Some(from) {
+            self.failover.heard_primary(from, now.mono);
+            if matches!(message.body, Body::TakeOver { .. }) {
+                self.failover.asked_to_take_over(now.mono);
+            }
+        }
+        if self.last_status.mode.is_voting() {
+            self.contacts.note(from, message.header.data, now.mono);
+        }
+        self.input(Input::Receive { from, message });
+    }
+
+    /// Returns the next event for the service, or none if the core has nothing left to do. Committed entries are an
+    /// event only if the service `may_apply` them now.
+    pub(crate) fn next_event(
+        &mut self,
+        io: &mut NodeIo,
+        now: Now,
+        may_apply: bool,
+    ) -> Result<Option<LogEvent>, ReplicaFault> {
+        loop {
+            while let Some(effect) = self.effects.pop() {
+                if let Some(event) = self.run(io, now, effect)? {
+                    return Ok(Some(event));
+                }
+            }
+            if may_apply && self.has_committed() {
+                return Ok(Some(LogEvent::Committed));
+            }
+            let input = match self.inputs.pop_front() {
+                None => self.transfers.next_input(io, &*self.core, &self.store)?,
+                queued => queued,
+            };
+            let Some(input) = input else {
+                return Ok(None);
+            };
+            self.step(io.node, now, input);
+        }
+    }
+
+    fn step(&mut self, node: NodeId, now: Now, input: Input) {
+        if matches!(input, Input::Tick { .. }) {
+            self.transfers.note_tick();
+        }
+        self.core.step(now, input, &mut self.effects);
+        if cfg!(debug_assertions)
+            && let Err(broken) = self.core.check_invariants()
+        {
+            panic!("group {} on node {node}: {broken}", self.id);
+        }
+        self.effects.reverse();
+    }
+
+    /// Whether committed entries wait to be applied.
+    pub(crate) fn has_committed(&self) -> bool {
+        self.unapplied.front().is_some_and(|e| e.position.index <= self.commit)
+    }
+
+    /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
+    pub(crate) fn has_due_part(&self, io: &NodeIo) -> bool {
+        self.transfers.is_due(io, &*self.core)
+    }
+
+    /// Ends an iteration of the event loop. Each one reads only a few pages for lagging peers.
+    pub(crate) fn end_iteration(&mut self) {
+        self.transfers.end_iteration();
+    }
+
+    /// Takes the next committed entry. The service must apply it.
+    pub(crate) fn next_committed(&mut self) -> Option<Entry> {
+        let entry = self.unapplied.pop_front_if(|e| e.position.index <= self.commit)?;
+        self.unapplied_bytes -= entry.size();
+        Some(entry)
+    }
+
+    /// Takes back the last entry of [`ReplicatedLog::next_committed`], which the service has not applied yet.
+    pub(crate) fn put_back(&mut self, entry: Entry) {
+        self.unapplied_bytes += entry.size();
+        self.unapplied.push_front(entry);
+    }
+
+    /// Size of the entries that the service has not applied yet, committed or not.
+    pub(crate) fn unapplied_bytes(&self) -> usize {
+        self.unapplied_bytes
+    }
+
+    /// Records that the service has applied all entries through this index.
+    pub(crate) fn applied(&mut self, io: &mut NodeIo, through: Index) {
+        self.store.note_applied(&mut io.store, through);
+        self.input(Input::Applied { through });
+    }
+
+    pub(crate) fn storage(&self) -> &GroupStore {
+        &self.store
+    }
+
+    /// The epoch of each entry.
+    pub(crate) fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// The generation under which the replica's current state is stored. Installing a snapshot starts a new generation.
+    pub(crate) fn generation(&self) -> Generation {
+        self.store.generation()
+    }
+
+    /// Sets the fsync policy, which decides when the core's writes count as persisted.
+    pub(crate) fn set_fsync(&mut self, fsync: Fsync) {
+        self.fsync = fsync;
+    }
+
+    /// Removes the parts of an abandoned snapshot, and the entries that watches and peers no longer need.
+    pub(crate) fn clear_leftovers(&mut self, io: &mut NodeIo) {
+        if self.effects.is_empty() && !self.core.is_receiving_snapshot() {
+            self.store.clear_leftovers(&mut io.store);
+        }
+        self.store.trim_backlog(&mut io.store);
+    }
+
+    /// Adds this log to the load of its node.
+    pub(crate) fn add_to(&self, load: &mut LogLoad) {
+        load.bytes += self.core.log_bytes();
+        load.unapplied_bytes += self.unapplied_bytes;
+        load.behind += usize::from(self.unapplied_bytes > 0);
+        for peer in self.transfers.peers() {
+            load.transfers += 1;
+            *load.unconfirmed.entry(peer).or_default() += self.core.unconfirmed_bytes(peer);
+        }
+    }
+}
+
+/// Log access for watches.
+impl ReplicatedLog {
+    /// Reads entries with their annotations. `first` must be above [`ReplicatedLog::kept_after`].
+    pub(crate) fn entries<'a>(
+        &'a self,
+        io: &'a NodeIo,
+        first: Index,
+        last: Index,
+    ) -> Result<impl Iterator<Item = Result<Noted, StorageError>> + use<'a>, StorageError> {
+        self.store.entries(&io.store, first, last)
+    }
+
+    /// Keeps about this many bytes of log for watches, in addition to what replication needs.
+    pub(crate) fn keep_for_watches(&mut self, bytes: usize) {
+        self.store.keep_for_watches(bytes);
+    }
+
+    /// The log holds all entries above this index.
+    pub(crate) fn kept_after(&self) -> Index {
+        self.store.kept_after()
+    }
+
+    /// The last entry that replication no longer needs.
+    pub(crate) fn base(&self) -> LogBase {
+        self.store.base()
+    }
+}

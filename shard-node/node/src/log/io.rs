@@ -1,0 +1,90 @@
+//! Node resources that the replicas share, and the faults that stop a replica.
+
+use crate::event::{Observation, Output};
+use fulcrum_storage::{SNAPSHOT_PART_BYTES, StorageError, Store};
+use fulcrum_types::NodeId;
+use std::collections::BTreeMap;
+
+const PAGE_BYTES_MIN: usize = 4 * 1024;
+/// Transfers divide the size of one page among themselves, down to this size. Smaller pages cost more than they carry.
+const SHARED_PAGE_BYTES_MIN: usize = 16 * 1024;
+
+/// The parts of a node that its replicated logs use.
+pub(crate) struct NodeIo {
+    /// This node.
+    pub(crate) node: NodeId,
+    /// The store that all groups of the node share.
+    pub(crate) store: Store,
+    /// Memory for the pages of rebuilds that one peer has not confirmed, in bytes.
+    pub(crate) transfer_bytes: usize,
+    /// Number of replicas on the node. All of them can be rebuilt at once.
+    pub(crate) replicas: usize,
+    /// The load of all active logs at the last tick.
+    pub(crate) logs: LogLoad,
+    /// Outputs for the node's environment, in order.
+    pub(crate) out: Vec<Output>,
+}
+
+/// The memory that the logs of a node use together.
+#[derive(Default)]
+pub(crate) struct LogLoad {
+    /// Size of all entries in memory.
+    pub(crate) bytes: usize,
+    /// Size of those that are not applied yet.
+    pub(crate) unapplied_bytes: usize,
+    /// Number of logs with such entries.
+    pub(crate) behind: usize,
+    /// Number of transfers to lagging peers.
+    pub(crate) transfers: usize,
+    /// Size of the pages that each peer has not confirmed yet.
+    pub(crate) unconfirmed: BTreeMap<NodeId, usize>,
+}
+
+impl NodeIo {
+    /// Memory for the unconfirmed pages of one transfer, if this many transfers run.
+    pub(crate) fn transfer_share(&self, transfers: usize) -> usize {
+        self.transfer_bytes / transfers.max(1)
+    }
+
+    /// Size limit for a page of a rebuild, if this many transfers run.
+    pub(crate) fn page_bytes(&self, transfers: usize) -> usize {
+        let shared = SHARED_PAGE_BYTES_MIN.max(SNAPSHOT_PART_BYTES / transfers.max(1));
+        (self.transfer_share(transfers) / 4).clamp(PAGE_BYTES_MIN, shared)
+    }
+
+    /// Whether the memory allows another page for this peer.
+    pub(crate) fn may_send_to(&self, peer: NodeId) -> bool {
+        self.logs.unconfirmed.get(&peer).is_none_or(|bytes| *bytes <= self.transfer_bytes)
+    }
+
+    /// Emits an observation for metrics and logs.
+    pub(crate) fn observe(&mut self, observation: Observation) {
+        self.out.push(Output::Observed(observation));
+    }
+}
+
+/// Why a replica cannot continue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReplicaFault {
+    /// The replica's data is damaged. The node rebuilds the replica from its peers, under a new data id (rule
+    /// "data id").
+    Damaged(String),
+    /// A table of the replica is unreadable. The node rebuilds the replica once its group can spare it.
+    Unreadable(String),
+    /// The replica would diverge from its peers if it continued. It stops until an operator acts.
+    Stopped(String),
+    /// The node's storage failed. The node stops.
+    Node(String),
+}
+
+impl From<StorageError> for ReplicaFault {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::Corrupt { .. } | StorageError::Damaged { .. } | StorageError::BadSnapshot { .. } => {
+                ReplicaFault::Damaged(error.to_string())
+            }
+            StorageError::Unreadable { .. } => ReplicaFault::Unreadable(error.to_string()),
+            _ => ReplicaFault::Node(error.to_string()),
+        }
+    }
+}

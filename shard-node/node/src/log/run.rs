@@ -1,0 +1,187 @@
+//! Runs the effects of the core. This is the only place that matches on `Effect`.
+
+use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog};
+use crate::event::{Observation, Output};
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
+use fulcrum_storage::{BatchId, Durability};
+use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
+
+/// While more bytes wait for the journal, a replica confirms a part of a snapshot only after the journal has taken it.
+/// A slow disk thus slows the senders down.
+const STAGED_BYTES: usize = 1024 * 1024;
+
+impl ReplicatedLog {
+    /// Runs one effect. Returns an event if the service has to act on it.
+    pub(super) fn run(&mut self, io: &mut NodeIo, now: Now, effect: Effect) -> Result<Option<LogEvent>, ReplicaFault> {
+        let group = self.id;
+        match effect {
+            Effect::Proposed { id, position } => return Ok(Some(LogEvent::Ordered { id, position })),
+            Effect::ProposalRejected { id, reason } => return Ok(Some(LogEvent::Rejected { id, reason })),
+            Effect::Acknowledge { through, by, has_waited, recheck_before } => {
+                return Ok(Some(LogEvent::Acknowledged { through, by, has_waited, recheck_before }));
+            }
+            Effect::AcknowledgeAlone { at, by } => return Ok(Some(LogEvent::AcknowledgedAlone { at, by })),
+            Effect::Abandon { through, reason } => return Ok(Some(LogEvent::Abandoned { through, reason })),
+            Effect::AnswerRead { id, answer } => return Ok(Some(LogEvent::Read { id, answer })),
+            Effect::Write { id, change } => {
+                if let LogChange::HardState(state) = &change
+                    && let Some((epoch, candidate)) = state.voted
+                    && candidate == io.node
+                    && epoch > self.last_status.epoch
+                {
+                    self.campaigns(io, now, epoch);
+                }
+                return self.write(io, id, &change);
+            }
+            Effect::Send { to, message, after } => self.send(io, to, message, after),
+            Effect::Commit { through } => self.commit = self.commit.max(through),
+            Effect::CompareAndSwap { attempt, expected, proposal } => {
+                if proposal.primary == Some(io.node) && proposal.epoch > self.last_status.epoch {
+                    self.campaigns(io, now, proposal.epoch);
+                }
+                io.out.push(Output::CompareAndSwap { group, attempt, expected, proposal });
+            }
+            Effect::ReadConfiguration => io.out.push(Output::ReadConfiguration { group }),
+            Effect::ReadLease { node } => io.out.push(Output::ReadLease { group, node }),
+            Effect::KeepEntries { after } => {
+                self.store.keep_for_peers(after);
+                if after.is_none() {
+                    self.transfers.end_readers();
+                }
+            }
+            Effect::ReadEntries { to, first } => self.transfers.want_entries(to, first),
+            Effect::SnapshotWanted { to, transfer } => self.transfers.begin(io, &self.store, to, transfer),
+            Effect::SnapshotNext { to, transfer, .. } => self.transfers.want_part(to, transfer),
+            Effect::SnapshotDone { to, transfer } => self.transfers.end(io, to, transfer),
+            Effect::SnapshotStage { transfer, chunk } => {
+                self.store.stage_snapshot(&mut io.store, transfer, &chunk)?;
+                if io.store.pending_bytes() > STAGED_BYTES {
+                    self.pending.await_part(io.store.require(Durability::Written));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Records that this replica campaigns for `epoch`, and reports the election once per epoch.
+    fn campaigns(&mut self, io: &mut NodeIo, now: Now, epoch: Epoch) {
+        if self.failover.campaigns(now.mono, epoch) {
+            let group = self.id;
+            io.observe(Observation::ElectionStarted { group, epoch });
+        }
+    }
+
+    fn send(&mut self, io: &mut NodeIo, to: NodeId, message: Message, after: Option<WriteId>) {
+        let must_wait = after.filter(|write| self.pending.is_pending(*write));
+        match must_wait {
+            Some(write) => self.pending.hold(write, to, message),
+            None if self.pending.is_staging() && matches!(message.body, Body::SnapshotProgress { .. }) => {
+                self.pending.hold_progress(to, message);
+            }
+            None => io.out.push(Output::Send { to, group: self.id, message }),
+        }
+    }
+
+    fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
+        // Mark the cached status as outdated if this log change can affect the status. A change of the hard state can,
+        // because its epoch, configuration and data id determine the role.
+        self.last_status.is_outdated |=
+            matches!(change, LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. });
+        let event = self.note(io, change);
+        self.store.change(&mut io.store, change)?;
+        let needed = match change {
+            // Always fsync records of lost writes, whatever the fsync policy. If a crash erased such a record, the loss
+            // would never be reported.
+            LogChange::OpenCertificate { .. }
+            | LogChange::Diverged(_)
+            | LogChange::EmptyEpoch { .. }
+            | LogChange::EpochNeverLed { .. } => Durability::Synced,
+            _ => durability(self.fsync),
+        };
+        let batch = io.store.require(needed);
+        self.pending.add(id, batch);
+        Ok(event)
+    }
+
+    /// Updates the in-memory state for a change to the stored log.
+    fn note(&mut self, io: &mut NodeIo, change: &LogChange) -> Option<LogEvent> {
+        let group = self.id;
+        match change {
+            LogChange::HardState(state) => {
+                if state.reverted_from != DataId::ZERO && state.reverted_from != self.reverted_from {
+                    let reason = "the disk is an older copy, so acknowledged writes may be missing";
+                    io.observe(Observation::NewData { group, reason });
+                }
+                self.reverted_from = state.reverted_from;
+            }
+            LogChange::Compact { .. } | LogChange::EmptyEpoch { .. } | LogChange::EpochNeverLed { .. } => {}
+            LogChange::Append(entries) => {
+                self.history.append(entries);
+                self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
+                self.unapplied.extend(entries.iter().cloned());
+            }
+            LogChange::Truncate { from } => {
+                self.history.truncate(*from);
+                while let Some(entry) = self.unapplied.pop_back_if(|entry| entry.position.index >= *from) {
+                    self.unapplied_bytes -= entry.size();
+                }
+                return Some(LogEvent::Truncated { from: *from });
+            }
+            LogChange::OpenCertificate { old_epoch, new_epoch, .. } => {
+                let (old_epoch, new_epoch) = (*old_epoch, *new_epoch);
+                io.observe(Observation::CertificateOpened { group, old_epoch, new_epoch });
+            }
+            LogChange::Diverged(divergence) => self.report_divergence(io, divergence),
+            LogChange::InstallSnapshot { meta, .. } => {
+                self.history.replace(&meta.epoch_starts, meta.position);
+                (self.unapplied, self.unapplied_bytes) = Default::default();
+                self.commit = meta.position.index;
+                let snapshot = Some(meta.position);
+                return Some(LogEvent::StateReplaced { snapshot });
+            }
+            LogChange::DropState { .. } => {
+                self.reverted_from = DataId::ZERO;
+                self.history = Default::default();
+                (self.unapplied, self.unapplied_bytes) = Default::default();
+                self.commit = Index::ZERO;
+                return Some(LogEvent::StateReplaced { snapshot: None });
+            }
+        }
+        None
+    }
+
+    fn report_divergence(&self, io: &mut NodeIo, divergence: &Divergence) {
+        if divergence.entries.is_empty() && !divergence.complete {
+            // The divergence record holds only the number of lost entries, not the entries. The replica that held the
+            // entries reports them if it rejoins the group.
+            return;
+        }
+        io.observe(Observation::DivergenceRecorded {
+            group: self.id,
+            entries: divergence.entries.len(),
+            acknowledged: usize::try_from(divergence.acknowledged_lost()).unwrap_or(usize::MAX),
+        });
+    }
+
+    /// Sends the messages that waited for writes in this storage batch. Returns whether the core has to be stepped.
+    pub(crate) fn batch_done(&mut self, io: &mut NodeIo, done: BatchId) -> bool {
+        let group = self.id;
+        io.out.extend(self.pending.release_progress(done).map(|(to, message)| Output::Send { to, group, message }));
+        let Some(through) = self.pending.complete(done) else {
+            return false;
+        };
+        let released = self.pending.release();
+        io.out.extend(released.map(|(to, message)| Output::Send { to, group, message }));
+        self.input(Input::Persisted { through });
+        true
+    }
+}
+
+/// How durable the core's writes must be before they count as persisted.
+pub(crate) fn durability(fsync: Fsync) -> Durability {
+    match fsync {
+        Fsync::Always => Durability::Synced,
+        Fsync::Interval | Fsync::Never => Durability::Written,
+    }
+}

@@ -1,0 +1,193 @@
+//! What this replica reads from its disk for lagging peers: parts of snapshots, and evicted entries.
+//!
+//! A snapshot contains the state at the sender's applied index at the start of the transfer. The core asks for one page
+//! at a time. A page waits while the disk reads its records.
+//! It also waits while the unconfirmed pages of its transfer fill their share of the node's memory.
+
+use super::{NodeIo, ReplicaFault};
+use crate::event::Observation;
+use fulcrum_replication::{Input, Replica, TransferId};
+use fulcrum_storage::{Fetch, GroupStore, SnapshotSource, StorageError};
+use fulcrum_types::{Entry, GroupId, Index, NodeId};
+use std::collections::BTreeMap;
+
+/// The transfers of one replica.
+pub(super) struct Transfers {
+    group: GroupId,
+    snapshots: BTreeMap<(NodeId, TransferId), Snapshot>,
+    readers: BTreeMap<NodeId, LogReader>,
+    /// Whether the node has counted all these transfers. It does so before each tick.
+    is_counted: bool,
+    /// Whether the replica has read its one page of this iteration of the event loop.
+    has_read_page: bool,
+}
+
+struct Snapshot {
+    source: SnapshotSource,
+    /// Number of parts that the core has asked for, and has not received yet.
+    wanted: u64,
+}
+
+/// Reads evicted entries for one peer.
+#[derive(Default)]
+struct LogReader {
+    /// The first entry that the core waits for.
+    wanted: Option<Index>,
+    fetch: Fetch,
+}
+
+impl Transfers {
+    pub(super) fn new(group: GroupId) -> Self {
+        Self { group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, has_read_page: false }
+    }
+
+    /// Begins a snapshot.
+    pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
+        let source = SnapshotSource::new(&io.store, self.group, store.generation());
+        self.snapshots.insert((to, transfer), Snapshot { source, wanted: 1 });
+        self.is_counted = false;
+        io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
+    }
+
+    /// Records that the core asks for another part.
+    pub(super) fn want_part(&mut self, to: NodeId, transfer: TransferId) {
+        if let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) {
+            snapshot.wanted += 1;
+        }
+    }
+
+    /// Ends a transfer and releases its store snapshot.
+    pub(super) fn end(&mut self, io: &mut NodeIo, to: NodeId, transfer: TransferId) {
+        if self.snapshots.remove(&(to, transfer)).is_some() {
+            io.observe(Observation::SnapshotEnded { group: self.group, to, transfer });
+        }
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.snapshots.keys().map(|(peer, _)| peer).chain(self.readers.keys()).copied()
+    }
+
+    /// Records that the core asks for evicted entries.
+    pub(super) fn want_entries(&mut self, to: NodeId, first: Index) {
+        if !self.readers.contains_key(&to) {
+            self.is_counted = false;
+        }
+        let reader = self.readers.entry(to).or_default();
+        reader.wanted = Some(first);
+    }
+
+    /// Records that no entry is evicted any more.
+    pub(super) fn end_readers(&mut self) {
+        self.readers.clear();
+    }
+
+    pub(super) fn note_tick(&mut self) {
+        self.is_counted = true;
+    }
+
+    pub(super) fn end_iteration(&mut self) {
+        self.has_read_page = false;
+    }
+
+    /// Number of transfers that share the node's memory. All replicas can begin one before the node counts again.
+    fn sharers(&self, io: &NodeIo) -> usize {
+        if self.is_counted { io.logs.transfers } else { io.logs.transfers.max(io.replicas) }
+    }
+
+    fn page_bytes(&self, io: &NodeIo) -> usize {
+        io.page_bytes(self.sharers(io))
+    }
+
+    /// Whether this iteration and the memory allow another page for a peer.
+    fn has_room(&self, io: &NodeIo, core: &dyn Replica, to: NodeId) -> bool {
+        let limit = io.transfer_share(self.sharers(io)).saturating_sub(self.page_bytes(io));
+        !self.has_read_page && core.unconfirmed_bytes(to) <= limit && io.may_send_to(to)
+    }
+
+    fn due_reader(&self, io: &NodeIo, core: &dyn Replica) -> Option<NodeId> {
+        let due = self.readers.iter().filter(|(_, reader)| reader.is_due());
+        due.map(|(to, _)| *to).find(|to| self.has_room(io, core, *to))
+    }
+
+    fn due_snapshot(&self, io: &NodeIo, core: &dyn Replica) -> Option<(NodeId, TransferId)> {
+        let due = self.snapshots.iter().filter(|(_, snapshot)| snapshot.is_due());
+        due.map(|(key, _)| *key).find(|(to, _)| self.has_room(io, core, *to))
+    }
+
+    /// Whether [`Self::next_input`] has work.
+    pub(super) fn is_due(&self, io: &NodeIo, core: &dyn Replica) -> bool {
+        self.due_reader(io, core).is_some() || self.due_snapshot(io, core).is_some()
+    }
+
+    /// Returns a page for the core, if one may be sent now.
+    pub(super) fn next_input(
+        &mut self,
+        io: &mut NodeIo,
+        core: &dyn Replica,
+        store: &GroupStore,
+    ) -> Result<Option<Input>, ReplicaFault> {
+        let page = if let Some(to) = self.due_reader(io, core) {
+            self.next_entries(io, store, to)
+        } else if let Some((to, transfer)) = self.due_snapshot(io, core) {
+            self.next_part(io, to, transfer)
+        } else {
+            return Ok(None);
+        };
+        self.has_read_page = true;
+        match page {
+            // An unreadable table only stalls the transfer. The node then hands the primary role to another replica.
+            Err(StorageError::Unreadable { .. }) => Ok(None),
+            other => Ok(other?),
+        }
+    }
+
+    fn next_entries(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId) -> Result<Option<Input>, StorageError> {
+        let page_bytes = self.page_bytes(io);
+        let Some(reader) = self.readers.get_mut(&to) else {
+            return Ok(None);
+        };
+        let (first, mut entries) = (reader.wanted.unwrap_or_default(), Vec::new());
+        let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, page_bytes, &mut entries));
+        if read.is_none() && entries.is_empty() {
+            return Ok(None);
+        }
+        reader.wanted = None;
+        reader.fetch.forget_earlier();
+        read.transpose()?;
+        let bytes: usize = entries.iter().map(Entry::size).sum();
+        self.count(io, to, bytes);
+        Ok(Some(Input::Entries { to, entries }))
+    }
+
+    fn next_part(&mut self, io: &mut NodeIo, to: NodeId, transfer: TransferId) -> Result<Option<Input>, StorageError> {
+        let page_bytes = self.page_bytes(io);
+        let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) else {
+            return Ok(None);
+        };
+        snapshot.wanted -= 1;
+        snapshot.source.part_bytes = page_bytes;
+        let Some(chunk) = snapshot.source.next_part()? else {
+            return Ok(None);
+        };
+        self.count(io, to, chunk.data.len());
+        Ok(Some(Input::SnapshotPart { to, transfer, chunk }))
+    }
+
+    /// Counts a page as unconfirmed.
+    fn count(&self, io: &mut NodeIo, peer: NodeId, bytes: usize) {
+        // One large record exceeds any size limit, so it must count before the next tick measures the memory.
+        *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes(io));
+    }
+}
+
+impl Snapshot {
+    fn is_due(&self) -> bool {
+        self.wanted > 0 && !self.source.is_reading()
+    }
+}
+
+impl LogReader {
+    fn is_due(&self) -> bool {
+        self.wanted.is_some() && !self.fetch.is_pending()
+    }
+}

@@ -1,0 +1,419 @@
+//! The I/O-free core of a shard-node. It hosts replicas of many groups and is driven by events. It has no clock,
+//! randomness, threads or network of its own.
+//!
+//! **Guarantees.** No message or response leaves before the data that it depends on is as durable as the keyspace
+//! requires.
+//!
+//! **Protocol.** The caller is an event loop. In each iteration it
+//! 1. passes all waiting events to [`Node::handle`], one at a time. Each goes to one replica. Ticks go to all
+//!    replicas, except those of idle groups (`quiescence`).
+//! 2. calls [`Node::end_iteration`] with a fresh clock reading. The replicas send the responses that are ready and
+//!    propose the writes that arrived. The node then closes the storage batch. All replicas share that batch, and thus
+//!    one fsync.
+//! 3. runs the outputs in order.
+//!
+//! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
+//! for that batch.
+//!
+//! **Faults.** A damaged replica is rebuilt from its peers (`damage`). A replica that cannot apply an entry stops. A
+//! full disk stops only the writes that add data (`full_disk`). If the node's disk fails, the node answers all requests
+//! with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
+
+mod damage;
+mod disk_version;
+mod full_disk;
+mod hosted;
+mod hosting;
+mod leaving;
+mod parked;
+mod quiescence;
+mod readiness;
+mod restart;
+mod status;
+#[cfg(test)]
+mod tests;
+mod verification;
+
+pub use crate::context::NodeSettings;
+pub use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
+pub use status::{NodeStatus, Unfinished};
+
+use crate::context::NodeContext;
+use crate::event::{Event, Output, RequestId};
+use crate::kv::{Forgotten, Tick};
+use crate::log::ReplicaFault;
+use disk_version::DiskVersion;
+use fulcrum_replication::ordered::{Body, OrderedReplica};
+use fulcrum_replication::{Input, Message, Options, Replica, Restored};
+use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, Space, StorageError, Store};
+use fulcrum_types::{BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
+use hosted::HostedReplica;
+use quiescence::Quiescence;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Creates the protocol core of a replica.
+pub type Cores = Box<dyn Fn(Options, Restored, Now) -> Box<dyn Replica + Send> + Send>;
+
+/// Boot parameters of one incarnation of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Boot {
+    /// Id of this incarnation.
+    pub id: BootId,
+    /// The previous incarnation closed the store cleanly, or the store is new.
+    pub clean: bool,
+}
+
+/// The I/O-free core of a shard-node.
+pub struct Node {
+    context: NodeContext,
+    replicas: BTreeMap<GroupId, HostedReplica>,
+    quiescence: Quiescence,
+    /// Replicas that must not continue, with the reason.
+    stopped: BTreeMap<GroupId, String>,
+    /// Groups found on disk at startup that no cluster map has placed on this node since.
+    found: BTreeSet<GroupId>,
+    /// Groups that have no replica on this node but may still have loss certificates on its disk.
+    certified: BTreeSet<GroupId>,
+    /// Groups that the cluster map places elsewhere but that still need their replica on this node.
+    retained: BTreeSet<GroupId>,
+    /// Replicas with an unreadable table.
+    damaged: BTreeMap<GroupId, damage::Damage>,
+    verifications: BTreeMap<GroupId, verification::Verification>,
+    parked: parked::Parked,
+    cores: Cores,
+    entropy: Box<dyn FnMut() -> u64 + Send>,
+    clean: bool,
+    disk_version: DiskVersion,
+    /// When keyspaces with `fsync = interval` are synced next.
+    next_sync: Mono,
+    /// When the node may next tell its peers that its disk is full.
+    next_full_disk: Mono,
+    ticks: u64,
+    /// Why the node must stop, if it must.
+    fatal: Option<String>,
+}
+
+impl Node {
+    /// Creates a node on an opened store. It hosts no replicas until it receives the cluster map.
+    pub fn open(
+        settings: NodeSettings,
+        store: Store,
+        boot: Boot,
+        entropy: impl FnMut() -> u64 + Send + 'static,
+        now: Now,
+    ) -> Result<Self, StorageError> {
+        let cores: Cores = Box::new(|options, restored, now| Box::new(OrderedReplica::new(options, restored, now)));
+        Self::with_cores(settings, store, boot, entropy, now, cores)
+    }
+
+    /// Creates a node with protocol cores from the caller. Tests use it for scripted cores.
+    pub fn with_cores(
+        settings: NodeSettings,
+        mut store: Store,
+        boot: Boot,
+        mut entropy: impl FnMut() -> u64 + Send + 'static,
+        now: Now,
+        cores: Cores,
+    ) -> Result<Self, StorageError> {
+        let disk_version = DiskVersion::read(&mut store, &mut entropy)?;
+        let found = hosting::groups_on_disk(&store, Space::Meta)?;
+        let certified = hosting::groups_on_disk(&store, Space::Certificates)?;
+        let next_sync = now.mono + settings.sync_interval;
+        let context = NodeContext::new(settings, boot.id, store);
+        Ok(Self {
+            context,
+            replicas: BTreeMap::new(),
+            quiescence: Quiescence::default(),
+            stopped: BTreeMap::new(),
+            found,
+            certified,
+            retained: BTreeSet::new(),
+            damaged: BTreeMap::new(),
+            verifications: BTreeMap::new(),
+            parked: Default::default(),
+            cores,
+            entropy: Box::new(entropy),
+            clean: boot.clean,
+            disk_version,
+            next_sync,
+            next_full_disk: now.mono,
+            ticks: 0,
+            fatal: None,
+        })
+    }
+
+    /// Handles one event.
+    pub fn handle(&mut self, now: Now, event: Event) {
+        if self.fatal.is_some() {
+            return self.refuse_after_death(event);
+        }
+        match event {
+            Event::Tick { disk_healthy } => self.tick(now, disk_healthy),
+            Event::Peer { from, group, message } => self.receive(now, from, group, message, Fetch::default()),
+            Event::Request { id, request } => self.request(now, id, request, Fetch::default()),
+            Event::Cancel { id } => self.cancel(now, id),
+            Event::Answered { call, result } => {
+                if let Some(group) = self.context.calls.close(call)
+                    && !self.damage_answered(now, (group, call), &result)
+                {
+                    self.with(now, group, |replica, node| replica.answered(node, now, call, result));
+                }
+            }
+            Event::BatchDone(done) => self.batch_done(now, done),
+            Event::DiskVersion { recorded } => self.compare_disk_version(now, recorded),
+            Event::DiskVersionUnknown => self.disk_version.unchecked = true,
+            Event::Map(map) => self.adopt_map(now, map),
+            Event::Configuration { group, configuration } => {
+                self.control(now, group, Input::Configuration { configuration });
+            }
+            Event::CasOutcome { group, attempt, outcome } => {
+                self.control(now, group, Input::CasOutcome { attempt, outcome })
+            }
+            Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
+            Event::Disconnected { node: peer } => {
+                self.resume_peers_of(now, peer);
+                self.each(now, |replica, node| replica.control(node, now, Input::Disconnected { node: peer }));
+            }
+            Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
+            Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
+            Event::Drain => {
+                for group in self.replicas.keys().copied().collect::<Vec<_>>() {
+                    self.control(now, group, Input::Leave);
+                }
+            }
+        }
+    }
+
+    /// Sends the responses that are ready, without waiting for the end of the iteration. Appends all pending outputs to
+    /// `out`. The caller must read `now` from the clock after the last [`Node::handle`], and must still call
+    /// [`Node::end_iteration`].
+    pub fn release(&mut self, now: Now, out: &mut Vec<Output>) {
+        if self.fatal.is_none() {
+            self.each(now, |replica, node| replica.release(node, now));
+        }
+        self.enforce_isolation();
+        out.append(&mut self.context.io.out);
+        self.context.replied.clear();
+    }
+
+    /// Ends an iteration of the event loop. Read `now` after the last [`Node::handle`], because reads are answered only
+    /// if their lease still holds at `now`. Returns whether work remains, so that the loop must iterate again even
+    /// without new events.
+    pub fn end_iteration(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
+        let mut again = false;
+        self.context.work = 0;
+        if self.fatal.is_none() {
+            self.unpark(now);
+            self.each(now, |replica, node| {
+                again |= replica.end_iteration(node, now)?;
+                Ok(())
+            });
+        }
+        if self.fatal.is_none() {
+            self.context.io.store.close_iteration();
+        }
+        self.enforce_isolation();
+        out.append(&mut self.context.io.out);
+        self.context.replied.clear();
+        again && self.fatal.is_none()
+    }
+
+    /// The id of the open storage batch, which receives newly staged writes.
+    pub fn open_batch(&self) -> BatchId {
+        self.context.io.store.open_batch()
+    }
+
+    /// The log position of an unanswered write or transaction step.
+    pub fn ordered_at(&self, group: GroupId, id: RequestId) -> Option<LogPosition> {
+        self.replicas.get(&group)?.ordered()?.ordered_at(id)
+    }
+
+    /// Closes the store cleanly. Everything staged becomes durable, and the next start trusts the data.
+    pub fn close(self) -> Result<(), StorageError> {
+        match self.fatal {
+            // Do not mark the store as clean. After a storage fault the data on disk may be incomplete, so the next
+            // start must not trust it.
+            Some(_) => Ok(()),
+            // Without a map, no replica has been opened, so none has taken a new data id after the unclean shutdown.
+            None if !self.clean && self.context.map.is_none() => Ok(()),
+            None => self.context.io.store.close(),
+        }
+    }
+
+    fn tick(&mut self, now: Now, disk_healthy: bool) {
+        self.expire(now);
+        self.tick_quiescence(now, disk_healthy);
+        self.survey_logs();
+        self.ticks = self.ticks.wrapping_add(1);
+        let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.len() };
+        self.each(now, |replica, node| replica.tick(node, now, tick));
+        self.dismiss_retained();
+        self.tick_damage(now);
+        self.tick_full_disk(now.mono);
+        self.tend_disk_version(now.mono);
+        if now.mono >= self.next_sync {
+            self.next_sync = now.mono + self.context.settings.sync_interval;
+            let by_interval = |replica: &HostedReplica| replica.keyspace().options.fsync == Fsync::Interval;
+            if self.replicas.values().any(by_interval) {
+                self.context.io.store.flush(Durability::Synced);
+            }
+        }
+    }
+
+    fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
+        match message.body {
+            Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
+            Body::Damaged => return self.note_damaged_peer(now.mono, group, from),
+            Body::Intact => return self.note_intact_peer(now.mono, group),
+            Body::DiskFull => return self.note_full_peer(now.mono, from),
+            _ => {}
+        }
+        if self.quiescence.is_redundant(group, &message) || self.is_isolated(group) || !self.has_room_for(&message.body)
+        {
+            return;
+        }
+        let Some(message) = self.fetch_message(now.mono, (from, group), message, fetch) else { return };
+        self.resume(now, group);
+        self.call(now, group, |replica, node| replica.receive(node, now, from, message));
+    }
+
+    fn control(&mut self, now: Now, group: GroupId, input: Input) {
+        self.with(now, group, |replica, node| replica.control(node, now, input));
+    }
+
+    fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
+        let group = request.group;
+        let error = match self.context.admit(&request) {
+            Err(error) => error,
+            Ok(()) if self.is_isolated(group) && self.replicas.contains_key(&group) => {
+                RequestError::NotPrimary { hint: None }
+            }
+            Ok(()) if self.replicas.contains_key(&group) => {
+                let Some(request) = self.fetch_request(now.mono, id, request, fetch) else { return };
+                return self.with(now, group, |replica, node| replica.request(node, now, id, request));
+            }
+            Ok(()) => match self.stopped.get(&group) {
+                Some(reason) => RequestError::Stopped { reason: reason.clone() },
+                None => RequestError::WrongGroup { map_version: self.context.map_version() },
+            },
+        };
+        self.context.reply(id, Err(error));
+    }
+
+    fn cancel(&mut self, now: Now, id: RequestId) {
+        let group = self.context.requests.remove(id);
+        if let Some(replica) = group.and_then(|group| self.replicas.get_mut(&group)) {
+            replica.forget(&mut self.context, now, id);
+        }
+    }
+
+    /// Fails the requests that have passed their deadline. A write that is already in the log gets an unknown outcome,
+    /// because it may still be applied.
+    fn expire(&mut self, now: Now) {
+        while let Some((id, group)) = self.context.requests.expired(now.mono) {
+            let replica = self.replicas.get_mut(&group);
+            let forgotten = replica.map(|replica| replica.forget(&mut self.context, now, id));
+            let error = match forgotten.unwrap_or_default() {
+                Forgotten::Ordered => {
+                    RequestError::Unknown { reason: "the deadline passed before the write was acknowledged".into() }
+                }
+                Forgotten::Locked { by } => RequestError::Locked { by },
+                Forgotten::NotOrdered => RequestError::DeadlineExceeded,
+            };
+            self.context.reply(id, Err(error));
+        }
+    }
+
+    fn batch_done(&mut self, now: Now, done: BatchDone) {
+        if let Err(error) = done.result {
+            return self.die(error.to_string());
+        }
+        self.context.io.store.persisted(done.id);
+        self.disk_version_done(done.id);
+        self.each(now, |replica, node| replica.batch_done(node, now, done.id));
+    }
+
+    /// Calls `work` for all active replicas in order, then handles their faults.
+    fn each(
+        &mut self,
+        now: Now,
+        mut work: impl FnMut(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
+    ) {
+        let mut failed = Vec::new();
+        for id in self.quiescence.active.keys() {
+            if let Some(replica) = self.replicas.get_mut(id)
+                && let Err(fault) = work(replica, &mut self.context)
+            {
+                failed.push((*id, fault));
+            }
+        }
+        for (id, fault) in failed {
+            self.fail(now, id, fault);
+        }
+    }
+
+    /// Calls `work` for one replica, which then stays active for some time.
+    fn with(
+        &mut self,
+        now: Now,
+        id: GroupId,
+        work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
+    ) {
+        self.keep_active(now, id);
+        self.call(now, id, work);
+    }
+
+    /// Calls `work` for one replica and handles its fault. Does not resume a quiescent replica.
+    fn call(
+        &mut self,
+        now: Now,
+        id: GroupId,
+        work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
+    ) {
+        let Some(replica) = self.replicas.get_mut(&id) else {
+            return;
+        };
+        if let Err(fault) = work(replica, &mut self.context) {
+            self.fail(now, id, fault);
+        }
+    }
+
+    fn fail(&mut self, now: Now, id: GroupId, fault: ReplicaFault) {
+        match fault {
+            ReplicaFault::Node(reason) => self.die(reason),
+            ReplicaFault::Stopped(reason) => {
+                self.give_up(id, &reason);
+                self.stopped.insert(id, reason);
+            }
+            ReplicaFault::Unreadable(reason) => {
+                self.note_damage(now.mono, id, reason.clone());
+                self.fail(now, id, ReplicaFault::Stopped(reason));
+            }
+            ReplicaFault::Damaged(reason) => {
+                let Some(keyspace) = self.give_up(id, &reason) else {
+                    return;
+                };
+                self.rebuild(now, id, keyspace, reason);
+            }
+        }
+    }
+
+    /// Stops serving after a storage fault: fails all pending requests and acknowledges nothing more.
+    fn die(&mut self, reason: String) {
+        if self.fatal.is_some() {
+            return;
+        }
+        for id in self.replicas.keys().copied().collect::<Vec<_>>() {
+            self.give_up(id, &reason);
+        }
+        self.fatal = Some(reason.clone());
+        self.context.io.out.push(Output::Fatal { reason });
+    }
+
+    fn refuse_after_death(&mut self, event: Event) {
+        if let (Event::Request { id, .. }, Some(reason)) = (event, &self.fatal) {
+            let error = RequestError::Stopped { reason: reason.clone() };
+            self.context.reply(id, Err(error));
+        }
+    }
+}

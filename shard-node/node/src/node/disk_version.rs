@@ -1,0 +1,126 @@
+//! Detects, by the [disk version](fulcrum_storage::disk_version), that the node started on an older copy of its disk.
+//!
+//! Before it receives the first cluster map, the node receives the disk version recorded in the metadata store. If the
+//! version on disk is lower, every replica takes a new data id when it is opened (rule "data id"). Afterwards the node
+//! increments the version, at most every [`EVERY`] and only if something was written. The journal records the new data
+//! ids before the increment, so a crash cannot keep the increment and lose the ids.
+//!
+//! A node that starts without the metadata store receives the recorded version later. It does not increment its own
+//! until then. If its disk turns out to be older, its replicas take new data ids at that moment.
+//!
+//! The version cannot detect a disk copy made after the last increment. Peers detect such a copy, or report
+//! what it has lost (`shard-node/replication/src/ordered/restart.rs`).
+
+use super::{Node, NodeContext};
+use crate::event::Output;
+use fulcrum_replication::Input;
+use fulcrum_storage::{
+    BatchId, Durability, StorageError, Store, disk_version, dropped_tail, put_disk_version, replace_node_records,
+};
+use fulcrum_types::{Mono, Now};
+use std::time::Duration;
+
+/// Minimum time between two increments of the disk version. The disk version detects every disk copy that is older than
+/// this interval, unless nothing was written since the copy was made.
+const EVERY: Duration = Duration::from_millis(500);
+/// Replaces a version that was unreadable, until the node receives the recorded one.
+const LOST: u64 = u64::MAX;
+
+/// The disk version of a running node.
+#[derive(Debug, Default)]
+pub(super) struct DiskVersion {
+    current: u64,
+    /// See [`dropped_tail`].
+    pub(super) dropped_tail: u64,
+    /// The disk is an older copy of this node's disk.
+    pub(super) reverted: bool,
+    /// The node opens replicas before it has received the recorded disk version.
+    pub(super) unchecked: bool,
+    /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
+    /// store.
+    next: Option<Mono>,
+    /// The storage batch that contains the latest increment, and the new disk version. `None` once that batch is
+    /// durable.
+    pending: Option<(BatchId, u64)>,
+    /// The batch of the last increment.
+    last: BatchId,
+}
+
+impl DiskVersion {
+    /// Reads the records. If one is unreadable, the replicas compare their logs with those of their peers, as after a
+    /// dropped tail of the journal.
+    pub(super) fn read(store: &mut Store, entropy: impl FnOnce() -> u64) -> Result<Self, StorageError> {
+        let readable = |read: Result<u64, StorageError>| match read {
+            Err(StorageError::Unreadable { .. }) => Ok(None),
+            other => other.map(Some),
+        };
+        let (current, tail) = (readable(disk_version(store))?, readable(dropped_tail(store))?);
+        if let Some((current, dropped_tail)) = current.zip(tail) {
+            return Ok(Self { current, dropped_tail, ..Self::default() });
+        }
+        let version = Self { current: current.unwrap_or(LOST), dropped_tail: entropy().max(1), ..Self::default() };
+        version.repair(store);
+        Ok(version)
+    }
+
+    /// Replaces the records on disk.
+    pub(super) fn repair(&self, store: &mut Store) {
+        replace_node_records(store, self.current, self.dropped_tail);
+        store.require(Durability::Synced);
+    }
+
+    /// Increments the version if an increment is due and something was written since the last one.
+    fn tend(&mut self, node: &mut NodeContext, now: Mono) {
+        let due = self.next.is_some_and(|next| now >= next) && self.pending.is_none();
+        let written = node.io.store.open_batch() > BatchId(self.last.0 + 1);
+        if !due || !(written || self.last == BatchId::default()) {
+            return;
+        }
+        self.current += 1;
+        put_disk_version(&mut node.io.store, self.current);
+        let batch = node.io.store.require(Durability::Synced);
+        self.pending = Some((batch, self.current));
+        self.last = batch;
+        self.next = Some(now + EVERY);
+    }
+
+    fn batch_done(&mut self, node: &mut NodeContext, done: BatchId) {
+        if let Some((_, version)) = self.pending.take_if(|(batch, _)| *batch <= done) {
+            node.io.out.push(Output::RecordDiskVersion { version });
+        }
+    }
+}
+
+impl Node {
+    /// Compares the version on disk with the one that the metadata store had when the node started. Calls after the
+    /// first have no effect.
+    pub(super) fn compare_disk_version(&mut self, now: Now, recorded: u64) {
+        let version = &mut self.disk_version;
+        if version.next.is_none() {
+            version.reverted = version.current < recorded;
+            version.current = if version.current == LOST { recorded } else { version.current.max(recorded) };
+            version.next = Some(now.mono);
+        }
+        if std::mem::take(&mut version.unchecked) {
+            let reverted = version.reverted;
+            for group in self.replicas.keys().copied().collect::<Vec<_>>() {
+                self.control(now, group, Input::DiskChecked { reverted });
+            }
+            if reverted {
+                self.reopen_leaderless(now);
+            }
+        }
+    }
+
+    /// Increments the disk version once after startup, then at most every 500 ms and only after a write. Does nothing
+    /// until the node has received its first cluster map.
+    pub(super) fn tend_disk_version(&mut self, now: Mono) {
+        if self.context.map.is_some() {
+            self.disk_version.tend(&mut self.context, now);
+        }
+    }
+
+    pub(super) fn disk_version_done(&mut self, done: BatchId) {
+        self.disk_version.batch_done(&mut self.context, done);
+    }
+}

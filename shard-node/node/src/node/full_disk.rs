@@ -1,0 +1,59 @@
+//! A full disk stops the writes that add data, in all groups of the node.
+//!
+//! A node with a full disk tells all other nodes, and they reject such writes too ([`NodeContext::check_room`]). The
+//! replicas thus stay in sync, and deletes can still reach a quorum.
+//!
+//! [`NodeContext::check_room`]: crate::context::NodeContext::check_room
+
+use super::Node;
+use crate::event::Output;
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Header, Message};
+use fulcrum_storage::Fullness;
+use fulcrum_types::{GroupId, Mono, NodeId};
+use std::time::Duration;
+
+/// Interval at which a node repeats that its disk is full.
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
+/// A peer counts as full for this long after its last message. A node that is down thus blocks no write.
+const FULL_FOR: Duration = Duration::from_secs(1);
+/// With [`Fullness::Exhausted`], the node still accepts this much data per message. That is enough for deletes.
+const SMALL_BYTES: usize = 64 * 1024;
+
+impl Node {
+    pub(super) fn tick_full_disk(&mut self, now: Mono) {
+        let context = &mut self.context;
+        context.full_peers.retain(|_, until| *until > now);
+        if context.io.store.fullness() == Fullness::Normal || now < self.next_full_disk {
+            return;
+        }
+        self.next_full_disk = now + ANNOUNCE_EVERY;
+        let nodes = context.map.iter().flat_map(|map| map.nodes().keys().copied());
+        let message = Message { header: Header::default(), body: Body::DiskFull };
+        let send = |to| Output::Send { to, group: GroupId::ZERO, message: message.clone() };
+        context.io.out.extend(nodes.filter(|node| *node != context.settings.node).map(send));
+    }
+
+    pub(super) fn note_full_peer(&mut self, now: Mono, peer: NodeId) {
+        self.context.full_peers.insert(peer, now + FULL_FOR);
+    }
+
+    /// Whether the disk and the journal have room for the data in a message. A replica that catches up can receive any
+    /// amount, and the sender repeats what is dropped.
+    pub(super) fn has_room_for(&self, body: &Body) -> bool {
+        let (store, staged_bytes_max) = (&self.context.io.store, self.context.settings.staged_bytes_max);
+        let adds_little = match body {
+            Body::Append { entries, commit, .. } => {
+                let is_catching_up = entries.last().is_some_and(|last| last.position.index < *commit);
+                !is_catching_up && entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES
+            }
+            Body::Leaderless(bytes) => bytes.len() <= SMALL_BYTES,
+            Body::Snapshot { .. } if store.pending_bytes() > staged_bytes_max => return false,
+            // The first part can be the whole snapshot, which then frees the old state.
+            Body::Snapshot { chunk, .. } if chunk.number == 0 => false,
+            Body::Snapshot { .. } => return store.fullness() == Fullness::Normal,
+            _ => true,
+        };
+        adds_little || store.fullness() != Fullness::Exhausted
+    }
+}

@@ -1,0 +1,212 @@
+//! The node's interface to a replica. It is the same for all replication modes.
+
+use super::{GroupStatus, NodeContext};
+use crate::event::{CallId, RequestId};
+use crate::kv::{Forgotten, KeyValueService, Tick};
+use crate::leaderless::LeaderlessService;
+use crate::log::ReplicaFault;
+use bytes::Bytes;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::{Input, Message};
+use fulcrum_storage::{BatchId, GroupStore};
+use fulcrum_types::{Answered, GroupRequest, NodeId, Now, Operation, RequestError};
+use std::sync::Arc;
+
+/// A replica that this node hosts.
+pub(super) enum HostedReplica {
+    /// The group orders writes in a replicated log.
+    Ordered(Box<KeyValueService>),
+    /// Every replica of the group accepts writes.
+    Leaderless(Box<LeaderlessService>),
+}
+
+impl HostedReplica {
+    pub(super) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.tick(node, now, tick),
+            Self::Leaderless(service) => service.tick(node, now, tick),
+        }
+    }
+
+    /// Processes a message from another replica of the group.
+    pub(super) fn receive(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        from: NodeId,
+        message: Message,
+    ) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.receive(node, now, from, message),
+            Self::Leaderless(service) => service.receive(node, now, from, message),
+        }
+    }
+
+    /// Processes a message from the metadata store or a command of an operator.
+    pub(super) fn control(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.control(node, now, input),
+            Self::Leaderless(service) => service.control(node, now, input),
+        }
+    }
+
+    /// Processes a request that [`NodeContext::admit`] accepted.
+    pub(super) fn request(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        id: RequestId,
+        request: GroupRequest,
+    ) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.request(node, now, id, request),
+            Self::Leaderless(service) => service.request(node, now, id, request),
+        }
+    }
+
+    /// Whether the replica reads for this request at once, and cannot park it.
+    pub(super) fn reads_at_once(&self, operation: &Operation) -> bool {
+        matches!(self, Self::Leaderless(_)) || matches!(operation, Operation::Cut(_))
+    }
+
+    /// Reads the records that such a request will need.
+    pub(super) fn prefetch_request(
+        &mut self,
+        node: &mut NodeContext,
+        operation: &Operation,
+    ) -> Result<(), ReplicaFault> {
+        match (self, operation) {
+            (Self::Leaderless(service), _) => service.prefetch_request(node, operation),
+            (Self::Ordered(service), Operation::Cut(operation)) => service.read_snapshot(operation).map(drop),
+            (Self::Ordered(_), _) => Ok(()),
+        }
+    }
+
+    /// Reads the records that a message of a leaderless core will need.
+    pub(super) fn prefetch_message(&mut self, node: &mut NodeContext, bytes: &Bytes) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Leaderless(service) => service.prefetch_message(node, bytes)?,
+            Self::Ordered(service) => service.prefetch_snapshot(node),
+        }
+        Ok(())
+    }
+
+    /// Processes the result of a call to another group.
+    pub(super) fn answered(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        call: CallId,
+        result: Result<Answered, RequestError>,
+    ) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.answered(node, now, call, result),
+            Self::Leaderless(_) => Ok(()),
+        }
+    }
+
+    /// Handles the notice that storage batch `done` and all earlier batches are durable.
+    pub(super) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.batch_done(node, now, done),
+            Self::Leaderless(service) => service.batch_done(node, now, done),
+        }
+    }
+
+    /// Sends the responses that are ready, without waiting for the end of the event loop iteration.
+    pub(super) fn release(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.release(node, now),
+            Self::Leaderless(service) => {
+                service.release(node, now.mono);
+                Ok(())
+            }
+        }
+    }
+
+    /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
+    /// without new events.
+    pub(super) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
+        match self {
+            Self::Ordered(service) => service.end_iteration(node, now),
+            Self::Leaderless(service) => service.end_iteration(node, now),
+        }
+    }
+
+    /// Removes a request without answering it. Returns how far the request had progressed.
+    pub(super) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
+        match self {
+            Self::Ordered(service) => service.forget(node, now, id),
+            Self::Leaderless(service) => service.forget(id),
+        }
+    }
+
+    /// Fails all requests with `error`, because the replica is stopping.
+    pub(super) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
+        match self {
+            Self::Ordered(service) => service.give_up(node, error),
+            Self::Leaderless(service) => service.give_up(node, error),
+        }
+    }
+
+    pub(super) fn status(&self, now: Now) -> GroupStatus {
+        match self {
+            Self::Ordered(service) => service.status(now),
+            Self::Leaderless(service) => service.status(now),
+        }
+    }
+
+    /// Returns `Ok` if the replica is serving and has caught up. Otherwise returns the reason.
+    pub(super) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
+        match self {
+            Self::Ordered(service) => service.readiness(node, now),
+            Self::Leaderless(service) => service.readiness(),
+        }
+    }
+
+    pub(super) fn keyspace(&self) -> &Arc<Keyspace> {
+        match self {
+            Self::Ordered(service) => service.keyspace(),
+            Self::Leaderless(service) => service.keyspace(),
+        }
+    }
+
+    /// Applies changed options of the keyspace.
+    pub(super) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
+        match self {
+            Self::Ordered(service) => service.set_keyspace(keyspace),
+            Self::Leaderless(service) => service.set_keyspace(keyspace),
+        }
+    }
+
+    /// Returns the key-value service if this is an `Ordered` replica.
+    pub(super) fn ordered(&self) -> Option<&KeyValueService> {
+        match self {
+            Self::Ordered(service) => Some(service),
+            Self::Leaderless(_) => None,
+        }
+    }
+
+    pub(super) fn storage(&self) -> &GroupStore {
+        match self {
+            Self::Ordered(service) => service.log().storage(),
+            Self::Leaderless(service) => &service.storage,
+        }
+    }
+
+    /// Returns the service if this is a `Leaderless` replica.
+    pub(super) fn leaderless(&self) -> Option<&LeaderlessService> {
+        match self {
+            Self::Ordered(_) => None,
+            Self::Leaderless(service) => Some(service),
+        }
+    }
+
+    /// Changes how many bytes of hot records the replica may cache.
+    pub(super) fn resize_cache(&mut self, bytes: usize) {
+        match self {
+            Self::Ordered(service) => service.resize_cache(bytes),
+            Self::Leaderless(service) => service.resize_cache(bytes),
+        }
+    }
+}

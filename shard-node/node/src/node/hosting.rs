@@ -1,0 +1,174 @@
+//! Starts, rebuilds and stops the replicas of this node according to the cluster map.
+
+use super::Node;
+use super::hosted::HostedReplica;
+use super::leaving::Belonging;
+use super::restart::Opener;
+use crate::event::Observation;
+use crate::log::{LogLoad, ReplicaFault};
+use bytes::Buf;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_cluster::map::ClusterMap;
+use fulcrum_storage::{Reader, Space, StorageError, Store};
+use fulcrum_types::{GroupId, Now, RequestError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Memory of a replica without its log and its cache.
+const REPLICA_BYTES: usize = 20 * 1024;
+
+impl Node {
+    /// Adopts a newer cluster map. Starts the replicas that the map places on this node. Removes the replicas that
+    /// definitely belong on other nodes, and deletes their data.
+    pub(super) fn adopt_map(&mut self, now: Now, map: Arc<ClusterMap>) {
+        if self.context.map.is_some() && map.version() <= self.context.map_version() {
+            return;
+        }
+        self.resume_all(now);
+        self.context.map = Some(map.clone());
+        let here = self.replicas.keys().chain(self.stopped.keys()).copied();
+        for group in here.collect::<Vec<GroupId>>() {
+            match self.belonging(&map, group) {
+                Belonging::Here => {}
+                // Retain only running replicas. A stopped replica can neither report lost writes nor vote.
+                Belonging::Retained if self.replicas.contains_key(&group) => {
+                    self.retained.insert(group);
+                    // A leaderless replica takes its slots from the map, so it must not keep an old one.
+                    if let Some(keyspace) = map.keyspace_of(group).filter(|found| found.is_leaderless()) {
+                        self.place(now, group, keyspace.clone());
+                    }
+                }
+                Belonging::Retained | Belonging::Elsewhere => self.dismiss(group),
+            }
+        }
+        let placed = map.groups_on(self.context.settings.node).count();
+        self.share_memory(placed.max(self.replicas.len()));
+        self.leave_orphans(now, &map);
+        for group in map.groups_on(self.context.settings.node) {
+            let Some(keyspace) = map.keyspace_of(group).cloned() else {
+                continue;
+            };
+            self.place(now, group, keyspace);
+        }
+    }
+
+    /// Gives each of this many replicas the same share of the node's memory.
+    fn share_memory(&mut self, replicas: usize) {
+        self.context.cache_share = (self.context.settings.cache_bytes / replicas.max(1)).saturating_sub(REPLICA_BYTES);
+        self.context.io.replicas = replicas;
+        for replica in self.replicas.values_mut() {
+            replica.resize_cache(self.context.cache_share);
+        }
+    }
+
+    /// Measures the logs. A quiescent one holds no more than its share, and has no lagging peer.
+    pub(super) fn survey_logs(&mut self) {
+        let mut load = LogLoad::default();
+        let active = self.quiescence.active.keys().filter_map(|id| self.replicas.get(id)?.ordered());
+        active.for_each(|service| service.log().add_to(&mut load));
+        self.context.io.logs = load;
+    }
+
+    pub(super) fn is_placed(&self, map: &ClusterMap, group: GroupId) -> bool {
+        map.replicas(group).contains(&self.context.settings.node)
+    }
+
+    /// Starts a replica of a group. If the replica already exists, updates its keyspace.
+    pub(super) fn place(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
+        if let Some(replica) = self.replicas.get_mut(&id) {
+            replica.set_keyspace(keyspace);
+            return;
+        }
+        if self.fatal.is_some() || self.stopped.contains_key(&id) {
+            return;
+        }
+        self.found.remove(&id);
+        let mut opener = Opener {
+            cores: &self.cores,
+            entropy: &mut *self.entropy,
+            clean: self.clean,
+            reverted: self.disk_version.reverted,
+            unchecked: self.disk_version.unchecked,
+            dropped_tail: self.disk_version.dropped_tail,
+        };
+        let opened = opener.open(&mut self.context, now, id, keyspace.clone());
+        self.context.observe(Observation::ReplicaAdded { group: id });
+        match self.start(now, opened) {
+            Err(ReplicaFault::Damaged(reason)) => self.rebuild(now, id, keyspace, reason),
+            started => self.host(now, id, started),
+        }
+    }
+
+    /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are opened.
+    pub(super) fn reopen_leaderless(&mut self, now: Now) {
+        let leaderless = self.replicas.keys().filter(|id| self.leaderless(**id).is_some());
+        for id in leaderless.copied().collect::<Vec<_>>() {
+            if let Some(keyspace) = self.give_up(id, "the node has started on an older copy of its disk") {
+                self.place(now, id, keyspace);
+            }
+        }
+    }
+
+    /// Replaces a damaged replica by an empty one.
+    pub(super) fn rebuild(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>, reason: String) {
+        let mut opener = Opener {
+            cores: &self.cores,
+            entropy: &mut *self.entropy,
+            clean: self.clean,
+            reverted: self.disk_version.reverted,
+            unchecked: self.disk_version.unchecked,
+            dropped_tail: self.disk_version.dropped_tail,
+        };
+        let opened = opener.rebuild(&mut self.context, now, id, keyspace, reason);
+        let started = self.start(now, opened);
+        self.host(now, id, started);
+    }
+
+    fn start(&mut self, now: Now, opened: Result<HostedReplica, ReplicaFault>) -> Result<HostedReplica, ReplicaFault> {
+        let mut replica = opened?;
+        if let HostedReplica::Ordered(service) = &mut replica {
+            service.start(&mut self.context, now)?;
+        }
+        Ok(replica)
+    }
+
+    /// Hosts a replica that has started. A replica that could not start stays stopped until an operator acts.
+    fn host(&mut self, now: Now, id: GroupId, started: Result<HostedReplica, ReplicaFault>) {
+        match started {
+            Ok(replica) => {
+                self.replicas.insert(id, replica);
+                self.quiescence.active.insert(id, now.mono);
+            }
+            Err(ReplicaFault::Damaged(reason)) => self.fail(now, id, ReplicaFault::Stopped(reason)),
+            Err(fault) => self.fail(now, id, fault),
+        }
+    }
+
+    /// Stops a replica and fails its requests. Returns the replica's keyspace.
+    pub(super) fn give_up(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
+        let mut replica = self.replicas.remove(&id)?;
+        self.quiescence.remove(id);
+        replica.give_up(&mut self.context, &RequestError::Stopped { reason: reason.to_owned() });
+        Some(replica.keyspace().clone())
+    }
+}
+
+/// The groups that have records in a space of the store.
+pub(super) fn groups_on_disk(store: &Store, space: Space) -> Result<BTreeSet<GroupId>, StorageError> {
+    let mut found = BTreeSet::new();
+    let mut from = 0u64;
+    // Each lookup jumps to the next group, so only one record of each group is read.
+    while let Some(record) = store.range(space, &from.to_be_bytes(), &[]).next() {
+        let group = match record {
+            Err(StorageError::Unreadable { group, .. }) => Some(group.0),
+            record => record?.0.try_get_u64().ok(),
+        };
+        let Some(group) = group.filter(|group| *group >= from) else {
+            break;
+        };
+        found.insert(GroupId(group));
+        let Some(next) = group.checked_add(1) else { break };
+        from = next;
+    }
+    Ok(found)
+}

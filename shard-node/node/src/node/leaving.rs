@@ -1,0 +1,162 @@
+//! Decides which replicas belong elsewhere, and deletes their data.
+//!
+//! **When data may be deleted.** The node's cluster map can be outdated, because the first map from the metadata store
+//! after a start may be an old one. A newer map may place a group on this node although the node's map does not. The
+//! node therefore removes a replica only in two cases: the map is newer than the replica's configuration, or that
+//! configuration lists this node neither as a replica nor as in sync. This is safe for three reasons:
+//! - Map and configuration versions are comparable, because both are revisions of the same store.
+//! - Placement adds a replica to the map and to the configuration in one transaction.
+//! - A replica leaves the in-sync set before it leaves the map.
+//!
+//! **Retained replicas.** Some replicas belong elsewhere, but their group still needs them:
+//! - In `async`, a former primary may be the only replica that knows which writes a failover lost. It stays until it
+//!   has queried the group's current primary and recorded the lost writes
+//!   (`shard-node/replication/src/ordered/certificate.rs`). It is not in the in-sync set, so no read or write waits for
+//!   it.
+//! - In `raft` and `paxos`, a voter stays until it learns that the group has removed it. These groups change their
+//!   voters themselves, and the metadata store is updated afterwards. The store can lag, especially after a restore
+//!   from a backup. If nodes deleted data based on the store alone, a group could lose the majority of its voters.
+//! - In every mode with a log, a member stays until it has the configuration without it. If that configuration names an
+//!   unverified epoch after the end of its log, it stays until it has recorded the writes that the group lost.
+//! - In `leaderless`, a removed replica can have the only copy of a write. It stays until the remaining replicas have
+//!   all its writes (`leaderless/membership.rs`).
+//!
+//! Loss certificates stay on disk until the group itself is dropped. A map that lacks a group only because its keyspace
+//! is unreadable deletes nothing.
+
+use super::Node;
+use crate::event::Observation;
+use crate::leaderless::LeaderlessService;
+use fulcrum_cluster::map::ClusterMap;
+use fulcrum_replication::HardState;
+use fulcrum_storage::{GroupStore, Kept};
+use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
+use std::sync::Arc;
+
+/// Where a replica belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Belonging {
+    /// The replica belongs on this node. The node also assumes this if its cluster map may be outdated.
+    Here,
+    /// The replica does not belong on this node, but its group still needs it: to report lost writes, to hand over
+    /// writes, or as a voter.
+    Retained,
+    /// The replica does not belong on this node, and its data may be deleted.
+    Elsewhere,
+}
+
+impl Node {
+    /// Decides where a group's replica belongs, based on `map` and the replica's hard state.
+    pub(super) fn belonging(&mut self, map: &ClusterMap, group: GroupId) -> Belonging {
+        if self.is_placed(map, group) || map.may_be_unreadable(group) {
+            return Belonging::Here;
+        }
+        let Some(known) = self.known_state(group) else {
+            return Belonging::Here;
+        };
+        let me = self.context.settings.node;
+        let configuration = &known.configuration;
+        let named = configuration.replicas.contains(&me) || configuration.is_in_sync(me);
+        if named && map.version().0 <= configuration.store_version().0 {
+            return Belonging::Here;
+        }
+        let Some(keyspace) = map.keyspace_of(group) else {
+            return Belonging::Elsewhere;
+        };
+        if keyspace.is_leaderless() {
+            let has_handed_over = self.leaderless(group).is_some_and(LeaderlessService::has_handed_over);
+            return if has_handed_over || known.data == DataId::ZERO {
+                Belonging::Elsewhere
+            } else {
+                Belonging::Retained
+            };
+        }
+        let initial = keyspace.initial_mode();
+        // A replica that missed a mode change may have lost writes to report: its group may have switched to `async`
+        // just before the replica failed as primary.
+        let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
+        let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
+        let is_member = configuration.has_member(Member::new(me, known.data));
+        if must_report || is_member || known.predates_unverified_epoch() {
+            Belonging::Retained
+        } else {
+            Belonging::Elsewhere
+        }
+    }
+
+    /// Removes retained replicas that their groups no longer need.
+    pub(super) fn dismiss_retained(&mut self) {
+        let Some(map) = self.context.map.clone() else {
+            return;
+        };
+        for group in self.retained.clone() {
+            match self.belonging(&map, group) {
+                Belonging::Retained => continue,
+                Belonging::Elsewhere => self.dismiss(group),
+                Belonging::Here => {}
+            }
+            self.retained.remove(&group);
+        }
+    }
+
+    /// Stops a replica that belongs elsewhere and deletes its data.
+    pub(super) fn dismiss(&mut self, group: GroupId) {
+        self.give_up(group, "the group is no longer placed on this node");
+        self.stopped.remove(&group);
+        self.leave(group);
+        self.context.observe(Observation::ReplicaRemoved { group });
+    }
+
+    /// A replica's hard state on disk. None if the disk cannot be read; the node then stops.
+    fn known_state(&mut self, group: GroupId) -> Option<HardState> {
+        if let Some(replica) = self.replicas.get(&group) {
+            return Some(replica.storage().last_hard_state().cloned().unwrap_or_default());
+        }
+        match GroupStore::hard_state(&self.context.io.store, group) {
+            Ok(hard_state) => Some(hard_state.unwrap_or_default()),
+            Err(error) => {
+                self.die(error.to_string());
+                None
+            }
+        }
+    }
+
+    /// Deletes the data on disk of groups that have no replica on this node.
+    pub(super) fn leave_orphans(&mut self, now: Now, map: &ClusterMap) {
+        for group in self.found.clone() {
+            match (self.belonging(map, group), map.keyspace_of(group)) {
+                (Belonging::Here, _) => {}
+                (Belonging::Retained, Some(keyspace)) => {
+                    self.retained.insert(group);
+                    self.place(now, group, keyspace.clone());
+                }
+                (Belonging::Retained | Belonging::Elsewhere, _) => {
+                    self.found.remove(&group);
+                    self.leave(group);
+                }
+            }
+        }
+        // Group ids are assigned in order and never reused. If the map contains a higher id but not this group, the
+        // group was dropped.
+        let newest = map.groups().keys().next_back().copied().unwrap_or_default();
+        let dropped =
+            |group: &&GroupId| **group < newest && !map.groups().contains_key(group) && !map.may_be_unreadable(**group);
+        let dropped: Vec<GroupId> = self.certified.iter().filter(dropped).copied().collect();
+        for group in dropped {
+            if !self.found.contains(&group) {
+                self.leave(group);
+            }
+        }
+    }
+
+    /// Deletes a group's data, in one batch. The loss certificates stay while the group exists.
+    fn leave(&mut self, group: GroupId) {
+        let exists = |map: &Arc<ClusterMap>| map.groups().contains_key(&group) || map.may_be_unreadable(group);
+        let kept = if self.context.map.as_ref().is_some_and(exists) { Kept::Certificates } else { Kept::Nothing };
+        match kept {
+            Kept::Certificates => self.certified.insert(group),
+            Kept::Nothing => self.certified.remove(&group),
+        };
+        GroupStore::remove(&mut self.context.io.store, group, kept);
+    }
+}

@@ -1,0 +1,102 @@
+//! Requests and messages that wait for the disk before their replica sees them.
+//!
+//! A leaderless core reads while it changes its state, so it cannot stop at a missing block. The node therefore first
+//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups and the last part of a snapshot take
+//! the same way. To the replica, the wait looks like a delay of the network.
+
+use super::Node;
+use crate::event::{Event, RequestId};
+use crate::log::ReplicaFault;
+use bytes::Bytes;
+use fulcrum_replication::Message;
+use fulcrum_replication::ordered::Body;
+use fulcrum_storage::Fetch;
+use fulcrum_types::{GroupId, GroupRequest, Mono, NodeId, Now, RequestError};
+
+/// The node drops further messages once the parked ones have this many bytes. Their senders repeat them.
+const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// The parked events, each with its fetch and the time of its arrival.
+#[derive(Default)]
+pub(super) struct Parked {
+    events: Vec<(Fetch, Mono, Event)>,
+    message_bytes: usize,
+}
+
+impl Node {
+    /// Returns the request if its replica can handle it without waiting for the disk.
+    pub(super) fn fetch_request(
+        &mut self,
+        now: Mono,
+        id: RequestId,
+        request: GroupRequest,
+        mut fetch: Fetch,
+    ) -> Option<GroupRequest> {
+        let replica = self.replicas.get_mut(&request.group)?;
+        if !replica.reads_at_once(&request.operation) {
+            return Some(request);
+        }
+        match fetch.attempt(|| replica.prefetch_request(&mut self.context, &request.operation)) {
+            None => {
+                self.context.requests.insert(id, request.group, now + request.deadline);
+                self.parked.events.push((fetch, now, Event::Request { id, request }));
+            }
+            Some(Err(ReplicaFault::Unreadable(reason))) => {
+                self.context.reply(id, Err(RequestError::Stopped { reason }))
+            }
+            // The replica meets any other fault again.
+            Some(_) => return Some(request),
+        }
+        None
+    }
+
+    /// Returns the message if its replica can handle it without waiting for the disk.
+    pub(super) fn fetch_message(
+        &mut self,
+        now: Mono,
+        (from, group): (NodeId, GroupId),
+        message: Message,
+        mut fetch: Fetch,
+    ) -> Option<Message> {
+        let (Some(bytes), Some(replica)) = (content_with_reads(&message), self.replicas.get_mut(&group)) else {
+            return Some(message);
+        };
+        match fetch.attempt(|| replica.prefetch_message(&mut self.context, bytes)) {
+            None if self.parked.message_bytes < MESSAGE_BYTES_MAX => {
+                self.parked.message_bytes += bytes.len();
+                self.parked.events.push((fetch, now, Event::Peer { from, group, message }));
+                None
+            }
+            None | Some(Err(ReplicaFault::Unreadable(_))) => None,
+            Some(_) => Some(message),
+        }
+    }
+
+    /// Handles the parked events whose reads have ended.
+    pub(super) fn unpark(&mut self, now: Now) {
+        let ready: Vec<_> = self.parked.events.extract_if(.., |(fetch, ..)| !fetch.is_pending()).collect();
+        for (fetch, since, event) in ready {
+            match event {
+                // A request that was cancelled or has expired is no longer registered.
+                Event::Request { id, mut request } if self.context.requests.remove(id).is_some() => {
+                    request.deadline = request.deadline.saturating_sub(now.mono.since(since));
+                    self.request(now, id, request, fetch);
+                }
+                Event::Peer { from, group, message } => {
+                    self.parked.message_bytes -= content_with_reads(&message).map_or(0, Bytes::len);
+                    self.receive(now, from, group, message, fetch);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Returns the data of a message whose replica reads from the store as soon as it receives the message.
+fn content_with_reads(message: &Message) -> Option<&Bytes> {
+    match &message.body {
+        Body::Leaderless(bytes) => Some(bytes),
+        Body::Snapshot { chunk, .. } if chunk.last.is_some() => Some(&chunk.data),
+        _ => None,
+    }
+}

@@ -1,0 +1,127 @@
+//! Opens a replica from disk and chooses its data id (rule "data id").
+//!
+//! A replica that may have lost acknowledged entries takes a new data id. No configuration lists that id, so the
+//! replica is a learner until it has caught up. This applies to
+//! - an empty disk,
+//! - an older copy of the node's disk,
+//! - an unclean shutdown with `fsync` other than `always`,
+//! - a damaged log or state. The damaged data is deleted first, and the peers send it again.
+//!
+//! The same rules apply to a leaderless replica. It keeps the objects of an older copy or an unclean shutdown.
+
+use super::hosted::HostedReplica;
+use super::{Cores, NodeContext};
+use crate::event::Observation;
+use crate::kv::{KeyValueService, open_machine};
+use crate::leaderless::LeaderlessService;
+use crate::log::{LogStart, ReplicaFault, ReplicatedLog};
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::leaderless::Start;
+use fulcrum_storage::{GroupStore, OpenedGroup};
+use fulcrum_types::{DataId, Fsync, GroupId, Now};
+use std::sync::Arc;
+
+pub(super) struct Opener<'a> {
+    pub(super) cores: &'a Cores,
+    pub(super) entropy: &'a mut (dyn FnMut() -> u64 + Send),
+    /// The previous incarnation closed the store cleanly.
+    pub(super) clean: bool,
+    /// The disk is an older copy of this node's disk.
+    pub(super) reverted: bool,
+    /// The node could not compare its disk version with the metadata store yet.
+    pub(super) unchecked: bool,
+    /// See [`fulcrum_storage::dropped_tail`].
+    pub(super) dropped_tail: u64,
+}
+
+impl Opener<'_> {
+    /// Opens a group's replica from the disk.
+    pub(super) fn open(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        group: GroupId,
+        keyspace: Arc<Keyspace>,
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let opened = GroupStore::open(&node.io.store, group).map_err(ReplicaFault::from);
+        match opened.and_then(|opened| self.assemble(node, now, opened, keyspace.clone())) {
+            Err(ReplicaFault::Damaged(reason)) => self.rebuild(node, now, group, keyspace, reason),
+            other => other,
+        }
+    }
+
+    /// Deletes a replica's log and state and opens it empty. It is then a learner.
+    pub(super) fn rebuild(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        group: GroupId,
+        keyspace: Arc<Keyspace>,
+        reason: String,
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let opened = GroupStore::reset(&mut node.io.store, group)?;
+        node.observe(Observation::Rebuilding { group, reason });
+        self.assemble(node, now, opened, keyspace)
+    }
+
+    fn fresh(&mut self) -> DataId {
+        DataId((self.entropy)().max(1))
+    }
+
+    /// The data id on disk if it can be trusted, else a new one.
+    fn data_id(&mut self, node: &mut NodeContext, group: GroupId, opened: &OpenedGroup, keyspace: &Keyspace) -> DataId {
+        let Some(known) = opened.hard_state.as_ref().map(|h| h.data).filter(|data| *data != DataId::ZERO) else {
+            return self.fresh();
+        };
+        let trusted = self.clean || keyspace.options.fsync == Fsync::Always;
+        if trusted && !self.reverted {
+            return known;
+        }
+        // If the disk is an older copy, an ordered core reports that later through its hard state, and the log then
+        // emits `NewData`. Do not emit it twice.
+        if !self.reverted {
+            let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
+            node.observe(Observation::NewData { group, reason });
+        } else if keyspace.is_leaderless() {
+            let reason = "the disk is an older copy, so acknowledged writes may be missing";
+            node.observe(Observation::NewData { group, reason });
+        }
+        self.fresh()
+    }
+
+    fn assemble(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        opened: OpenedGroup,
+        keyspace: Arc<Keyspace>,
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let group = opened.storage.group();
+        if keyspace.is_leaderless() {
+            let start = Start {
+                data: self.data_id(node, group, &opened, &keyspace),
+                entropy: (self.entropy)(),
+                dropped_tail: self.dropped_tail,
+            };
+            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.unchecked)?;
+            return Ok(HostedReplica::Leaderless(Box::new(service)));
+        }
+        let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
+        let data = self.data_id(node, group, &opened, &keyspace);
+        let options = node.settings.options(group, &keyspace);
+        let start = LogStart {
+            boot: node.boot,
+            data,
+            reverted: self.reverted,
+            unchecked: self.unchecked,
+            dropped_tail: self.dropped_tail,
+            applied: machine.applied().position.index,
+            fsync: keyspace.options.fsync,
+            initial_mode: keyspace.initial_mode(),
+            grace: keyspace.options.timing.grace,
+        };
+        let log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
+        let service = KeyValueService::new(keyspace, log, machine);
+        Ok(HostedReplica::Ordered(Box::new(service)))
+    }
+}

@@ -1,0 +1,225 @@
+//! What a node reports about itself and its replicas, for status, metrics and checks.
+
+use super::hosted::HostedReplica;
+use super::{GroupStatus, Node, ReplicaView};
+use crate::kv::KeyValueService;
+use crate::kv::state_machine::VersionBases;
+use crate::leaderless::LeaderlessService;
+use bytes::Bytes;
+use fulcrum_cluster::failover_budget::FailoverPauses;
+use fulcrum_replication::Status;
+use fulcrum_replication::leaderless::{self, Object, Table};
+use fulcrum_storage::DiskSpace;
+use fulcrum_storage::{Certificate, Fullness, Space, StorageCounts, StorageError, certificates};
+use fulcrum_types::{
+    BootId, Direction, GroupId, Index, KeyRange, MapVersion, Mono, NodeId, Now, Participant, TransactionId, Verdict,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The status of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The node.
+    pub node: NodeId,
+    /// The node's current incarnation.
+    pub boot: BootId,
+    /// Version of the cluster map that the node uses.
+    pub map_version: MapVersion,
+    /// Number of replicas that the node hosts.
+    pub replicas: usize,
+    /// Number of replicas that are quiescent, because their groups are idle.
+    pub quiescent: usize,
+    /// Replicas that have stopped, with the reason.
+    pub stopped: BTreeMap<GroupId, String>,
+    /// Replicas with an unreadable table, with the reason.
+    pub damaged: BTreeMap<GroupId, String>,
+    /// Number of requests that wait.
+    pub waiting: usize,
+    /// Number of waiting requests that are watch polls.
+    pub watching: usize,
+    /// Number of snapshots pinned for backups, across all replicas.
+    pub pinned: usize,
+    /// Bytes staged and not durable yet.
+    pub staged_bytes: usize,
+    /// Space on the node's disk. None if unknown.
+    pub disk: Option<DiskSpace>,
+    /// Whether the disk has reached its reserve, so that the node rejects writes that add data.
+    pub is_disk_full: bool,
+    /// Counts of the storage.
+    pub storage: StorageCounts,
+    /// Why the node must stop, if it must.
+    pub fatal: Option<String>,
+    /// The configured initial and maximum pause between two failovers of one group.
+    pub failover_pauses: FailoverPauses,
+}
+
+/// The unfinished transactions in a replica's state. Available on backups and learners as well as on the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unfinished {
+    /// Transactions that are prepared and not resolved, each with its home group.
+    pub prepared: Vec<(TransactionId, Participant)>,
+    /// Transactions that were committed here and that some participants may not have resolved.
+    pub unresolved: Vec<TransactionId>,
+    /// Number of locked keys.
+    pub locked_keys: usize,
+    /// Whether any key has an intent.
+    pub intents: bool,
+}
+
+impl Node {
+    /// The status of the node.
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        let settings = &self.context.settings;
+        NodeStatus {
+            node: settings.node,
+            boot: self.context.boot,
+            map_version: self.context.map_version(),
+            replicas: self.replicas.len(),
+            quiescent: self.quiescence.len(),
+            stopped: self.stopped.clone(),
+            damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason.clone())).collect(),
+            waiting: self.context.requests.len(),
+            watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
+            pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
+            staged_bytes: self.context.io.store.pending_bytes(),
+            // The event loop fills in the disk space, because `Node` has no access to the file system.
+            disk: None,
+            is_disk_full: self.context.io.store.fullness() != Fullness::Normal,
+            storage: self.context.io.store.counts(),
+            fatal: self.fatal.clone(),
+            failover_pauses: FailoverPauses { first: settings.failover_pause, longest: settings.failover_pause_max },
+        }
+    }
+
+    /// The statuses of all replicas, in order of their groups. Call [`Node::update_quiescent`] first if leases or
+    /// staleness bounds matter.
+    pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {
+        self.replicas.values().map(move |replica| replica.status(now))
+    }
+
+    /// The lowest and the highest replicated time of the groups here, in milliseconds since the Unix epoch. None if no
+    /// group's time is known.
+    #[must_use]
+    pub fn group_times(&self, now: Mono) -> Option<(u64, u64)> {
+        let times = self.ordered().filter_map(|service| service.id_time(now));
+        times.map(|time| (time.0, time.0)).reduce(|(oldest, newest), (time, _)| (oldest.min(time), newest.max(time)))
+    }
+
+    /// The status of one replica's protocol core.
+    #[must_use]
+    pub fn group_status(&self, group: GroupId, now: Now) -> Option<Status> {
+        Some(self.replicas.get(&group)?.status(now).core)
+    }
+
+    /// The view of one replica. A leaderless replica includes its values of `keys`.
+    #[must_use]
+    pub fn replica_view(&self, group: GroupId, keys: &[Bytes], now: Now) -> Option<ReplicaView> {
+        Some(match self.replicas.get(&group)? {
+            HostedReplica::Ordered(service) => service.view(now),
+            HostedReplica::Leaderless(service) => service.view(&self.context.io.store, keys, now),
+        })
+    }
+
+    /// The loss certificates on this node's disk, by group and epoch. If a certificate lists no diverged entries, the
+    /// extent of the loss is unknown: this node has not seen the log of the old primary.
+    pub fn certificates(&self) -> Result<Vec<Certificate>, StorageError> {
+        let mut all = Vec::new();
+        let here = self.replicas.keys().chain(self.stopped.keys());
+        let all_groups: BTreeSet<&GroupId> = here.chain(&self.certified).collect();
+        for group in all_groups {
+            all.extend(self.certificates_of(*group)?);
+        }
+        Ok(all)
+    }
+
+    /// Returns a pair that changes whenever the loss certificates do.
+    pub fn certificates_version(&self) -> (BootId, u64) {
+        (self.context.boot, self.context.io.store.certificate_writes())
+    }
+
+    /// Like [`Node::certificates`], but reads only the certificates of one group.
+    pub fn certificates_of(&self, group: GroupId) -> Result<Vec<Certificate>, StorageError> {
+        certificates(&self.context.io.store, group)
+    }
+
+    /// The version bases of each replica.
+    pub fn version_bases(&self) -> BTreeMap<GroupId, VersionBases> {
+        let bases = |group: &GroupId| Some((*group, self.service(*group)?.machine().version_bases().clone()));
+        self.replicas.keys().filter_map(bases).collect()
+    }
+
+    /// Returns a replica's applied index and a checksum of its state. Replicas of a group with the same applied index
+    /// have the same checksum. Reads the whole state.
+    pub fn checksum(&self, group: GroupId) -> Result<Option<(Index, u64)>, StorageError> {
+        let Some(service) = self.service(group) else {
+            return Ok(None);
+        };
+        let machine = service.machine();
+        let index = machine.applied().position.index;
+        Ok(Some((index, machine.checksum(&self.context.io.store)?)))
+    }
+
+    /// The unfinished transactions in a replica's state, as of the last applied entry. Intended for invariant checks.
+    pub fn unfinished(&self, group: GroupId) -> Result<Option<Unfinished>, StorageError> {
+        let Some(service) = self.service(group) else {
+            return Ok(None);
+        };
+        let machine = service.machine();
+        let intents = machine.intents_between(&self.context.io.store, &KeyRange::default(), Direction::Forward, 1)?;
+        Ok(Some(Unfinished {
+            prepared: machine.prepared().map(|(id, held)| (id, held.home)).collect(),
+            unresolved: machine.unresolved().map(|(id, _)| id).collect(),
+            locked_keys: machine.locked_keys(),
+            intents: !intents.is_empty(),
+        }))
+    }
+
+    /// How a transaction ended at a replica, as of the last applied entry. `None` if the replica knows of no decision.
+    /// Intended for invariant checks.
+    pub fn verdict_on(&self, group: GroupId, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
+        let Some(service) = self.service(group) else {
+            return Ok(None);
+        };
+        service.machine().verdict_on(&self.context.io.store, id)
+    }
+
+    /// The status of a leaderless replica's protocol core.
+    #[must_use]
+    pub fn leaderless_status(&self, group: GroupId, now: Now) -> Option<leaderless::Status> {
+        self.leaderless(group)?.status(now).leaderless
+    }
+
+    /// All objects of a leaderless replica, in key order. Intended for invariant checks.
+    pub fn objects(&self, group: GroupId) -> Result<Option<Vec<(Bytes, Object)>>, StorageError> {
+        let Some(service) = self.leaderless(group) else {
+            return Ok(None);
+        };
+        let damaged = || StorageError::Damaged { space: Space::State, reason: "cannot decode an object".into() };
+        let records = service.table(&self.context.io.store, Table::Objects)?.into_iter();
+        let objects = records.map(|(key, record)| Ok((key, Object::decode(&record).ok_or_else(damaged)?)));
+        objects.collect::<Result<_, _>>().map(Some)
+    }
+
+    /// How many objects a leaderless replica stores, and how many records its indexes have. Intended for invariant
+    /// checks.
+    pub fn leaderless_records(&self, group: GroupId) -> Result<Option<(usize, usize)>, StorageError> {
+        let Some(service) = self.leaderless(group) else {
+            return Ok(None);
+        };
+        let count = |table| Ok::<_, StorageError>(service.table(&self.context.io.store, table)?.len());
+        Ok(Some((count(Table::Objects)?, count(Table::Dots)? + count(Table::Tasks)?)))
+    }
+
+    pub(super) fn leaderless(&self, group: GroupId) -> Option<&LeaderlessService> {
+        self.replicas.get(&group)?.leaderless()
+    }
+
+    fn ordered(&self) -> impl Iterator<Item = &KeyValueService> {
+        self.replicas.values().filter_map(HostedReplica::ordered)
+    }
+
+    pub(super) fn service(&self, group: GroupId) -> Option<&KeyValueService> {
+        self.replicas.get(&group)?.ordered()
+    }
+}

@@ -1,0 +1,14 @@
+//! Tests of the node on an in-memory disk. Tests of single behaviours use scripted fake protocol cores. The remaining
+//! tests use the real core.
+
+mod admission;
+mod cluster;
+mod disk;
+mod expiry;
+mod fake;
+mod moves;
+mod reads;
+mod snapshots;
+mod storage;
+mod watches;
+mod writes;

@@ -1,0 +1,73 @@
+//! Reads all data of a replica on behalf of a damaged peer, which gives up its copy only beside an intact one.
+//!
+//! The scrub is too slow for that: it may not have reached the damage of this replica yet.
+
+use super::Node;
+use super::damage::CHECK_EVERY;
+use crate::event::Output;
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Header, Message};
+use fulcrum_storage::{BYTES_PER_WORK, Fetch, Reader, Space, StorageError, Store, group_range};
+use fulcrum_types::range::successor;
+use fulcrum_types::{GroupId, KeyRange, Mono, NodeId};
+
+/// Maximum work of one tick. A small record counts 1, and so does each KiB.
+const WORK_PER_TICK: usize = 2 * 1024 * 1024 / BYTES_PER_WORK;
+
+/// The progress of reading one replica.
+pub(super) struct Verification {
+    /// The keys that are not read yet. `None` if the replica is intact.
+    rest: Option<KeyRange>,
+    fetch: Fetch,
+    /// When the latest report of a damaged peer expires.
+    needed_until: Mono,
+}
+
+impl Verification {
+    fn step(&mut self, store: &Store) -> Result<(), StorageError> {
+        let Some(rest) = self.rest.as_mut().filter(|_| !self.fetch.is_pending()) else {
+            return Ok(());
+        };
+        let (mut last, mut work) = (None, 0);
+        let is_finished = self.fetch.attempt(|| {
+            for record in store.records(Space::State, &rest.start, &rest.end) {
+                let record = record?;
+                work += record.work();
+                last = Some(record.key);
+                if work >= WORK_PER_TICK {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        });
+        if let Some(last) = last {
+            rest.start = successor(&last);
+            self.fetch.forget_earlier();
+        }
+        self.rest.take_if(|_| is_finished == Some(Ok(true)));
+        is_finished.transpose().map(drop)
+    }
+}
+
+impl Node {
+    /// Starts to verify a replica. Once that has succeeded, tells the damaged peer.
+    pub(super) fn verify_for(&mut self, now: Mono, group: GroupId, peer: NodeId) {
+        let start = || Verification { rest: Some(group_range(group)), fetch: Fetch::default(), needed_until: now };
+        let verification = self.verifications.entry(group).or_insert_with(start);
+        verification.needed_until = now + CHECK_EVERY;
+        if verification.rest.is_none() && self.replicas.contains_key(&group) {
+            let message = Message { header: Header::default(), body: Body::Intact };
+            self.context.io.out.push(Output::Send { to: peer, group, message });
+        }
+    }
+
+    /// Continues one verification.
+    pub(super) fn tick_verifications(&mut self, now: Mono) {
+        self.verifications.retain(|group, one| now < one.needed_until && !self.damaged.contains_key(group));
+        if let Some((&group, verification)) = self.verifications.iter_mut().find(|(_, one)| one.rest.is_some())
+            && let Err(error) = verification.step(&self.context.io.store)
+        {
+            self.note_damage(now, group, error.to_string());
+        }
+    }
+}

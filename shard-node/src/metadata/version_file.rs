@@ -1,0 +1,104 @@
+//! The file `cluster-version` in the data directory: the newest cluster version that the node has used.
+//!
+//! The node writes the file before it uses a cluster map with a newer version, and checks the file before it opens its
+//! store. An older release therefore never touches newer data, even if the metadata store is down or was restored.
+
+use fulcrum_metadata::StartError;
+use fulcrum_os::durable_file;
+use fulcrum_types::{ClusterVersion, Release};
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+const NAME: &str = "cluster-version";
+
+pub(crate) struct VersionFile {
+    directory: PathBuf,
+    /// `None` until the directory has received its first cluster map.
+    recorded: Option<ClusterVersion>,
+}
+
+impl VersionFile {
+    /// Reads the file, and checks that this release supports its version.
+    pub(crate) fn open(directory: &Path) -> Result<Self, StartError> {
+        let refused = |reason: String| StartError::Directory { path: directory.to_owned(), reason };
+        let recorded = match std::fs::read(directory.join(NAME)) {
+            Ok(bytes) => Some(parse(&bytes).ok_or_else(|| StartError::CorruptStore {
+                reason: format!(
+                    "{} is damaged; write the cluster version that `fulcrum status` shows into it",
+                    directory.join(NAME).display()
+                ),
+            })?),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(refused(error.to_string())),
+        };
+        let checked = recorded.map_or(Ok(()), |version| Release::current().check(version));
+        checked.map_err(|source| StartError::Unsupported { path: directory.to_owned(), source })?;
+        Ok(Self { directory: directory.to_owned(), recorded })
+    }
+
+    /// Records a version durably, unless the file has it or a newer one.
+    pub(crate) async fn raise(&mut self, version: ClusterVersion) -> Result<(), String> {
+        if self.recorded >= Some(version) {
+            return Ok(());
+        }
+        let directory = self.directory.clone();
+        let write = move || store(&directory, format!("{version}\n").as_bytes());
+        let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
+        written.map_err(|error| {
+            format!(
+                "cannot write {}: {error}; check the disk and restart the node",
+                self.directory.join(NAME).display()
+            )
+        })?;
+        self.recorded = Some(version);
+        Ok(())
+    }
+}
+
+/// Replaces the file. On a full disk, overwrites it in place, which needs no new block. That is atomic too, because the
+/// text fits into one sector and never gets shorter.
+fn store(directory: &Path, text: &[u8]) -> io::Result<()> {
+    match durable_file::replace(directory, NAME, &[text]) {
+        Err(full) if matches!(full.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            let mut file = OpenOptions::new().write(true).open(directory.join(NAME)).map_err(|_| full)?;
+            file.write_all(text)?;
+            file.sync_all()
+        }
+        replaced => replaced,
+    }
+}
+
+fn parse(bytes: &[u8]) -> Option<ClusterVersion> {
+    str::from_utf8(bytes).ok()?.trim().parse().ok().map(ClusterVersion)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_recorded_version_never_decreases_and_excludes_older_releases() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, newest) = (directory.path(), Release::current().newest);
+        VersionFile::open(path).unwrap().raise(newest).await.unwrap();
+        assert_eq!(std::fs::read_to_string(path.join(NAME)).unwrap(), format!("{}\n", newest.0));
+        let mut file = VersionFile::open(path).unwrap();
+        file.raise(ClusterVersion(newest.0 + 1)).await.unwrap();
+        file.raise(newest).await.unwrap();
+        assert!(matches!(VersionFile::open(path), Err(StartError::Unsupported { .. })));
+        std::fs::write(path.join(NAME), "").unwrap();
+        assert!(matches!(VersionFile::open(path), Err(StartError::CorruptStore { .. })));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_full_disk_does_not_prevent_a_newer_version() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        store(path, b"1\n").unwrap();
+        std::os::unix::fs::symlink("/dev/full", path.join(format!("{NAME}.new"))).unwrap();
+        store(path, b"2\n").unwrap();
+        assert_eq!(std::fs::read_to_string(path.join(NAME)).unwrap(), "2\n");
+    }
+}

@@ -1,0 +1,278 @@
+//! Monitors the disk. A node must not renew its primary leases while an fsync hangs.
+//!
+//! [`DiskWatch`] times every batch that goes to the storage writer. After the disk has been idle for 1 s, `DiskWatch`
+//! probes it by writing and syncing a small file in the data directory. The probe detects a silent disk failure before
+//! the next write.
+
+use bytes::Bytes;
+use fulcrum_os::Clock;
+use fulcrum_storage::{
+    Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, StorageError,
+};
+use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
+use parking_lot::Mutex;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Idle time after which the disk is probed.
+const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// Interval between measurements of the free space.
+const MEASURE_EVERY: Duration = Duration::from_secs(5);
+const PROBE_FILE: &str = "probe";
+
+#[derive(Default)]
+struct SpaceReading {
+    /// The last measured disk space. `None` before the first measurement, and after a failed one.
+    found: Option<DiskSpace>,
+    measuring: bool,
+    next: Mono,
+}
+
+#[derive(Default)]
+struct DiskReadings {
+    /// Start time of the write in flight.
+    in_flight: Option<Mono>,
+    probing: Option<Mono>,
+    last_done: Mono,
+}
+
+/// Measures how long disk writes take. The event loop and the storage writer share it.
+pub(crate) struct DiskWatch {
+    clock: Arc<dyn Clock>,
+    overdue: Duration,
+    probe: PathBuf,
+    data_dir: PathBuf,
+    space: Mutex<SpaceReading>,
+    seen: Mutex<DiskReadings>,
+    probe_failed: AtomicBool,
+    probes: AtomicU64,
+}
+
+impl DiskWatch {
+    pub(crate) fn new(clock: Arc<dyn Clock>, data_dir: &Path, overdue: Duration) -> Arc<Self> {
+        let seen = DiskReadings { last_done: clock.now().mono, ..DiskReadings::default() };
+        Arc::new(Self {
+            clock,
+            overdue,
+            probe: data_dir.join(PROBE_FILE),
+            data_dir: data_dir.to_owned(),
+            space: Mutex::default(),
+            seen: Mutex::new(seen),
+            probe_failed: AtomicBool::new(false),
+            probes: AtomicU64::new(0),
+        })
+    }
+
+    /// Records that the storage writer completed a batch.
+    pub(crate) fn done(&self) {
+        let mut seen = self.seen.lock();
+        seen.in_flight = None;
+        seen.last_done = self.clock.now().mono;
+    }
+
+    /// Whether no write or probe is overdue and the last probe succeeded.
+    pub(crate) fn is_healthy(&self, now: Mono) -> bool {
+        let seen = self.seen.lock();
+        let overdue = |since: Option<Mono>| since.is_some_and(|since| now.since(since) > self.overdue);
+        !overdue(seen.in_flight) && !overdue(seen.probing) && !self.probe_failed.load(Ordering::Relaxed)
+    }
+
+    /// Probes the disk if it was idle. Call it regularly, within a tokio runtime.
+    pub(crate) fn probe_if_idle(self: &Arc<Self>, now: Mono) {
+        let mut seen = self.seen.lock();
+        if seen.probing.is_some() || seen.in_flight.is_some() || now.since(seen.last_done) < PROBE_AFTER {
+            return;
+        }
+        seen.probing = Some(now);
+        drop(seen);
+        let watch = self.clone();
+        tokio::task::spawn_blocking(move || watch.run_probe());
+    }
+
+    /// Space as last measured, normally at most 5 s ago.
+    pub(crate) fn space(&self) -> Option<DiskSpace> {
+        self.space.lock().found
+    }
+
+    /// Measures the free space every 5 s. The measurement runs on a blocking thread, so that a hanging file system
+    /// cannot block the event loop. Call this method within a tokio runtime.
+    pub(crate) fn measure_space(self: &Arc<Self>, now: Mono) {
+        let mut space = self.space.lock();
+        if space.measuring || now < space.next {
+            return;
+        }
+        space.measuring = true;
+        space.next = now + MEASURE_EVERY;
+        drop(space);
+        let watch = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let found = DiskSpace::of(&watch.data_dir);
+            if let Err(error) = &found {
+                tracing::warn!(path = %watch.data_dir.display(), %error, "cannot measure the free disk space");
+            }
+            let mut space = watch.space.lock();
+            space.found = found.ok();
+            space.measuring = false;
+        });
+    }
+
+    fn run_probe(&self) {
+        let number = self.probes.fetch_add(1, Ordering::Relaxed);
+        // Overwrite the file in place, so that the probe also succeeds on a full disk.
+        let result = (std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe))
+            .and_then(|mut file| file.write_all(&number.to_be_bytes()).and_then(|()| file.sync_data()));
+        if let Err(error) = &result {
+            let file = self.probe.display();
+            tracing::error!(%file, %error, "the disk probe failed; not renewing leases until a probe succeeds");
+        }
+        self.probe_failed.store(result.is_err(), Ordering::Relaxed);
+        let mut seen = self.seen.lock();
+        seen.probing = None;
+        seen.last_done = self.clock.now().mono;
+    }
+}
+
+/// Storage backend that measures the duration of its writes.
+pub(crate) struct Watched<B> {
+    pub(crate) backend: B,
+    pub(crate) watch: Arc<DiskWatch>,
+}
+
+impl<B: Backend> Backend for Watched<B> {
+    fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
+        self.watch.seen.lock().in_flight = Some(self.watch.clock.now().mono);
+        self.backend.submit(id, batch, sync);
+    }
+
+    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
+        self.backend.wants_checkpoint(deferred)
+    }
+
+    fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        self.backend.checkpoint(deferred);
+    }
+
+    fn forget(&mut self, space: Space, range: &KeyRange) {
+        self.backend.forget(space, range);
+    }
+
+    fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
+        self.backend.snapshot(group)
+    }
+
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        self.backend.pin(id, newer);
+    }
+
+    fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.backend.unpin(group, label);
+    }
+
+    fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
+        self.backend.pins(group)
+    }
+
+    fn fullness(&self) -> Fullness {
+        self.backend.fullness()
+    }
+
+    fn take_damage(&mut self) -> Vec<StorageError> {
+        self.backend.take_damage()
+    }
+
+    fn counts(&self) -> fulcrum_storage::StorageCounts {
+        self.backend.counts()
+    }
+
+    fn close(self: Box<Self>) -> Result<(), StorageError> {
+        Box::new(self.backend).close()
+    }
+}
+
+impl<B: Backend> Reader for Watched<B> {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.backend.get(space, key)
+    }
+
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        self.backend.walk(space, start, end, direction)
+    }
+}
+
+/// Returns the callback that the storage writer calls after each batch.
+pub(crate) fn notifier(
+    watch: Arc<DiskWatch>,
+    notify: impl Fn(BatchDone) + Send + Sync + 'static,
+) -> fulcrum_storage::Notifier {
+    Arc::new(move |done| {
+        watch.done();
+        notify(done);
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_os::ManualClock;
+    use fulcrum_storage::MemoryDisk;
+    use fulcrum_types::Now;
+
+    fn watch(clock: &Arc<ManualClock>, directory: &Path) -> Arc<DiskWatch> {
+        DiskWatch::new(clock.clone(), directory, Duration::from_millis(500))
+    }
+
+    fn clock() -> Arc<ManualClock> {
+        Arc::new(ManualClock::new(Now { mono: Mono(1), wall_ms: 0 }))
+    }
+
+    #[test]
+    fn a_write_that_hangs_makes_the_disk_unhealthy_until_it_returns() {
+        let clock = clock();
+        let directory = tempfile::tempdir().unwrap();
+        let watch = watch(&clock, directory.path());
+        let disk = MemoryDisk::new();
+        let report = notifier(watch.clone(), |_| {});
+        let (backend, _) = disk.open(report.clone());
+        let mut backend = Watched { backend, watch: watch.clone() };
+        backend.submit(BatchId(1), Arc::new(Batch::default()), true);
+        clock.advance(Duration::from_millis(400));
+        assert!(watch.is_healthy(clock.now().mono));
+        clock.advance(Duration::from_millis(200));
+        assert!(!watch.is_healthy(clock.now().mono));
+        report(disk.complete().unwrap());
+        assert!(watch.is_healthy(clock.now().mono));
+    }
+
+    #[tokio::test]
+    async fn free_space_is_measured() {
+        let clock = clock();
+        let directory = tempfile::tempdir().unwrap();
+        let watch = watch(&clock, directory.path());
+        assert_eq!(watch.space(), None);
+        watch.measure_space(clock.now().mono);
+        while watch.space().is_none() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let space = watch.space().unwrap();
+        assert!(space.free <= space.size && space.size > 0, "{space:?}");
+    }
+
+    #[tokio::test]
+    async fn an_idle_disk_is_probed() {
+        let clock = clock();
+        let directory = tempfile::tempdir().unwrap();
+        let watch = watch(&clock, directory.path());
+        watch.probe_if_idle(clock.now().mono);
+        assert_eq!(watch.probes.load(Ordering::Relaxed), 0);
+        clock.advance(Duration::from_secs(2));
+        watch.run_probe();
+        assert!(directory.path().join(PROBE_FILE).exists() && watch.is_healthy(clock.now().mono));
+        // Delete the directory, so that the next probe fails and the disk counts as unhealthy.
+        drop(directory);
+        watch.run_probe();
+        assert!(!watch.is_healthy(clock.now().mono));
+    }
+}

@@ -1,0 +1,272 @@
+//! The event loop: one task that owns the node.
+//!
+//! Each iteration takes the events and some requests from the inbox, passes them to the node, and runs its outputs.
+//! Events that arrive meanwhile go into the next iteration. Requests that arrive together therefore share a log write,
+//! one message to each peer, and an fsync. The number of fsyncs does not grow with the number of groups.
+//!
+//! The services run on the same thread as the event loop. The loop sleeps while the services decode and submit
+//! requests, and wakes once for all these requests.
+
+use crate::runtime::disk_watch::DiskWatch;
+use crate::runtime::effects::Effects;
+use crate::runtime::inbox::{Inbox, InboxBatch, Notice, Submission};
+use crate::runtime::inquiry::{Inquiry, NodeHealth};
+use crate::telemetry::metrics::{NodeMetrics, RequestLabels};
+use crate::telemetry::tap::Tap;
+use crate::transport::Network;
+use fulcrum_node::event::{Event, Output};
+use fulcrum_node::{GroupStatus, Node, NodeStatus};
+use fulcrum_os::Clock;
+use fulcrum_storage::BatchDone;
+use fulcrum_types::{Mono, NodeId, Now, Operation};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Number of requests after which the event loop sends the responses of finished reads, without waiting for the end of
+/// the iteration.
+const REQUESTS_PER_RELEASE: usize = 64;
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
+
+/// Why the loop ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// A shutdown was requested.
+    Asked,
+    /// The node's storage failed and must not be used again.
+    Fatal(String),
+}
+
+/// The node, with everything that it needs to run.
+pub(crate) struct EventLoop {
+    node: Node,
+    effects: Effects,
+    inbox: Arc<Inbox>,
+    clock: Arc<dyn Clock>,
+    disk: Arc<DiskWatch>,
+    metrics: Arc<NodeMetrics>,
+    /// Publishes once per second whether the node is ready, and the reason if it is not.
+    ready: watch::Sender<Result<(), String>>,
+    outputs: Vec<Output>,
+    writes_since_sync: u64,
+    next_refresh: Mono,
+    tap: Option<Arc<dyn Tap>>,
+}
+
+impl EventLoop {
+    pub(crate) fn new(
+        node: Node,
+        effects: Effects,
+        inbox: Arc<Inbox>,
+        clock: Arc<dyn Clock>,
+        disk: Arc<DiskWatch>,
+        metrics: Arc<NodeMetrics>,
+        ready: watch::Sender<Result<(), String>>,
+    ) -> Self {
+        let next_refresh = clock.now().mono;
+        Self {
+            node,
+            effects,
+            inbox,
+            clock,
+            disk,
+            metrics,
+            ready,
+            outputs: Vec::new(),
+            writes_since_sync: 0,
+            next_refresh,
+            tap: None,
+        }
+    }
+
+    /// Runs iterations until a shutdown is requested or the storage fails. Runs none while `network` pauses `node`.
+    pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, End) {
+        let mut inbox_batch = InboxBatch::default();
+        self.tap = network.tap();
+        loop {
+            let clock = &self.clock;
+            self.inbox.take(&mut inbox_batch, || clock.now().mono).await;
+            network.resumed(node).await;
+            if let Some(end) = self.iterate(&mut inbox_batch) {
+                return (self.node, end);
+            }
+        }
+    }
+
+    fn iterate(&mut self, inbox_batch: &mut InboxBatch) -> Option<End> {
+        self.metrics.event_loop_iterations_total.inc();
+        self.effects.traces().iteration_begins();
+        self.metrics.event_loop_events.observe(inbox_batch.len() as f64);
+        let mut now = self.clock.now();
+        let mut end = None;
+        for notice in inbox_batch.notices.drain(..) {
+            match notice {
+                Notice::Event(event) => self.event(now, *event),
+                Notice::Inquiry(inquiry) => self.answer(now, inquiry),
+                Notice::Stop => end = Some(End::Asked),
+            }
+        }
+        for peer in inbox_batch.peers.drain(..) {
+            let traces = self.effects.traces();
+            traces.received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
+            let event = Event::Peer { from: peer.from, group: peer.group, message: peer.message };
+            self.handle(now, event);
+        }
+        let mut unreleased = 0;
+        for submission in inbox_batch.requests.drain(..) {
+            unreleased += submission.request.operation.requests();
+            self.request(now, submission);
+            // Send the finished responses now, while their data is still in the CPU caches. One iteration can evaluate
+            // hundreds of reads.
+            if unreleased >= REQUESTS_PER_RELEASE {
+                unreleased = 0;
+                // Update `now` for the call to `release`. The remaining requests of this iteration must also use the
+                // new reading, so that the node never sees time go backwards.
+                now = self.clock.now();
+                self.node.release(now, &mut self.outputs);
+                end = end.or(self.run_outputs());
+            }
+        }
+        for id in inbox_batch.cancelled.drain(..) {
+            if self.effects.forget(id) {
+                self.node.handle(now, Event::Cancel { id });
+            }
+        }
+        if std::mem::take(&mut inbox_batch.tick) {
+            self.tick(now);
+        }
+        // Read the clock again, because a read's response may be sent only if the lease is still valid after the read
+        // was evaluated.
+        now = self.clock.now();
+        let batch = self.node.open_batch();
+        if self.node.end_iteration(now, &mut self.outputs) {
+            self.inbox.nudge();
+        }
+        if let Some(tap) = &self.tap {
+            tap.iteration(&self.node, now);
+        }
+        self.effects.traces().iteration_ended(&self.node, batch, now.mono);
+        end = self.run_outputs().or(end);
+        self.inbox.done(now.mono, self.effects.take_completed());
+        end
+    }
+
+    /// Runs the node's outputs. Returns why the loop must end, if it must.
+    fn run_outputs(&mut self) -> Option<End> {
+        let now = self.clock.now().mono;
+        let mut end = None;
+        for output in self.outputs.drain(..) {
+            if let Some(tap) = &self.tap {
+                tap.output(&output);
+            }
+            if let Some(reason) = self.effects.run(now, output) {
+                end = Some(End::Fatal(reason));
+            }
+        }
+        end
+    }
+
+    fn event(&mut self, now: Now, event: Event) {
+        match &event {
+            Event::Map(map) => self.effects.follow(map),
+            Event::BatchDone(done) => {
+                self.count(done);
+                self.effects.traces().batch_done(done, now.mono);
+            }
+            _ => {}
+        }
+        self.handle(now, event);
+    }
+
+    fn handle(&mut self, now: Now, event: Event) {
+        if let Some(tap) = &self.tap {
+            tap.event(&self.node, now, &event);
+        }
+        self.node.handle(now, event);
+    }
+
+    fn request(&mut self, now: Now, mut submission: Submission) {
+        submission.age(now.mono);
+        let Submission { id, request, trace, reply, arrived, ticket } = submission;
+        if let Operation::Write(_) = request.operation {
+            self.writes_since_sync += request.operation.requests() as u64;
+        }
+        self.effects.expect(id, RequestLabels::of(&request), arrived, ticket, reply);
+        if let Some(trace) = trace {
+            self.effects.traces().taken(id, &request, trace, arrived, now.mono);
+        }
+        self.handle(now, Event::Request { id, request });
+    }
+
+    fn count(&mut self, done: &BatchDone) {
+        self.metrics.storage_write_seconds.observe(done.write.as_secs_f64());
+        let Some(sync) = done.sync else { return };
+        self.metrics.fsync_seconds.observe(sync.as_secs_f64());
+        let writes = std::mem::take(&mut self.writes_since_sync);
+        // Ignore fsyncs that served no client write, such as those for replicated entries or hard state.
+        if writes > 0 {
+            self.metrics.fsync_operations.observe(writes as f64);
+        }
+    }
+
+    fn tick(&mut self, now: Now) {
+        self.disk.probe_if_idle(now.mono);
+        self.disk.measure_space(now.mono);
+        let disk_healthy = self.disk.is_healthy(now.mono);
+        self.node.handle(now, Event::Tick { disk_healthy });
+        self.effects.traces().tick(now.mono);
+        if now.mono >= self.next_refresh {
+            self.next_refresh = now.mono + REFRESH_EVERY;
+            self.refresh(now, disk_healthy);
+        }
+    }
+
+    fn refresh(&mut self, now: Now, disk_healthy: bool) {
+        // Request rates keep decaying after all replicas have become quiescent.
+        if self.node.take_activity() || self.metrics.has_traffic() {
+            let statuses: Vec<GroupStatus> = self.node.group_statuses(now).collect();
+            self.metrics.replicas(&statuses);
+        }
+        let _ = self.ready.send_replace(self.node.readiness(now, disk_healthy));
+        self.metrics.node(disk_healthy, &self.status());
+        self.metrics.queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
+    }
+
+    fn status(&self) -> NodeStatus {
+        NodeStatus { disk: self.disk.space(), ..self.node.status() }
+    }
+
+    /// Answers a query. The caller may be gone, so send errors are ignored.
+    fn answer(&mut self, now: Now, inquiry: Inquiry) {
+        match inquiry {
+            Inquiry::Status(to) => {
+                self.node.update_quiescent(now);
+                let _ = to.send((self.status(), self.node.group_statuses(now).collect()));
+            }
+            Inquiry::Health(to) => {
+                let _ = to.send(NodeHealth {
+                    now: now.mono,
+                    disk_healthy: self.disk.is_healthy(now.mono),
+                    failovers: self.effects.failovers().to_vec(),
+                    commit_waits: self.metrics.commit_waits(),
+                    invalid_aborts: self.metrics.invalid_aborts(),
+                });
+            }
+            Inquiry::GroupTimes(to) => {
+                let _ = to.send(self.node.group_times(now.mono));
+            }
+            Inquiry::Certificates(group, to) => {
+                let _ = to.send(match group {
+                    Some(group) => self.node.certificates_of(group),
+                    None => self.node.certificates(),
+                });
+            }
+            Inquiry::CertificatesVersion(to) => {
+                let _ = to.send(self.node.certificates_version());
+            }
+            Inquiry::VersionBases(to) => {
+                let _ = to.send(self.node.version_bases());
+            }
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! Faults that a node injects into itself, for tests: fsyncs that hang or fail, and wall clocks that jump.
+//!
+//! Failpoints are off unless the setting `failpoints` names a file. If it does, the node logs a warning, because such a
+//! node must not hold important data. The node reads the file every 10 ms. A fault lasts as long as its line is in the
+//! file:
+//!
+//! | line | fault |
+//! | --- | --- |
+//! | `sync stall` | an fsync does not return until the line is removed |
+//! | `sync error` | an fsync fails, which stops the node |
+//! | `clock N` | the wall clock is off by N seconds; N may be negative |
+//!
+//! The node writes the active faults to a file with the same name and the extension `.seen`. `set sync stall` means
+//! that the fault is active. `met sync stall` means that it has affected an fsync.
+//!
+//! Fsync faults are injected into the storage writer's completion callback, after the real fsync. As with a real fault,
+//! the data may be on disk although the fsync reported a failure.
+
+use fulcrum_os::Clock;
+use fulcrum_storage::{BatchDone, Notifier, StorageError};
+use fulcrum_types::Now;
+use parking_lot::{Condvar, Mutex};
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
+
+const READ_EVERY: Duration = Duration::from_millis(10);
+
+/// The fault to inject into fsyncs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Sync {
+    #[default]
+    Passes,
+    Stalls,
+    Fails,
+}
+
+/// The faults that the file lists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct FailpointConfig {
+    sync: Sync,
+    clock_seconds: i64,
+}
+
+#[derive(Default)]
+struct FailpointState {
+    config: FailpointConfig,
+    /// The fault has affected an fsync.
+    triggered: bool,
+}
+
+/// The faults of one node.
+pub(crate) struct Failpoints {
+    file: PathBuf,
+    state: Mutex<FailpointState>,
+    changed: Condvar,
+    clock_seconds: AtomicI64,
+    /// Number of invalid lines at the last read of the file. The node logs an error when this number changes.
+    refused: AtomicU64,
+}
+
+/// Handle of the task that polls the failpoint file. Dropping it ends the fsync faults, but does not reset the wall
+/// clock offset.
+pub(crate) struct FailpointWatcher {
+    failpoints: Arc<Failpoints>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Failpoints {
+    /// Starts to read the file that the setting names. Call it within a tokio runtime.
+    pub(crate) fn of(setting: Option<&Path>) -> Option<(Arc<Self>, FailpointWatcher)> {
+        let file = setting?.to_owned();
+        tracing::warn!(
+            file = %file.display(),
+            "failpoints are enabled: this node injects the faults listed in the file; never use it with \
+             production data"
+        );
+        let failpoints = Arc::new(Self {
+            file,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            clock_seconds: AtomicI64::new(0),
+            refused: AtomicU64::new(0),
+        });
+        failpoints.read(true);
+        let reader = failpoints.clone();
+        let task = tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(READ_EVERY).await;
+                reader.read(false);
+            }
+        });
+        let watcher = FailpointWatcher { failpoints: failpoints.clone(), _task: AbortOnDropHandle::new(task) };
+        Some((failpoints, watcher))
+    }
+
+    fn read(&self, first: bool) {
+        let text = std::fs::read_to_string(&self.file).unwrap_or_default();
+        let (config, invalid_lines) = parse(&text);
+        if self.refused.swap(invalid_lines, Ordering::Relaxed) != invalid_lines && invalid_lines > 0 {
+            tracing::error!(
+                file = %self.file.display(),
+                lines = invalid_lines,
+                "ignored invalid lines in the failpoint file; use `sync stall`, `sync error` or `clock SECONDS`"
+            );
+        }
+        let mut state = self.state.lock();
+        if state.config == config && !first {
+            return;
+        }
+        if state.config != config {
+            tracing::warn!(?config, "active failpoints changed");
+        }
+        *state = FailpointState { config, triggered: false };
+        self.clock_seconds.store(config.clock_seconds, Ordering::Relaxed);
+        self.report(&state);
+        self.changed.notify_all();
+    }
+
+    /// Writes the active faults to the `.seen` file.
+    fn report(&self, state: &FailpointState) {
+        let mut text = String::new();
+        let sync = match state.config.sync {
+            Sync::Passes => None,
+            Sync::Stalls => Some("sync stall"),
+            Sync::Fails => Some("sync error"),
+        };
+        if let Some(sync) = sync {
+            let _ = writeln!(text, "set {sync}");
+            if state.triggered {
+                let _ = writeln!(text, "met {sync}");
+            }
+        }
+        if state.config.clock_seconds != 0 {
+            let _ = writeln!(text, "set clock {}", state.config.clock_seconds);
+        }
+        let (seen, draft) = (self.file.with_extension("seen"), self.file.with_extension("seen-new"));
+        let written = std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, &seen));
+        if let Err(error) = written {
+            tracing::error!(file = %seen.display(), %error, "cannot write the list of active failpoints");
+        }
+    }
+
+    /// Wraps the callback of the storage writer, to delay or fail its fsyncs. The wrapper runs on the writer's thread.
+    pub(crate) fn before(self: &Arc<Self>, notify: Notifier) -> Notifier {
+        let failpoints = self.clone();
+        Arc::new(move |done: BatchDone| notify(failpoints.inject(done)))
+    }
+
+    fn inject(&self, mut done: BatchDone) -> BatchDone {
+        if done.sync.is_none() || done.result.is_err() {
+            return done;
+        }
+        let mut state = self.state.lock();
+        if state.config.sync != Sync::Passes && !state.triggered {
+            state.triggered = true;
+            self.report(&state);
+        }
+        while state.config.sync == Sync::Stalls {
+            self.changed.wait(&mut state);
+        }
+        if state.config.sync == Sync::Fails {
+            done.result = Err(StorageError::WriteFailed {
+                path: self.file.display().to_string(),
+                reason: "fsync error injected by a failpoint".to_owned(),
+            });
+        }
+        done
+    }
+
+    /// Wraps the node's clock, to shift its wall time.
+    pub(crate) fn clock(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<dyn Clock> {
+        Arc::new(JumpingClock { clock, failpoints: self.clone() })
+    }
+}
+
+impl Drop for FailpointWatcher {
+    fn drop(&mut self) {
+        // An fsync that hangs must not keep a node from stopping.
+        self.failpoints.state.lock().config = FailpointConfig::default();
+        self.failpoints.changed.notify_all();
+    }
+}
+
+/// Returns the faults, and the number of invalid lines.
+fn parse(text: &str) -> (FailpointConfig, u64) {
+    let mut config = FailpointConfig::default();
+    let mut invalid_lines = 0;
+    for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        match (line, line.strip_prefix("clock ").map(str::parse)) {
+            ("sync stall", _) => config.sync = Sync::Stalls,
+            ("sync error", _) => config.sync = Sync::Fails,
+            (_, Some(Ok(seconds))) => config.clock_seconds = seconds,
+            _ => invalid_lines += 1,
+        }
+    }
+    (config, invalid_lines)
+}
+
+/// A clock with a wall time offset.
+struct JumpingClock {
+    clock: Arc<dyn Clock>,
+    failpoints: Arc<Failpoints>,
+}
+
+impl Clock for JumpingClock {
+    fn now(&self) -> Now {
+        let now = self.clock.now();
+        let off = self.failpoints.clock_seconds.load(Ordering::Relaxed).saturating_mul(1_000);
+        Now { wall_ms: now.wall_ms.saturating_add_signed(off), ..now }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_os::ManualClock;
+    use fulcrum_storage::BatchId;
+    use fulcrum_types::Mono;
+    use std::sync::mpsc::channel;
+    use tempfile::TempDir;
+
+    fn made() -> (TempDir, PathBuf, Arc<Failpoints>, FailpointWatcher) {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("node-1");
+        let (failpoints, watcher) = Failpoints::of(Some(&file)).unwrap();
+        (folder, file, failpoints, watcher)
+    }
+
+    fn done() -> BatchDone {
+        BatchDone { id: BatchId(1), result: Ok(()), write: Duration::ZERO, sync: Some(Duration::ZERO) }
+    }
+
+    fn seen(file: &Path) -> String {
+        std::fs::read_to_string(file.with_extension("seen")).unwrap()
+    }
+
+    /// Writes the failpoint file and reloads it immediately.
+    fn set(failpoints: &Failpoints, lines: &str) {
+        std::fs::write(&failpoints.file, lines).unwrap();
+        failpoints.read(false);
+    }
+
+    #[tokio::test]
+    async fn failpoints_are_off_by_default() {
+        assert!(Failpoints::of(None).is_none());
+    }
+
+    #[tokio::test]
+    async fn sync_stall_blocks_an_fsync_until_the_line_is_removed() {
+        let (_folder, file, failpoints, _watcher) = made();
+        assert_eq!(seen(&file), "");
+        set(&failpoints, "sync stall\n");
+        assert_eq!(seen(&file), "set sync stall\n");
+        let (notify_done, completed) = channel();
+        let notify = failpoints.before(Arc::new(move |done| notify_done.send(done).unwrap()));
+        let writer = std::thread::spawn(move || notify(done()));
+        while !seen(&file).contains("met sync stall") {
+            std::thread::yield_now();
+        }
+        assert!(completed.try_recv().is_err(), "the fsync returned during the stall");
+        set(&failpoints, "");
+        assert_eq!(completed.recv().unwrap().result, Ok(()));
+        writer.join().unwrap();
+        assert_eq!(seen(&file), "");
+    }
+
+    #[tokio::test]
+    async fn a_stopping_node_does_not_wait_for_a_stalled_fsync() {
+        let (_folder, file, failpoints, watcher) = made();
+        set(&failpoints, "sync stall");
+        let notify = failpoints.before(Arc::new(|_| {}));
+        let writer = std::thread::spawn(move || notify(done()));
+        while !seen(&file).contains("met") {
+            std::thread::yield_now();
+        }
+        drop(watcher);
+        writer.join().unwrap();
+    }
+
+    #[tokio::test]
+    async fn sync_error_fails_only_batches_with_an_fsync() {
+        let (_folder, file, failpoints, _watcher) = made();
+        set(&failpoints, "sync error");
+        let unsynced = BatchDone { sync: None, ..done() };
+        assert_eq!(failpoints.inject(unsynced).result, Ok(()));
+        assert!(!seen(&file).contains("met"));
+        assert!(failpoints.inject(done()).result.is_err());
+        assert!(seen(&file).contains("met sync error"));
+    }
+
+    #[tokio::test]
+    async fn the_clock_failpoint_shifts_only_wall_time() {
+        let (_folder, file, failpoints, _watcher) = made();
+        let machine = Arc::new(ManualClock::new(Now { mono: Mono(7), wall_ms: 10_000_000 }));
+        let clock = failpoints.clock(machine);
+        set(&failpoints, "clock -3600\nunknown");
+        assert_eq!(seen(&file), "set clock -3600\n");
+        assert_eq!((clock.now().wall_ms, clock.now().mono), (6_400_000, Mono(7)));
+        set(&failpoints, "clock 60");
+        assert_eq!(clock.now().wall_ms, 10_060_000);
+        assert_eq!(failpoints.refused.load(Ordering::Relaxed), 0);
+    }
+}

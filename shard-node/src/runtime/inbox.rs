@@ -1,0 +1,439 @@
+//! The inbox: bounded queues of events that wait for the event loop, one for each kind of sender.
+//!
+//! The inbox accepts or rejects a request immediately. If the queue is full or too many requests are unanswered, it
+//! returns [`RequestError::Overloaded`] without involving the event loop. Requests wait in a [`FairQueue`], which
+//! decides how the keyspaces share the iterations.
+//!
+//! Messages from peers have their own limit, so that clients cannot starve replication. Above that limit, the inbox
+//! drops the oldest message. The replication protocol treats the drop as network message loss.
+//!
+//! The inbox never drops completion events or operator commands. Their number is bounded by the operations in flight.
+
+use crate::runtime::inquiry::Inquiry;
+use crate::telemetry::traces::Traced;
+use fulcrum_node::event::{Event, RequestId};
+use fulcrum_replication::Message;
+use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
+use fulcrum_types::{Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, TraceContext};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Maximum number of requests per iteration. Each request inside a coalesced one counts. Further requests wait for a
+/// later iteration, so that finished responses reach their clients first.
+const REQUESTS_PER_ITERATION: usize = 512;
+/// An iteration takes no more requests after this much estimated work. It equals about 800 writes, or 2 MiB of values.
+const COST_PER_ITERATION: u64 = 4_096;
+
+/// Callback for the response to a request.
+pub(crate) type Reply = Box<dyn FnOnce(Result<Answered, RequestError>) + Send>;
+
+/// A request that has ended, with the work of its response if it succeeded.
+pub(crate) type Completed = (Ticket, Option<u64>);
+
+/// An accepted request.
+pub(crate) struct Submission {
+    pub(crate) id: RequestId,
+    pub(crate) request: GroupRequest,
+    /// The caller's span, if its trace is recorded.
+    pub(crate) trace: Option<TraceContext>,
+    pub(crate) reply: Reply,
+    pub(crate) arrived: Mono,
+    pub(crate) ticket: Ticket,
+}
+
+impl Submission {
+    /// Subtracts the time in the queue from the request's deadline. The node rejects an expired request before it
+    /// writes anything to the log.
+    pub(crate) fn age(&mut self, now: Mono) {
+        self.request.deadline = self.request.deadline.saturating_sub(now.since(self.arrived));
+    }
+}
+
+/// A message from a peer.
+pub(crate) struct FromPeer {
+    pub(crate) from: NodeId,
+    pub(crate) group: GroupId,
+    pub(crate) message: Message,
+    /// The traced entries in the message.
+    pub(crate) traced: Vec<Traced>,
+}
+
+/// An inbox item that is neither a request nor a peer message.
+pub(crate) enum Notice {
+    /// An event that goes to the node unchanged.
+    Event(Box<Event>),
+    /// A query about the node itself.
+    Inquiry(Inquiry),
+    /// A request for a clean shutdown of the event loop.
+    Stop,
+}
+
+/// Queue limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bounds {
+    /// Requests that wait for an iteration.
+    pub(crate) requests: usize,
+    /// Requests accepted and not yet answered.
+    pub(crate) outstanding: usize,
+    /// Messages from peers that wait for the next iteration.
+    pub(crate) peer_messages: usize,
+}
+
+/// The queued input for one iteration of the event loop. The loop reuses the batch to avoid allocations.
+#[derive(Default)]
+pub(crate) struct InboxBatch {
+    pub(crate) notices: Vec<Notice>,
+    pub(crate) peers: VecDeque<FromPeer>,
+    pub(crate) requests: VecDeque<Submission>,
+    pub(crate) cancelled: Vec<RequestId>,
+    pub(crate) tick: bool,
+    /// Whether requests were left in the queue.
+    has_more: bool,
+}
+
+impl InboxBatch {
+    /// Number of waiting events, without the tick.
+    pub(crate) fn len(&self) -> usize {
+        self.notices.len() + self.peers.len() + self.requests.len() + self.cancelled.len()
+    }
+}
+
+/// Counts of the requests rejected and the messages dropped because a queue was full, since the node started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Shed {
+    pub(crate) requests: u64,
+    pub(crate) peer_messages: u64,
+}
+
+#[derive(Default)]
+struct Queues {
+    /// Everything but the requests.
+    waiting: InboxBatch,
+    requests: FairQueue<Submission>,
+    last_id: u64,
+    outstanding: usize,
+    shed: Shed,
+    /// Whether the event loop has already been woken to process the queued events.
+    woken: bool,
+    /// Reason why the event loop ended. `None` while it runs.
+    closed: Option<String>,
+}
+
+impl Queues {
+    /// Moves the requests of one iteration into `into`.
+    fn take_requests(&mut self, now: Mono, into: &mut VecDeque<Submission>) {
+        let (mut requests, mut cost) = (0, 0);
+        while requests < REQUESTS_PER_ITERATION
+            && cost < COST_PER_ITERATION
+            && let Some((ticket, submission)) = self.requests.pop(now)
+        {
+            requests += submission.request.operation.requests();
+            cost += ticket.cost();
+            into.push_back(Submission { ticket, ..submission });
+        }
+    }
+
+    /// Removes cancelled requests from the queue. Uses binary search, because a broken stream can cancel thousands of
+    /// requests at once.
+    fn drop_cancelled(&mut self, now: Mono, cancelled: &mut [RequestId]) {
+        if cancelled.is_empty() {
+            return;
+        }
+        cancelled.sort_unstable();
+        let mut tickets = Vec::new();
+        self.requests.retain(|request| {
+            let is_cancelled = cancelled.binary_search(&request.id).is_ok();
+            tickets.extend(is_cancelled.then_some(request.ticket));
+            !is_cancelled
+        });
+        tickets.into_iter().for_each(|ticket| self.complete(now, (ticket, None)));
+    }
+
+    fn complete(&mut self, now: Mono, (ticket, response_cost): Completed) {
+        self.outstanding -= 1;
+        self.requests.complete(now, &ticket, response_cost.map(|cost| Response { cost, node: None }));
+    }
+}
+
+/// The queues. Services, transport and background tasks share them.
+pub(crate) struct Inbox {
+    queues: Mutex<Queues>,
+    wake: Notify,
+    bounds: Bounds,
+}
+
+impl Inbox {
+    pub(crate) fn new(bounds: Bounds) -> Self {
+        let queues = Queues { requests: FairQueue::for_node(), ..Queues::default() };
+        Self { queues: Mutex::new(queues), wake: Notify::new(), bounds }
+    }
+
+    /// Locks the queues. They stay consistent if another thread panics, so a poisoned lock is ignored.
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock()
+    }
+
+    fn wake(&self, mut queues: MutexGuard<'_, Queues>) {
+        let was_woken = std::mem::replace(&mut queues.woken, true);
+        drop(queues);
+        if !was_woken {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Accepts a request, or returns an error if the node is overloaded or has stopped.
+    pub(crate) fn submit(
+        &self,
+        request: GroupRequest,
+        trace: Option<TraceContext>,
+        arrived: Mono,
+        reply: Reply,
+    ) -> Result<RequestId, RequestError> {
+        let mut queues = self.queues();
+        if let Some(reason) = &queues.closed {
+            return Err(RequestError::Stopped { reason: reason.clone() });
+        }
+        let is_full = |held, limit| queues.requests.is_full(request.keyspace, held, limit);
+        if is_full(queues.outstanding, self.bounds.outstanding)
+            || is_full(queues.requests.queued(), self.bounds.requests)
+        {
+            queues.shed.requests += 1;
+            return Err(RequestError::Overloaded);
+        }
+        queues.outstanding += 1;
+        queues.last_id += 1;
+        let id = RequestId(queues.last_id);
+        let (ticket, deadline) =
+            (queues.requests.arrive(arrived, request.keyspace, &request.operation), request.deadline);
+        let submission = Submission { id, request, trace, reply, arrived, ticket };
+        queues.requests.push(&ticket, deadline, submission);
+        self.wake(queues);
+        Ok(id)
+    }
+
+    /// Cancels a request because its response is no longer needed.
+    pub(crate) fn cancel(&self, id: RequestId) {
+        let mut queues = self.queues();
+        if queues.closed.is_none() {
+            queues.waiting.cancelled.push(id);
+            self.wake(queues);
+        }
+    }
+
+    /// Queues messages from a peer.
+    pub(crate) fn receive(&self, messages: impl Iterator<Item = FromPeer>) {
+        let mut queues = self.queues();
+        if queues.closed.is_some() {
+            return;
+        }
+        queues.waiting.peers.extend(messages);
+        let over = queues.waiting.peers.len().saturating_sub(self.bounds.peer_messages);
+        queues.waiting.peers.drain(..over);
+        queues.shed.peer_messages += over as u64;
+        self.wake(queues);
+    }
+
+    pub(crate) fn event(&self, event: Event) {
+        self.notice(Notice::Event(Box::new(event)));
+    }
+
+    pub(crate) fn notice(&self, notice: Notice) {
+        let mut queues = self.queues();
+        if queues.closed.is_none() {
+            queues.waiting.notices.push(notice);
+            self.wake(queues);
+        }
+    }
+
+    pub(crate) fn tick(&self) {
+        let mut queues = self.queues();
+        queues.waiting.tick = true;
+        self.wake(queues);
+    }
+
+    /// Starts the next iteration even without new events.
+    pub(crate) fn nudge(&self) {
+        self.wake(self.queues());
+    }
+
+    /// Waits for events and moves them into `into`, which must be empty. If requests were left by the last iteration,
+    /// this method only yields once to the other tasks of this thread.
+    pub(crate) async fn take(&self, into: &mut InboxBatch, clock: impl Fn() -> Mono) {
+        // The requests that the last iteration has answered can have opened a window.
+        let more_after = if into.has_more { self.queues().requests.idle_for(clock()) } else { None };
+        match more_after {
+            None => {
+                self.wake.notified().await;
+                // The other connections that have data can then add their events to this iteration.
+                tokio::task::yield_now().await;
+            }
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
+            Some(pause) => drop(tokio::time::timeout(pause, self.wake.notified()).await),
+        }
+        let (now, mut queues) = (clock(), self.queues());
+        queues.woken = false;
+        std::mem::swap(&mut queues.waiting, into);
+        queues.take_requests(now, &mut into.requests);
+        queues.drop_cancelled(now, &mut into.cancelled);
+        into.has_more = queues.requests.queued() > 0;
+    }
+
+    /// Reports requests that were answered or cancelled.
+    pub(crate) fn done(&self, now: Mono, requests: impl Iterator<Item = Completed>) {
+        let mut queues = self.queues();
+        requests.for_each(|request| queues.complete(now, request));
+    }
+
+    /// Closes the inbox when the event loop has ended. Drops all queued events. Later submissions are rejected or
+    /// ignored.
+    pub(crate) fn close(&self, reason: String) {
+        let mut queues = self.queues();
+        queues.closed.get_or_insert(reason);
+        let dropped = (std::mem::take(&mut queues.waiting), std::mem::take(&mut queues.requests));
+        drop(queues);
+        drop(dropped);
+    }
+
+    /// Number of requests accepted and not yet answered.
+    pub(crate) fn outstanding(&self) -> usize {
+        self.queues().outstanding
+    }
+
+    /// Number of requests rejected and messages dropped since the start.
+    pub(crate) fn shed(&self) -> Shed {
+        self.queues().shed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use fulcrum_replication::Header;
+    use fulcrum_replication::ordered::{Body, LogExtent};
+    use fulcrum_types::{
+        KeyspaceId, Level, MapVersion, Mutation, Operation, Query, ReadRequest, WriteOp, WriteRequest,
+    };
+
+    fn inbox() -> Inbox {
+        Inbox::new(Bounds { requests: 3, outstanding: 4, peer_messages: 2 })
+    }
+
+    fn request() -> GroupRequest {
+        let query = Query::get(vec![Bytes::from_static(b"k")]);
+        let read = ReadRequest::new(Level::Eventual, query);
+        GroupRequest {
+            keyspace: KeyspaceId(1),
+            group: GroupId(1),
+            map_version: MapVersion(1),
+            deadline: Duration::from_secs(1),
+            operation: Operation::Read(read),
+        }
+    }
+
+    fn submit(inbox: &Inbox) -> Result<RequestId, RequestError> {
+        inbox.submit(request(), None, Mono(0), Box::new(|_| {}))
+    }
+
+    fn probe(epoch: u64) -> FromPeer {
+        let message = Message { header: Header::default(), body: Body::Probe { extent: LogExtent::default() } };
+        FromPeer { from: NodeId(epoch), group: GroupId(1), message, traced: Vec::new() }
+    }
+
+    #[tokio::test]
+    async fn a_full_queue_rejects_requests_until_an_iteration_takes_some() {
+        let inbox = inbox();
+        for _ in 0..3 {
+            submit(&inbox).unwrap();
+        }
+        assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
+        let mut batch = InboxBatch::default();
+        inbox.take(&mut batch, || Mono(0)).await;
+        assert_eq!(batch.len(), 3);
+        // The limit is 4 outstanding requests and 3 are outstanding, so the inbox accepts one more and rejects the
+        // next.
+        assert!(submit(&inbox).is_ok());
+        assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
+        inbox.done(Mono(0), batch.requests.drain(..2).map(|request| (request.ticket, None)));
+        assert!(submit(&inbox).is_ok());
+        assert_eq!((inbox.outstanding(), inbox.shed().requests), (3, 2));
+    }
+
+    #[tokio::test]
+    async fn the_peer_queue_drops_its_oldest_message_and_has_its_own_limit() {
+        let inbox = inbox();
+        for _ in 0..3 {
+            submit(&inbox).unwrap();
+        }
+        inbox.receive((1..=3).map(probe));
+        let mut batch = InboxBatch::default();
+        inbox.take(&mut batch, || Mono(0)).await;
+        let from: Vec<_> = batch.peers.iter().map(|peer| peer.from.0).collect();
+        assert_eq!((from, batch.requests.len(), inbox.shed().peer_messages), (vec![2, 3], 3, 1));
+    }
+
+    fn large_inbox() -> Inbox {
+        Inbox::new(Bounds { requests: 100, outstanding: 100, peer_messages: 2 })
+    }
+
+    /// Submits a batch that fills an iteration.
+    fn submit_batch(inbox: &Inbox) -> RequestId {
+        let ops = vec![WriteOp::new("k", Mutation::put("v")); 1000];
+        let batch = GroupRequest {
+            keyspace: KeyspaceId(2),
+            operation: Operation::Write(vec![WriteRequest::new(None, ops)]),
+            ..request()
+        };
+        inbox.submit(batch, None, Mono(0), Box::new(|_| {})).unwrap()
+    }
+
+    async fn next_ids(inbox: &Inbox, batch: &mut InboxBatch) -> Vec<RequestId> {
+        inbox.take(batch, || Mono(0)).await;
+        batch.requests.drain(..).map(|request| request.id).collect()
+    }
+
+    #[tokio::test]
+    async fn an_iteration_takes_limited_work_and_another_keyspace_overtakes_a_backlog() {
+        let (inbox, mut batch) = (large_inbox(), InboxBatch::default());
+        let backlog: Vec<_> = (0..20).map(|_| submit_batch(&inbox)).collect();
+        let other = submit(&inbox).unwrap();
+        assert_eq!(next_ids(&inbox, &mut batch).await, [backlog[0]]);
+        assert_eq!(next_ids(&inbox, &mut batch).await, [other, backlog[1]]);
+        assert_eq!(next_ids(&inbox, &mut batch).await, [backlog[2]]);
+    }
+
+    #[tokio::test]
+    async fn time_in_the_queue_counts_against_the_deadline() {
+        let inbox = inbox();
+        submit(&inbox).unwrap();
+        let mut batch = InboxBatch::default();
+        inbox.take(&mut batch, || Mono(0)).await;
+        let submission = &mut batch.requests[0];
+        submission.age(Mono(0) + Duration::from_millis(300));
+        assert_eq!(submission.request.deadline, Duration::from_millis(700));
+        submission.age(Mono(0) + Duration::from_secs(5));
+        assert!(submission.request.deadline.is_zero());
+    }
+
+    #[tokio::test]
+    async fn cancelled_requests_are_removed_from_the_queue() {
+        let (inbox, mut batch) = (large_inbox(), InboxBatch::default());
+        let ids: Vec<_> = (0..4).map(|_| submit_batch(&inbox)).collect();
+        [ids[3], ids[1], RequestId(99)].into_iter().for_each(|id| inbox.cancel(id));
+        assert_eq!(next_ids(&inbox, &mut batch).await, [ids[0]]);
+        let cancelled = std::mem::take(&mut batch.cancelled);
+        assert_eq!(cancelled.len(), 3, "the node must still receive all three cancellations");
+        assert_eq!(next_ids(&inbox, &mut batch).await, [ids[2]]);
+        assert_eq!((inbox.outstanding(), batch.has_more), (2, false));
+    }
+
+    #[test]
+    fn a_closed_inbox_rejects_requests_with_the_first_reason() {
+        let inbox = inbox();
+        inbox.close("the disk failed".into());
+        inbox.close("later".into());
+        assert_eq!(submit(&inbox), Err(RequestError::Stopped { reason: "the disk failed".into() }));
+    }
+}

@@ -1,0 +1,36 @@
+//! Queries about the node itself, which the event loop answers.
+
+use crate::telemetry::failover_history::PastFailover;
+use fulcrum_node::state_machine::VersionBases;
+use fulcrum_node::{GroupStatus, NodeStatus};
+use fulcrum_storage::{Certificate, StorageError};
+use fulcrum_types::{BootId, GroupId, Mono, NodeId};
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+/// A query about the node itself.
+pub(crate) enum Inquiry {
+    /// State of the node and its replicas.
+    Status(oneshot::Sender<(NodeStatus, Vec<GroupStatus>)>),
+    /// Health of the disk, recent failovers, and counters for operators.
+    Health(oneshot::Sender<NodeHealth>),
+    /// Lowest and highest replicated time among the node's groups, in milliseconds.
+    GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
+    /// Loss certificates stored on the node, of one group or of all groups.
+    Certificates(Option<GroupId>, oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
+    /// The node's incarnation, and the number of records that it has added to its loss certificates since its start.
+    CertificatesVersion(oneshot::Sender<(BootId, u64)>),
+    /// Version bases of the node's replicas.
+    VersionBases(oneshot::Sender<BTreeMap<GroupId, VersionBases>>),
+}
+
+/// The part of a node's status that the event loop keeps, outside of [`fulcrum_node::Node`].
+pub(crate) struct NodeHealth {
+    pub(crate) now: Mono,
+    pub(crate) disk_healthy: bool,
+    /// Oldest first.
+    pub(crate) failovers: Vec<PastFailover>,
+    /// How often a commit waited only for one peer, by peer.
+    pub(crate) commit_waits: BTreeMap<NodeId, u64>,
+    pub(crate) invalid_aborts: u64,
+}

@@ -1,0 +1,10 @@
+//! What a node reports about its work. Nothing here influences a request.
+//!
+//! - [`metrics`] are for Prometheus, and [`traces`] are for OpenTelemetry.
+//! - [`failover_history`] is for `fulcrum status`.
+//! - [`tap`] is for the lab.
+
+pub(crate) mod failover_history;
+pub(crate) mod metrics;
+pub(crate) mod tap;
+pub(crate) mod traces;

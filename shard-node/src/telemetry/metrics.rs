@@ -1,0 +1,381 @@
+//! Prometheus metrics of a node. Each node has its own registry. The effect runner and [`refresh`] update it.
+//!
+//! Labels are keyspaces, groups on this node, peers and hot slots. The number of label values grows with the cluster, but not
+//! with the number of clients or keys.
+
+mod leaderless;
+mod placement;
+mod refresh;
+mod requests;
+mod slot_moves;
+mod traffic;
+
+pub(crate) use placement::PlacementMetrics;
+pub(crate) use requests::{RequestLabels, RequestMetrics};
+pub(crate) use slot_moves::MoveMetrics;
+
+use crate::telemetry::failover_history::is_failover;
+use fulcrum_node::event::{FailoverPhases, Observation};
+use fulcrum_server::metrics::Metrics;
+use fulcrum_types::Role;
+use leaderless::LeaderlessMetrics;
+use prometheus::IntCounterVec;
+use std::time::Duration;
+use traffic::TrafficMetrics;
+
+const COUNT_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0];
+const PHASE_BUCKETS: &[f64] =
+    &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0];
+
+fulcrum_server::declare_metrics! {
+    /// All metrics of a node except those of requests, which [`RequestMetrics`] caches by keyspace.
+    pub(crate) struct NodeMetrics("fulcrum_shard_node_") {
+        pub(crate) request_seconds: HistogramVec[keyspace, mode, level, operation] =
+            "Time from arrival to response, including errors. Gets that a router coalesced count as one request.",
+        pub(crate) served_staleness_seconds: HistogramVec[keyspace, level] =
+            "Staleness bound of reads, as proved by their receipts.",
+        pub(crate) errors_total: IntCounterVec[keyspace, cause] = "Requests that failed, by error code.",
+        role_changes_total: IntCounterVec[keyspace, role] = "Role changes of the replicas on this node, by new role.",
+        elections_total: IntCounterVec[keyspace, outcome] =
+            "Elections in which a replica on this node was a candidate. outcome: started or won.",
+        failovers_total: IntCounterVec[keyspace] =
+            "Failovers to this node. Excludes planned transfers, and the first primary of a new group.",
+        failover_phase_seconds: HistogramVec[keyspace, phase](PHASE_BUCKETS) =
+            "Duration of the phases of failovers to this node: detect, fence, catch_up, first_acknowledgement.",
+        evictions_total: IntCounterVec[keyspace] = "Replicas removed from the in-sync sets of groups led by this node.",
+        admissions_total: IntCounterVec[keyspace] = "Replicas added to the in-sync sets of groups led by this node.",
+        loss_certificates_total: IntCounterVec[keyspace] = "Loss certificates created by this node.",
+        diverged_entries_total: IntCounterVec[keyspace] =
+            "Log entries on this node that diverged from the history that survived a failover.",
+        snapshots_total: IntCounterVec[keyspace, direction] =
+            "Replica snapshots that this node started to send (sent) or finished installing (installed).",
+        rebuilds_total: IntCounterVec[keyspace] =
+            "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
+        applied_entries_total: IntCounterVec[keyspace] = "Log entries applied.",
+        lock_wait_seconds: HistogramVec[keyspace, outcome] =
+            "Time that requests waited for locks, until the node retried or rejected them.",
+        transactions_committed_total: IntCounterVec[keyspace] =
+            "Transactions committed in home groups led by this node.",
+        transactions_aborted_total: IntCounterVec[keyspace, cause] =
+            "Transactions rejected by a participant or aborted by a home group, by cause. Covers groups led by this \
+             node.",
+        transaction_in_doubt_seconds: HistogramVec[keyspace, by](PHASE_BUCKETS) =
+            "Time from prepare to resolve. The label `by` is `participant` if the group had to look up the outcome, \
+             otherwise `coordinator`.",
+        invalid_aborts_total: IntCounterVec[keyspace] =
+            "Abort requests received for committed transactions. Any value above 0 is a bug.",
+        transactions_in_doubt: IntGaugeVec[keyspace] =
+            "Transactions that are prepared but not resolved in groups led by this node.",
+        transactions_in_doubt_oldest_seconds: GaugeVec[keyspace] =
+            "Age of the oldest transaction in doubt, measured from when the current primary learned of it.",
+        transactions_unresolved: IntGaugeVec[keyspace] =
+            "Transactions committed in groups led by this node and not yet resolved by all participants.",
+        locked_keys: IntGaugeVec[keyspace] = "Locked keys in groups led by this node.",
+        lock_waiters: IntGaugeVec[keyspace] = "Requests that wait for locks in groups led by this node.",
+        pub(crate) event_loop_iterations_total: IntCounter = "Iterations of the event loop.",
+        pub(crate) event_loop_events: Histogram(COUNT_BUCKETS) = "Events handled in one iteration of the event loop.",
+        pub(crate) storage_write_seconds: Histogram = "Time to write a batch to the operating system, without fsync.",
+        pub(crate) fsync_seconds: Histogram = "Duration of an fsync of the journal.",
+        pub(crate) fsync_operations: Histogram(COUNT_BUCKETS) = "Writes accepted between two fsyncs.",
+        metadata_calls_total: IntCounterVec[operation, outcome] =
+            "Calls to the metadata store, including lease renewals. outcome: answered, failed or unknown.",
+        shed_total: IntCounterVec[queue] = "Requests rejected and peer messages dropped because a queue was full.",
+        peer_messages_dropped_total: IntCounterVec[peer] = "Messages to a peer that were dropped before sending.",
+        pub(crate) peer_messages_unknown_total: IntCounterVec[peer] =
+            "Messages from a peer that this release cannot decode. The node drops them.",
+        peer_messages_sent_total: IntCounterVec[peer] = "Messages sent to a peer.",
+        queue_depth: IntGaugeVec[queue] = "Requests in flight, and messages waiting to be sent to peers.",
+        link_up: IntGaugeVec[peer] = "1 while the connection to a peer is open.",
+        replicas: IntGaugeVec[keyspace, role] = "Replicas on this node, by role.",
+        epoch: IntGaugeVec[keyspace, group] = "Epoch of each ordered group with a replica on this node.",
+        in_sync_replicas: IntGaugeVec[keyspace, group] = "Size of the in-sync set of each group led by this node.",
+        min_in_sync: IntGaugeVec[keyspace, group] =
+            "Minimum in-sync replicas required to accept writes, for each group led by this node.",
+        group_ready: IntGaugeVec[keyspace, group] =
+            "1 while this node is the primary of the group and serves requests.",
+        majority_lost: IntGaugeVec[keyspace, group] =
+            "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
+        replication_lag_entries: IntGaugeVec[keyspace, peer] =
+            "Current replication lag in log entries: the maximum over the peer's replicas in the keyspace.",
+        replication_lag_seconds: GaugeVec[keyspace, peer] =
+            "Current replication lag in seconds: the maximum over the peer's replicas in the keyspace.",
+        commit_waits_total: IntCounterVec[peer] =
+            "Samples in which this peer alone was delaying a commit. Each group is sampled once per second.",
+        disk_healthy: IntGauge = "0 while an fsync is overdue or the last disk probe failed, otherwise 1.",
+        keys: IntGaugeVec[keyspace, group] =
+            "Number of keys, per replica on this node. Expired keys count until they are removed.",
+        data_bytes: IntGaugeVec[keyspace, group] =
+            "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
+        disk_free_bytes: IntGaugeVec = "Free space on the disk with the data directory.",
+        disk_size_bytes: IntGaugeVec = "Size of the disk with the data directory.",
+        disk_full: IntGauge = "1 while the disk has reached its reserve. The node's groups then reject writes that add data.",
+        damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait to be rebuilt.",
+        damaged_files_total: IntCounter = "Table files in which a read or the scrub has found damage.",
+        scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
+        blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
+        staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
+        quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
+        watch_steps_waiting: IntGauge = "Polls of watches that wait for a change.",
+        backup_snapshots: IntGauge = "Snapshots pinned for backups, over all replicas on this node.",
+        pub(crate) info: IntGaugeVec[shard_node] = "Always 1. Dashboards take the name of the node from its label.",
+        map_version: IntGauge = "Version of the cluster map that this node uses.",
+    }
+    with(registry) {
+        registry: Metrics = registry.clone(),
+        traffic: TrafficMetrics = TrafficMetrics::new(registry),
+        leaderless: LeaderlessMetrics = LeaderlessMetrics::new(registry),
+    }
+}
+
+impl NodeMetrics {
+    /// The registry served at `/metrics`. Other components of the node add their metrics to it.
+    pub(crate) fn served(&self) -> &Metrics {
+        &self.registry
+    }
+
+    pub(crate) fn metadata_call(&self, operation: &str, outcome: &str) {
+        self.metadata_calls_total.with_label_values(&[operation, outcome]).inc();
+    }
+
+    /// Updates the metrics for an observation about a group of `keyspace`.
+    pub(crate) fn observe(&self, keyspace: &str, observation: &Observation) {
+        let count = |counter: &IntCounterVec, by: usize| counter.with_label_values(&[keyspace]).inc_by(by as u64);
+        match observation {
+            Observation::RoleChanged { role, .. } => {
+                self.role_changes_total.with_label_values(&[keyspace, role.name()]).inc();
+                if *role == Role::Primary {
+                    self.elections_total.with_label_values(&[keyspace, "won"]).inc();
+                }
+            }
+            Observation::ElectionStarted { .. } => self.elections_total.with_label_values(&[keyspace, "started"]).inc(),
+            Observation::TookOver { epoch, phases, .. } => {
+                count(&self.failovers_total, usize::from(is_failover(*epoch, phases)));
+                self.took_over(keyspace, phases);
+            }
+            Observation::FirstAcknowledgement { phases, .. } => {
+                self.phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
+            }
+            Observation::Evicted { .. } => count(&self.evictions_total, 1),
+            Observation::Admitted { .. } => count(&self.admissions_total, 1),
+            Observation::CertificateOpened { .. } => count(&self.loss_certificates_total, 1),
+            Observation::DivergenceRecorded { entries, .. } => count(&self.diverged_entries_total, *entries),
+            Observation::SnapshotStarted { .. } => self.snapshots_total.with_label_values(&[keyspace, "sent"]).inc(),
+            Observation::SnapshotInstalled { .. } => {
+                self.snapshots_total.with_label_values(&[keyspace, "installed"]).inc()
+            }
+            Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds_total, 1),
+            Observation::Applied { entries, .. } => count(&self.applied_entries_total, *entries),
+            Observation::LockWaited { took, timed_out, .. } => {
+                let outcome = if *timed_out { "refused" } else { "tried_again" };
+                let labels = &[keyspace, outcome];
+                self.lock_wait_seconds.with_label_values(labels).observe(took.as_secs_f64());
+            }
+            Observation::TransactionCommitted { .. } => count(&self.transactions_committed_total, 1),
+            Observation::TransactionAborted { cause, .. } => {
+                self.transactions_aborted_total.with_label_values(&[keyspace, cause.name()]).inc();
+            }
+            Observation::TransactionResolved { took, on_its_own, .. } => {
+                let by = if *on_its_own { "participant" } else { "coordinator" };
+                let labels = &[keyspace, by];
+                self.transaction_in_doubt_seconds.with_label_values(labels).observe(took.as_secs_f64());
+            }
+            Observation::InvalidAbort { .. } => count(&self.invalid_aborts_total, 1),
+            Observation::SiblingsRead { .. }
+            | Observation::LeaderlessCounts { .. }
+            | Observation::TimelineBegun { .. } => {
+                self.leaderless.observe(keyspace, observation);
+            }
+            Observation::SnapshotEnded { .. }
+            | Observation::Damaged { .. }
+            | Observation::NewData { .. }
+            | Observation::MajorityChanged { .. }
+            | Observation::WaitsAfterRestart { .. }
+            | Observation::ReplicaAdded { .. }
+            | Observation::ReplicaRemoved { .. } => {}
+        }
+    }
+
+    fn took_over(&self, keyspace: &str, phases: &FailoverPhases) {
+        self.phase(keyspace, "detect", phases.detect);
+        self.phase(keyspace, "fence", phases.fence);
+        self.phase(keyspace, "catch_up", phases.catch_up);
+    }
+
+    fn phase(&self, keyspace: &str, phase: &str, took: Duration) {
+        self.failover_phase_seconds.with_label_values(&[keyspace, phase]).observe(took.as_secs_f64());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_node::{GroupStatus, TransactionsStatus};
+    use fulcrum_replication::Status;
+    use fulcrum_types::{
+        ConfigVersion, DataSize, Epoch, GroupConfiguration, GroupId, Index, KeyspaceId, LogPosition, Mode, NodeId,
+    };
+
+    #[test]
+    fn every_metric_is_registered_and_losses_are_counted() {
+        let metrics = NodeMetrics::new(&Metrics::new());
+        let group = GroupId(1);
+        let facts = [
+            Observation::DivergenceRecorded { group, entries: 5, acknowledged: 2 },
+            Observation::RoleChanged { group, was: Role::Backup, role: Role::Primary, epoch: 2.into() },
+            Observation::TookOver { group, epoch: 2.into(), from: None, phases: FailoverPhases::default() },
+        ];
+        for fact in facts {
+            metrics.observe("users", &fact);
+        }
+        let text = prometheus::TextEncoder::new().encode_to_string(&metrics.served().registry().gather()).unwrap();
+        for line in [
+            "fulcrum_shard_node_diverged_entries_total{keyspace=\"users\"} 5",
+            "fulcrum_shard_node_role_changes_total{keyspace=\"users\",role=\"primary\"} 1",
+            "fulcrum_shard_node_elections_total{keyspace=\"users\",outcome=\"won\"} 1",
+            "fulcrum_shard_node_failovers_total{keyspace=\"users\"} 1",
+            "fulcrum_shard_node_failover_phase_seconds_count{keyspace=\"users\",phase=\"fence\"} 1",
+        ] {
+            assert!(text.contains(line), "expected {line} in\n{text}");
+        }
+    }
+
+    fn status(group: u64, role: Role, min_in_sync: u32) -> GroupStatus {
+        let core = Status {
+            role,
+            epoch: Epoch(4),
+            version: ConfigVersion(2),
+            configuration: GroupConfiguration::default(),
+            primary: Some(NodeId(1)),
+            ready: true,
+            lease_left: None,
+            last: LogPosition::default(),
+            persisted: Index::ZERO,
+            commit: Index::ZERO,
+            applied: Index::ZERO,
+            compacted: LogPosition::default(),
+            staleness: None,
+            needs_forced_start: false,
+            peers: Vec::new(),
+            waits_for: Vec::new(),
+            probed: Vec::new(),
+        };
+        GroupStatus {
+            group: GroupId(group),
+            keyspace: KeyspaceId(1),
+            name: "users".into(),
+            mode: Mode::Sync,
+            min_in_sync,
+            core,
+            missing_voters: Vec::new(),
+            size: DataSize { keys: 10 * group, bytes: 1000 * group },
+            traffic: fulcrum_types::Traffic::default(),
+            transactions: TransactionsStatus::default(),
+            cluster_version: None,
+            leaderless: None,
+        }
+    }
+
+    #[test]
+    fn only_voting_groups_export_whether_they_have_lost_their_majority() {
+        let metrics = NodeMetrics::new(&Metrics::new());
+        let voting = |group, missing: &[u64]| GroupStatus {
+            mode: Mode::Raft,
+            missing_voters: missing.iter().copied().map(NodeId).collect(),
+            ..status(group, Role::Backup, 2)
+        };
+        metrics.replicas(&[voting(7, &[1, 2]), voting(8, &[]), status(9, Role::Backup, 2)]);
+        let encoder = prometheus::TextEncoder::new();
+        let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
+        let line = |group: u64, value: &str| {
+            text.contains(&format!("fulcrum_shard_node_majority_lost{{group=\"{group}\",keyspace=\"users\"}} {value}"))
+        };
+        assert!(line(7, "1") && line(8, "0") && !line(9, ""), "{text}");
+    }
+
+    #[test]
+    fn only_the_hottest_slots_of_a_busy_keyspace_are_exported() {
+        use fulcrum_types::{Rate, Slot, Traffic};
+        let metrics = NodeMetrics::new(&Metrics::new());
+        let series = || {
+            let encoder = prometheus::TextEncoder::new();
+            let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
+            let lines = text.lines().filter_map(|line| line.strip_prefix("fulcrum_shard_node_"));
+            let lines = lines.filter(|line| line.contains("requests_per_second"));
+            lines.map(str::to_owned).collect::<Vec<_>>()
+        };
+        let rate = |requests| Rate { requests, bytes: 1 };
+        let busy = |group: u16| GroupStatus {
+            traffic: Traffic::new(rate(100), [(Slot(group), rate(group.into()))]),
+            ..status(group.into(), Role::Primary, 2)
+        };
+        metrics.replicas(&[1, 2, 3, 4].map(busy));
+        let hot = |n| format!("hot_slot_requests_per_second{{keyspace=\"users\",slot=\"{n}\"}} {n}");
+        let total = "key_requests_per_second{keyspace=\"users\"} 400".to_owned();
+        assert_eq!(series(), [hot(2), hot(3), hot(4), total]);
+        metrics.replicas(&[status(1, Role::Primary, 2)]);
+        assert!(series().is_empty());
+    }
+
+    #[test]
+    fn a_leaderless_replica_exports_its_repair_backlog_and_no_epoch() {
+        use fulcrum_replication::leaderless::{self, Counts, PeerStatus, Totals};
+        let peer = |backlog| PeerStatus {
+            node: NodeId(2),
+            in_sync: true,
+            reachable: false,
+            silent: Duration::ZERO,
+            backlog,
+            blocking: Duration::from_secs(backlog),
+        };
+        let replica = |group| GroupStatus {
+            mode: Mode::Leaderless,
+            leaderless: Some(leaderless::Status {
+                data: 1.into(),
+                version: ConfigVersion(1),
+                ready: true,
+                accepts_writes: true,
+                handed_over: false,
+                staleness: None,
+                actors: 1,
+                indexed: 0,
+                waiting: 0,
+                peers: vec![peer(group)],
+                totals: Totals::default(),
+                counts: Counts::default(),
+            }),
+            ..status(group, Role::Peer, 2)
+        };
+        let metrics = NodeMetrics::new(&Metrics::new());
+        metrics.replicas(&[replica(3), replica(4)]);
+        let encoder = prometheus::TextEncoder::new();
+        let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
+        let has = |series: &str| text.contains(&format!("fulcrum_shard_node_{series}"));
+        assert!(has("repair_backlog{keyspace=\"users\",peer=\"n2\"} 7"), "{text}");
+        assert!(has("garbage_collection_blocked_seconds{keyspace=\"users\",peer=\"n2\"} 4"));
+        assert!(has("leaderless_accepts_writes{"), "{text}");
+        assert!(!has("epoch") && !has("group_ready") && !has("in_sync_replicas"));
+    }
+
+    #[test]
+    fn only_primaries_export_min_in_sync() {
+        let metrics = NodeMetrics::new(&Metrics::new());
+        let text = || {
+            let encoder = prometheus::TextEncoder::new();
+            encoder.encode_to_string(&metrics.served().registry().gather()).unwrap()
+        };
+        let line = |group: u64, value: u32| {
+            format!("fulcrum_shard_node_min_in_sync{{group=\"{group}\",keyspace=\"users\"}} {value}\n")
+        };
+        metrics.replicas(&[status(7, Role::Primary, 2), status(8, Role::Primary, 3), status(9, Role::Backup, 2)]);
+        assert!(text().contains(&line(7, 2)) && text().contains(&line(8, 3)));
+        assert!(!text().contains(&line(9, 2)));
+        for line in [
+            "fulcrum_shard_node_keys{group=\"7\",keyspace=\"users\"} 70",
+            "fulcrum_shard_node_data_bytes{group=\"9\",keyspace=\"users\"} 9000",
+        ] {
+            assert!(text().contains(line), "backups must export their data size, too: {line}");
+        }
+        metrics.replicas(&[status(7, Role::Backup, 2), status(8, Role::Primary, 3)]);
+        assert!(!text().contains(&line(7, 2)) && text().contains(&line(8, 3)));
+    }
+}

@@ -1,0 +1,197 @@
+//! Gauges that are updated once per second from the status of the replicas.
+
+use super::NodeMetrics;
+use crate::runtime::inbox::Shed;
+use crate::transport::Depth;
+use fulcrum_node::{GroupStatus, NodeStatus, TransactionsStatus};
+use fulcrum_replication::Status;
+use fulcrum_server::metrics::{NO_LABELS, gauge};
+use fulcrum_types::{NodeId, Role};
+use prometheus::core::Collector;
+use prometheus::{IntCounterVec, IntGaugeVec};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The largest lag among the replicas on one peer.
+#[derive(Default)]
+struct Lag {
+    entries: u64,
+    time: Duration,
+}
+
+impl NodeMetrics {
+    /// Adds the transaction counts of a group that this node leads to its keyspace's gauges.
+    fn transactions(&self, keyspace: &str, status: &TransactionsStatus) {
+        for (sum, more) in [
+            (&self.transactions_in_doubt, status.in_doubt),
+            (&self.transactions_unresolved, status.unresolved),
+            (&self.locked_keys, status.locked_keys),
+            (&self.lock_waiters, status.waiting),
+        ] {
+            sum.with_label_values(&[keyspace]).add(gauge(more));
+        }
+        let age = self.transactions_in_doubt_oldest_seconds.with_label_values(&[keyspace]);
+        age.set(age.get().max(status.oldest.as_secs_f64()));
+    }
+
+    /// Updates the gauges of all replicas.
+    pub(crate) fn replicas(&self, statuses: &[GroupStatus]) {
+        for gauge in [
+            &self.replicas,
+            &self.epoch,
+            &self.in_sync_replicas,
+            &self.min_in_sync,
+            &self.group_ready,
+            &self.majority_lost,
+            &self.replication_lag_entries,
+            &self.keys,
+            &self.data_bytes,
+            &self.transactions_in_doubt,
+            &self.transactions_unresolved,
+            &self.locked_keys,
+            &self.lock_waiters,
+        ] {
+            gauge.reset();
+        }
+        self.traffic.set(statuses);
+        self.leaderless.set(statuses);
+        self.replication_lag_seconds.reset();
+        self.transactions_in_doubt_oldest_seconds.reset();
+        let mut lags: BTreeMap<(&str, NodeId), Lag> = BTreeMap::new();
+        for GroupStatus {
+            group,
+            name: keyspace,
+            mode,
+            min_in_sync,
+            missing_voters,
+            core: status,
+            size,
+            transactions,
+            ..
+        } in statuses
+        {
+            let group = group.number().to_string();
+            let labels = [keyspace.as_str(), &group];
+            self.replicas.with_label_values(&[keyspace.as_str(), status.role.name()]).inc();
+            // Alerts expect a primary for each group that has an epoch.
+            if mode.is_ordered() {
+                self.epoch.with_label_values(&labels).set(gauge(status.epoch.0));
+                // The first failover is visible as an increase only if the series starts at 0.
+                self.failovers_total.with_label_values(&[keyspace]);
+            }
+            self.keys.with_label_values(&labels).set(gauge(size.keys));
+            self.data_bytes.with_label_values(&labels).set(gauge(size.bytes));
+            if mode.is_voting() {
+                let is_lost = i64::from(!missing_voters.is_empty());
+                self.majority_lost.with_label_values(&labels).set(is_lost);
+            }
+            if status.role != Role::Primary {
+                continue;
+            }
+            self.in_sync_replicas.with_label_values(&labels).set(gauge(status.configuration.in_sync.len()));
+            self.min_in_sync.with_label_values(&labels).set(i64::from(*min_in_sync));
+            self.transactions(keyspace, transactions);
+            self.group_ready.with_label_values(&labels).set(i64::from(status.ready));
+            for peer in &status.peers {
+                let lag = lags.entry((keyspace, peer.node)).or_default();
+                lag.entries = lag.entries.max(peer.lag_entries);
+                lag.time = lag.time.max(peer.lag);
+            }
+            if let Some(peer) = waited_for(status) {
+                self.commit_waits_total.with_label_values(&[peer.to_string()]).inc();
+            }
+        }
+        for ((keyspace, peer), lag) in lags {
+            let peer = peer.to_string();
+            self.replication_lag_entries.with_label_values(&[keyspace, &peer]).set(gauge(lag.entries));
+            self.replication_lag_seconds.with_label_values(&[keyspace, &peer]).set(lag.time.as_secs_f64());
+        }
+    }
+
+    /// Whether the last update exported a request rate.
+    pub(crate) fn has_traffic(&self) -> bool {
+        self.traffic.has_series()
+    }
+
+    /// How often a commit waited only for one peer, by peer.
+    pub(crate) fn commit_waits(&self) -> BTreeMap<NodeId, u64> {
+        let by_peer = totals(&self.commit_waits_total).into_iter();
+        by_peer.filter_map(|(peer, total)| Some((NodeId(peer.strip_prefix('n')?.parse().ok()?), total))).collect()
+    }
+
+    /// Abort requests received for committed transactions, in all keyspaces.
+    pub(crate) fn invalid_aborts(&self) -> u64 {
+        totals(&self.invalid_aborts_total).iter().map(|(_, total)| total).sum()
+    }
+
+    /// Updates the metrics of all queues.
+    pub(crate) fn queues(&self, outstanding: usize, shed: Shed, links: impl Iterator<Item = (NodeId, Depth)>) {
+        self.queue_depth.with_label_values(&["requests"]).set(gauge(outstanding));
+        raise(&self.shed_total, "requests", shed.requests);
+        raise(&self.shed_total, "peer_messages", shed.peer_messages);
+        let mut waiting = 0;
+        for (peer, link) in links {
+            let peer = peer.to_string();
+            waiting += link.messages;
+            self.link_up.with_label_values(&[&peer]).set(i64::from(link.online));
+            raise(&self.peer_messages_dropped_total, &peer, link.dropped);
+            raise(&self.peer_messages_sent_total, &peer, link.sent);
+        }
+        self.queue_depth.with_label_values(&["peer_messages"]).set(gauge(waiting));
+    }
+
+    /// Updates the gauges of the node itself.
+    pub(crate) fn node(&self, disk_healthy: bool, status: &NodeStatus) {
+        self.quiescent_replicas.set(gauge(status.quiescent));
+        self.watch_steps_waiting.set(gauge(status.watching));
+        self.backup_snapshots.set(gauge(status.pinned));
+        self.disk_healthy.set(i64::from(disk_healthy));
+        self.disk_full.set(i64::from(status.is_disk_full));
+        self.damaged_replicas.set(gauge(status.damaged.len()));
+        for (counter, total) in [
+            (&self.damaged_files_total, status.storage.damaged_files),
+            (&self.scrubbed_bytes_total, status.storage.scrubbed_bytes),
+            (&self.blocking_reads_total, status.storage.blocking_reads),
+        ] {
+            counter.inc_by(total.saturating_sub(counter.get()));
+        }
+        self.staged_bytes.set(gauge(status.staged_bytes));
+        self.map_version.set(gauge(status.map_version.0));
+        match status.disk {
+            Some(disk) => {
+                self.disk_free_bytes.with_label_values(NO_LABELS).set(gauge(disk.free));
+                self.disk_size_bytes.with_label_values(NO_LABELS).set(gauge(disk.size));
+            }
+            // Remove the series. A value of 0 would look like a full disk.
+            None => [&self.disk_free_bytes, &self.disk_size_bytes].into_iter().for_each(IntGaugeVec::reset),
+        }
+    }
+}
+
+/// Returns the in-sync peer that the next commit is waiting for. Returns `None` unless exactly one such peer exists.
+fn waited_for(status: &Status) -> Option<NodeId> {
+    if status.commit >= status.persisted {
+        return None;
+    }
+    let mut behind = status.peers.iter().filter(|peer| peer.in_sync && peer.matched <= status.commit);
+    let first = behind.next()?;
+    behind.next().is_none().then_some(first.node)
+}
+
+/// Returns the series of a counter that has one label, each with the value of that label.
+fn totals(counter: &IntCounterVec) -> Vec<(String, u64)> {
+    let families = counter.collect();
+    let series = families.iter().flat_map(|family| family.get_metric());
+    series
+        .filter_map(|one| {
+            let label = one.get_label().first()?.value().to_owned();
+            Some((label, one.get_counter().get_value() as u64))
+        })
+        .collect()
+}
+
+/// Raises a counter to `to`, a running total that another component maintains.
+fn raise(counter: &IntCounterVec, label: &str, to: u64) {
+    let counter = counter.with_label_values(&[label]);
+    counter.inc_by(to.saturating_sub(counter.get()));
+}

@@ -1,0 +1,181 @@
+//! Traces of requests and log entries on this node.
+//!
+//! The node and the replication cores contain no tracing code. The event loop looks up the log position of each traced
+//! request. This module combines that position with the times at which the request was accepted, proposed, made
+//! durable, sent, acknowledged and answered. The event loop and the effect runner supply these times. [`requests`]
+//! traces requests from clients, and [`entries`] traces log entries from a primary. Without traced requests, each step
+//! only checks that the tables are empty.
+//!
+//! Not traced: elections, snapshots, and the node's own requests about transactions in doubt.
+
+mod entries;
+mod requests;
+
+use entries::Entries;
+use fulcrum_api::trace::{self, FinishedSpan, SpanSide, Value};
+use fulcrum_api::wire::internal::TracedEntry;
+use fulcrum_node::Node;
+use fulcrum_node::event::RequestId;
+use fulcrum_replication::Message;
+use fulcrum_replication::ordered::Body;
+use fulcrum_storage::{BatchDone, BatchId};
+use fulcrum_types::{Answered, GroupId, GroupRequest, Index, Mono, NodeId, RequestError, TraceContext};
+use requests::RequestSpans;
+use std::time::Duration;
+
+/// Maximum number of requests traced at the same time. The same limit applies to entries from primaries. Requests and
+/// entries above the limit are processed without a trace.
+const FOLLOWED: usize = 1024;
+/// How long a trace waits for an acknowledgement.
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Index of a log entry from a primary, and the span that sent it.
+pub(crate) type Traced = (Index, TraceContext);
+
+/// All traced requests and entries.
+#[derive(Default)]
+pub(crate) struct Traces {
+    requests: RequestSpans,
+    entries: Entries,
+}
+
+impl Traces {
+    fn is_empty(&self) -> bool {
+        self.requests.is_empty() && self.entries.is_empty()
+    }
+
+    /// Called when an event loop iteration begins.
+    pub(crate) fn iteration_begins(&mut self) {
+        self.requests.iteration_begins();
+    }
+
+    /// Called when the event loop takes a traced request from the inbox.
+    pub(crate) fn taken(
+        &mut self,
+        id: RequestId,
+        request: &GroupRequest,
+        trace: TraceContext,
+        arrived: Mono,
+        now: Mono,
+    ) {
+        self.requests.taken(id, request, trace, arrived, now);
+    }
+
+    /// Called when an event loop iteration ends. `batch` holds everything that the iteration wrote.
+    pub(crate) fn iteration_ended(&mut self, node: &Node, batch: BatchId, now: Mono) {
+        if !self.requests.is_empty() {
+            self.requests.iteration_ended(node, batch, now);
+        }
+    }
+
+    /// Called when the storage has completed a batch.
+    pub(crate) fn batch_done(&mut self, done: &BatchDone, now: Mono) {
+        if !self.requests.is_empty() && done.result.is_ok() {
+            self.requests.durable(done, now);
+        }
+    }
+
+    /// Called when the event loop takes a message of a peer from the inbox.
+    pub(crate) fn received(&mut self, from: NodeId, group: GroupId, message: &Message, traced: &[Traced], now: Mono) {
+        if !traced.is_empty() {
+            self.entries.received(group, message.header.epoch, traced, now);
+        }
+        if !self.requests.is_empty()
+            && let Body::Acknowledge { persisted, .. } = &message.body
+        {
+            self.requests.acknowledged(from, group, *persisted, now);
+        }
+    }
+
+    /// Called when a message is sent. Returns the trace contexts of the entries in it, for the receiver.
+    pub(crate) fn sends(&mut self, to: NodeId, group: GroupId, message: &Message, now: Mono) -> Vec<TracedEntry> {
+        if self.is_empty() {
+            return Vec::new();
+        }
+        match &message.body {
+            Body::Append { entries, .. } => match (entries.first(), entries.last()) {
+                (Some(first), Some(last)) => {
+                    let range = first.position.index..=last.position.index;
+                    self.requests.sends(to, group, range, now)
+                }
+                _ => Vec::new(),
+            },
+            Body::Acknowledge { persisted, .. } => {
+                self.entries.persisted(group, *persisted, now);
+                Vec::new()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Called when a request is answered. `keyspace_of` is called only for traced requests.
+    pub(crate) fn answered<'a>(
+        &mut self,
+        id: RequestId,
+        keyspace_of: impl FnOnce(GroupId) -> &'a str,
+        result: &Result<Answered, RequestError>,
+        now: Mono,
+    ) {
+        if !self.requests.is_empty() {
+            self.requests.answered(id, keyspace_of, result, now);
+        }
+    }
+
+    /// Called when a request was cancelled.
+    pub(crate) fn forget(&mut self, id: RequestId) {
+        if !self.requests.is_empty() {
+            self.requests.forget(id);
+        }
+    }
+
+    /// Called on each tick. Drops traces whose acknowledgement has timed out.
+    pub(crate) fn tick(&mut self, now: Mono) {
+        if !self.is_empty() {
+            self.requests.expire(now);
+            self.entries.expire(now);
+        }
+    }
+}
+
+/// A child span. Its start and end are readings of the node's monotonic clock.
+struct Piece {
+    context: TraceContext,
+    parent: u64,
+    name: &'static str,
+    kind: SpanSide,
+    start: Mono,
+    end: Mono,
+    attributes: Vec<(&'static str, Value)>,
+}
+
+impl Piece {
+    /// Creates a child span for one phase of a request on this node.
+    fn part_of(parent: TraceContext, name: &'static str, start: Mono, end: Mono) -> Self {
+        Self {
+            context: trace::reserve(parent).unwrap_or(parent),
+            parent: parent.span,
+            name,
+            kind: SpanSide::Internal,
+            start,
+            end,
+            attributes: Vec::new(),
+        }
+    }
+
+    fn into_record(self, anchor: &fulcrum_os::clock::Anchor) -> FinishedSpan {
+        FinishedSpan {
+            context: self.context,
+            parent: Some(self.parent),
+            name: self.name,
+            kind: self.kind,
+            start: anchor.at(self.start),
+            end: anchor.at(self.end.max(self.start)),
+            attributes: self.attributes,
+            events: Vec::new(),
+            failed: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,38 @@
+//! Position and size of a group's applied state.
+//!
+//! The state machine writes the record in the same batch as the effects of the applied entry. The storage layer compares
+//! its position with the positions of logs and snapshots.
+
+use super::error::StorageError;
+use super::keys::{Generation, StateKind, state_key, state_prefix};
+use super::reader::Reader;
+use super::space::Space;
+use super::store::Store;
+use fulcrum_types::{DataSize, GroupId, LogPosition, ReplicatedTime, codec};
+use serde::{Deserialize, Serialize};
+
+/// The last applied entry, and the size of the state after it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    /// Position of the entry. All zero before the first one.
+    pub position: LogPosition,
+    /// Replicated time of the entry.
+    pub time: ReplicatedTime,
+    /// Size of the data. It is exact, because each write knows the record that it replaces. Expired values count until
+    /// they are removed.
+    pub size: DataSize,
+}
+
+impl Applied {
+    /// Reads the record of a state generation. Returns zeros for an empty state.
+    pub fn read(reader: &impl Reader, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
+        let record = reader.get(Space::State, &state_key(group, generation, StateKind::Applied, &[]))?;
+        let damaged = |e| StorageError::Damaged { space: Space::State, reason: format!("applied position: {e}") };
+        record.map_or(Ok(Self::default()), |record| codec::decode(&record)).map_err(damaged)
+    }
+
+    /// Stages the record for a state generation.
+    pub fn stage(self, store: &mut Store, group: GroupId, generation: Generation) {
+        store.put_encoded(state_prefix(group, generation, StateKind::Applied), &[], |to| codec::put(to, &self));
+    }
+}

@@ -1,0 +1,222 @@
+//! The disk backend: a journal, its changes in memory, and sorted tables.
+//!
+//! **Write path.** A batch costs one write to the [`journal`](super::journal) and at most one fsync. Its changes then
+//! stay in memory. When the journal reaches its size limit, a **checkpoint** writes them and the store's deferred
+//! changes to the tables, on another thread. A record that is replaced or cleared before that never reaches a table.
+//!
+//! **Read path.** A read checks, in this order: the last submitted batch, the changes since the last checkpoint began,
+//! the changes of a running checkpoint, and the tables. The event loop owns all of these, so a read needs no lock.
+
+use super::backend::{Backend, BatchId, Notifier};
+use super::batch::{Batch, get_through, records_through};
+use super::directory::{DataDirectoryOwner, Directory};
+use super::engine::{DiskOptions, Engine};
+use super::error::StorageError;
+use super::health::{Fullness, StorageCounts};
+use super::pins::{Pin, PinId};
+use super::reader::{Reader, RecordIter};
+use super::space::Space;
+use super::tables::Tables;
+use super::writer::{Job, Writer};
+use bytes::Bytes;
+use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// This many checkpoints follow the last write. The first frees the space of deleted data, and the others shrink the
+/// two files of the journal.
+const IDLE_CHECKPOINTS: u32 = 3;
+
+/// An open data directory.
+pub struct DiskBackend {
+    engine: Arc<Engine>,
+    writer: Writer,
+    /// The last submitted batch. It is merged into `recent` only after the writer thread has dropped its reference, so
+    /// that the merge needs no copy.
+    last: Option<Arc<Batch>>,
+    /// The changes since the last checkpoint began.
+    recent: Batch,
+    /// [`Batch::footprint`] of the batches since the last checkpoint began.
+    submitted_bytes: u64,
+    /// The changes that running checkpoints write, newest first.
+    checkpointing: Vec<Arc<Batch>>,
+    tables: Tables,
+    /// Number of checkpoints begun since the backend was opened.
+    checkpoints: u64,
+    last_checkpoint: Mono,
+    /// How many of the [`IDLE_CHECKPOINTS`] are left.
+    idle_checkpoints: u32,
+    /// Whether state was cleared since the last checkpoint began.
+    has_cleared: bool,
+}
+
+impl DiskBackend {
+    /// Opens or creates a data directory. Returns whether it was closed cleanly. Another thread calls `wake` whenever
+    /// it has ended a read for a [`Fetch`](super::Fetch).
+    ///
+    /// After an unclean shutdown, any unsynced data can be missing. With `fsync` other than `always`, that can include
+    /// acknowledged writes.
+    pub fn open(
+        path: &Path,
+        owner: &DataDirectoryOwner,
+        options: DiskOptions,
+        notifier: Notifier,
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> Result<(Self, bool), StorageError> {
+        let (directory, clean) = Directory::open(path, owner)?;
+        let engine = Arc::new(Engine::new(directory, options, Arc::new(wake)));
+        let writer = Writer::start(engine.clone(), notifier)?;
+        let tables = engine.published.lock().take().expect("the recovery publishes the tables");
+        let backend = DiskBackend {
+            engine,
+            writer,
+            last: None,
+            recent: Batch::default(),
+            submitted_bytes: 0,
+            checkpointing: Vec::new(),
+            tables,
+            checkpoints: 0,
+            last_checkpoint: SystemClock.now().mono,
+            idle_checkpoints: 0,
+            has_cleared: false,
+        };
+        Ok((backend, clean))
+    }
+
+    /// The changes in memory, newest first.
+    fn layers(&self) -> impl DoubleEndedIterator<Item = &Batch> + Clone {
+        let checkpointing = self.checkpointing.iter().map(|batch| &**batch);
+        self.last.as_deref().into_iter().chain([&self.recent]).chain(checkpointing)
+    }
+
+    /// Takes the newest tables, and drops the changes that they hold. Returns whether no checkpoint is running.
+    fn follow_tables(&mut self) -> bool {
+        // Read the counter first. A checkpoint publishes its tables before it counts.
+        let is_finished = self.engine.checkpoints.load(Ordering::Acquire) == self.checkpoints;
+        let published = self.engine.published.lock().take();
+        if let Some(tables) = published {
+            self.writer.send(Job::Free(Box::new(std::mem::replace(&mut self.tables, tables))));
+        }
+        if is_finished && !self.checkpointing.is_empty() {
+            self.writer.send(Job::Free(Box::new(std::mem::take(&mut self.checkpointing))));
+        }
+        is_finished
+    }
+}
+
+impl Backend for DiskBackend {
+    fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
+        if let Some(last) = self.last.replace(batch.clone()) {
+            self.recent.absorb(Arc::unwrap_or_clone(last));
+        }
+        self.submitted_bytes += batch.footprint();
+        self.has_cleared |= batch.clears().any(|(space, _)| space == Space::State);
+        if self.has_cleared || batch.bytes_in(Space::State) + batch.bytes_in(Space::Log) > 0 {
+            self.idle_checkpoints = IDLE_CHECKPOINTS;
+        }
+        self.writer.send(Job::Write { id, batch, sync });
+    }
+
+    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
+        if !self.follow_tables() {
+            return false;
+        }
+        let (reserve, idle_after) = (&self.engine.reserve, self.engine.idle_after);
+        // An operator may be waiting for the disk space.
+        let is_awaited = self.has_cleared || reserve.fullness() != Fullness::Normal;
+        let interval = if is_awaited { idle_after / 10 } else { 2 * idle_after };
+        let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
+        self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes
+            || (has_changes && SystemClock.now().mono.since(self.last_checkpoint) >= interval)
+    }
+
+    fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        let recent = Arc::new(std::mem::take(&mut self.recent));
+        let changes: Vec<_> = [Some(deferred), self.last.take(), Some(recent)].into_iter().flatten().collect();
+        self.checkpointing.splice(..0, changes.iter().cloned());
+        self.checkpoints += 1;
+        self.idle_checkpoints = self.idle_checkpoints.saturating_sub(1);
+        (self.submitted_bytes, self.has_cleared, self.last_checkpoint) = (0, false, SystemClock.now().mono);
+        self.writer.send(Job::Checkpoint(changes));
+    }
+
+    fn forget(&mut self, space: Space, range: &KeyRange) {
+        self.recent.forget(space, range);
+    }
+
+    fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
+        let copy = |layer: &Batch| group.map_or_else(|| layer.clone(), |group| layer.state_of(group));
+        Box::new(DiskSnapshot { layers: self.layers().map(copy).collect(), tables: self.tables.of(group) })
+    }
+
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        let own = self.layers().map(|layer| layer.state_of(id.group));
+        let layers = newer.into_iter().chain(own).map(Arc::new).collect();
+        let trees = self.tables.of(Some(id.group)).trees;
+        self.engine.pins.lock().insert(id, Pin { layers, trees });
+    }
+
+    fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.engine.pins.lock().retain(|id, _| id.group != group || label.is_some_and(|label| id.label != label));
+    }
+
+    fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
+        let open = |pin: &Pin| -> Box<dyn Reader + Send> {
+            let layers = pin.layers.iter().map(|layer| Batch::clone(layer)).collect();
+            Box::new(DiskSnapshot { layers, tables: self.engine.tables(pin.trees.clone()) })
+        };
+        let pins = self.engine.pins.lock();
+        pins.iter().filter(|(id, _)| id.group == group).map(|(id, pin)| (id.clone(), open(pin))).collect()
+    }
+
+    fn fullness(&self) -> Fullness {
+        self.engine.reserve.fullness()
+    }
+
+    fn take_damage(&mut self) -> Vec<StorageError> {
+        let reports = std::mem::take(&mut self.engine.files.damage.lock().unreported);
+        // The replica may have been rebuilt since the last checkpoint, or before the report.
+        let is_used = |table: &(u64, u64), key: &Bytes| {
+            let space = self.tables.space_of(*table, key);
+            space.is_some_and(|space| !self.layers().any(|layer| layer.has_cleared(space, key)))
+        };
+        reports.into_iter().filter(|(table, (key, _))| is_used(table, key)).map(|(_, (_, error))| error).collect()
+    }
+
+    fn counts(&self) -> StorageCounts {
+        self.engine.files.counters.read()
+    }
+
+    fn close(mut self: Box<Self>) -> Result<(), StorageError> {
+        self.writer.close()
+    }
+}
+
+impl Reader for DiskBackend {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get_through(self.layers(), &self.tables, space, key)
+    }
+
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        records_through(self.layers(), &self.tables, space, start, end, direction)
+    }
+}
+
+/// A snapshot of the disk backend. The tables may already contain the changes of a running checkpoint. Reads are still
+/// consistent, because `layers` contains all changes of that checkpoint and takes precedence over the tables.
+struct DiskSnapshot {
+    layers: Vec<Batch>,
+    tables: Tables,
+}
+
+impl Reader for DiskSnapshot {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get_through(self.layers.iter(), &self.tables, space, key)
+    }
+
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        records_through(self.layers.iter(), &self.tables, space, start, end, direction)
+    }
+}

@@ -1,0 +1,221 @@
+//! Reads that do not wait for the disk.
+//!
+//! The event loop runs a read as an *attempt* of a [`Fetch`]. If the attempt needs a block that is not in memory, it
+//! fails, and a [`Pool`] of threads loads the block. The caller parks its request, and tries again when the fetch is no
+//! longer pending. An attempt must therefore change nothing.
+//!
+//! An attempt waits for a block that 4 earlier attempts of the same fetch have missed. Each fetch thus ends, even if the
+//! block is damaged or too large for the cache.
+//!
+//! The running attempt is a property of the thread, so that it covers the store and all snapshots.
+
+use parking_lot::{Condvar, Mutex};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// Maximum number of reads that one attempt starts. It bounds the queue of the pool by the number of parked requests.
+const READS_PER_ATTEMPT: usize = 64;
+/// An attempt waits for a block after this many misses. Other reads can push a block out of the cache before the retry.
+const MISSES_MAX: u32 = 4;
+/// Limits for the number of reads that the pool runs at once.
+const THREADS: (usize, usize) = (8, 32);
+/// The pool has one thread for this many bytes of the block cache.
+const CACHE_PER_THREAD: u64 = 512 * 1024;
+/// A new thread replaces one that has read this many bytes. The allocator keeps freed memory for each thread.
+const THREAD_BYTES: usize = 1024 * 1024;
+/// A thread of the pool ends after this time without work.
+const IDLE: Duration = Duration::from_secs(5);
+
+thread_local! {
+    static RUNNING: RefCell<Option<Fetch>> = const { RefCell::new(None) };
+    static READ_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The attempts of one read.
+#[derive(Debug, Default)]
+pub struct Fetch(Option<Box<Misses>>);
+
+#[derive(Debug, Default)]
+struct Misses {
+    /// How often earlier attempts have missed each block, by file and offset.
+    earlier: BTreeMap<(u64, u64), u32>,
+    /// Those of the running attempt.
+    latest: Vec<(u64, u64)>,
+    /// Number of reads that have not ended.
+    reading: Arc<AtomicUsize>,
+}
+
+impl Fetch {
+    /// Whether the pool still reads for the last attempt.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.0.as_ref().is_some_and(|misses| misses.reading.load(Ordering::Acquire) > 0)
+    }
+
+    /// Runs `read`. Returns `None` if it has missed a block, whatever its result.
+    pub fn attempt<T>(&mut self, read: impl FnOnce() -> T) -> Option<T> {
+        self.begin();
+        let result = read();
+        self.end().then_some(result)
+    }
+
+    /// Forgets the misses of earlier attempts, after a read has advanced beyond them.
+    pub fn forget_earlier(&mut self) {
+        self.0.iter_mut().for_each(|misses| misses.earlier.clear());
+    }
+
+    /// Begins an attempt on this thread.
+    pub fn begin(&mut self) {
+        RUNNING.set(Some(std::mem::take(self)));
+    }
+
+    /// Ends the attempt. Returns whether it has found everything.
+    pub fn end(&mut self) -> bool {
+        let Some(mut misses) = RUNNING.take().and_then(|fetch| fetch.0).filter(|misses| !misses.latest.is_empty())
+        else {
+            return true;
+        };
+        misses.latest.truncate(READS_PER_ATTEMPT);
+        misses.latest.sort_unstable();
+        misses.latest.dedup();
+        misses.latest.drain(..).for_each(|block| *misses.earlier.entry(block).or_default() += 1);
+        self.0 = Some(misses);
+        false
+    }
+}
+
+/// Records that a block is not in memory. Returns whether the caller must wait for it all the same.
+pub(super) fn must_wait(block: (u64, u64)) -> bool {
+    RUNNING.with_borrow_mut(|running| {
+        let Some(misses) = running.as_mut().map(|fetch| fetch.0.get_or_insert_default()) else {
+            return true;
+        };
+        let is_repeated = misses.earlier.get(&block).is_some_and(|count| *count >= MISSES_MAX);
+        misses.latest.extend((!is_repeated).then_some(block));
+        is_repeated
+    })
+}
+
+/// Records that this thread has read a block from the disk.
+pub(super) fn note_read(bytes: usize) {
+    READ_BYTES.set(READ_BYTES.get().saturating_add(bytes));
+}
+
+/// A read for a fetch. The fetch is pending until all such values are dropped.
+pub(super) struct PendingRead(std::sync::Weak<AtomicUsize>);
+
+impl PendingRead {
+    /// Starts a read for the last miss of the running attempt, unless the attempt has started too many.
+    pub(super) fn start() -> Option<Self> {
+        RUNNING.with_borrow(|running| {
+            let misses = running.as_ref()?.0.as_ref().filter(|misses| misses.latest.len() <= READS_PER_ATTEMPT)?;
+            misses.reading.fetch_add(1, Ordering::Relaxed);
+            Some(Self(Arc::downgrade(&misses.reading)))
+        })
+    }
+}
+
+impl Drop for PendingRead {
+    fn drop(&mut self) {
+        if let Some(reading) = self.0.upgrade() {
+            reading.fetch_sub(1, Ordering::Release);
+        }
+    }
+}
+
+type Job = (PendingRead, Box<dyn FnOnce() + Send>);
+
+/// The threads that load blocks for the event loop. They start on demand.
+pub(super) struct Pool {
+    queue: Mutex<Queue>,
+    has_jobs: Condvar,
+    threads_max: usize,
+    /// Wakes the event loop.
+    wake: Arc<dyn Fn() + Send + Sync>,
+}
+
+#[derive(Default)]
+struct Queue {
+    jobs: VecDeque<Job>,
+    threads: usize,
+    /// Number of threads that run a job.
+    busy: usize,
+}
+
+impl Pool {
+    pub(super) fn new(cache_bytes: u64, wake: Arc<dyn Fn() + Send + Sync>) -> Arc<Self> {
+        let threads_max = ((cache_bytes / CACHE_PER_THREAD) as usize).clamp(THREADS.0, THREADS.1);
+        Arc::new(Self { queue: Mutex::default(), has_jobs: Condvar::new(), threads_max, wake })
+    }
+
+    /// Runs `read` for the last miss of the running attempt.
+    pub(super) fn fetch(self: &Arc<Self>, read: impl FnOnce() + Send + 'static) {
+        let Some(pending) = PendingRead::start() else { return };
+        let mut queue = self.queue.lock();
+        queue.jobs.push_back((pending, Box::new(read)));
+        self.has_jobs.notify_one();
+        if queue.threads >= self.threads_max.min(queue.busy + queue.jobs.len()) {
+            return;
+        }
+        match self.spawn() {
+            Ok(()) => queue.threads += 1,
+            // A later attempt reads the block itself.
+            Err(_) => drop(queue.jobs.pop_back()),
+        }
+    }
+
+    fn spawn(self: &Arc<Self>) -> std::io::Result<()> {
+        let pool = self.clone();
+        std::thread::Builder::new().name("storage-reader".into()).spawn(move || pool.run()).map(drop)
+    }
+
+    fn run(self: Arc<Self>) {
+        let mut queue = self.queue.lock();
+        loop {
+            let Some((pending, read)) = queue.jobs.pop_front() else {
+                if self.has_jobs.wait_for(&mut queue, IDLE).timed_out() && queue.jobs.is_empty() {
+                    queue.threads -= 1;
+                    return;
+                }
+                continue;
+            };
+            queue.busy += 1;
+            parking_lot::MutexGuard::unlocked(&mut queue, || {
+                // The request may have been cancelled.
+                if pending.0.strong_count() > 0 {
+                    read();
+                }
+                drop(pending);
+                (self.wake)();
+            });
+            queue.busy -= 1;
+            if READ_BYTES.get() >= THREAD_BYTES && self.spawn().is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until all reads have ended. They keep the data directory locked.
+    pub(super) fn drain(&self) {
+        let mut queue = self.queue.lock();
+        queue.jobs.clear();
+        while queue.busy > 0 {
+            self.has_jobs.wait_for(&mut queue, Duration::from_millis(1));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_waits_only_for_a_block_that_many_attempts_have_missed() {
+        let mut fetch = Fetch::default();
+        let waits = (0..20).position(|_| fetch.attempt(|| must_wait((1, 0)) | must_wait((1, 0))) == Some(true));
+        assert_eq!(waits, Some(4));
+    }
+}

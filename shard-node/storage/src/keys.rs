@@ -1,0 +1,200 @@
+//! Keys of all records in the spaces. Numbers are big-endian, so that they sort in numeric order.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use fulcrum_types::range::after_prefix;
+use fulcrum_types::{Epoch, GroupId, Index, KeyRange};
+
+/// Generation of a group's state. A snapshot is installed under a new generation next to the current state. One small
+/// write then makes the new generation current.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Generation(pub u32);
+
+impl Generation {
+    /// Returns the next generation.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Generation(self.0 + 1)
+    }
+}
+
+/// Kind of a state record. Snapshots send the kinds in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum StateKind {
+    /// Progress of the state machine.
+    Applied = 1,
+    /// Key -> value or tombstone.
+    Value = 2,
+    /// Expiry index: (expiry time, key) -> version. If the key still has this version at that time, the state machine
+    /// replaces its value with a tombstone, or deletes its tombstone.
+    Due = 3,
+    /// Client and sequence number -> outcome of a write.
+    Outcome = 4,
+    /// Client -> its low-water mark, expiry times and recent outcomes. The empty key holds the times of the retry table.
+    Client = 5,
+    /// Key -> value that a prepared transaction would write.
+    Intent = 6,
+    /// Transaction -> its record in this group.
+    Transaction = 7,
+    /// Index of (expiry time, transaction id). At the expiry time, the state machine checks whether to remove the
+    /// transaction's record.
+    TransactionDue = 8,
+    /// The last backup cut of the group.
+    Cut = 9,
+    /// The slots that the group owns, its current slot move, and its version bases.
+    Slots = 10,
+    /// Index of (slot, version, key). It lists the keys of moving slots that changed since the move began.
+    Touched = 11,
+    /// Transaction -> its marker from a group whose slots this group has imported.
+    ImportedMarker = 12,
+    /// In `leaderless`: key -> its values and their causal context.
+    Object = 13,
+    /// In `leaderless`: the writes that the replica has seen.
+    Clock = 14,
+    /// In `leaderless`: index of the writes that some replica may lack.
+    Dot = 15,
+    /// In `leaderless`: keys that wait for garbage collection or expiry.
+    Task = 16,
+    /// In `leaderless`: the recent requests that were applied or replaced.
+    Mark = 17,
+    /// Index of (time, client). At that time, the state machine deletes the client's old outcomes, or the client.
+    ClientDue = 20,
+    /// Index of the transactions that are prepared, or committed and not yet resolved by all participants.
+    OpenTransaction = 21,
+    /// Key -> its large value. The key's record of the kind `Value` holds only a summary.
+    LargeValue = 22,
+    /// The cluster version of the group. Absent until its first upgrade.
+    ClusterVersion = 23,
+}
+
+impl StateKind {
+    /// All kinds of an ordered group, in order.
+    pub const ALL: [StateKind; 16] = [
+        StateKind::Applied,
+        StateKind::Value,
+        StateKind::Due,
+        StateKind::Outcome,
+        StateKind::Client,
+        StateKind::Intent,
+        StateKind::Transaction,
+        StateKind::TransactionDue,
+        StateKind::Cut,
+        StateKind::Slots,
+        StateKind::Touched,
+        StateKind::ImportedMarker,
+        StateKind::ClientDue,
+        StateKind::OpenTransaction,
+        StateKind::LargeValue,
+        StateKind::ClusterVersion,
+    ];
+
+    /// Returns the kind of an ordered group with this tag.
+    #[must_use]
+    pub fn from_tag(tag: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| *kind as u8 == tag)
+    }
+}
+
+/// Length of the prefix of a state key: group id, generation and kind.
+pub const STATE_PREFIX: usize = 8 + 4 + 1;
+
+/// The bytes with which the keys of one kind of state record begin.
+pub type StatePrefix = [u8; STATE_PREFIX];
+
+/// Returns the prefix of the keys of one kind.
+#[must_use]
+pub fn state_prefix(group: GroupId, generation: Generation, kind: StateKind) -> StatePrefix {
+    let mut prefix = [0; STATE_PREFIX];
+    prefix[..8].copy_from_slice(&group.0.to_be_bytes());
+    prefix[8..12].copy_from_slice(&generation.0.to_be_bytes());
+    prefix[12] = kind as u8;
+    prefix
+}
+
+/// Key of a state record.
+#[must_use]
+pub fn state_key(group: GroupId, generation: Generation, kind: StateKind, key: &[u8]) -> Bytes {
+    [&state_prefix(group, generation, kind), key].concat().into()
+}
+
+/// Returns the key range of one kind, with an inclusive start and an exclusive end.
+#[must_use]
+pub fn state_range(group: GroupId, generation: Generation, kind: StateKind) -> (Bytes, Bytes) {
+    let start = state_key(group, generation, kind, &[]);
+    let end = after_prefix(&start);
+    (start, end)
+}
+
+/// Returns the key range of a generation.
+pub(super) fn generation_range(group: GroupId, generation: Generation) -> KeyRange {
+    KeyRange::prefix(&[&group.0.to_be_bytes()[..], &generation.0.to_be_bytes()].concat())
+}
+
+/// Returns the key range of a group. It is valid in every space, because all keys begin with the group id.
+pub fn group_range(group: GroupId) -> KeyRange {
+    KeyRange::prefix(&group.0.to_be_bytes())
+}
+
+/// Returns the keys of a group below `end`.
+pub(super) fn group_until(group: GroupId, end: Bytes) -> KeyRange {
+    KeyRange { end, ..group_range(group) }
+}
+
+/// Returns the parts of `range` before and after `hole`.
+pub(super) fn without(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> + use<> {
+    let before = (!hole.start.is_empty()).then(|| KeyRange::new(Bytes::new(), hole.start.clone()));
+    let after = (!hole.end.is_empty()).then(|| KeyRange::new(hole.end.clone(), Bytes::new()));
+    let parts = [before, after].map(|side| side.map(|side| side.intersect(range.clone())));
+    parts.into_iter().flatten().filter(|part| !part.is_empty())
+}
+
+/// Key of a log entry.
+pub(super) fn log_key(group: GroupId, index: Index) -> Bytes {
+    let mut buffer = BytesMut::with_capacity(16);
+    buffer.put_u64(group.0);
+    buffer.put_u64(index.0);
+    buffer.freeze()
+}
+
+/// Kind of a group's record in [`Space::Meta`](super::Space::Meta). The records that belong to the log come first, so
+/// that one range covers them.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+pub(super) enum MetaField {
+    /// Annotation of a log entry, by index.
+    EntryAnnotation = 1,
+    /// Position before the first entry of the log.
+    LogBase = 2,
+    /// Hard state of the replication core.
+    HardState = 3,
+    /// Generation of the current state.
+    Generation = 4,
+    /// Last applied index. The applied state itself may not be written yet.
+    AppliedThrough = 5,
+}
+
+/// Key of an entry's annotation.
+pub(super) fn annotation_key(group: GroupId, index: Index) -> Bytes {
+    let mut buffer = BytesMut::with_capacity(17);
+    buffer.put_u64(group.0);
+    buffer.put_u8(MetaField::EntryAnnotation as u8);
+    buffer.put_u64(index.0);
+    buffer.freeze()
+}
+
+/// Key of a group's meta record.
+pub(super) fn meta_key(group: GroupId, field: MetaField) -> Bytes {
+    let mut buffer = BytesMut::with_capacity(9);
+    buffer.put_u64(group.0);
+    buffer.put_u8(field as u8);
+    buffer.freeze()
+}
+
+/// Key of a certificate record: the epoch that began with the promotion, then a record number.
+pub(super) fn certificate_key(group: GroupId, epoch: Epoch, sequence: u64) -> Bytes {
+    let mut buffer = BytesMut::with_capacity(24);
+    buffer.put_u64(group.0);
+    buffer.put_u64(epoch.0);
+    buffer.put_u64(sequence);
+    buffer.freeze()
+}

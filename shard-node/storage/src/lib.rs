@@ -1,0 +1,102 @@
+//! Storage of a node: one ordered store for all its groups, with deferred writes.
+//!
+//! **Guarantees.** A staged change is readable at once. It is durable only once the backend reports its batch as
+//! durable. Batches are atomic and become durable in order. After a crash, the store holds a prefix of them, which
+//! includes every batch that was reported durable with [`Durability::Synced`].
+//!
+//! **Protocol.** All groups of a node stage their changes in one open [`Batch`]. [`Store::close_iteration`] passes the
+//! open batch to the [`Backend`] unless another batch is in flight. In that case the open batch keeps growing, so that
+//! one fsync covers everything staged during the previous fsync. Reads check the open batch, then the batch in flight,
+//! then the backend. When the backend reports a batch as done, [`Store::persisted`] drops the batch from memory,
+//! because the backend then has its data.
+//!
+//! **Applied state** is [deferred](Store::deferring). It bypasses the journal, because a restart can rebuild it from the
+//! log. A checkpoint writes it to the tables, together with the compactions of the log that depend on it. A leaderless
+//! group has no log, so its state is part of each batch.
+//!
+//! **Spaces.** All groups share four ordered maps. [`GroupStore`] is one group's view of them.
+//!
+//! - [`Space::Meta`] - hard state and other metadata of a group, and annotations of its log entries.
+//! - [`Space::Log`] - log entries.
+//! - [`Space::State`] - applied state, by generation.
+//! - [`Space::Certificates`] - entries that a failover lost.
+//!
+//! **Disk space.** [`Store::clear`] frees a range with the next checkpoint. Deleted records keep their space until
+//! `maintenance` merges their tables, and walks jump over long runs of them (`gaps`). `deleter` frees unused files
+//! in small steps. `reserve` keeps a part of the disk free.
+//!
+//! **Reads** within an attempt of a [`Fetch`] never wait for the disk.
+//!
+//! **Damage.** A torn tail holds only unsynced data and is truncated. The `journal` module explains how to tell it from
+//! damage, which stops the node ([`StorageError::CorruptStore`]). Parity repairs the tables. Damage beyond that
+//! concerns one replica ([`StorageError::Unreadable`]).
+//!
+//! **Backends.** [`DiskBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
+//! where the caller triggers crashes, stalls and corruption.
+//!
+//! **Out of scope.** `state_machine` defines what commands mean. The replication core decides when a write may be
+//! acknowledged.
+
+#![allow(clippy::disallowed_macros, reason = "the profile `dev` enables debug assertions in this crate")]
+
+mod annotations;
+mod applied;
+mod backend;
+mod backlog;
+mod batch;
+mod certificates;
+mod changes;
+mod deleter;
+mod directory;
+mod disk;
+mod disk_version;
+mod engine;
+mod error;
+mod fetch;
+mod gaps;
+mod group;
+mod health;
+mod history;
+mod journal;
+mod keys;
+mod log;
+mod maintenance;
+mod memory;
+mod pace;
+mod pins;
+mod reader;
+mod record;
+mod reserve;
+mod snapshot;
+mod space;
+mod store;
+mod tables;
+#[cfg(test)]
+mod tests;
+mod watermark;
+mod writer;
+
+pub use annotations::{annotations, put_annotation};
+pub use applied::Applied;
+pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier};
+pub use batch::Batch;
+pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
+pub use directory::DataDirectoryOwner;
+pub use disk::DiskBackend;
+pub use disk_version::{disk_version, dropped_tail, put_disk_version};
+pub use disk_version::{is_node_record, replace_node_records};
+pub use engine::DiskOptions;
+pub use error::StorageError;
+pub use fetch::Fetch;
+pub use group::{GroupStore, Kept, OpenedGroup};
+pub use health::{DiskSpace, Fullness, StorageCounts};
+pub use history::Noted;
+pub use keys::{Generation, StateKind, state_key, state_range};
+pub use keys::{STATE_PREFIX, StatePrefix, group_range, state_prefix};
+pub use log::LogBase;
+pub use memory::{MemoryBackend, MemoryDisk};
+pub use pins::PinId;
+pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
+pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};
+pub use space::Space;
+pub use store::{SEEK_WORK, Store, StoreSnapshot};

@@ -1,0 +1,76 @@
+//! Spreads checkpoints and merges over time, so that they do not take the CPU from requests.
+//!
+//! The replicas of a group receive the same writes, so their nodes begin the same work at the same moment. At full
+//! speed, that work delays every request for seconds. It therefore runs in short slices until it becomes urgent.
+
+use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_types::Mono;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// Length of one slice of work.
+const SLICE: Duration = Duration::from_micros(400);
+/// Pause after a slice. Work that is not urgent thus uses about a tenth of a core.
+const PAUSE: Duration = Duration::from_micros(3_600);
+
+/// Whether one kind of background work must run at full speed. Clones share the flag.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Urgency(Arc<AtomicBool>);
+
+impl Urgency {
+    pub(super) fn raise(&self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.store(false, Ordering::SeqCst);
+    }
+
+    /// Creates the pacer for one checkpoint or merge.
+    pub(super) fn pacer(&self) -> Pacer {
+        Pacer { urgency: self.clone(), slice_began: SystemClock.now().mono }
+    }
+}
+
+/// Divides one checkpoint or merge into slices.
+pub(super) struct Pacer {
+    urgency: Urgency,
+    slice_began: Mono,
+}
+
+impl Pacer {
+    /// Pauses if the current slice is over. Call it after each record, and hold no lock.
+    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
+    pub(super) fn pace(&mut self) {
+        if self.urgency.0.load(Ordering::Relaxed) || SystemClock.now().mono.since(self.slice_began) < SLICE {
+            return;
+        }
+        std::thread::sleep(PAUSE);
+        self.slice_began = SystemClock.now().mono;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ends the pacer's slice, and returns whether the pacer then pauses.
+    fn pauses(urgency: &Urgency) -> bool {
+        let mut pacer = urgency.pacer();
+        let began = pacer.slice_began;
+        while SystemClock.now().mono.since(began) < SLICE {}
+        pacer.pace();
+        pacer.slice_began.since(began) >= SLICE + PAUSE
+    }
+
+    #[test]
+    fn work_pauses_after_a_slice_unless_it_is_urgent() {
+        let urgency = Urgency::default();
+        assert!(pauses(&urgency));
+        urgency.clone().raise();
+        assert!(!pauses(&urgency));
+        urgency.clear();
+        assert!(pauses(&urgency));
+    }
+}

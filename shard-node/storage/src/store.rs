@@ -1,0 +1,379 @@
+//! The store of a node: the deferred changes, the open batch and the batch in flight, on top of a backend.
+
+use super::backend::{Backend, BatchId, Durability};
+use super::batch::{Batch, get_through, records_through};
+use super::error::StorageError;
+use super::gaps::{Gaps, Walk};
+use super::health::{Fullness, StorageCounts};
+use super::keys::StatePrefix;
+use super::pins::PinId;
+use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
+use super::space::Space;
+use bytes::Bytes;
+use fulcrum_types::{Direction, GroupId, KeyRange, Version};
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+
+/// The work of starting a walk. A small record counts 1.
+pub const SEEK_WORK: usize = 32;
+
+/// The store of a node, with deferred writes. See the documentation of the module.
+pub struct Store {
+    backend: Box<dyn Backend>,
+    /// The changes that the next checkpoint writes. They are newer than those of `open`.
+    deferred: Batch,
+    /// Whether changes go to `deferred` now.
+    is_deferring: bool,
+    open: Batch,
+    open_id: BatchId,
+    open_durability: Durability,
+    /// The batch in flight, and the deferred changes that came with it.
+    in_flight: Option<(BatchId, Arc<Batch>, Option<Arc<Batch>>)>,
+    /// Something was written without a sync since the last sync.
+    unsynced: bool,
+    /// Number of records added to loss certificates since the store was opened.
+    certificate_writes: u64,
+    /// Ranges of the state that hold only deleted records.
+    deleted: RefCell<Gaps>,
+    /// Ranges of the state that hold no record which [`Store::visible`] returns.
+    hidden: RefCell<Gaps>,
+    work: Cell<usize>,
+    /// The buffer of [`Store::put_encoded`].
+    record: Vec<u8>,
+    accesses: RefCell<Option<Vec<(Bytes, bool)>>>,
+}
+
+impl Store {
+    /// Creates a store on a backend that has no batch in flight.
+    #[must_use]
+    pub fn new(backend: Box<dyn Backend>) -> Self {
+        Store {
+            backend,
+            deferred: Batch::default(),
+            is_deferring: false,
+            open: Batch::default(),
+            open_id: BatchId(1),
+            open_durability: Durability::Lazy,
+            in_flight: None,
+            unsynced: false,
+            certificate_writes: 0,
+            deleted: RefCell::default(),
+            hidden: RefCell::default(),
+            work: Cell::default(),
+            record: Vec::new(),
+            accesses: RefCell::default(),
+        }
+    }
+
+    /// Runs `change`, and defers its changes: they bypass the journal, and only a checkpoint writes them. A crash undoes
+    /// all deferred changes since some checkpoint, so replaying the log must make them again.
+    ///
+    /// A key with a deferred change must be [cleared](Store::clear) before a change that is not deferred.
+    pub fn deferring<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> T {
+        let was_deferring = std::mem::replace(&mut self.is_deferring, true);
+        let result = change(self);
+        self.is_deferring = was_deferring;
+        result
+    }
+
+    /// Returns the batch for a change of this key.
+    fn target(&mut self, space: Space, key: &[u8]) -> &mut Batch {
+        self.note_access(key, true);
+        debug_assert!(
+            self.is_deferring || self.deferred.change(space, key).is_none(),
+            "a deferred change hides {key:?}"
+        );
+        if self.is_deferring { &mut self.deferred } else { &mut self.open }
+    }
+
+    /// The changes in memory, newest first.
+    fn layers(&self) -> impl DoubleEndedIterator<Item = &Batch> + Clone {
+        let (batch, deferred) = self.in_flight.as_ref().map(|(_, batch, deferred)| (&**batch, deferred)).unzip();
+        [Some(&self.deferred), Some(&self.open), deferred.and_then(Option::as_deref), batch].into_iter().flatten()
+    }
+
+    /// Returns the work of all reads and changes since the last call. A small record counts 1, and so does each KiB.
+    pub fn take_work(&self) -> usize {
+        self.work.take()
+    }
+
+    fn count(&self, work: usize) {
+        self.work.set(self.work.get().saturating_add(work));
+    }
+
+    /// Sets a value. Reads see it at once. It becomes durable with the batch that [`Store::require`] returns.
+    pub fn put(&mut self, space: Space, key: Bytes, value: Bytes) {
+        self.before_put(space, &key, &value);
+        self.target(space, &key).set(space, key, Some(value));
+    }
+
+    /// Like [`Store::put`], for a record of the state. `encode` appends the value to a buffer, so a small record needs
+    /// no allocation. Returns the value.
+    pub fn put_encoded(&mut self, prefix: StatePrefix, own: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+        let mut record = std::mem::take(&mut self.record);
+        record.clear();
+        record.extend_from_slice(&prefix);
+        record.extend_from_slice(own);
+        let key_length = record.len();
+        encode(&mut record);
+
+        let (key, value) = record.split_at(key_length);
+        self.before_put(Space::State, key, value);
+        self.target(Space::State, key).set_copy(Space::State, key, value);
+        self.record = record;
+        &self.record[key_length..]
+    }
+
+    fn before_put(&mut self, space: Space, key: &[u8], value: &[u8]) {
+        self.count(1 + value.len() / BYTES_PER_WORK);
+        if space == Space::State {
+            self.deleted.get_mut().invalidate(key);
+            self.hidden.get_mut().invalidate(key);
+        }
+    }
+
+    /// Like [`Reader::walk`] over the state, but treats some records as deleted: those for which `hidden_version`
+    /// returns a version. The store remembers where they are, so a hidden record must stay hidden until its key is put
+    /// again.
+    pub fn visible<'a>(
+        &'a self,
+        range: KeyRange,
+        direction: Direction,
+        hidden_version: impl Fn(&Bytes) -> Option<Version> + Copy + 'a,
+    ) -> RecordIter<'a> {
+        let hide = move |mut record: Record| {
+            if let Some(version) = record.value.as_ref().and_then(hidden_version) {
+                record.overhead += record.value.take().map_or(0, |value| value.len() / BYTES_PER_WORK);
+                record.hidden = version;
+            }
+            record
+        };
+        Box::new(Walk::new(&self.hidden, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {
+            let records = self.all_records(Space::State, &rest.start, &rest.end, direction);
+            Box::new(records.map(move |record| record.map(hide)))
+        }))
+    }
+
+    fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        self.note_access(&start[..start.len().min(super::STATE_PREFIX)], false);
+        let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
+        self.count(SEEK_WORK);
+        Box::new(records.inspect(|record| self.count(record.as_ref().map_or(0, Record::work))))
+    }
+
+    /// Sets a record of a loss certificate, and counts the write.
+    pub(super) fn put_certificate(&mut self, key: Bytes, record: Bytes) {
+        self.certificate_writes += 1;
+        self.put(Space::Certificates, key, record);
+    }
+
+    /// Returns the number of records added to loss certificates since the store was opened.
+    #[must_use]
+    pub fn certificate_writes(&self) -> u64 {
+        self.certificate_writes
+    }
+
+    /// Sets the value of a key that must not exist yet. If the key is deleted before this change is written to disk,
+    /// the backend never sees the key.
+    pub fn put_new(&mut self, space: Space, key: Bytes, value: Bytes) {
+        debug_assert!(
+            !matches!(get_through(self.layers(), &*self.backend, space, &key), Ok(Some(_))),
+            "`put_new` was called for a key that has a value"
+        );
+        self.before_put(space, &key, &value);
+        self.target(space, &key).set_new(space, key, value);
+    }
+
+    /// Removes a key.
+    pub fn delete(&mut self, space: Space, key: Bytes) {
+        self.count(1);
+        self.target(space, &key).set(space, key, None);
+    }
+
+    /// Removes all keys of a range within one group. The cost does not depend on the records on disk.
+    pub fn clear(&mut self, space: Space, range: KeyRange) {
+        if self.is_deferring {
+            self.backend.forget(space, &range);
+            self.deferred.clear(space, range);
+        } else {
+            // The gaps would otherwise report the versions of cleared records.
+            self.hidden.take();
+            self.deferred.forget(space, &range);
+            self.open.clear(space, range);
+        }
+    }
+
+    /// Sets the required durability of everything staged so far, and returns the batch that will write these changes.
+    /// Deferred changes are not covered.
+    pub fn require(&mut self, durability: Durability) -> BatchId {
+        self.open_durability = self.open_durability.max(durability);
+        self.open_id
+    }
+
+    /// Returns the batch that new changes go into.
+    #[must_use]
+    pub fn open_batch(&self) -> BatchId {
+        self.open_id
+    }
+
+    /// Ends an iteration of the event loop. Submits the open batch if that batch requires more than `Durability::Lazy`,
+    /// or if a checkpoint is due. Does nothing while another batch is in flight.
+    ///
+    /// Call it at the end of every iteration, even if the only event was a [`BatchDone`](super::BatchDone).
+    pub fn close_iteration(&mut self) -> Option<BatchId> {
+        if self.in_flight.is_some() {
+            return None;
+        }
+        let checkpoint = self.backend.wants_checkpoint(&self.deferred);
+        (checkpoint || self.open_durability > Durability::Lazy).then(|| self.submit(checkpoint))
+    }
+
+    fn submit(&mut self, checkpoint: bool) -> BatchId {
+        let id = self.open_id;
+        let sync = std::mem::take(&mut self.open_durability) == Durability::Synced;
+        let batch = Arc::new(std::mem::take(&mut self.open));
+        let deferred = checkpoint.then(|| Arc::new(std::mem::take(&mut self.deferred)));
+        self.open_id = BatchId(id.0 + 1);
+        self.unsynced = !sync;
+        self.in_flight = Some((id, batch.clone(), deferred.clone()));
+        self.backend.submit(id, batch, sync);
+        if let Some(deferred) = deferred {
+            self.backend.checkpoint(deferred);
+        }
+        id
+    }
+
+    /// Writes the open batch with the given durability. Also syncs earlier writes, if `durability` requires it. Returns
+    /// the batch to wait for, or `None` if nothing is left to do.
+    pub fn flush(&mut self, durability: Durability) -> Option<BatchId> {
+        let resync = durability == Durability::Synced && self.unsynced;
+        if self.open.is_empty() && !resync {
+            return self.in_flight.as_ref().map(|(id, ..)| *id);
+        }
+        let id = self.require(durability);
+        self.close_iteration();
+        Some(id)
+    }
+
+    /// Records that the backend completed a batch. The next one is submitted at the end of this iteration.
+    pub fn persisted(&mut self, id: BatchId) {
+        self.in_flight.take_if(|(flying, ..)| *flying == id);
+    }
+
+    /// Bytes that wait for the journal. Callers reject requests when this number grows too large, which happens if the
+    /// disk stalls.
+    #[must_use]
+    pub fn pending_bytes(&self) -> usize {
+        self.open.bytes() + self.in_flight.as_ref().map_or(0, |(_, batch, _)| batch.bytes())
+    }
+
+    /// How much room the disk has.
+    #[must_use]
+    pub fn fullness(&self) -> Fullness {
+        self.backend.fullness()
+    }
+
+    /// See [`Backend::take_damage`].
+    pub fn take_damage(&mut self) -> Vec<StorageError> {
+        self.backend.take_damage()
+    }
+
+    /// Counts for metrics.
+    #[must_use]
+    pub fn counts(&self) -> StorageCounts {
+        self.backend.counts()
+    }
+
+    /// Returns a snapshot of one group's state, which later changes do not affect. It keeps the group's current table
+    /// files on disk.
+    #[must_use]
+    pub fn snapshot_of(&self, group: GroupId) -> StoreSnapshot {
+        let layers = self.layers().map(|layer| layer.state_of(group)).collect();
+        StoreSnapshot { layers, backend: self.backend.snapshot(Some(group)) }
+    }
+
+    /// Like [`Store::snapshot_of`]. Until [`Store::unpin`], [`Store::pins`] returns the snapshot even after a restart.
+    pub fn pin(&mut self, id: PinId) -> StoreSnapshot {
+        let snapshot = self.snapshot_of(id.group);
+        self.backend.pin(id, snapshot.layers.clone());
+        snapshot
+    }
+
+    /// See [`Backend::unpin`].
+    pub fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.backend.unpin(group, label);
+    }
+
+    /// Returns the pinned snapshots of a group.
+    #[must_use]
+    pub fn pins(&self, group: GroupId) -> Vec<(PinId, StoreSnapshot)> {
+        let pins = self.backend.pins(group).into_iter();
+        pins.map(|(id, backend)| (id, StoreSnapshot { layers: Vec::new(), backend })).collect()
+    }
+
+    /// Returns a view of all groups that later changes do not affect.
+    #[cfg(test)]
+    pub(super) fn snapshot(&self) -> StoreSnapshot {
+        StoreSnapshot { layers: self.layers().cloned().collect(), backend: self.backend.snapshot(None) }
+    }
+
+    /// Returns the keys that were accessed since the last call, and whether each access was a write. A walk counts with
+    /// the prefix of its kind.
+    pub fn take_accesses(&self) -> Vec<(Bytes, bool)> {
+        self.accesses.replace(Some(Vec::new())).unwrap_or_default()
+    }
+
+    fn note_access(&self, key: &[u8], is_write: bool) {
+        self.accesses.borrow_mut().iter_mut().for_each(|all| all.push((Bytes::copy_from_slice(key), is_write)));
+    }
+
+    /// Submits the open batch with a sync and a checkpoint. No batch may be in flight.
+    pub fn checkpoint(&mut self) -> BatchId {
+        self.require(Durability::Synced);
+        self.submit(true)
+    }
+
+    /// Writes and syncs everything and marks the data as clean.
+    ///
+    /// Dropping a store without calling `close` loses everything that was not submitted, as in a crash.
+    pub fn close(mut self) -> Result<(), StorageError> {
+        self.require(Durability::Synced);
+        self.submit(true);
+        self.backend.close()
+    }
+}
+
+impl Reader for Store {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.note_access(key, false);
+        let value = get_through(self.layers(), &*self.backend, space, key)?;
+        self.count(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_WORK);
+        Ok(value)
+    }
+
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        if space != Space::State {
+            return self.all_records(space, start, end, direction);
+        }
+        let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        let seek = move |rest: &KeyRange| self.all_records(space, &rest.start, &rest.end, direction);
+        Box::new(Walk::new(&self.deleted, range, direction, seek))
+    }
+}
+
+/// A consistent view of the store at one moment.
+pub struct StoreSnapshot {
+    /// Newest first.
+    layers: Vec<Batch>,
+    backend: Box<dyn Reader + Send>,
+}
+
+impl Reader for StoreSnapshot {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        get_through(self.layers.iter(), &*self.backend, space, key)
+    }
+
+    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        records_through(self.layers.iter(), &*self.backend, space, start, end, direction)
+    }
+}

@@ -1,0 +1,190 @@
+//! Blocks: the unit in which tables are read, checked and cached.
+//!
+//! A block holds records in key order, then the offset of each record, then their number. A record is the length of
+//! its key, a flag for tombstones, the key and the value. On disk, one more byte says whether the block is compressed.
+
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+
+/// Size of a record without its key and value.
+const HEAD_BYTES: usize = 3;
+const PLAIN: u8 = 0;
+const LZ4: u8 = 1;
+/// With these two numbers, a Bloom filter wrongly reports about 1 % of the absent keys.
+const FILTER_BITS_PER_KEY: usize = 10;
+const FILTER_PROBES: u64 = 6;
+
+/// The place of a block in its file. The reference holds the checksum, so a misplaced block is detected too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Handle {
+    pub(super) offset: u64,
+    pub(super) length: u32,
+    pub(super) checksum: u32,
+}
+
+impl Handle {
+    /// Encodes the value of an index record: the handle, and a Bloom filter of the block's keys if `hashes` has any.
+    pub(super) fn encode(self, hashes: &[u64]) -> Vec<u8> {
+        let mut value = Vec::new();
+        value.put_u64(self.offset);
+        value.put_u32(self.length);
+        value.put_u32(self.checksum);
+        let start = value.len();
+        value.put_bytes(0, (hashes.len() * FILTER_BITS_PER_KEY).div_ceil(64) * 8);
+        let filter = &mut value[start..];
+        for hash in hashes {
+            filter_bits(*hash, filter.len()).for_each(|bit| filter[bit / 8] |= 1 << (bit % 8));
+        }
+        value
+    }
+
+    /// Decodes the value of an index record into the handle and the filter.
+    pub(super) fn decode(mut value: &[u8]) -> Option<(Self, &[u8])> {
+        let (offset, length) = (value.try_get_u64().ok()?, value.try_get_u32().ok()?);
+        Some((Self { offset, length, checksum: value.try_get_u32().ok()? }, value))
+    }
+
+    pub(super) fn end(self) -> u64 {
+        self.offset + u64::from(self.length)
+    }
+
+    pub(super) fn matches(self, stored: &[u8]) -> bool {
+        crc32fast::hash(stored) == self.checksum
+    }
+}
+
+/// Whether a block with this filter can hold the key with this hash.
+pub(super) fn may_hold(filter: &[u8], hash: u64) -> bool {
+    filter.is_empty() || filter_bits(hash, filter.len()).all(|bit| filter[bit / 8] & (1 << (bit % 8)) != 0)
+}
+
+fn filter_bits(hash: u64, filter_bytes: usize) -> impl Iterator<Item = usize> {
+    let probe = move |number: u64| u64::from(hash.wrapping_add(number * (hash >> 32)) as u32);
+    (0..FILTER_PROBES).map(move |number| ((probe(number) * 8 * filter_bytes as u64) >> 32) as usize)
+}
+
+/// A block in memory.
+#[derive(Clone)]
+pub(super) struct Block {
+    bytes: Bytes,
+    /// Where the offsets begin.
+    offsets: usize,
+}
+
+impl Block {
+    /// Decodes a block as it is stored. Returns `None` if it is malformed. The other methods rely on these checks.
+    pub(super) fn decode(mut stored: Vec<u8>) -> Option<Self> {
+        let bytes = match stored.pop()? {
+            PLAIN => stored,
+            LZ4 => lz4_flex::decompress_size_prepended(&stored).ok()?,
+            _ => return None,
+        };
+        let count = u32::from_le_bytes(*bytes.last_chunk()?) as usize;
+        let block = Self { offsets: bytes.len().checked_sub(4 + 4 * count)?, bytes: bytes.into() };
+        let is_whole = |at| {
+            let record = block.bytes.get(block.start(at)..block.start(at + 1));
+            record.is_some_and(|record| record.len() >= HEAD_BYTES && record.len() >= HEAD_BYTES + key_length(record))
+        };
+        (count > 0 && (0..count).all(is_whole)).then_some(block)
+    }
+
+    /// Number of records.
+    pub(super) fn len(&self) -> usize {
+        (self.bytes.len() - self.offsets) / 4 - 1
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn start(&self, at: usize) -> usize {
+        if at == self.len() {
+            return self.offsets;
+        }
+        u32::from_le_bytes(self.bytes[self.offsets..].as_chunks().0[at]) as usize
+    }
+
+    pub(super) fn key(&self, at: usize) -> &[u8] {
+        let record = &self.bytes[self.start(at)..];
+        &record[HEAD_BYTES..][..key_length(record)]
+    }
+
+    /// Returns `None` for a tombstone.
+    pub(super) fn value(&self, at: usize) -> Option<&[u8]> {
+        let record = &self.bytes[self.start(at)..self.start(at + 1)];
+        (record[2] != 0).then(|| &record[HEAD_BYTES + key_length(record)..])
+    }
+
+    /// Returns a key or a value of this block without copying it.
+    pub(super) fn share(&self, part: &[u8]) -> Bytes {
+        self.bytes.slice_ref(part)
+    }
+
+    /// Returns the position of the first record for which `is_before` is false.
+    pub(super) fn partition_point(&self, is_before: impl Fn(usize) -> bool) -> usize {
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            (low, high) = if is_before(middle) { (middle + 1, high) } else { (low, middle) };
+        }
+        low
+    }
+
+    /// Returns the position of the first record whose key is at least `key`.
+    pub(super) fn seek(&self, key: &[u8]) -> usize {
+        self.partition_point(|at| self.key(at) < key)
+    }
+}
+
+fn key_length(record: &[u8]) -> usize {
+    usize::from(u16::from_le_bytes([record[0], record[1]]))
+}
+
+/// A block that is being written.
+#[derive(Default)]
+pub(super) struct BlockBuilder {
+    bytes: Vec<u8>,
+    starts: Vec<u32>,
+}
+
+impl BlockBuilder {
+    /// Adds a record. Its key must be above all earlier keys, and shorter than 64 KiB.
+    pub(super) fn add(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.starts.push(self.bytes.len() as u32);
+        self.bytes.put_u16_le(u16::try_from(key.len()).expect("admission limits the size of keys"));
+        self.bytes.put_u8(u8::from(value.is_some()));
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value.unwrap_or_default());
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.starts.len()
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the last key, or an empty one if the block has no record.
+    pub(super) fn last_key(&self) -> &[u8] {
+        let record = self.starts.last().map(|start| &self.bytes[*start as usize..]);
+        record.map_or(&[], |record| &record[HEAD_BYTES..][..key_length(record)])
+    }
+
+    /// Passes the block as it is stored to `write`, and empties the builder. With `compress`, it compresses the block
+    /// if that saves an eighth.
+    pub(super) fn finish<T>(&mut self, compress: bool, write: impl FnOnce(&[u8]) -> T) -> T {
+        let count = self.len() as u32;
+        self.starts.drain(..).chain([count]).for_each(|number| self.bytes.put_u32_le(number));
+        let compressed = compress.then(|| lz4_flex::compress_prepend_size(&self.bytes));
+        let written = match compressed.filter(|compressed| compressed.len() <= self.bytes.len() / 8 * 7) {
+            Some(compressed) => write(&[&compressed[..], &[LZ4]].concat()),
+            None => {
+                self.bytes.push(PLAIN);
+                write(&self.bytes)
+            }
+        };
+        self.bytes.clear();
+        written
+    }
+}

@@ -1,0 +1,185 @@
+//! Reads the blocks of table files, through one cache and one set of open files for all trees.
+
+use super::block::{Block, Handle};
+use super::file::repair;
+use super::table::Table;
+use crate::directory::Directory;
+use crate::error::StorageError;
+use crate::fetch;
+use crate::health::Counters;
+use bytes::Bytes;
+use fulcrum_os::open_files;
+use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Estimated memory of a cached block in addition to its bytes.
+const OVERHEAD_BYTES: u64 = 160;
+/// A block must fit into one shard of the cache, so the cache has few.
+const CACHE_SHARDS: usize = 2;
+/// The share of the cache for blocks that were read repeatedly. New blocks must stay in the rest until their request
+/// is tried again.
+const HOT_SHARE: f64 = 0.6;
+
+/// On whose behalf a block is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The event loop reads. Within an attempt of a [`Fetch`](crate::Fetch), it does not wait for the disk.
+    Request,
+    /// The pool reads for the event loop.
+    Fetch,
+    /// Maintenance reads. It leaves the cache to requests.
+    Maintenance,
+}
+
+/// The damage that reads and scrubs have found.
+#[derive(Default)]
+pub(crate) struct Damage {
+    /// The files that maintenance must rewrite.
+    pub(crate) files: BTreeSet<u64>,
+    /// The tables that parity cannot restore, by [`Table::id`].
+    pub(crate) tables: BTreeSet<(u64, u64)>,
+    /// Those of them that the node has not been told about, with their first keys.
+    pub(crate) unreported: BTreeMap<(u64, u64), (Bytes, StorageError)>,
+}
+
+#[derive(Clone)]
+struct BlockWeight;
+
+impl Weighter<(u64, u64), Block> for BlockWeight {
+    fn weight(&self, _: &(u64, u64), block: &Block) -> u64 {
+        block.size() as u64 + OVERHEAD_BYTES
+    }
+}
+
+/// The table files of a data directory. The directory stays locked while this value exists.
+pub(crate) struct TableFiles {
+    /// By file and offset.
+    blocks: Cache<(u64, u64), Block, BlockWeight, foldhash::fast::RandomState>,
+    open: Cache<u64, Arc<File>>,
+    pub(crate) damage: Mutex<Damage>,
+    pub(crate) counters: Counters,
+    pub(crate) directory: Directory,
+}
+
+impl TableFiles {
+    pub(crate) fn new(directory: Directory, cache_bytes: u64) -> Self {
+        let mut options = quick_cache::OptionsBuilder::new();
+        options.weight_capacity(cache_bytes).estimated_items_capacity(cache_bytes as usize / 4096).shards(CACHE_SHARDS);
+        let options = options.hot_allocation(HOT_SHARE).build().expect("the options have both capacities");
+        Self {
+            blocks: Cache::with_options(options, BlockWeight, Default::default(), DefaultLifecycle::default()),
+            open: Cache::new(open_files::for_tables()),
+            damage: Mutex::default(),
+            counters: Counters::default(),
+            directory,
+        }
+    }
+
+    pub(crate) fn path(&self, file: u64) -> PathBuf {
+        self.directory.tables().join(file.to_string())
+    }
+
+    /// Keeps a new file open, so that the event loop can read it from the page cache.
+    pub(crate) fn add(&self, number: u64, file: File) {
+        self.open.insert(number, Arc::new(file));
+    }
+
+    pub(crate) fn open(&self, number: u64) -> io::Result<Arc<File>> {
+        self.open.get_or_insert_with(&number, || File::open(self.path(number)).map(Arc::new))
+    }
+
+    /// Deletes a file that no table uses. After a failure, the next start deletes it.
+    pub(crate) fn delete(&self, number: u64) {
+        self.open.remove(&number);
+        if let Err(error) = fs::remove_file(self.path(number))
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::warn!(file = %self.path(number).display(), %error, "cannot delete an unused table file");
+        }
+    }
+
+    pub(super) fn block(&self, table: &Table, handle: Handle, access: Access) -> Result<Block, StorageError> {
+        let id = (table.file, handle.offset);
+        if let Some(block) = self.blocks.get(&id) {
+            return Ok(block);
+        }
+        let cached = (access == Access::Request).then(|| self.read_page_cache(table.file, handle));
+        let stored = match cached {
+            Some(Some(stored)) => stored,
+            Some(None) if !fetch::must_wait(id) => return Err(StorageError::NotInMemory),
+            Some(None) => {
+                self.counters.blocking_reads.fetch_add(1, Ordering::Relaxed);
+                self.read(table, handle)?
+            }
+            None => self.read(table, handle)?,
+        };
+        let block = Block::decode(stored).ok_or_else(|| self.unreadable(table, "a block is malformed"))?;
+        if access != Access::Maintenance {
+            self.blocks.insert(id, block.clone());
+        }
+        Ok(block)
+    }
+
+    /// Reads a block if the operating system has it in memory.
+    #[cfg(target_os = "linux")]
+    fn read_page_cache(&self, file: u64, handle: Handle) -> Option<Vec<u8>> {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        let (file, mut stored) = (self.open.get(&file)?, vec![0; handle.length as usize]);
+        let read = preadv2(&*file, &mut [io::IoSliceMut::new(&mut stored)], handle.offset, ReadWriteFlags::NOWAIT);
+        (read == Ok(stored.len()) && handle.matches(&stored)).then_some(stored)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn read_page_cache(&self, _: u64, _: Handle) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn read(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
+        let file = self.open(table.file).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => self.unreadable(table, "the file is missing"),
+            _ => self.directory.io_error(error),
+        })?;
+        let mut stored = vec![0; handle.length as usize];
+        fetch::note_read(stored.len());
+        let reason = match file.read_exact_at(&mut stored, handle.offset) {
+            Ok(()) if handle.matches(&stored) => return Ok(stored),
+            Ok(()) => "wrong checksum".to_owned(),
+            // If no other file is readable either, the disk has failed and the table may be intact.
+            Err(error) if !self.directory.is_readable() => {
+                return Err(self.directory.io_error(error));
+            }
+            Err(error) => error.to_string(),
+        };
+        let reason = format!("block at byte {}: {reason}", handle.offset);
+        self.suspect(table.file, &reason);
+        repair(&file, handle).ok_or_else(|| self.unreadable(table, &reason))
+    }
+
+    /// Makes maintenance rewrite a file.
+    pub(crate) fn suspect(&self, file: u64, reason: &str) {
+        if self.damage.lock().files.insert(file) {
+            self.counters.damaged_files.fetch_add(1, Ordering::Relaxed);
+            let file = self.path(file);
+            tracing::warn!(file = %file.display(), reason, "found damage; restoring the file from its parity");
+        }
+    }
+
+    /// Records that a table cannot be read, and returns the error.
+    pub(super) fn unreadable(&self, table: &Table, reason: &str) -> StorageError {
+        let file = self.path(table.file).display().to_string();
+        let error = StorageError::Unreadable { group: table.group(), file, reason: reason.to_owned() };
+        let mut damage = self.damage.lock();
+        if damage.tables.insert(table.id()) {
+            damage.unreported.insert(table.id(), (table.keys.start.clone(), error.clone()));
+        }
+        error
+    }
+}

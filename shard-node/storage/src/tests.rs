@@ -1,0 +1,12 @@
+//! Tests the guarantees of the store on both backends.
+
+mod batch;
+mod checkpoint;
+mod crash;
+mod damage;
+mod deleted;
+mod files;
+mod full;
+mod mirror;
+mod reclaim;
+mod tables;

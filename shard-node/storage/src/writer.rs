@@ -1,0 +1,220 @@
+//! Recovers a data directory, and runs the thread that appends batches to the journal.
+//!
+//! After a failure of any storage thread, every later batch fails with the same error. Only a write that has found no
+//! space is retried.
+
+use super::backend::{BatchDone, BatchId, Notifier};
+use super::batch::Batch;
+use super::deleter::{self, UnusedFile};
+use super::disk_version::note_dropped_tail;
+use super::engine::Engine;
+use super::error::StorageError;
+use super::health::Fullness;
+use super::journal::{Journal, Recovered};
+use super::maintenance::{self, Maintenance};
+use super::tables::Manifest;
+use fulcrum_os::clock::{Clock, SystemClock};
+use fulcrum_os::entropy;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+
+/// A checkpoint runs at full speed once later batches fill the journal to its limit divided by this number.
+const URGENT_SHARE: u64 = 8;
+/// The thread measures the free space after this many bytes.
+const MEASURE_BYTES: u64 = 256 * 1024;
+/// The thread syncs after this many bytes, even if no batch requires it. A small write would otherwise wait until the
+/// disk has taken megabytes of a snapshot.
+const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
+
+/// Work for the journal's thread. The queue stays short, because a store has at most one batch in flight.
+pub(super) enum Job {
+    Write {
+        id: BatchId,
+        batch: Arc<Batch>,
+        sync: bool,
+    },
+    /// Writes all changes since the previous checkpoint to the tables. They are ordered newest first.
+    Checkpoint(Vec<Arc<Batch>>),
+    /// See [`maintenance::Job::Free`].
+    Free(Box<dyn Send>),
+}
+
+/// Handle of the storage threads. Dropping it stops them without a clean close, as in a crash. The batch in flight may
+/// still become durable.
+pub(super) struct Writer {
+    engine: Arc<Engine>,
+    threads: Option<Threads>,
+}
+
+struct Threads {
+    jobs: Sender<Job>,
+    journal: JoinHandle<Journal>,
+    maintenance: JoinHandle<()>,
+    deleter: JoinHandle<()>,
+}
+
+impl Writer {
+    /// Recovers the store of a directory and starts its threads. Fails if synced data is missing.
+    pub(super) fn start(engine: Arc<Engine>, notifier: Notifier) -> Result<Self, StorageError> {
+        let failed = |error| engine.directory().write_failed(error);
+        let named = |name: &str| std::thread::Builder::new().name(name.into());
+        let ((unused, unused_inbox), shared) = (channel(), engine.clone());
+        // The recovery may need the space of the files that it replaces.
+        let deleter = named("storage-deleter").spawn(move || deleter::run(&shared, &unused_inbox)).map_err(failed)?;
+        let (tables, journal) = match recover(&engine, unused) {
+            Ok(recovered) => recovered,
+            // The thread keeps the directory locked until it ends.
+            Err(error) => {
+                let _ = deleter.join();
+                return Err(error);
+            }
+        };
+        let (jobs, inbox) = channel();
+        let (maintenance_jobs, maintenance_inbox) = channel();
+        let appender = JournalWriter { engine: engine.clone(), journal, bytes: 0, maintenance_jobs, begun: 0 };
+        let maintenance = named("storage-tables").spawn(move || tables.run(&maintenance_inbox)).map_err(failed)?;
+        let journal = named("storage-writer").spawn(move || appender.run(&inbox, &notifier)).map_err(failed)?;
+        Ok(Writer { engine, threads: Some(Threads { jobs, journal, maintenance, deleter }) })
+    }
+
+    pub(super) fn send(&self, job: Job) {
+        if let Some(threads) = &self.threads {
+            // The send fails only if the journal thread has panicked. `DiskWatch` then reports the batch as overdue.
+            let _ = threads.jobs.send(job);
+        }
+    }
+
+    /// Finishes all jobs, syncs the journal and marks the directory as clean.
+    pub(super) fn close(&mut self) -> Result<(), StorageError> {
+        let (journal, directory) = (self.stop(), self.engine.directory());
+        let journal = journal.ok_or_else(|| directory.write_failed("the writer thread panicked"))?;
+        self.engine.health()?;
+        journal.close().map_err(|error| directory.io_error(error))?;
+        directory.mark_clean()
+    }
+
+    fn stop(&mut self) -> Option<Journal> {
+        let threads = self.threads.take()?;
+        self.engine.is_stopping.store(true, Ordering::Relaxed);
+        drop(threads.jobs);
+        let journal = threads.journal.join().ok();
+        self.engine.checkpoint_urgency.raise();
+        self.engine.merge_urgency.raise();
+        // Ignore the join result. If the thread panicked, `Engine::guard` has already recorded the panic.
+        let _ = threads.maintenance.join();
+        let _ = threads.deleter.join();
+        self.engine.pool.drain();
+        journal
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Moves the batches of the journal into the tables, and empties the journal. A crash at any point is harmless, because
+/// the next start writes the same batches again.
+fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Maintenance, Journal), StorageError> {
+    let directory = engine.directory();
+    if engine.reserve.fullness() == Fullness::Exhausted {
+        engine.reserve.release_ballast();
+    }
+    let manifest = Manifest::open(directory)?;
+    let Recovered { mut changes, has_dropped_tail, mut journal } = Journal::recover(directory, manifest.through)?;
+    if has_dropped_tail {
+        tracing::warn!(
+            "dropped an unreadable write at the end of the journal, which is normal after a power loss; \
+             the replicas compare their logs with those of their peers before they take part in an election"
+        );
+        // The checkpoint stores this record before the journal is emptied, so no later crash can hide the loss.
+        note_dropped_tail(&mut changes, entropy::random_u64());
+    }
+    let failed = |error| directory.io_error(error);
+    let mut tables = Maintenance::open(engine.clone(), manifest, deleter).map_err(failed)?;
+    // Sync the journal first. After a process crash, it can contain batches that have not reached the device yet.
+    journal.sync_all().map_err(failed)?;
+    engine.checkpoint_urgency.raise();
+    engine.guard(|| tables.checkpoint(&[Arc::new(changes)], journal.last()))?;
+    journal.clear().map_err(failed)?;
+    if engine.is_temporary && cfg!(target_vendor = "apple") {
+        journal.use_plain_fsync();
+    }
+    Ok((tables, journal))
+}
+
+struct JournalWriter {
+    engine: Arc<Engine>,
+    journal: Journal,
+    /// [`Batch::footprint`] of the batches since the last checkpoint began.
+    bytes: u64,
+    maintenance_jobs: Sender<maintenance::Job>,
+    /// Number of checkpoints that this thread has begun.
+    begun: u64,
+}
+
+impl JournalWriter {
+    fn run(mut self, inbox: &Receiver<Job>, notifier: &Notifier) -> Journal {
+        for job in inbox {
+            match job {
+                Job::Write { id, batch, sync } => {
+                    let done = self.write(id, &batch, sync);
+                    // Drop this reference to the batch before notifying the event loop, so that the event loop can take
+                    // the batch's changes without a copy.
+                    drop(batch);
+                    notifier(done);
+                }
+                Job::Checkpoint(changes) => self.begin_checkpoint(changes),
+                Job::Free(unused) => self.send(maintenance::Job::Free(unused)),
+            }
+        }
+        self.journal
+    }
+
+    fn write(&mut self, id: BatchId, batch: &Batch, sync: bool) -> BatchDone {
+        let (start, before) = (SystemClock.now().mono, self.bytes);
+        let Self { engine, journal, .. } = self;
+        let bytes_max = 2 * engine.reserve.checkpoint_bytes;
+        if before >= bytes_max {
+            engine.await_checkpoints(self.begun);
+        }
+        self.bytes += batch.footprint();
+        if self.bytes >= bytes_max / URGENT_SHARE {
+            engine.checkpoint_urgency.raise();
+        }
+        let failed = |error| engine.directory().io_error(error);
+        let mut result = engine.guard(|| engine.with_space(|| journal.append(batch).map_err(failed)));
+        let written = SystemClock.now().mono;
+        let must_sync = sync || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
+        let sync = (must_sync && result.is_ok()).then(|| {
+            result = engine.guard(|| journal.sync().map_err(failed));
+            SystemClock.now().mono.since(written)
+        });
+        if before / MEASURE_BYTES != self.bytes / MEASURE_BYTES {
+            engine.reserve.measure();
+        }
+        BatchDone { id, result, write: written.since(start), sync }
+    }
+
+    fn begin_checkpoint(&mut self, changes: Vec<Arc<Batch>>) {
+        let Self { engine, journal, .. } = self;
+        // The other journal file is free only after the previous checkpoint.
+        engine.await_checkpoints(self.begun);
+        // If the switch fails, skip the checkpoint. The next batch reports the error.
+        if engine.guard(|| journal.switch().map_err(|error| engine.directory().io_error(error))).is_ok() {
+            (self.bytes, self.begun) = (0, self.begun + 1);
+            engine.checkpoint_urgency.clear();
+            // A running merge delays the checkpoint.
+            engine.merge_urgency.raise();
+            self.send(maintenance::Job::Checkpoint { changes, through: self.journal.last() });
+        }
+    }
+
+    fn send(&self, job: maintenance::Job) {
+        // Ignore the result: the thread that receives the job outlives this thread.
+        let _ = self.maintenance_jobs.send(job);
+    }
+}
