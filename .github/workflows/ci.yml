@@ -24,10 +24,15 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          tools: actionlint kubernetes-client=1.34 kubernetes-helm=4
+          tools: actionlint cargo-deny=0.19 kubernetes-client=1.34 kubernetes-helm=4 lychee=0.23 mdbook=0.5
       - run: cargo xtask workflows
       # This skips `cargo xtask k8s test`, which needs root on Debian 12. The workflow `nightly` installs the chart.
       - run: .ci/run
+      - uses: actions/upload-artifact@v5
+        with:
+          name: site
+          path: target/site/book
+          include-hidden-files: true
 
   macos:
     runs-on: macos-15

@@ -4,14 +4,15 @@
 //! `verify` pass. Neither changes a source file. If a child process fails, the command exits with the child's exit code
 //! ([`process`]).
 //!
-//! Reading order: [`tasks`] implements the most common commands, [`report`] prints their steps, [`policy`] and [`tidy`]
-//! contain the checks of the repository.
+//! Reading order: [`tasks`] implements the most common commands, [`report`] prints their steps, [`dependencies`] and
+//! [`tidy`] contain the checks of the repository.
 
 mod suite;
 mod tasks;
 
+mod dependencies;
 mod mutants;
-mod policy;
+mod site;
 mod tidy;
 
 mod bench;
@@ -33,6 +34,7 @@ mod process;
 mod python;
 mod release;
 mod report;
+mod tools;
 mod traces;
 mod workspace;
 
@@ -46,7 +48,7 @@ use clap::{Args, Parser, Subcommand};
 #[command(
     name = "cargo xtask",
     bin_name = "cargo xtask",
-    after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
+    after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both, and `site`.\n\
                   `.ci/run` also runs `k8s test`, `deploy check` and `clients` if their tools are available.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
@@ -65,13 +67,18 @@ enum Command {
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
     )]
     Test(TestArgs),
-    /// Check format, clippy, rustdoc, dependency policy, planted bugs and tidiness. Changes no file
-    #[command(
-        after_help = "`cargo xtask fix` fixes format and some clippy warnings. The dependency policy is in deny.toml."
-    )]
+    /// Check format, clippy, rustdoc, dependencies, links, planted bugs and tidiness. Changes no file
+    #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.\n\
+                      Needs cargo-deny and lychee, or micromamba to download them.")]
     Verify,
-    /// Check module docs, file length, unfinished work, version numbers, and links in documents
+    /// Check module docs, file length, unfinished work, version numbers, and manifests
     Tidy,
+    /// Check licences, banned crates, layers and pure crates (deny.toml, xtask/deny). Needs cargo-deny or micromamba
+    Dependencies,
+    /// Check the links and anchors in the documents, offline. Needs lychee or micromamba
+    Links,
+    /// Build the documents as a site with search, in target/site/book. Needs mdbook and lychee, or micromamba
+    Site,
     /// Check the Rust dependencies for known vulnerabilities. Needs cargo-deny and access to GitHub
     #[command(after_help = "deny.toml has the exceptions. Further flags go to `cargo deny check`.")]
     Audit(PassThrough),
@@ -210,8 +217,11 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Test(args) => tasks::test(args.seeds),
         Command::Verify => tasks::verify(),
         Command::Tidy => tasks::tidy(),
-        Command::Audit(args) => tasks::audit(&args.flags),
-        Command::Workflows => tasks::run_tool("actionlint", &[], &[]),
+        Command::Dependencies => dependencies::check(),
+        Command::Links => site::check_links(),
+        Command::Site => site::build(),
+        Command::Audit(args) => dependencies::audit(&args.flags),
+        Command::Workflows => tasks::workflows(),
         Command::Fix => tasks::fix(),
         Command::Sim(args) => tasks::sim(args.flags),
         Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),

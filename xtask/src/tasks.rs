@@ -1,4 +1,4 @@
-//! The commands `test`, `verify`, `tidy`, `audit` and `fix`, and the commands that run another program of the workspace.
+//! The commands `test`, `verify`, `tidy`, `workflows` and `fix`, and the commands that run another program of the workspace.
 
 use std::process::Command;
 use std::sync::mpsc;
@@ -11,8 +11,8 @@ use fulcrum_test_support::process::on_path;
 use crate::etcd::{self, Etcd};
 use crate::report::{Report, measured};
 use crate::suite::{Job, Suite, in_idle_time};
-use crate::workspace::{Metadata, cargo, root, target};
-use crate::{mutants, policy, process, tidy};
+use crate::workspace::{cargo, root, target};
+use crate::{dependencies, mutants, process, site, tidy};
 
 /// A program of the workspace that a command builds and runs.
 pub(crate) struct Binary {
@@ -142,11 +142,8 @@ pub(crate) fn verify() -> Result<u8> {
         let flags = ["doc", "--workspace", "--no-deps", "--document-private-items", "--locked"];
         process::run(cargo(&flags).env("RUSTDOCFLAGS", "-D warnings"))
     })?;
-    report.step("dependency policy", || {
-        let outcome = policy::check(root(), &Metadata::load()?)?;
-        outcome.notes.iter().for_each(|note| println!("note: {note}"));
-        Ok(print_findings(&outcome.violations))
-    })?;
+    report.step("dependencies", dependencies::check)?;
+    report.step("links", site::check_links)?;
     report.step("planted bugs", || mutants::check().map(|()| 0))?;
     report.step("tidy", tidy)?;
     Ok(report.finish())
@@ -158,18 +155,15 @@ pub(crate) fn tidy() -> Result<u8> {
     Ok(print_findings(&tidy::check(&tree)))
 }
 
-/// `cargo xtask audit`
-pub(crate) fn audit(flags: &[String]) -> Result<u8> {
-    run_tool("cargo-deny", &["--locked", "--all-features", "check", "--show-stats", "advisories"], flags)
-}
-
-/// Runs an installed program in the root of the workspace. Returns exit code 3 if it is missing.
-pub(crate) fn run_tool(tool: &str, arguments: &[&str], flags: &[String]) -> Result<u8> {
-    let Some(program) = on_path(tool) else {
-        eprintln!("error: {tool} is missing: install it, for example from conda-forge, then run this command again");
+/// `cargo xtask workflows`. Returns exit code 3 if actionlint is missing.
+pub(crate) fn workflows() -> Result<u8> {
+    let Some(program) = on_path("actionlint") else {
+        eprintln!(
+            "error: actionlint is missing: install it, for example from conda-forge, then run this command again"
+        );
         return Ok(3);
     };
-    process::run(Command::new(program).current_dir(root()).args(arguments).args(flags))
+    process::run(Command::new(program).current_dir(root()))
 }
 
 /// `cargo xtask fix`

@@ -3,10 +3,10 @@
 //! Each rule is a function from a [`Tree`] of files to findings. A unit test runs all rules on the repository, so
 //! `cargo test` also reports their findings.
 
-mod links;
+mod manifests;
 mod rules;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::process::Command;
@@ -17,8 +17,6 @@ use crate::process;
 
 /// The files of the repository, except those that git ignores.
 pub(crate) struct Tree {
-    /// All files and folders, relative to the root of the repository.
-    paths: BTreeSet<String>,
     /// The contents of all files that are valid UTF-8, by path.
     texts: BTreeMap<String, String>,
 }
@@ -44,7 +42,8 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::leftovers,
         rules::version_numbers,
         rules::crates_in_architecture,
-        links::relative_links,
+        manifests::inheritance,
+        manifests::pure_lints,
     ];
     rules.iter().flat_map(|rule| rule(tree)).map(|finding| finding.to_string()).collect()
 }
@@ -65,15 +64,7 @@ impl Tree {
     }
 
     fn new(files: impl IntoIterator<Item = (String, Option<String>)>) -> Tree {
-        let mut tree = Tree { paths: BTreeSet::new(), texts: BTreeMap::new() };
-        for (path, text) in files {
-            let folders = path.match_indices('/').map(|(at, _)| path[..at].to_owned());
-            tree.paths.extend(folders.chain([path.clone()]));
-            if let Some(text) = text {
-                tree.texts.insert(path, text);
-            }
-        }
-        tree
+        Tree { texts: files.into_iter().filter_map(|(path, text)| Some((path, text?))).collect() }
     }
 
     fn texts_ending_in(&self, ending: &str) -> impl Iterator<Item = (&str, &str)> {

@@ -83,7 +83,7 @@ pub(crate) fn target() -> PathBuf {
     root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// The parts of `cargo metadata` that the dependency policy and the licence notices need.
+/// The parts of `cargo metadata` that the licence notices need.
 #[derive(Deserialize)]
 pub(crate) struct Metadata {
     pub(crate) packages: Vec<Package>,

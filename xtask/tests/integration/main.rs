@@ -140,3 +140,14 @@ fn without_python_the_check_of_the_chart_returns_exit_code_3() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(said.contains("python3 is not on the path") && said.contains("install python3"), "{said}");
 }
+
+#[test]
+fn a_check_without_its_tool_fails_and_names_the_tool() {
+    let folder = tempfile::tempdir().unwrap();
+    for (command, tool) in [("dependencies", "cargo-deny"), ("links", "lychee"), ("site", "mdbook")] {
+        let output = Xtask::new(&[command]).env("PATH", &folder.path().to_string_lossy()).output();
+        assert_eq!(output.status.code(), Some(1));
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(errors.contains(&format!("{tool} is missing")), "{errors}");
+    }
+}

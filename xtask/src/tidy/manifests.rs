@@ -1,38 +1,39 @@
-//! The root manifest must set versions and lints for all crates. The other manifests inherit them with `workspace =
-//! true`.
+//! Rules for the configuration files of the crates, which cargo-deny cannot express.
 
-use std::path::Path;
-
-use anyhow::{Context, Result};
 use toml::{Table, Value};
 
-use crate::workspace::Metadata;
+use super::{Finding, Tree};
+use crate::dependencies::PURE_CRATES;
 
 const INHERITED: [&str; 5] = ["version", "edition", "rust-version", "license", "publish"];
 const DEPENDENCIES: [&str; 3] = ["dependencies", "dev-dependencies", "build-dependencies"];
 
-pub(super) fn check(root: &Path, metadata: &Metadata) -> Result<Vec<String>> {
-    let mut found = wildcards(&read(&root.join("Cargo.toml"))?);
-    for member in metadata.members() {
-        let manifest = read(&member.manifest_path)?;
-        found.extend(not_inherited(&manifest).into_iter().map(|what| format!("{}: {what}", member.name)));
+/// Each crate inherits its versions and lints from the root manifest.
+pub(super) fn inheritance(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (path, text) in tree.texts_ending_in("/Cargo.toml") {
+        let messages = match toml::from_str::<Table>(text) {
+            Ok(manifest) => not_inherited(&manifest),
+            Err(error) => vec![format!("cannot parse the manifest: {error}")],
+        };
+        findings.extend(messages.into_iter().map(|message| Finding { path: path.to_owned(), line: 1, message }));
     }
-    Ok(found)
+    findings
 }
 
-fn read(path: &Path) -> Result<Table> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    toml::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
-}
+/// All pure crates have the same `clippy.toml`, which forbids the clocks, threads and I/O of the standard library.
+pub(super) fn pure_lints(tree: &Tree) -> Vec<Finding> {
+    let paths = PURE_CRATES.map(|folder| format!("{folder}/clippy.toml"));
+    let expected = tree.texts.get(&paths[0]);
 
-fn wildcards(root: &Table) -> Vec<String> {
-    let dependencies = root.get("workspace").and_then(|workspace| workspace.get("dependencies"));
-    let dependencies = dependencies.and_then(Value::as_table).into_iter().flatten();
-    let version = |value: &Value| value.as_str().or_else(|| value.get("version")?.as_str()).map(str::to_owned);
-    dependencies
-        .filter(|(_, value)| version(value).is_some_and(|version| version.contains('*')))
-        .map(|(name, _)| format!("{name}: set a version in the root manifest instead of `*`"))
-        .collect()
+    let mut findings = Vec::new();
+    for path in paths {
+        let lints = tree.texts.get(&path);
+        if lints.is_none_or(String::is_empty) || lints != expected {
+            findings.push(Finding { path, line: 1, message: "all pure crates need the same clippy.toml".into() });
+        }
+    }
+    findings
 }
 
 fn not_inherited(manifest: &Table) -> Vec<String> {
@@ -93,9 +94,10 @@ mod tests {
     }
 
     #[test]
-    fn finds_wildcard_versions() {
-        let root: Table =
-            toml::from_str("[workspace.dependencies]\na = \"*\"\nb = { version = \"*\" }\nc = \"1\"").unwrap();
-        assert_eq!(wildcards(&root).len(), 2);
+    fn finds_missing_and_different_lints() {
+        let paths = PURE_CRATES.map(|folder| format!("{folder}/clippy.toml"));
+        let tree = Tree::of(&[(&paths[0], "a"), (&paths[1], "a"), (&paths[2], "b")]);
+        let found: Vec<String> = pure_lints(&tree).into_iter().map(|finding| finding.path).collect();
+        assert_eq!(found, paths[2..]);
     }
 }
