@@ -1,34 +1,27 @@
 //! `cargo xtask cluster`: runs a cluster of processes on this machine.
 //!
 //! The cluster consists of etcd, shard-nodes, routers and a coordinator. The processes keep running after the command
-//! exits. `up` starts the missing ones, `status` shows all of them, `down` stops them. Logs, data and the ledger (the
-//! list of started processes) are in `target/cluster`. `down` signals a process only if its id and start time
-//! match the ledger.
-//!
-//! Reading order: [`plan`] defines the processes and their ports, [`ledger`] records the started ones.
+//! exits. `up` starts the missing ones, `status` shows all of them, `down` stops them. Logs, data and the list of
+//! processes are in `target/cluster`. `down` signals a process only if its id and start time match that list.
 //!
 //! The cluster uses no encryption.
 
-mod ledger;
 mod plan;
-mod running;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use fulcrum_test_support::cluster::{Launcher, Role};
+use fulcrum_test_support::cluster::{Cluster, Member};
 use fulcrum_test_support::process::Signal;
 use fulcrum_test_support::wait::until;
 
 use crate::etcd;
 use crate::workspace::{self, remove_folder, root};
-pub(crate) use ledger::Ledger;
-pub(crate) use ledger::Started;
-use plan::{CLUSTER, Member, Plan};
-pub(crate) use running::Cluster;
+use plan::Plan;
 
+const CLUSTER_ID: &str = "local";
 /// Time limit for a shutdown. A stopping node hands over its groups, finishes requests in flight and syncs its disk.
 const STOPPED_WITHIN: Duration = Duration::from_secs(20);
 
@@ -81,51 +74,83 @@ pub(crate) struct UpArgs {
 pub(crate) fn run(args: &ClusterArgs) -> Result<u8> {
     let folder = args.folder.clone().unwrap_or_else(|| root().join("target/cluster"));
     match &args.command {
-        Command::Up(args) => {
-            let (ledger, programs) = up(&folder, args)?;
-            println!("\n{}", summary(&ledger, &programs));
-            Ok(0)
-        }
+        Command::Up(args) => up(&std::path::absolute(folder)?, args),
         Command::Down => down(&folder),
         Command::Status => status(&folder),
     }
 }
 
-/// Starts the missing processes. Returns the ledger and the folder of the programs.
-///
-/// # Errors
-/// A process did not start or did not become ready. The error names its log.
-pub(crate) fn up(folder: &Path, args: &UpArgs) -> Result<(Ledger, PathBuf)> {
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    let folder = &folder.canonicalize()?;
-    let mut ledger = Ledger::load(folder)?;
-    let plan = chosen(args, &ledger)?;
+fn up(folder: &Path, args: &UpArgs) -> Result<u8> {
+    let mut cluster = configure(folder, args)?;
+    // The processes must outlive this command, even if Ctrl-C ends it.
+    start_missing(&mut cluster, |cluster, member| {
+        cluster.config_mut(member).has_own_group = true;
+        cluster.start(member)?;
+        cluster.take_process(member).detach();
+        Ok(())
+    })?;
+
+    println!("\n{}", summary(&cluster, folder)?);
+    Ok(0)
+}
+
+/// Starts a cluster for the duration of another xtask command. Dropping the result kills it.
+pub(crate) fn start(folder: &Path, args: &UpArgs) -> Result<Cluster> {
+    // An interrupted run may have left processes behind.
+    down(folder)?;
+    let mut cluster = configure(folder, args)?;
+    repair(&mut cluster)?;
+    Ok(cluster)
+}
+
+/// Restarts the ended processes of a cluster from [`start`].
+pub(crate) fn repair(cluster: &mut Cluster) -> Result<()> {
+    start_missing(cluster, |cluster, member| cluster.start(member).map(drop))
+}
+
+/// Calls `start` for each member that is not running, and waits until all members are ready.
+fn start_missing(cluster: &mut Cluster, start: fn(&mut Cluster, Member) -> Result<()>) -> Result<()> {
+    for member in cluster.members() {
+        if !cluster.is_running(member) {
+            println!("starting {member}");
+            start(cluster, member)?;
+        }
+        if member == Member::Etcd {
+            cluster.wait_until_ready(member)?;
+        }
+    }
+    cluster.members().into_iter().try_for_each(|member| cluster.wait_until_ready(member))
+}
+
+/// Returns the running cluster or a new one, with all members that the arguments ask for.
+fn configure(folder: &Path, args: &UpArgs) -> Result<Cluster> {
+    let running = Cluster::find_running(folder)?;
+    let plan = choose_plan(args, running.as_ref())?;
     let programs = programs(args)?;
     let etcd = etcd::required(root())?;
-    if !ledger.any_running() {
-        begin(folder, args.keep_data)?;
-        (ledger.plan, ledger.started) = (plan, Vec::new());
-    }
-    let launcher = Launcher { programs, etcd: plan.etcd_url(), cluster: CLUSTER.to_owned() };
-    let data = folder.join("data");
+
+    let mut cluster = if let Some(mut cluster) = running {
+        cluster.programs = programs;
+        cluster
+    } else {
+        remove_folder(&folder.join("logs"))?;
+        if !args.keep_data {
+            remove_folder(&folder.join("data"))?;
+        }
+        Cluster::new(CLUSTER_ID, programs, folder)?
+    };
+
     for member in plan.members() {
-        if ledger.running(&member.name).is_some() {
-            continue;
-        }
-        if member.role == Role::Etcd {
-            ledger.start(&member, plan.etcd(&etcd, &data))?;
-            ledger.until_ready(&member)?;
-        } else {
-            ledger.start(&member, member.service(&launcher, &data))?;
-        }
+        let [listen, auxiliary] = plan.ports(member).map(|port| format!("127.0.0.1:{port}"));
+        cluster.add_at(member, listen, auxiliary);
     }
-    plan.members().try_for_each(|member| ledger.until_ready(&member))?;
-    Ok((ledger, launcher.programs))
+    cluster.config_mut(Member::Etcd).program = etcd;
+    Ok(cluster)
 }
 
 /// Builds the plan from the arguments. Missing arguments take the values of the running cluster.
-fn chosen(args: &UpArgs, ledger: &Ledger) -> Result<Plan> {
-    let present = ledger.any_running().then_some(ledger.plan);
+fn choose_plan(args: &UpArgs, running: Option<&Cluster>) -> Result<Plan> {
+    let present = running.map(Plan::of).transpose()?;
     let base = present.unwrap_or_default();
     let plan = Plan {
         nodes: args.nodes.unwrap_or(base.nodes),
@@ -150,30 +175,15 @@ fn programs(args: &UpArgs) -> Result<PathBuf> {
     workspace::programs(args.release)
 }
 
-/// Removes the logs of the last cluster, and its data unless `keep_data` is set.
-fn begin(folder: &Path, keep_data: bool) -> Result<()> {
-    let old: &[&str] = if keep_data { &["logs"] } else { &["logs", "data"] };
-    for name in old {
-        remove_folder(&folder.join(name))?;
-    }
-    for name in ["logs", "data"] {
-        let path = folder.join(name);
-        std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    }
-    Ok(())
-}
-
-fn summary(ledger: &Ledger, programs: &Path) -> String {
-    let plan = &ledger.plan;
-    let members: Vec<Member> = plan.members().collect();
-    let routers = members.iter().filter(|member| member.role == Role::Router);
-    let routers: Vec<String> = routers.map(Member::address).collect();
+fn summary(cluster: &Cluster, folder: &Path) -> Result<String> {
+    let plan = Plan::of(cluster)?;
+    let routers = cluster.router_addresses();
     let router = match plan.base_port {
         plan::DEFAULT_PORT => String::new(),
         _ => format!(" --router {}", routers[0]),
     };
-    let fulcrum = format!("{}{router}", programs.join("fulcrum").display());
-    format!(
+    let fulcrum = format!("{}{router}", cluster.programs.join("fulcrum").display());
+    Ok(format!(
         "running: {} shard-nodes, routers at {}\n\
          logs and data: {}\n\
          try:\n  \
@@ -184,69 +194,65 @@ fn summary(ledger: &Ledger, programs: &Path) -> String {
          to stop the cluster: cargo xtask cluster down",
         plan.nodes,
         routers.join(", "),
-        ledger.folder.display()
-    )
+        folder.display()
+    ))
 }
 
-/// Stops all processes of the ledger.
-///
-/// # Errors
-/// The ledger cannot be read or written.
-pub(crate) fn down(folder: &Path) -> Result<u8> {
-    let mut ledger = Ledger::load(folder)?;
-    if ledger.started.is_empty() {
+fn down(folder: &Path) -> Result<u8> {
+    let Some(mut cluster) = Cluster::find_running(folder)? else {
         println!("no cluster is running");
         return Ok(0);
-    }
+    };
+
     // The other processes need etcd, so it stops last.
-    for roles in [&[Role::Router, Role::Coordinator][..], &[Role::Node], &[Role::Etcd]] {
-        let leaving: Vec<&Started> = ledger.started.iter().filter(|one| roles.contains(&one.role)).collect();
-        stop(&leaving);
+    let mut stateless = cluster.members();
+    stateless.retain(|member| matches!(member, Member::Router(_) | Member::Coordinator));
+    for members in [stateless, cluster.nodes(), vec![Member::Etcd]] {
+        stop(&mut cluster, &members);
     }
-    ledger.forget()?;
     Ok(0)
 }
 
-/// Sends SIGTERM to all processes, waits for them, and kills those that do not stop.
-fn stop(leaving: &[&Started]) {
-    for started in leaving {
-        if started.process.signal(Signal::TERM) {
-            println!("stopping {}", started.name);
-        } else {
-            println!("{} had already ended", started.name);
+/// Sends SIGTERM to the members, waits for them, and kills those that do not stop.
+fn stop(cluster: &mut Cluster, members: &[Member]) {
+    for &member in members {
+        match cluster.signal(member, Signal::TERM) {
+            Ok(()) => println!("stopping {member}"),
+            Err(_) => println!("{member} had already ended"),
         }
     }
-    until(STOPPED_WITHIN, || !leaving.iter().any(|started| started.process.is_running()));
-    for started in leaving.iter().filter(|started| started.process.is_running()) {
-        println!("{} did not stop within {} s: killed", started.name, STOPPED_WITHIN.as_secs());
-        started.process.signal(Signal::KILL);
+
+    until(STOPPED_WITHIN, || !members.iter().any(|member| cluster.is_running(*member)));
+    for &member in members {
+        if cluster.is_running(member) {
+            println!("{member} did not stop within {} s: killed", STOPPED_WITHIN.as_secs());
+            cluster.kill(member);
+        }
     }
 }
 
 fn status(folder: &Path) -> Result<u8> {
-    let ledger = Ledger::load(folder)?;
-    if ledger.started.is_empty() {
+    let Some(mut cluster) = Cluster::find_running(folder)? else {
         println!("no cluster is running: start one with `cargo xtask cluster up`");
         return Ok(1);
-    }
-    let mut all_well = true;
+    };
+
+    let mut all_ready = true;
     println!("{:<12} {:>8}  {:<22} {:<38} state", "process", "pid", "address", "metrics");
-    for started in &ledger.started {
-        let state = if started.process.is_running() {
-            started.role.ready(&started.metrics)
+    for member in cluster.members() {
+        let readiness = if cluster.is_running(member) {
+            cluster.config(member).ready()
         } else {
             Err("has ended: restart it with `cargo xtask cluster up`".to_owned())
         };
-        all_well &= state.is_ok();
-        println!(
-            "{:<12} {:>8}  {:<22} {:<38} {}",
-            started.name,
-            started.process.pid,
-            started.address,
-            format!("http://{}/metrics", started.metrics),
-            state.err().unwrap_or_else(|| "ready".to_owned())
-        );
+        all_ready &= readiness.is_ok();
+
+        let pid = cluster.pid(member).map(|pid| pid.to_string()).unwrap_or_default();
+        let address = cluster.config(member).address();
+        let metrics = format!("http://{}/metrics", cluster.config(member).metrics());
+        let state = readiness.err().unwrap_or_else(|| "ready".to_owned());
+        println!("{member:<12} {pid:>8}  {address:<22} {metrics:<38} {state}");
     }
     println!("logs and data: {}", folder.display());
-    Ok(u8::from(!all_well))
+    Ok(if all_ready { 0 } else { 1 })
 }

@@ -22,7 +22,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use fulcrum_test_support::process::on_path;
 
-use crate::cluster::{Cluster, UpArgs};
+use crate::cluster::{self, UpArgs};
 use crate::debian_fetch::{self, Package, Tools};
 use crate::report::Report;
 use crate::workspace::root;
@@ -77,9 +77,9 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
 
     let mut report = Report::new("dashboards check");
     let up = UpArgs { base_port: Some(args.base_port), programs: args.programs.clone(), ..UpArgs::default() };
-    let mut cluster = Cluster::start(folder.join("cluster"), up)?;
+    let mut cluster = cluster::start(&folder.join("cluster"), &up)?;
     let address = format!("127.0.0.1:{}", args.base_port + PROMETHEUS_AT);
-    let prometheus = Prometheus::start(&program, &folder.join("prometheus"), &address, &cluster.ledger)?;
+    let prometheus = Prometheus::start(&program, &folder.join("prometheus"), &address, &cluster)?;
     report.step("commands in the runbooks", || runbooks::check(root(), &cluster.programs.join("fulcrum")))?;
     let begun = prometheus.now()?;
     report.step("load and node failures", || {

@@ -3,15 +3,13 @@
 //! All systems run during the whole scenario, and take turns within each round. One thread generates the load. A failed
 //! operation fails the scenario, but a missed goal does not.
 //!
-//! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`sandbox`] runs the processes, and
+//! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`processes`] runs Fulcrum, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
 pub(crate) mod day;
 pub(crate) mod failover;
 pub(crate) mod floors;
-pub(crate) mod leaderless;
 pub(crate) mod levels;
-pub(crate) mod repair;
 pub(crate) mod scale;
 pub(crate) mod ycsb;
 

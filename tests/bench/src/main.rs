@@ -7,8 +7,6 @@
 //!
 //! The scenarios `scale` and `copy` ([`cluster::scale`]) move slots between the groups of real processes.
 //!
-//! The scenarios [`cluster::leaderless`] and [`cluster::repair`] measure the mode `leaderless` on real processes.
-//!
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
 //! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
@@ -20,14 +18,13 @@
 mod cluster;
 mod cost;
 mod load;
-mod metrics;
 mod process;
 mod report;
 mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{day, failover, floors, leaderless, repair, scale, ycsb};
+use cluster::{day, failover, floors, scale, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -43,10 +40,10 @@ struct Options {
     /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `leaderless`, `failover` and `ycsb` have a default of
+    /// Number of rounds. The medians of all rounds are reported. `failover` and `ycsb` have a default of
     /// 3, and `day` of 1.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    #[arg(default_value_if("short", "true", "1"), default_value_if("only", "leaderless", "3"))]
+    #[arg(default_value_if("short", "true", "1"))]
     #[arg(default_value_if("only", "failover", "3"), default_value_if("only", "ycsb", "3"))]
     #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
@@ -63,7 +60,7 @@ struct Options {
     /// Change the defaults to 100,000 keys and 1 round. The scenario `day` gets less data.
     #[arg(long)]
     short: bool,
-    /// Replication mode of the keyspaces: sync, raft or paxos.
+    /// Replication mode of the keyspaces: sync, raft or paxos. The scenario `ycsb` also accepts async and leaderless.
     #[arg(long, default_value = "sync")]
     mode: Mode,
     /// Print the result as JSON.
@@ -90,10 +87,6 @@ enum Scenario {
     Scale,
     /// Measures a slot move between idle groups
     Copy,
-    /// Compares the mode `leaderless` with `async` and `raft`
-    Leaderless,
-    /// Measures the repair of 1,000 differences in a `leaderless` keyspace
-    Repair,
     /// Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it
     Day,
     /// Compares latencies across three zones with the round trips that each request needs
@@ -134,9 +127,7 @@ fn main() -> Result<ExitCode> {
             is_correct = verdict.is_correct;
             verdict.rows
         }
-        Scenario::Leaderless => leaderless::run(plan, cluster)?,
         Scenario::Levels => cluster::levels::run(cluster)?,
-        Scenario::Repair => repair::run(plan, cluster)?,
         Scenario::Day => {
             let verdict = day::run(plan, cluster, &options.day)?;
             is_correct = verdict.is_correct;
@@ -176,7 +167,7 @@ mod tests {
         assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
-        assert_eq!(size("bench --only leaderless"), (1_000_000, 3));
+        assert_eq!(size("bench --only failover"), (1_000_000, 3));
         assert_eq!(size("bench --only ycsb --short"), (100_000, 1));
     }
 }

@@ -2,11 +2,10 @@
 //!
 //! The methods of [`Etcd`] block, and panic if a step fails.
 
-use crate::cluster::Role;
+use crate::cluster::Member;
+use crate::ports::ReservedPort;
 use crate::process::{Process, last_lines, on_path};
 use crate::wait::{TIMEOUT, until};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
-use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
@@ -45,32 +44,16 @@ pub fn for_tests() -> Option<PathBuf> {
     Some(find().expect(advice)).filter(|program| program != Path::new(WITHOUT))
 }
 
-/// Binds a free port without listening. Outgoing connections cannot take the port, but etcd can listen on it.
-fn reserve_port() -> std::io::Result<TcpListener> {
-    #[cfg(not(target_vendor = "apple"))]
-    let flags = SocketFlags::CLOEXEC;
-    #[cfg(target_vendor = "apple")]
-    let flags = SocketFlags::empty();
-    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
-    net::sockopt::set_socket_reuseaddr(&socket, true)?;
-    net::bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0)))?;
-    Ok(socket.into())
-}
-
-fn address(port: &TcpListener) -> String {
-    port.local_addr().unwrap().to_string()
-}
-
 /// A private etcd. The process is killed when this value is dropped.
 pub struct Etcd {
     process: Option<Process>,
     program: PathBuf,
     arguments: Vec<String>,
     directory: TempDir,
-    clients: TcpListener,
-    peers: TcpListener,
+    clients: ReservedPort,
+    peers: ReservedPort,
     /// The port of the health check, which has no TLS.
-    health: TcpListener,
+    health: ReservedPort,
 }
 
 impl Etcd {
@@ -88,9 +71,9 @@ impl Etcd {
                 program: program.clone(),
                 arguments: arguments.iter().map(|argument| (*argument).to_owned()).collect(),
                 directory: tempfile::tempdir().unwrap(),
-                clients: reserve_port().unwrap(),
-                peers: reserve_port().unwrap(),
-                health: reserve_port().unwrap(),
+                clients: ReservedPort::any().unwrap(),
+                peers: ReservedPort::any().unwrap(),
+                health: ReservedPort::any().unwrap(),
             };
             if etcd.run() {
                 return Some(etcd);
@@ -102,13 +85,13 @@ impl Etcd {
 
     /// Starts the process. Returns false if it does not become healthy.
     fn run(&mut self) -> bool {
-        let health = address(&self.health);
+        let health = self.health.address();
         let mut command = member(&self.program, "test", &self.data(), &self.endpoint(), &self.peer_url());
         command.args(["--listen-metrics-urls", &format!("http://{health}")]);
         command.args(["--heartbeat-interval", "50", "--election-timeout", "500"]).args(&self.arguments);
         let process = Process::start(command, &self.log()).unwrap();
         let process = self.process.insert(process);
-        let settled = until(TIMEOUT, || process.exit_status().is_some() || Role::Etcd.ready(&health).is_ok());
+        let settled = until(TIMEOUT, || process.exit_status().is_some() || Member::Etcd.ready(&health).is_ok());
         settled.is_some() && process.exit_status().is_none()
     }
 
@@ -121,13 +104,13 @@ impl Etcd {
     }
 
     fn peer_url(&self) -> String {
-        format!("http://{}", address(&self.peers))
+        format!("http://{}", self.peers.address())
     }
 
     /// The URL for clients.
     pub fn endpoint(&self) -> String {
         let has_tls = self.arguments.iter().any(|argument| argument == "--cert-file");
-        format!("{}://{}", if has_tls { "https" } else { "http" }, address(&self.clients))
+        format!("{}://{}", if has_tls { "https" } else { "http" }, self.clients.address())
     }
 
     /// Kills the process and keeps its data.

@@ -1,4 +1,4 @@
-//! Code that tests and tools share: processes, proxies, waits, HTTP requests, golden scripts and random numbers.
+//! Code that tests and tools share: clusters, proxies, waits, HTTP requests, golden scripts and random numbers.
 //!
 //! `xtask` and the tests of the pure crates use this crate. It must therefore compile quickly, and depends on
 //! another crate of the workspace only for the feature `encodings`.
@@ -11,6 +11,7 @@ pub mod encodings;
 pub mod etcd;
 pub mod golden;
 pub mod http;
+mod ports;
 pub mod process;
 #[cfg(feature = "proxies")]
 pub mod proxies;

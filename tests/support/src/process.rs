@@ -18,7 +18,6 @@ const LOG_LINES_SHOWN: usize = 5;
 pub struct Process {
     /// The signal that [`Process::kill`] sends. The default is `SIGKILL`.
     pub kill_signal: Signal,
-    command: Command,
     log: PathBuf,
     child: Child,
     /// False after the process has ended or was detached. Its id may then belong to another process.
@@ -33,18 +32,7 @@ impl Process {
     /// A file cannot be opened, or the program cannot be started.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
         let child = spawn(&mut command, log)?;
-        Ok(Self { kill_signal: Signal::KILL, command, log: log.to_owned(), child, is_owned: true })
-    }
-
-    /// Kills the process if it runs, and starts the same command again.
-    ///
-    /// # Errors
-    /// As for [`Process::start`].
-    pub fn restart(&mut self) -> Result<()> {
-        self.kill();
-        self.child = spawn(&mut self.command, &self.log)?;
-        self.is_owned = true;
-        Ok(())
+        Ok(Self { kill_signal: Signal::KILL, log: log.to_owned(), child, is_owned: true })
     }
 
     /// The process id.
@@ -85,9 +73,8 @@ impl Process {
     }
 
     /// Lets the process outlive this value.
-    pub fn detach(mut self) -> Identity {
+    pub fn detach(mut self) {
         self.is_owned = false;
-        Identity::of(self.pid())
     }
 
     /// The standard error of all starts.

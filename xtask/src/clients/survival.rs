@@ -8,13 +8,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::cluster::{Cluster, Member};
 use fulcrum_test_support::process::Signal;
 use fulcrum_test_support::wait::{TIMEOUT, until};
 use serde_json::Value;
 
 use super::{PYTHON, Shell, TYPESCRIPT};
-use crate::cluster::{Cluster, UpArgs};
+use crate::cluster::{self, UpArgs};
 use crate::process::{Background, output_of, succeeds};
 use crate::report::now;
 
@@ -55,15 +55,14 @@ pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration) -> Result<()>
         succeeds(example.env("FULCRUM_ROUTER", &survival.routers))?;
     }
     // The data is no longer needed, and an orderly shutdown takes seconds.
-    let Survival { cluster, .. } = survival;
-    cluster.ledger.started.iter().try_for_each(|started| cluster.kill(&started.name))
+    let Survival { mut cluster, .. } = survival;
+    cluster.members().into_iter().try_for_each(|member| cluster.signal(member, Signal::KILL))
 }
 
 impl Survival {
     fn start(shell: &Shell, args: UpArgs) -> Result<Self> {
-        let cluster = Cluster::start(shell.out.join("cluster"), args)?;
-        let routers = cluster.ledger.started.iter().filter(|one| one.role == Role::Router);
-        let routers = routers.map(|router| router.address.as_str()).collect::<Vec<_>>().join(",");
+        let cluster = cluster::start(&shell.out.join("cluster"), &args)?;
+        let routers = cluster.router_addresses().join(",");
         let mut survival = Self { workloads: Vec::new(), cluster, routers };
         survival.fulcrum(&["keyspace", "create", "survival", "--groups", "3", "--idempotency-retention", "1m"])?;
         for (name, folder, commands) in WORKLOADS {
@@ -78,26 +77,26 @@ impl Survival {
 
     fn cause_faults(&mut self, groups: &str) -> Result<()> {
         // A client can prefer either router, so both die in turn.
-        for router in ["router-1", "router-2"] {
+        for router in [Member::Router(1), Member::Router(2)] {
             // A stopped replica delays all writes. The router then dies between their append and their response.
-            self.cluster.signal("node-1", Signal::STOP)?;
+            self.cluster.signal(Member::Node(1), Signal::STOP)?;
             pause();
-            let killed = self.cluster.kill(router);
-            self.cluster.signal("node-1", Signal::CONT)?;
+            let killed = self.cluster.signal(router, Signal::KILL);
+            self.cluster.signal(Member::Node(1), Signal::CONT)?;
             killed?;
             self.await_progress(&format!("the kill of {router}"))?;
-            self.cluster.repair()?;
+            cluster::repair(&mut self.cluster)?;
         }
         // All clients now use this router. Their open streams must not keep it from stopping.
-        self.cluster.signal("router-1", Signal::TERM)?;
-        until(TIMEOUT, || self.cluster.ledger.running("router-1").is_none()).context("router-1 does not stop")?;
+        self.cluster.signal(Member::Router(1), Signal::TERM)?;
+        until(TIMEOUT, || !self.cluster.is_running(Member::Router(1))).context("router-1 does not stop")?;
         self.await_progress("the shutdown of router-1")?;
-        self.cluster.repair()?;
+        cluster::repair(&mut self.cluster)?;
         let status = self.fulcrum(&["status", "survival"])?;
         let primary = status["groups"][0]["primary"].as_u64().context("the first group has no primary")?;
-        self.cluster.kill(&format!("node-{primary}"))?;
+        self.cluster.signal(Member::Node(primary), Signal::KILL)?;
         self.await_progress(&format!("the kill of the primary node-{primary}"))?;
-        self.cluster.repair()?;
+        cluster::repair(&mut self.cluster)?;
         self.fulcrum(&["keyspace", "scale", "survival", "--groups", groups])?;
         self.await_progress(&format!("the scale to {groups} groups"))
     }

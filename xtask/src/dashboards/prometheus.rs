@@ -6,12 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::cluster::{Cluster, Member};
 use fulcrum_test_support::http;
 use fulcrum_test_support::wait::until;
 use serde_json::{Value, json};
 
-use crate::cluster::Ledger;
 use crate::process::Background;
 use crate::workspace::{remove_folder, root};
 
@@ -31,9 +30,10 @@ pub(crate) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus and waits until it is ready. Prometheus scrapes the cluster processes that `ledger` lists.
-    pub(super) fn start(program: &Path, folder: &Path, address: &str, ledger: &Ledger) -> Result<Self> {
-        prepare(folder, ledger).with_context(|| format!("cannot write the configuration into {}", folder.display()))?;
+    /// Starts Prometheus and waits until it is ready. Prometheus scrapes all members of `cluster`.
+    pub(super) fn start(program: &Path, folder: &Path, address: &str, cluster: &Cluster) -> Result<Self> {
+        prepare(folder, cluster)
+            .with_context(|| format!("cannot write the configuration into {}", folder.display()))?;
         let log = File::create(folder.join("log")).context("cannot create the log")?;
         let mut command = Command::new(program);
         command
@@ -103,7 +103,7 @@ impl Prometheus {
 }
 
 /// Writes the checked-in Prometheus configuration with shorter intervals, and lists the cluster's processes as targets.
-fn prepare(folder: &Path, ledger: &Ledger) -> Result<()> {
+fn prepare(folder: &Path, cluster: &Cluster) -> Result<()> {
     remove_folder(folder)?;
     for needed in ["rules", "targets"] {
         std::fs::create_dir_all(folder.join(needed))?;
@@ -115,7 +115,7 @@ fn prepare(folder: &Path, ledger: &Ledger) -> Result<()> {
     }
     let configuration = std::fs::read_to_string(committed.join("prometheus.yml"))?;
     std::fs::write(folder.join("prometheus.yml"), with_short_intervals(&configuration))?;
-    std::fs::write(folder.join("targets/cluster.json"), targets(ledger).to_string())?;
+    std::fs::write(folder.join("targets/cluster.json"), targets(cluster).to_string())?;
     Ok(())
 }
 
@@ -127,17 +127,17 @@ fn with_short_intervals(configuration: &str) -> String {
     configuration.lines().map(line).collect()
 }
 
-fn targets(ledger: &Ledger) -> Value {
-    let target = |started: &crate::cluster::Started| {
-        let service = match started.role {
-            Role::Etcd => "metadata",
-            Role::Node => "shard-node",
-            Role::Router => "router",
-            Role::Coordinator => "coordinator",
+fn targets(cluster: &Cluster) -> Value {
+    let target = |member| {
+        let service = match member {
+            Member::Etcd => "metadata",
+            Member::Node(_) => "shard-node",
+            Member::Router(_) => "router",
+            Member::Coordinator => "coordinator",
         };
-        json!({"targets": [started.metrics], "labels": {"cluster": CLUSTER, "service": service}})
+        json!({"targets": [cluster.config(member).metrics()], "labels": {"cluster": CLUSTER, "service": service}})
     };
-    ledger.started.iter().map(target).collect()
+    cluster.members().into_iter().map(target).collect()
 }
 
 /// Appends a query to a path. Encodes all characters of the values that have a meaning in a URL.

@@ -11,10 +11,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::cluster::{Cluster, Member};
+use fulcrum_test_support::process::Signal;
 use fulcrum_test_support::wait::until;
 
-use super::Cluster;
+use crate::cluster::repair;
 use super::prometheus::Prometheus;
 use crate::process::{self, Background, succeeds};
 
@@ -26,7 +27,7 @@ const RECORDS: &str = "500";
 const LOAD_DURATION: &str = "90s";
 const LOST_WRITES: &str = "fulcrum_router_lost_writes";
 /// Nodes to kill, one after the other, until an acknowledged write is lost.
-const VICTIMS: [&str; 3] = ["node-2", "node-3", "node-1"];
+const VICTIMS: [Member; 3] = [Member::Node(2), Member::Node(3), Member::Node(1)];
 const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time to wait for Prometheus to scrape the final values.
 const FINAL_SCRAPES: Duration = Duration::from_secs(5);
@@ -41,11 +42,9 @@ struct Clients<'a> {
 
 pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -> Result<()> {
     std::fs::create_dir_all(logs).with_context(|| format!("cannot create {}", logs.display()))?;
-    let router =
-        cluster.ledger.started.iter().find(|one| one.role == Role::Router).context("the cluster has no router")?;
     let mut clients = Clients {
         fulcrum: cluster.programs.join("fulcrum"),
-        router: router.address.clone(),
+        router: cluster.config(Member::Router(1)).address().to_owned(),
         logs,
         running: Vec::new(),
     };
@@ -54,10 +53,10 @@ pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -
     clients.transact(40)?;
     for victim in VICTIMS {
         println!("killing {victim}");
-        cluster.kill(victim)?;
+        cluster.signal(victim, Signal::KILL)?;
         clients.use_short_deadlines(victim)?;
         clients.transact(12)?;
-        cluster.repair()?;
+        repair(cluster)?;
         clients.transact(12)?;
         if prometheus.sum(LOST_WRITES)?.is_some_and(|lost| lost > 0.0) {
             break;
@@ -135,7 +134,7 @@ impl Clients<'_> {
     }
 
     /// Sends requests with deadlines shorter than a failover, so that some fail.
-    fn use_short_deadlines(&mut self, victim: &str) -> Result<()> {
+    fn use_short_deadlines(&mut self, victim: Member) -> Result<()> {
         let name = format!("short-deadlines-{victim}");
         let arguments = [
             "bench",

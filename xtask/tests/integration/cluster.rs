@@ -2,11 +2,10 @@
 
 use std::process::{Command, Output};
 
-use fulcrum_test_support::cluster::built_programs;
+use fulcrum_test_support::cluster::{Cluster, built_programs};
 use fulcrum_test_support::etcd;
 use fulcrum_test_support::process::{Identity, Signal};
 use fulcrum_test_support::wait::{TIMEOUT, until};
-use serde_json::Value;
 
 struct World {
     folder: tempfile::TempDir,
@@ -50,10 +49,9 @@ impl World {
     }
 
     fn process(&self, name: &str) -> Identity {
-        let ledger = std::fs::read(self.folder.path().join("processes.json")).unwrap();
-        let ledger: Value = serde_json::from_slice(&ledger).unwrap();
-        let mut started = ledger["started"].as_array().unwrap().iter();
-        serde_json::from_value(started.find(|one| one["name"] == name).unwrap()["process"].clone()).unwrap()
+        let cluster = Cluster::find_running(self.folder.path()).unwrap().unwrap();
+        let member = cluster.members().into_iter().find(|member| member.to_string() == name).unwrap();
+        Identity::of(cluster.pid(member).unwrap())
     }
 }
 

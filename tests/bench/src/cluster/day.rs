@@ -150,7 +150,8 @@ struct KeptLogs<'a> {
 
 impl Drop for KeptLogs<'_> {
     fn drop(&mut self) {
-        let files = fs::read_dir(self.sandbox.path()).into_iter().flatten().flatten();
+        let folders = [self.sandbox.path().to_owned(), self.sandbox.path().join("logs")];
+        let files = folders.iter().flat_map(fs::read_dir).flatten().flatten();
         for log in files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log")) {
             if let Err(error) = fs::copy(log.path(), self.to.join(log.file_name())) {
                 eprintln!("cannot keep {}: {error}", log.path().display());

@@ -27,38 +27,32 @@ pub(super) const BATCH: u64 = 128;
 const LOADERS: u64 = 8;
 
 /// The processes of an etcd cluster.
-pub(super) struct Members {
+struct Members {
     /// The client URL of each member.
-    pub(super) urls: Vec<String>,
+    urls: Vec<String>,
     _servers: Vec<Process>,
 }
 
 impl Members {
-    /// Starts `count` members with the additional arguments in `settings`, and waits for a leader.
-    pub(super) async fn start(
-        sandbox: &Sandbox,
-        program: &Program,
-        name: &str,
-        count: usize,
-        settings: &str,
-    ) -> Result<Self> {
+    /// Starts the members, and waits for a leader.
+    async fn start(sandbox: &Sandbox, program: &Program) -> Result<Self> {
         let mut members = Vec::new();
-        for number in 1..=count {
+        for number in 1..=MEMBERS {
             let url = format!("http://127.0.0.1:{}", sandbox.port()?);
             let peer_url = format!("http://127.0.0.1:{}", sandbox.port()?);
-            members.push((format!("{name}-{number}"), url, peer_url));
+            members.push((format!("etcd-{number}"), url, peer_url));
         }
         let cluster: Vec<String> = members.iter().map(|(name, _, url)| format!("{name}={url}")).collect();
         let cluster = cluster.join(",");
         let (mut urls, mut servers) = (Vec::new(), Vec::new());
         for (member, url, peer_url) in members {
             let mut command = etcd::member(&program.path, &member, Path::new(&member), &url, &peer_url);
-            command.args(["--initial-cluster", &cluster]).args(settings.split_whitespace());
+            command.args(["--initial-cluster", &cluster]).args(SETTINGS.split_whitespace());
             servers.push(sandbox.launch(&member, command)?);
             urls.push(url);
         }
         let members = Self { urls, _servers: servers };
-        until_ready(name, async || members.leader().await.map(drop)).await?;
+        until_ready("etcd", async || members.leader().await.map(drop)).await?;
         Ok(members)
     }
 
@@ -85,7 +79,7 @@ pub(super) struct Etcd {
 impl Etcd {
     /// Starts the members and writes the keys.
     pub(super) async fn start(sandbox: &Sandbox, program: &Program, keys: u64) -> Result<Self> {
-        let members = Members::start(sandbox, program, "etcd", MEMBERS, SETTINGS).await?;
+        let members = Members::start(sandbox, program).await?;
         let mut leader = members.leader().await?;
         let version = leader.status().await?.version().to_owned();
         try_join_all((0..LOADERS).map(|loader| fill(leader.kv_client(), loader, keys))).await?;

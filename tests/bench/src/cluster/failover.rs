@@ -14,6 +14,7 @@ use crate::scenario::{self, annotate};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, Keyspace, KeyspaceSpec, Level, Mode, Range};
+use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::process::Signal;
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const REPLICAS: u32 = 3;
+const VICTIM: Member = Member::Node(1);
 const MODES: [Mode; 5] = [Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Async, Mode::Leaderless];
 /// Pause between two writes of a keyspace.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
@@ -52,21 +54,22 @@ impl Fault {
         }
     }
 
-    fn begin(self, processes: &mut Processes) {
+    fn begin(self, processes: &mut Processes) -> Result<()> {
         match self {
-            Fault::Kill => processes.nodes[0].server.kill(),
-            Fault::Freeze => processes.nodes[0].server.signal(Signal::STOP),
+            Fault::Kill => processes.cluster.kill(VICTIM),
+            Fault::Freeze => processes.cluster.signal(VICTIM, Signal::STOP)?,
             Fault::LostZone => processes.zones().cut_off(A),
             Fault::OneWayDelay => {
                 [B, C].into_iter().for_each(|to| processes.zones().proxies.delay((A, to), ONE_WAY_DELAY))
             }
         }
+        Ok(())
     }
 
     fn end(self, processes: &mut Processes) -> Result<()> {
         match self {
-            Fault::Kill => processes.nodes[0].restart()?,
-            Fault::Freeze => processes.nodes[0].server.signal(Signal::CONT),
+            Fault::Kill => processes.restart(VICTIM)?,
+            Fault::Freeze => processes.cluster.signal(VICTIM, Signal::CONT)?,
             Fault::LostZone | Fault::OneWayDelay => processes.zones().restore(),
         }
         Ok(())
@@ -81,7 +84,7 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
         [(None, A, [Fault::Kill, Fault::Freeze]), (in_zones, B, [Fault::LostZone, Fault::OneWayDelay])]
     {
         with_delays(options, REPLICAS, round_trips, async |sandbox, processes| {
-            let (_router, _, client) = processes.router_in(sandbox, zone).await?;
+            let client = processes.add_router(sandbox, Some(zone)).await?;
             for fault in faults {
                 let mut trials = Vec::new();
                 for round in 1..=plan.rounds {
@@ -150,7 +153,7 @@ async fn disturb(
     let groups = client.admin().status(None).await?.groups;
     ensure!(groups.iter().all(|group| group.primary.is_none_or(|node| node == 1)), "a primary is not on node 1");
     let begun = Instant::now();
-    fault.begin(processes);
+    fault.begin(processes)?;
     all_write_again(writers).await?;
     let ended = Instant::now();
     fault.end(processes)?;

@@ -43,8 +43,8 @@ const KEYSPACES: [(&str, Mode, usize); 6] = [
 pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
     let round_trips = options.round_trips.unwrap_or_default();
     with_delays(options, REPLICAS, Some(round_trips), async |sandbox, processes| {
-        let (_router, _, far) = processes.router_in(sandbox, C).await?;
-        let near = &processes.client;
+        let far = processes.add_router(sandbox, Some(C)).await?;
+        let near = processes.client();
         let (mut rows, samples) = (Vec::new(), plan.rounds * SAMPLES_PER_ROUND);
         for (name, mode, quorum) in KEYSPACES {
             eprintln!("measuring {name} ...");

@@ -5,7 +5,7 @@
 
 use super::ClusterOptions;
 use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
-use super::processes::{Node, Processes};
+use super::processes::Processes;
 use super::sandbox::{Sandbox, until_ready};
 use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
 use crate::Plan;
@@ -15,6 +15,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
+use fulcrum_test_support::cluster::Member;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use std::cell::RefCell;
@@ -59,7 +60,7 @@ impl Fulcrum {
     /// Starts the processes, creates the keyspaces and fills them.
     pub(super) async fn start(sandbox: &Sandbox, options: &ClusterOptions, plan: Plan) -> Result<Self> {
         let processes = Processes::start(sandbox, options, NODES, options.round_trips, None).await?;
-        let config = Config::new(&processes.router_address).deadline(DEADLINE);
+        let config = Config::new(processes.router_address()).deadline(DEADLINE);
         let control = Client::connect(config.clone()).await?;
 
         for (name, groups) in KEYSPACES {
@@ -126,7 +127,7 @@ impl Fulcrum {
 
     /// Returns the resident memory of each node in MiB.
     pub(super) fn resident_mib(&self) -> Option<Vec<f64>> {
-        self.processes.nodes.iter().map(|node| resident_mib_of(node.server.pid()).ok()).collect()
+        self.processes.node_pids().map(|pid| resident_mib_of(pid).ok()).collect()
     }
 
     /// Kills all nodes and starts them again. Returns the time from their start until every group has accepted a put.
@@ -142,9 +143,10 @@ impl Fulcrum {
                 number += 1;
             }
         }
-        self.processes.nodes.iter_mut().for_each(|node| node.server.kill());
+        let nodes = self.processes.cluster.nodes();
+        nodes.iter().for_each(|node| self.processes.cluster.kill(*node));
         let begun = Instant::now();
-        self.processes.nodes.iter_mut().try_for_each(Node::restart)?;
+        nodes.iter().try_for_each(|node| self.processes.restart(*node))?;
         try_join_all(probes.into_values().map(|(keyspace, key)| first_put(keyspace, key))).await?;
         Ok(begun.elapsed())
     }
@@ -158,7 +160,7 @@ impl Fulcrum {
     fn cpu_times(&self) -> Option<CpuTimes> {
         Some(CpuTimes {
             client: cpu_seconds() * 1e6,
-            router: cpu_seconds_of(self.processes.router.pid())? * 1e6,
+            router: cpu_seconds_of(self.processes.cluster.pid(Member::Router(1))?)? * 1e6,
             nodes: self.processes.node_cpu_seconds()? * 1e6,
         })
     }

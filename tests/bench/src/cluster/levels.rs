@@ -40,7 +40,7 @@ pub(crate) fn run(options: &ClusterOptions) -> Result<Vec<Row>> {
     for mode in [Mode::Sync, Mode::Raft] {
         eprintln!("measuring {mode} ...");
         rows.extend(with_delays(options, REPLICAS, round_trips, async |sandbox, processes| {
-            let (_router, _, far) = processes.router_in(sandbox, C).await?;
+            let far = processes.add_router(sandbox, Some(C)).await?;
             measure(processes, &far, mode).await
         })?);
     }
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &ClusterOptions) -> Result<Vec<Row>> {
 
 async fn measure(processes: &Processes, far: &Client, mode: Mode) -> Result<[Row; 3]> {
     let spec = KeyspaceSpec { primary_zone: Some(zone_name(A)), ..scenario::spec(mode, REPLICAS, 1) };
-    let near = scenario::keyspace_with(&processes.client, mode.name(), spec).await?;
+    let near = scenario::keyspace_with(processes.client(), mode.name(), spec).await?;
     let far = far.keyspace(mode.name());
     let phases = async {
         sleep(WARM_UP).await;

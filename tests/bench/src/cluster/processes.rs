@@ -2,18 +2,14 @@
 
 use super::ClusterOptions;
 use super::credentials::Credentials;
-use super::etcd::{self, Members};
+use super::etcd;
 use super::sandbox::{Program, Sandbox, until_ready};
-use super::zones::{A, RoundTrips, STORE_ZONE, Zone, Zones, zone_name};
+use super::zones::{A, RoundTrips, STORE_ZONE, Zone, Zones};
 use crate::process::cpu_seconds_of;
-use anyhow::{Context, Result, ensure};
-use fulcrum_client::{Client, Config, NodeId};
-use fulcrum_test_support::cluster::{Launcher, Role};
-use fulcrum_test_support::process::Process;
-use fulcrum_test_support::proxies::Proxies;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::rc::Rc;
+use anyhow::{Context, Error, Result, ensure};
+use fulcrum_client::{Client, Config};
+use fulcrum_test_support::cluster::{Cluster, Member, ServerConfig};
+use fulcrum_test_support::process::Signal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -26,24 +22,11 @@ const SETTLED_BELOW: f64 = 0.25;
 /// One etcd member, the shard-nodes and one router, with their default settings except for `--memory-mib`. With
 /// delays or credentials, the nodes share three zones, and the router is in zone a.
 pub(super) struct Processes {
-    pub(super) client: Client,
-    pub(super) router_address: String,
-    /// Node 1 comes first.
-    pub(super) nodes: Vec<Node>,
-    pub(super) router: Process,
-    zones: Option<Rc<Zones>>,
-    launcher: Launcher,
+    pub(super) cluster: Cluster,
+    /// A client of each router.
+    clients: Vec<Client>,
+    zones: Option<Zones>,
     credentials: Option<Credentials>,
-    _metadata: Members,
-}
-
-/// The process of a shard-node. Its addresses stay the same after a restart.
-pub(super) struct Node {
-    pub(super) server: Process,
-    pub(super) address: SocketAddr,
-    pub(super) metrics: SocketAddr,
-    zone: Zone,
-    zones: Option<Rc<Zones>>,
 }
 
 impl Processes {
@@ -57,50 +40,84 @@ impl Processes {
     ) -> Result<Self> {
         let programs = options.programs()?;
         let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
-        for program in [Role::Node, Role::Router].map(|role| programs.join(role.program())) {
+        for program in [Member::Node(1), Member::Router(1)].map(|member| programs.join(member.program())) {
             ensure!(program.is_file(), "cannot find {}; {advice}", program.display());
         }
         let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
         eprintln!("starting Fulcrum in {} ...", sandbox.path().display());
-        let metadata = Members::start(sandbox, &etcd, "metadata", 1, "").await?;
-        let mut proxies = round_trips.map(|_| Proxies::default());
-        let store = metadata.urls[0].trim_start_matches("http://").parse()?;
-        let etcd = format!("http://{}", front(&mut proxies, STORE_ZONE, store).await?);
-        let has_zones = proxies.is_some() || credentials.is_some();
-        let mut addresses = Vec::new();
+        let has_zones = round_trips.is_some() || credentials.is_some();
+        let cluster = Cluster::new("bench", programs, sandbox.path())?;
+        let mut processes = Self { cluster, clients: Vec::new(), zones: round_trips.map(Zones::new), credentials };
+
+        processes.add(sandbox, Member::Etcd, Some(STORE_ZONE)).await?.program = etcd.path;
+        processes.restart(Member::Etcd)?;
+        until_ready("etcd", async || processes.cluster.config(Member::Etcd).ready().map_err(Error::msg)).await?;
+
         for number in 1..=u64::from(count) {
             let zone = if has_zones { (number - 1) % 3 + 1 } else { number };
-            let address = free_address(sandbox)?;
-            addresses.push((number, zone, address, front(&mut proxies, zone, address).await?));
+            let config = processes.add(sandbox, Member::Node(number), Some(zone)).await?;
+            if let Some(mib) = options.memory_mib {
+                config.environment.push(("FULCRUM__SHARD_NODE__MEMORY", format!("{mib}MiB").into()));
+            }
+            processes.restart(Member::Node(number))?;
         }
-        let zones = proxies.zip(round_trips).map(|(proxies, round_trips)| Rc::new(Zones::new(proxies, round_trips)));
-        let launcher = Launcher { programs, etcd, cluster: "bench".to_owned() };
-        let mut nodes = Vec::new();
-        for (number, zone, address, advertised) in addresses {
-            let (name, metrics) = (format!("node-{number}"), free_address(sandbox)?);
-            let mut command = launcher.node(number, zone, Path::new(&name), &address.to_string(), &metrics.to_string());
-            command.args(["--advertise", &advertised.to_string()]);
-            command.envs(options.memory_mib.map(|mib| ("FULCRUM__SHARD_NODE__MEMORY", format!("{mib}MiB"))));
-            command.envs(credentials.iter().flat_map(Credentials::of_services));
-            let node = Node { server: sandbox.launch(&name, command)?, address, metrics, zone, zones: zones.clone() };
-            node.register();
-            nodes.push(node);
+        processes.add_router(sandbox, has_zones.then_some(A)).await?;
+        Ok(processes)
+    }
+
+    /// Adds a member without starting it. In a cluster with delays, etcd and the nodes get a proxy.
+    async fn add(&mut self, sandbox: &Sandbox, member: Member, zone: Option<Zone>) -> Result<&mut ServerConfig> {
+        let config = self.cluster.add(member)?;
+        config.zone = zone;
+        config.wrapper = sandbox.wrapper(Signal::KILL);
+        config.environment.extend(self.credentials.iter().flat_map(Credentials::of_services));
+        if let (Some(zones), Some(zone), Member::Etcd | Member::Node(_)) = (&mut self.zones, zone, member) {
+            config.proxy = Some(zones.proxies.add(zone, config.listen.parse()?).await?.to_string());
         }
-        let zone = has_zones.then_some(A);
-        let (router, router_address, client) =
-            start_router(sandbox, &launcher, credentials.as_ref(), zones.as_deref(), zone, count).await?;
-        Ok(Self { client, router_address, nodes, router, zones, launcher, credentials, _metadata: metadata })
+        Ok(config)
+    }
+
+    /// Starts another router, and waits until it reaches all nodes. Returns a client of that router.
+    pub(super) async fn add_router(&mut self, sandbox: &Sandbox, zone: Option<Zone>) -> Result<Client> {
+        let router = Member::Router(self.clients.len() as u64 + 1);
+        let mut config = Config::new(self.add(sandbox, router, zone).await?.address()).deadline(DEADLINE);
+        if let Some(credentials) = &self.credentials {
+            config = credentials.of_operator(config)?;
+        }
+        self.restart(router)?;
+
+        let count = self.cluster.nodes().len();
+        let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
+        self.clients.push(client.clone());
+        Ok(client)
+    }
+
+    /// Kills a member if it runs, and starts it. The proxies learn the zone of the new process.
+    pub(super) fn restart(&mut self, member: Member) -> Result<()> {
+        let pid = self.cluster.start(member)?;
+        if let (Some(zones), Some(zone)) = (&self.zones, self.cluster.config(member).zone) {
+            zones.proxies.set_process(zone, pid);
+        }
+        Ok(())
+    }
+
+    /// A client of the first router.
+    pub(super) fn client(&self) -> &Client {
+        &self.clients[0]
+    }
+
+    /// The address of the first router.
+    pub(super) fn router_address(&self) -> &str {
+        self.cluster.config(Member::Router(1)).address()
+    }
+
+    pub(super) fn node_pids(&self) -> impl Iterator<Item = u32> {
+        self.cluster.nodes().into_iter().filter_map(|node| self.cluster.pid(node))
     }
 
     /// Returns the links of a cluster with delays.
     pub(super) fn zones(&self) -> &Zones {
         self.zones.as_ref().expect("the scenario has started its cluster with delays")
-    }
-
-    /// Starts another router. Returns its process, its address and a client.
-    pub(super) async fn router_in(&self, sandbox: &Sandbox, zone: Zone) -> Result<(Process, String, Client)> {
-        let count = self.nodes.len() as u32;
-        start_router(sandbox, &self.launcher, self.credentials.as_ref(), self.zones.as_deref(), Some(zone), count).await
     }
 
     /// Waits up to 10 s for the nodes to finish their background work. That work would slow down the system that is
@@ -124,7 +141,7 @@ impl Processes {
 
     /// Returns the CPU time that all nodes have used since their start.
     pub(super) fn node_cpu_seconds(&self) -> Option<f64> {
-        self.nodes.iter().map(|node| cpu_seconds_of(node.server.pid())).sum()
+        self.node_pids().map(cpu_seconds_of).sum()
     }
 
     /// The bytes that all nodes have written to the disk. `None` if the system does not report them.
@@ -133,72 +150,15 @@ impl Processes {
             let counters = std::fs::read_to_string(format!("/proc/{id}/io")).ok()?;
             counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
         };
-        self.nodes.iter().map(|node| of_process(node.server.pid())).sum()
+        self.node_pids().map(of_process).sum()
     }
-
-    /// Kills a node with SIGKILL, and starts it again immediately.
-    pub(super) fn kill_and_restart(&mut self, node: NodeId) -> Result<()> {
-        self.nodes.get_mut(node.0 as usize - 1).context("unknown node")?.restart()
-    }
-}
-
-impl Node {
-    /// Kills the process if it runs, and starts it again.
-    pub(super) fn restart(&mut self) -> Result<()> {
-        self.server.restart()?;
-        self.register();
-        Ok(())
-    }
-
-    fn register(&self) {
-        if let Some(zones) = &self.zones {
-            zones.proxies.set_process(self.zone, self.server.pid());
-        }
-    }
-}
-
-fn free_address(sandbox: &Sandbox) -> Result<SocketAddr> {
-    sandbox.port().map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
-}
-
-/// Returns the address at which other processes reach a port: that of a new proxy if the cluster has delays.
-async fn front(proxies: &mut Option<Proxies<Zone>>, zone: Zone, address: SocketAddr) -> Result<SocketAddr> {
-    match proxies {
-        Some(proxies) => proxies.add(zone, address).await,
-        None => Ok(address),
-    }
-}
-
-/// Starts a router, and waits until it reaches `count` nodes. Returns its process, its address and a client.
-async fn start_router(
-    sandbox: &Sandbox,
-    launcher: &Launcher,
-    credentials: Option<&Credentials>,
-    zones: Option<&Zones>,
-    zone: Option<Zone>,
-    count: u32,
-) -> Result<(Process, String, Client)> {
-    let address = free_address(sandbox)?;
-    let mut command = launcher.service(Role::Router, &address.to_string(), "127.0.0.1:0");
-    command.args(zone.into_iter().flat_map(|zone| ["--zone".to_owned(), zone_name(zone)]));
-    command.envs(credentials.into_iter().flat_map(Credentials::of_services));
-    let router = sandbox.launch(&format!("router-{}", address.port()), command)?;
-    if let Some((zones, zone)) = zones.zip(zone) {
-        zones.proxies.set_process(zone, router.pid());
-    }
-    let mut config = Config::new(address.to_string()).deadline(DEADLINE);
-    if let Some(credentials) = credentials {
-        config = credentials.of_operator(config)?;
-    }
-    let client = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, count).await).await?;
-    Ok((router, address.to_string(), client))
 }
 
 /// Connects to the router. Fails if the router does not reach all nodes yet.
-async fn connect_to_complete_cluster(config: &Config, count: u32) -> Result<Client> {
+async fn connect_to_complete_cluster(config: &Config, count: usize) -> Result<Client> {
     let client = Client::connect(config.clone()).await?;
     let nodes = client.admin().status(None).await?.nodes;
     let ready = nodes.iter().filter(|node| node.leased() && node.reachable).count();
-    ensure!(ready == count as usize, "{ready} of {count} shard-nodes are ready");
+    ensure!(ready == count, "{ready} of {count} shard-nodes are ready");
     Ok(client)
 }

@@ -30,7 +30,11 @@ impl Store {
     /// Reads a key, and returns the length of its value.
     pub(super) async fn value_length(&mut self, key: Bytes) -> Result<Option<usize>> {
         Ok(match self {
-            Store::Fulcrum(keyspace) => keyspace.get(key).send().await.map_err(annotate)?.value.map(|v| v.value.len()),
+            Store::Fulcrum(keyspace) => {
+                // In a leaderless keyspace, concurrent writes of a popular key leave siblings.
+                let got = keyspace.get(key).siblings().send().await.map_err(annotate)?;
+                got.values.first().map(|sibling| sibling.value.len())
+            }
             Store::Etcd(client) => client.get(key, None).await?.kvs().first().map(|pair| pair.value().len()),
             Store::Redis(client) => client.value_length(&key).await?,
         })

@@ -1,4 +1,4 @@
-//! Runs servers as child processes, with free loopback ports and a temporary directory.
+//! The temporary directory of a scenario. It also runs the programs outside the cluster: the peers and `fulcrum`.
 //!
 //! Dropping a [`Process`] stops its process. If `setpriv` of util-linux is installed, the kernel also stops the servers
 //! when this process is killed with SIGKILL. The temporary directory then remains.
@@ -87,7 +87,7 @@ impl Sandbox {
         Ok(process)
     }
 
-    /// Starts etcd or a service. Paths in the command are relative to the sandbox.
+    /// Starts a command. Paths in the command are relative to the sandbox.
     pub(super) fn launch(&self, name: &str, command: Command) -> Result<Process> {
         Process::start(self.confined(command, Signal::KILL), &self.log(name))
     }
@@ -100,6 +100,13 @@ impl Sandbox {
         let reason = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{name} failed: {reason}");
         Ok(())
+    }
+
+    /// The command prefix through which a process receives the signal `stop` when this process ends.
+    pub(super) fn wrapper(&self, stop: Signal) -> Vec<String> {
+        // `setpriv` replaces itself with the program, so the child's process id is that of the program.
+        let stop = if stop == Signal::QUIT { "QUIT" } else { "KILL" };
+        if self.has_setpriv { ["setpriv", "--pdeathsig", stop].map(str::to_owned).into() } else { Vec::new() }
     }
 
     fn log(&self, name: &str) -> PathBuf {
@@ -116,12 +123,8 @@ impl Sandbox {
     }
 
     /// Makes a command run in the sandbox, and receive the signal `stop` when this process ends.
-    fn confined(&self, mut command: Command, stop: Signal) -> Command {
-        if self.has_setpriv {
-            // `setpriv` replaces itself with the program, so the child's process id is that of the program.
-            let stop = if stop == Signal::QUIT { "QUIT" } else { "KILL" };
-            command = wrapped(&["setpriv", "--pdeathsig", stop], command);
-        }
+    fn confined(&self, command: Command, stop: Signal) -> Command {
+        let mut command = wrapped(&self.wrapper(stop), command);
         command.current_dir(self.path());
         command
     }

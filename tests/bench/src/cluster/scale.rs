@@ -96,7 +96,7 @@ pub(crate) fn run(which: Scenario, plan: Plan, cluster: &ClusterOptions, options
 }
 
 async fn under_load(processes: &mut Processes, plan: Plan, options: &ScaleOptions) -> Result<Verdict> {
-    let client = processes.client.clone();
+    let client = processes.client().clone();
     let keyspace = scenario::keyspace(&client, KEYSPACE, plan.mode, REPLICAS, options.groups).await?;
     eprintln!("writing {} keys ...", plan.keys);
     scenario::fill(&keyspace, plan.keys).await?;

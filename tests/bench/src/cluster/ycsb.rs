@@ -32,7 +32,7 @@ const WRITTEN_PER_BYTE_MAX: f64 = 3.0;
 pub(crate) fn run(plan: Plan, options: &ClusterOptions, data_factor: u64) -> Result<Vec<Row>> {
     let memory = options.memory_mib.context("the scenario `ycsb` needs --memory-mib")? << 20;
     with_processes(options, records::REPLICAS, async |sandbox, processes| {
-        let keyspace = records::keyspace(&processes.client, plan.mode).await?;
+        let keyspace = records::keyspace(processes.client(), plan.mode).await?;
         let systems = start(sandbox, options, keyspace).await?;
         let mut rows = Vec::new();
         // The cache of hot records gets a quarter of `memory`.
@@ -125,7 +125,7 @@ async fn load(systems: &[Target], processes: &Processes, count: u64) -> Result<O
         processes.settle().await;
     }
     let written = processes.written_bytes().zip(before);
-    Ok(written.map(|(after, before)| (after - before) as f64 / processes.nodes.len() as f64))
+    Ok(written.map(|(after, before)| (after - before) as f64 / processes.cluster.nodes().len() as f64))
 }
 
 /// Measures one mix. Returns Fulcrum's rate, and its ratio to the rate of each peer.

@@ -71,8 +71,8 @@ pub(super) struct Zones {
 }
 
 impl Zones {
-    pub(super) fn new(proxies: Proxies<Zone>, round_trips: RoundTrips) -> Self {
-        let zones = Self { proxies, round_trips };
+    pub(super) fn new(round_trips: RoundTrips) -> Self {
+        let zones = Self { proxies: Proxies::default(), round_trips };
         zones.restore();
         zones
     }

@@ -2,7 +2,7 @@
 //!
 //! As root, each member has its own network namespace, and the chaos tool's namespace routes between them
 //! (`namespaces`). A blocked link silently drops packets, like a broken switch. Without root, or for delayed links, all
-//! members are on loopback. Their traffic then goes through proxies in this process (`proxies`), which can block or
+//! members are on loopback. Their traffic then goes through proxies in this process, which can block or
 //! delay it.
 //!
 //! No member process outlives the chaos tool. As root, everything runs in namespaces that end with this process
@@ -10,20 +10,20 @@
 //! invocation finds the remaining processes in a list and kills them ([`folder`]).
 
 pub mod datagrams;
+mod disks;
 pub mod enclosure;
 pub mod folder;
-pub(in crate::backend) mod members;
 mod namespaces;
-mod proxies;
 
 use super::{Ability, Backend, Condition, Link, Member, ObservedLink, Signal, SupportedFaults};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use folder::Folder;
+use fulcrum_test_support::cluster::{self, Cluster};
+use fulcrum_test_support::process;
+use fulcrum_test_support::proxies::Proxies;
 use fulcrum_types::NodeId;
-use members::Members;
 use namespaces::Namespaces;
-use proxies::Proxies;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,13 +56,23 @@ pub struct Setup {
 
 enum Network {
     Namespaces(Namespaces),
-    Proxies(Proxies),
+    Proxies(Proxies<Member>),
+}
+
+impl From<Member> for cluster::Member {
+    fn from(member: Member) -> Self {
+        match member {
+            Member::Etcd => Self::Etcd,
+            Member::Node(node) => Self::Node(node.0),
+            Member::Router(number) => Self::Router(number),
+        }
+    }
 }
 
 /// A cluster of processes.
 pub struct Processes {
     setup: Setup,
-    members: Members,
+    cluster: Cluster,
     network: Network,
     folder: Folder,
 }
@@ -76,10 +86,13 @@ impl Processes {
         let all: Vec<Member> = all(&setup);
         let network = match setup.links {
             Links::Namespaces => Network::Namespaces(Namespaces::make(&all).await?),
-            Links::Proxies => Network::Proxies(Proxies::make(&all).await?),
+            Links::Proxies => Network::Proxies(Proxies::default()),
         };
-        let members = Members::new(&setup, &folder);
-        let mut made = Self { setup, members, network, folder };
+        let cluster = Cluster::new("chaos", setup.programs.clone(), folder.path())?;
+        let mut made = Self { setup, cluster, network, folder };
+        for member in all {
+            made.add(member).await?;
+        }
         if made.setup.small_disks {
             for node in 1..=made.setup.nodes {
                 made.mount_disk(NodeId(node)).await?;
@@ -88,8 +101,35 @@ impl Processes {
         Ok(made)
     }
 
+    /// Adds a member in its network namespace, or behind its proxy.
+    async fn add(&mut self, member: Member) -> Result<()> {
+        match &mut self.network {
+            Network::Namespaces(network) => {
+                let [listen, auxiliary] = network.addresses(member);
+                self.cluster.add_at(member.into(), listen, auxiliary).wrapper = network.wrap(member);
+            }
+            Network::Proxies(network) => {
+                let config = self.cluster.add(member.into())?;
+                config.proxy = Some(network.add(member, config.listen.parse()?).await?.to_string());
+            }
+        }
+
+        let config = self.cluster.config_mut(member.into());
+        // Ctrl-C must reach only the chaos tool, which then stops the members itself.
+        config.has_own_group = true;
+        if member == Member::Etcd {
+            config.program.clone_from(&self.setup.etcd);
+        } else {
+            config.arguments.push("--insecure-listen".to_owned());
+        }
+        if let Member::Node(node) = member {
+            config.environment.push(("FULCRUM__SHARD_NODE__FAILPOINTS", self.folder.failpoints(node).into()));
+        }
+        Ok(())
+    }
+
     fn data(&self, node: NodeId) -> PathBuf {
-        self.folder.data(Member::Node(node))
+        self.cluster.config(Member::Node(node).into()).data.clone()
     }
 
     /// Mounts a small file system as the data directory of a node.
@@ -156,49 +196,51 @@ impl Backend for Processes {
     }
 
     fn routers(&self) -> Vec<String> {
-        let routers = (1..=self.setup.routers).map(Member::Router);
-        let address = |member| match &self.network {
-            Network::Namespaces(network) => network.address(member).serves,
-            Network::Proxies(network) => network.address(member).serves,
-        };
-        routers.map(address).collect()
+        self.cluster.router_addresses()
     }
 
     async fn start(&mut self, member: Member) -> Result<()> {
-        match &mut self.network {
-            Network::Namespaces(network) => {
-                let wrapped = network.wrap(member);
-                self.members.start(member, &network.address(member), wrapped)
-            }
-            Network::Proxies(network) => {
-                self.members.start(member, &network.address(member), Vec::new())?;
-                network.links.set_process(member, self.members.process(member)?.pid());
-                Ok(())
-            }
+        if self.condition(member).await? != Condition::Gone {
+            bail!("{member} is already running");
         }
+        let pid = self.cluster.start(member.into())?;
+        if let Network::Proxies(network) = &self.network {
+            network.set_process(member, pid);
+        }
+        Ok(())
     }
 
     async fn signal(&mut self, member: Member, signal: Signal) -> Result<()> {
-        self.members.signal(member, signal)
+        let signal = match signal {
+            Signal::Kill => process::Signal::KILL,
+            Signal::Stop => process::Signal::STOP,
+            Signal::Continue => process::Signal::CONT,
+            Signal::Terminate => process::Signal::TERM,
+        };
+        self.cluster.signal(member.into(), signal)
     }
 
     async fn condition(&mut self, member: Member) -> Result<Condition> {
-        self.members.condition(member)
+        if !self.cluster.is_running(member.into()) {
+            return Ok(Condition::Gone);
+        }
+        Ok(match process::stat(self.cluster.process(member.into()).pid()).first().map(String::as_str) {
+            Some("T" | "t") => Condition::Stopped,
+            Some("Z" | "X") | None => Condition::Gone,
+            Some(_) => Condition::Running,
+        })
     }
 
     async fn ready(&mut self, member: Member) -> Result<(), String> {
-        let at = match &self.network {
-            Network::Namespaces(network) => network.address(member).probed,
-            Network::Proxies(network) => network.address(member).probed,
-        };
-        members::ready(member, &at).await
+        let config = self.cluster.config(member.into()).clone();
+        tokio::task::spawn_blocking(move || config.ready()).await.map_err(|error| error.to_string())?
     }
 
     async fn partition(&mut self, link: Link) -> Result<()> {
         match &mut self.network {
             Network::Namespaces(network) => network.partition(link).await,
             Network::Proxies(network) => {
-                network.links.partition((link.from, link.to));
+                network.partition((link.from, link.to));
                 Ok(())
             }
         }
@@ -208,7 +250,7 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(network) => network.mend(link).await,
             Network::Proxies(network) => {
-                network.links.mend((link.from, link.to));
+                network.mend((link.from, link.to));
                 Ok(())
             }
         }
@@ -218,7 +260,7 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(_) => bail!("network namespaces cannot delay links; use --links proxies"),
             Network::Proxies(network) => {
-                network.links.delay((link.from, link.to), by);
+                network.delay((link.from, link.to), by);
                 Ok(())
             }
         }
@@ -228,7 +270,7 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(network) => network.passage(link).await,
             Network::Proxies(network) => {
-                let transit = network.links.transit((link.from, link.to)).await;
+                let transit = network.transit((link.from, link.to)).await;
                 Ok(transit.map_or(ObservedLink::Closed, |_| ObservedLink::Open))
             }
         }
@@ -239,7 +281,7 @@ impl Backend for Processes {
             Network::Namespaces(_) => bail!("cannot measure a delay: network namespaces do not delay links"),
             Network::Proxies(network) => {
                 for _ in 0..10 {
-                    if let Some(transit) = network.links.transit((link.from, link.to)).await {
+                    if let Some(transit) = network.transit((link.from, link.to)).await {
                         return Ok(transit);
                     }
                 }
@@ -249,7 +291,7 @@ impl Backend for Processes {
     }
 
     async fn wipe(&mut self, node: NodeId) -> Result<()> {
-        if self.members.condition(Member::Node(node))? != Condition::Gone {
+        if self.condition(Member::Node(node)).await? != Condition::Gone {
             bail!("cannot delete the data of node-{}: the node is running", node.0);
         }
         folder::empty(&self.data(node), None)
@@ -260,11 +302,11 @@ impl Backend for Processes {
         if !self.setup.small_disks {
             bail!("cannot fill the disk of node-{}: it uses the disk of this machine", node.0);
         }
-        members::fill(&file, CHUNK)
+        disks::fill(&file, CHUNK)
     }
 
     async fn takes_data(&mut self, node: NodeId) -> Result<bool> {
-        members::takes_data(&self.filler(node), CHUNK)
+        disks::takes_data(&self.filler(node), CHUNK)
     }
 
     async fn unfill(&mut self, node: NodeId) -> Result<()> {
@@ -283,9 +325,7 @@ impl Backend for Processes {
     async fn partitions(&mut self) -> Result<Vec<Link>> {
         Ok(match &self.network {
             Network::Namespaces(network) => network.partitions(),
-            Network::Proxies(network) => {
-                network.links.impaired().into_iter().map(|(from, to)| Link { from, to }).collect()
-            }
+            Network::Proxies(network) => network.impaired().into_iter().map(|(from, to)| Link { from, to }).collect(),
         })
     }
 
@@ -299,7 +339,7 @@ impl Backend for Processes {
     }
 
     async fn end(&mut self) -> Result<()> {
-        self.members.end_all();
+        self.cluster.kill_all();
         if self.setup.small_disks {
             for node in 1..=self.setup.nodes {
                 let target = self.data(NodeId(node)).display().to_string();

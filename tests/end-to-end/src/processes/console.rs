@@ -11,8 +11,8 @@ fn a_router_serves_the_console_as_configured_and_has_no_lab() {
         // `probe` sends the host name `fulcrum.test`.
         ("FULCRUM__ROUTER__CONSOLE_HOSTS", "db.example.com, fulcrum.test"),
     ];
-    world.add_router();
-    let console = announced(world.router.as_ref().unwrap(), "console");
+    world.start_router();
+    let console = announced(world.router(), "console");
 
     assert_eq!(probe(&console, "/").0, 200);
     assert!(probe(&console, "/api/keys?keyspace=a").1.contains("VALUES_HIDDEN"));

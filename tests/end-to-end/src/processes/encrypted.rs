@@ -31,7 +31,7 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
     assert_eq!(world.ok(&["get", "orders", "first"])["value"], "bob");
 
     let victim = world.primary().unwrap();
-    world.nodes[victim - 1].kill();
+    world.kill_node(victim);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
     world.restart_node(victim);
     eventually!("the restarted node is in sync", world.all_in_sync());

@@ -1,6 +1,6 @@
 //! Real processes with a real etcd: operator commands and failures.
 
-use crate::processes::support::{World, announced, ended, now, probe, program};
+use crate::processes::support::{ROUTER, World, announced, ended, now, probe, program};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
@@ -41,27 +41,28 @@ async fn a_cluster_of_processes_survives_failures_and_restarts() {
 
 async fn starts_without_etcd_and_waits_for_it(world: &mut World) {
     world.etcd.stop();
-    world.add_router();
+    world.start_router();
     for _ in 0..3 {
         world.add_node();
     }
     let endpoint = world.etcd.endpoint();
-    let router = world.router.as_ref().unwrap();
-    let node = &world.nodes[0];
+    let router = world.router();
+    let node = world.node(1);
     eventually!("the router and the node log that they wait for etcd", {
         [(router.log(), "waiting for the cluster's metadata"), (node.log(), "cannot open the metadata store; retrying")]
             .iter()
             .all(|(log, what)| log.contains(what) && log.contains(&endpoint))
     });
     assert!(router.announcement(Duration::ZERO).is_none(), "a router without a cluster map must not serve");
-    for (probed, reason) in [(&world.router_probed, endpoint.as_str()), (&world.probed[0], "no cluster map yet")] {
+    for (probed, reason) in [(world.metrics(ROUTER), endpoint.as_str()), (world.node_metrics(1), "no cluster map yet")]
+    {
         assert_eq!(probe(probed, "/healthz").0, 200, "a process that waits for etcd must be healthy");
         let (status, reported) = probe(probed, "/readyz");
         assert!(status == 503 && reported.contains(reason), "{reported}");
     }
     world.etcd.start_again();
     world.wait_for_router();
-    eventually!("the router is ready", probe(&world.router_probed, "/readyz").0 == 200);
+    eventually!("the router is ready", probe(world.metrics(ROUTER), "/readyz").0 == 200);
 }
 
 async fn stores_and_returns_values(world: &World) {
@@ -89,7 +90,7 @@ fn finds_a_group_with_a_random_id_by_its_name(world: &World) {
 async fn survives_the_loss_of_a_primary(world: &mut World) {
     let victim = world.primary().unwrap();
     let killed = now();
-    world.nodes[victim - 1].kill();
+    world.kill_node(victim);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
     let took = now().since(killed);
     assert!(took < FAILOVER, "the failover took {took:?}");
@@ -115,14 +116,14 @@ async fn does_not_need_etcd_to_serve(world: &mut World) {
     assert!(!refused.status.success(), "created a keyspace without etcd: {refused:?}");
     assert_eq!(world.group()["epoch"], epoch, "the epoch changed without etcd");
     assert!(world.all_ready(), "nodes must stay ready without etcd");
-    for probed in world.probed.iter().chain([&world.router_probed]) {
+    for probed in world.all_metrics() {
         assert_eq!(probe(probed, "/healthz").0, 200);
     }
 
     // Kill the primary while etcd is down. The failover must wait until etcd is back, and then complete without an
     // operator.
     let victim = world.primary().unwrap();
-    world.nodes[victim - 1].kill();
+    world.kill_node(victim);
     let put = world.fulcrum(&["--deadline", "2s", "put", "users", "bob", "lost?"]);
     assert!(!put.status.success(), "a write was acknowledged without a primary: {put:?}");
     world.etcd.start_again();
@@ -225,20 +226,20 @@ async fn hands_over_when_it_is_stopped(world: &mut World) {
     let leader = world.primary().unwrap();
     eventually!("all nodes are ready", world.all_ready());
     let writes = world.command(&["--deadline", "5s", "put", "users", "dave", "1"]);
-    let leaving = &mut world.nodes[leader - 1];
+    let leaving = &mut world.take_node(leader);
     let status = writes_go_on(writes, async {
         leaving.signal(Signal::TERM);
         ended(leaving).await
     })
     .await;
-    assert_eq!(status.code(), Some(0), "{}", world.nodes[leader - 1].log());
-    let log = world.nodes[leader - 1].log();
+    assert_eq!(status.code(), Some(0), "{}", leaving.log());
+    let log = leaving.log();
     assert!(!log.contains("still the primary"), "the node stopped before it handed over its groups: {log}");
     world.ok(&["--deadline", "20s", "put", "users", "alice", "4"]);
 
     let data = world.data_dir(leader);
     for (node, cluster, reported) in [(leader, "other", "belongs to cluster 'test'"), (9, "test", "belongs to n")] {
-        let mut stranger = world.shard_node(node, cluster, &data, "127.0.0.1:0");
+        let mut stranger = world.shard_node(node, cluster, &data);
         let status = ended(&mut stranger).await;
         assert!(!status.success() && stranger.log().contains(reported), "{status}: {}", stranger.log());
     }
@@ -249,7 +250,7 @@ async fn hands_over_when_it_is_stopped(world: &mut World) {
 
 async fn rejects_a_second_node_with_the_same_number(world: &World) {
     let before = world.ok(&["status"])["nodes"].clone();
-    let mut second = world.shard_node(1, "test", &world.data_dir(99), "127.0.0.1:0");
+    let mut second = world.shard_node(1, "test", &world.data_dir(99));
     let status = ended(&mut second).await;
     assert_eq!(status.code(), Some(1));
     let log = second.log();
@@ -258,7 +259,7 @@ async fn rejects_a_second_node_with_the_same_number(world: &World) {
     let copy = world.data_dir(98);
     let copied = std::process::Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status();
     assert!(copied.unwrap().success());
-    let mut third = world.shard_node(1, "test", &copy, "127.0.0.1:0");
+    let mut third = world.shard_node(1, "test", &copy);
     let status = ended(&mut third).await;
     assert_eq!(status.code(), Some(1));
     let log = third.log();
@@ -271,7 +272,7 @@ async fn keeps_serving_if_etcd_has_lost_its_data(world: &mut World) {
     world.etcd.lose_data();
     world.etcd.start_again();
     eventually!("all nodes log that etcd has lost its data", {
-        let mut logs = world.nodes.iter().map(|node| node.log());
+        let mut logs = world.nodes().map(|node| node.log());
         logs.all(|log| log.contains("has lost this cluster's metadata"))
     });
     let map = world.metadata().get("/fulcrum/test/map").await;
@@ -281,7 +282,8 @@ async fn keeps_serving_if_etcd_has_lost_its_data(world: &mut World) {
 }
 
 async fn stops_with_exit_code_0(world: &mut World) {
-    let mut all: Vec<_> = world.router.take().into_iter().chain(world.nodes.drain(..)).collect();
+    let mut all: Vec<_> =
+        [ROUTER].into_iter().chain(world.cluster.nodes()).map(|member| world.cluster.take_process(member)).collect();
     for service in &all {
         service.signal(Signal::TERM);
     }
@@ -293,7 +295,7 @@ async fn stops_with_exit_code_0(world: &mut World) {
 
 async fn does_not_join_another_cluster_with_the_same_name(world: &mut World) {
     world.etcd = Etcd::start().unwrap();
-    let mut node = world.shard_node(1, "test", &world.data_dir(1), "127.0.0.1:0");
+    let mut node = world.shard_node(1, "test", &world.data_dir(1));
     let status = ended(&mut node).await;
     assert_eq!(status.code(), Some(1));
     let log = node.log();

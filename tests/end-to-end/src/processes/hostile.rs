@@ -1,7 +1,7 @@
 //! Hostile clients attack a router, a coordinator and the shard-nodes at once. The test watches the memory of every
 //! process, and the latency of a keyspace that they do not touch.
 
-use crate::processes::support::{TIMEOUT, World, announced, now, probe};
+use crate::processes::support::{ROUTER, TIMEOUT, World, announced, now, probe};
 use bytes::Bytes;
 use fulcrum_api::wire::batch::PipelineRequest;
 use fulcrum_api::wire::v1;
@@ -222,7 +222,7 @@ async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     put_large(&mut kv, "siblings", "k").await;
     let calm = median_latency(&mut kv, &Cell::new(true)).await;
     assert!(calm < TIMEOUT, "most writes fail without an attack");
-    let processes = || world.nodes.iter().chain(&world.router).chain([&coordinator]);
+    let processes = || world.nodes().chain([world.router(), &coordinator]);
     let before: Vec<u64> = processes().map(peak_mib).collect();
 
     let _held = hold_memory(&world, &coordinator_address).await;
@@ -237,7 +237,7 @@ async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     println!("MiB grown at nodes, router and coordinator: {grown:?}; median latency: {calm:?}, then {attacked:?}");
     assert!(grown.iter().all(|mib| *mib <= GROWTH_MIB), "{grown:?}");
     assert!(attacked <= latency_bound(calm), "{calm:?}, then {attacked:?}");
-    let metrics = probe(&world.router_probed, "/metrics").1;
+    let metrics = probe(world.metrics(ROUTER), "/metrics").1;
     let evicted = metrics.lines().find(|line| line.starts_with("fulcrum_connections_evicted_total"));
     assert!(!evicted.unwrap().ends_with(" 0"), "the stalled clients never held the memory");
 }

@@ -3,7 +3,7 @@
 //! Each holder reads a counter, and writes the next number in a transaction whose only check is the fence. If such a
 //! transaction committed after the next holder had acquired the lock, two holders would commit the same number.
 
-use crate::processes::support::{TIMEOUT, World, announced, probe};
+use crate::processes::support::{ROUTER, TIMEOUT, World, announced, probe};
 use fulcrum_client::{Client, Config, Error, Lease, Lock};
 use fulcrum_test_support::wait::{self, until};
 use std::sync::Mutex;
@@ -103,7 +103,7 @@ fn tokens_grow_and_no_fenced_transaction_commits_after_the_next_holder_has_the_l
     world.start(3);
     let mut other = world.other_router();
     let routers = [world.router_address.clone(), announced(&other, "address")];
-    let metrics = [world.router_probed.clone(), announced(&other, "metrics")];
+    let metrics = [world.metrics(ROUTER).to_owned(), announced(&other, "metrics")];
     until(TIMEOUT, || world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)).unwrap();
     for (name, mode, groups) in [("data", "raft", "1"), ("locks", "sync", "2")] {
         world.ok(&["keyspace", "create", name, "--mode", mode, "--groups", groups]);
@@ -136,7 +136,7 @@ fn tokens_grow_and_no_fenced_transaction_commits_after_the_next_holder_has_the_l
         shared.await_commits(WORKERS, "the kill of a router and the pause");
 
         let (_, primary) = owner(&world, &key);
-        world.nodes[primary as usize - 1].kill();
+        world.kill_node(primary as usize);
         shared.await_commits(2 * WORKERS, "the kill of the primary");
     });
     let mut commits = shared.commits.into_inner().unwrap();

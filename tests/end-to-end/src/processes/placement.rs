@@ -16,7 +16,7 @@ async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
     ];
     start(&mut world).await;
     let victim = 1;
-    world.nodes[victim - 1].kill();
+    world.kill_node(victim);
     eventually!("status reports under-replicated groups", !short(&world).is_empty());
     eventually!("all replicas of n1 are rebuilt on other nodes", is_whole(&world) && holders(&world, victim) == 0);
     eventually!("primaries are balanced", are_even(&world, &[2, 3, 4]));

@@ -1,7 +1,7 @@
 //! Tests the readiness of routers and coordinators. A rolling restart waits until a process is ready before it stops
 //! the next one. Readiness depends only on the process itself, not on etcd or the shard-nodes.
 
-use crate::processes::support::{World, announced, ended, probe};
+use crate::processes::support::{ROUTER, World, announced, ended, probe};
 use bytes::Bytes;
 use fulcrum_api::wire::batch::{BatchBuilder, PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::v1;
@@ -9,6 +9,7 @@ use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_api::{Clock, SystemClock};
+use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::{Process, Signal};
 use fulcrum_types::{CommitOutcome, CommitRequest, Committed, InKeyspace, KeyWrite, Mutation, Priority, TransactionId};
@@ -26,9 +27,9 @@ const LONG: Duration = Duration::from_secs(20);
 async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
     let Some(mut world) = World::new() else { return };
     world.etcd.stop();
-    world.add_router();
+    world.start_router();
     let coordinator = world.coordinator();
-    let probed = [world.router_probed.clone(), world.coordinator_probed.clone()];
+    let probed = [world.metrics(ROUTER).to_owned(), world.metrics(Member::Coordinator).to_owned()];
     for probed in &probed {
         eventually!("the process is healthy but not ready while it waits for etcd", {
             let (status, reported) = probe(probed, "/readyz");
@@ -61,13 +62,13 @@ async fn are(status: u16, probed: &[String]) {
 /// help.
 async fn does_not_depend_on_others(world: &mut World, probed: &[String]) {
     world.etcd.stop();
-    world.nodes[0].signal(Signal::STOP);
+    world.node(1).signal(Signal::STOP);
     for probed in probed {
         for path in ["/readyz", "/healthz"] {
             assert_eq!(probe(probed, path).0, 200, "{path} of {probed}");
         }
     }
-    world.nodes[0].signal(Signal::CONT);
+    world.node(1).signal(Signal::CONT);
     world.etcd.start_again();
     world.ok(&["--deadline", "20s", "put", "users", "alice", "2"]);
 }
@@ -131,7 +132,7 @@ impl Streams {
 async fn answers_requests_in_flight(world: &mut World, mut coordinator: Process, alone: &str, probed: &[String]) {
     let mut alone_client = TransactionsClient::connect(format!("http://{alone}")).await.unwrap();
     let streams = Streams::open(&world.router_address).await;
-    world.nodes[0].signal(Signal::STOP);
+    world.node(1).signal(Signal::STOP);
     streams.put("carol").await;
     let mut put = world.command(&["--deadline", "20s", "put", "users", "alice", "3"]);
     let put = put.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -144,7 +145,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Process,
         eventually!("a request is in flight", probe(probed, "/metrics").1.contains(metric));
     }
 
-    let mut router = world.router.take().unwrap();
+    let mut router = world.cluster.take_process(ROUTER);
     for service in [&router, &coordinator] {
         service.signal(Signal::TERM);
     }
@@ -157,7 +158,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Process,
         eventually!("new connections are rejected", TcpStream::connect(address).is_err());
     }
 
-    world.nodes[0].signal(Signal::CONT);
+    world.node(1).signal(Signal::CONT);
     let put = tokio::task::spawn_blocking(|| put.wait_with_output());
     let put = put.await.unwrap().unwrap();
     assert!(put.status.success(), "{put:?}\n{}", router.log());

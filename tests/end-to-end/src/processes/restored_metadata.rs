@@ -4,7 +4,6 @@
 use crate::processes::support::{World, probe};
 use fulcrum_metadata::{Metadata, Op};
 use fulcrum_test_support::eventually;
-use fulcrum_test_support::process::Process;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -66,7 +65,7 @@ async fn go_on_after_a_snapshot(world: &mut World) -> PathBuf {
 
 async fn fail_over(world: &mut World, value: &str) {
     let victim = world.primary().unwrap();
-    world.nodes[victim - 1].kill();
+    world.kill_node(victim);
     put(world, "old", value);
     put(world, "late", value);
     world.restart_node(victim);
@@ -74,8 +73,7 @@ async fn fail_over(world: &mut World, value: &str) {
 }
 
 fn restart_router(world: &mut World) {
-    world.router = None;
-    world.add_router();
+    world.start_router();
     world.wait_for_router();
 }
 
@@ -107,7 +105,7 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
     let refused = world.fulcrum(&["--deadline", "2s", "keyspace", "create", "new"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && said.contains("fulcrum metadata repair"), "{said}");
-    for probed in world.probed.iter().chain([&world.router_probed]) {
+    for probed in world.all_metrics() {
         let metrics = probe(probed, "/metrics").1;
         assert!(metrics.contains("fulcrum_metadata_rolled_back 1"), "{metrics}");
     }
@@ -115,7 +113,7 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
     // Processes that start after the restore must also detect the rollback, and groups must still fail over.
     restart_router(&mut world);
     for node in 1..=NODES {
-        world.nodes[node - 1].kill();
+        world.kill_node(node);
         put(&world, "late", "2");
         put(&world, "old", "2");
         world.restart_node(node);
@@ -129,8 +127,7 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
 async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
     let Some(mut world) = start().await else { return };
     let snapshot = go_on_after_a_snapshot(&mut world).await;
-    world.nodes.iter_mut().for_each(Process::kill);
-    world.router = None;
+    world.cluster.kill_all();
     let etcd = world.metadata();
     let newest = etcd.list("/").await.unwrap().revision;
     world.etcd.restore(&snapshot);

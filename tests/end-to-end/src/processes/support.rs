@@ -1,14 +1,13 @@
-//! A cluster of real processes: etcd, shard-nodes, a router and a coordinator. Each process is killed when dropped.
+//! The cluster of a test, with its settings, a private etcd and the command line.
 
 pub mod handshake;
 
-use fulcrum_api::sockets::ReservedPort;
 use fulcrum_api::{Clock, SystemClock};
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
 use fulcrum_test_support::certificates::Signed;
-use fulcrum_test_support::cluster::{Launcher, Role, built_programs};
+use fulcrum_test_support::cluster::{Cluster, Member, NO_ETCD, ServerConfig, built_programs};
 use fulcrum_test_support::etcd::Etcd;
-use fulcrum_test_support::process::{Process, wrapped};
+use fulcrum_test_support::process::Process;
 use fulcrum_test_support::{eventually, http};
 use fulcrum_types::Mono;
 use serde_json::Value;
@@ -19,10 +18,12 @@ use tempfile::TempDir;
 
 /// Timeout of requests and starts. It is long, because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-/// An address with a port that the operating system selects.
-pub const ANY_PORT: &str = "127.0.0.1:0";
-/// An etcd endpoint at which nothing listens.
-const NO_ETCD: &str = "http://127.0.0.1:1";
+/// The router of the command line.
+pub const ROUTER: Member = Member::Router(1);
+const CLUSTER_ID: &str = "test";
+
+/// Environment variables.
+type Settings = [(&'static str, &'static str)];
 
 pub fn now() -> Mono {
     SystemClock.now().mono
@@ -35,8 +36,9 @@ pub fn program(name: &str) -> Command {
 
 /// Returns the command for a node that cannot reach etcd.
 pub fn lonely_node(data_dir: &Path) -> Command {
-    let launcher = Launcher { programs: built_programs(), etcd: NO_ETCD.to_owned(), cluster: "test".to_owned() };
-    launcher.node(1, 1, data_dir, ANY_PORT, ANY_PORT)
+    let mut config = ServerConfig::new(Member::Node(1), CLUSTER_ID, &built_programs(), data_dir);
+    config.data = data_dir.to_owned();
+    config.command()
 }
 
 /// Sends an HTTP `GET`. Returns the status code and the body, or 0 and the error.
@@ -57,23 +59,12 @@ pub async fn ended(service: &mut Process) -> ExitStatus {
 
 /// All processes of a cluster, and its data.
 pub struct World {
-    folder: TempDir,
+    pub cluster: Cluster,
     pub etcd: Etcd,
-    pub nodes: Vec<Process>,
-    /// Ports of the nodes. They stay the same after a restart.
-    listen: Vec<ReservedPort>,
-    /// Probe addresses of the nodes. They change with every restart.
-    pub probed: Vec<String>,
-    pub router: Option<Process>,
+    folder: TempDir,
     pub router_address: String,
-    /// Health probe address of the router. It is available before the router serves.
-    pub router_probed: String,
-    /// Probe address of the coordinator.
-    pub coordinator_probed: String,
-    /// Reserves the probe ports, which stay the same after a restart.
-    _probed: [ReservedPort; 2],
     /// Number of zones, assigned to the nodes in turn. With 0, each node has its own zone.
-    pub zones: usize,
+    pub zones: u64,
     /// The node that gets an etcd endpoint at which nothing listens when it starts.
     pub without_etcd: Option<usize>,
     /// Hard limit on the open files of nodes. By default, nodes inherit the limit of this process.
@@ -105,19 +96,16 @@ pub fn tls_flags(authority: &Path, signed: &Signed) -> Vec<String> {
 impl World {
     /// Starts only etcd. Returns `None` if tests with etcd are disabled.
     pub fn new() -> Option<Self> {
-        let probed = [ReservedPort::any().unwrap(), ReservedPort::any().unwrap()];
-        let address = |port: &ReservedPort| port.address().unwrap().to_string();
+        let etcd = Etcd::start()?;
+        let folder = tempfile::tempdir().unwrap();
+        let mut cluster = Cluster::new(CLUSTER_ID, built_programs(), folder.path()).unwrap();
+        let router_address = cluster.add(ROUTER).unwrap().listen.clone();
+        cluster.add(Member::Coordinator).unwrap();
         Some(Self {
-            etcd: Etcd::start()?,
-            folder: tempfile::tempdir().unwrap(),
-            nodes: Vec::new(),
-            listen: Vec::new(),
-            probed: Vec::new(),
-            router: None,
-            router_address: String::new(),
-            router_probed: address(&probed[0]),
-            coordinator_probed: address(&probed[1]),
-            _probed: probed,
+            cluster,
+            etcd,
+            folder,
+            router_address,
             zones: 0,
             without_etcd: None,
             open_files: None,
@@ -128,12 +116,46 @@ impl World {
         })
     }
 
+    pub fn router(&self) -> &Process {
+        self.cluster.process(ROUTER)
+    }
+
+    pub fn node(&self, node: usize) -> &Process {
+        self.cluster.process(member(node))
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = &Process> {
+        self.cluster.nodes().into_iter().map(|node| self.cluster.process(node))
+    }
+
+    pub fn take_node(&mut self, node: usize) -> Process {
+        self.cluster.take_process(member(node))
+    }
+
+    pub fn kill_node(&mut self, node: usize) {
+        self.cluster.kill(member(node));
+    }
+
     pub fn node_address(&self, node: usize) -> String {
-        self.listen[node - 1].address().unwrap().to_string()
+        self.cluster.config(member(node)).listen.clone()
+    }
+
+    /// The address of the metrics and health probes. It answers before the member serves.
+    pub fn metrics(&self, member: Member) -> &str {
+        self.cluster.config(member).metrics()
+    }
+
+    pub fn node_metrics(&self, node: usize) -> &str {
+        self.metrics(member(node))
+    }
+
+    /// The metrics addresses of the nodes, and then that of the router.
+    pub fn all_metrics(&self) -> impl Iterator<Item = &str> {
+        self.cluster.nodes().into_iter().chain([ROUTER]).map(|member| self.metrics(member))
     }
 
     pub fn data_dir(&self, node: usize) -> PathBuf {
-        self.folder.path().join(format!("node-{node}"))
+        self.config(member(node), &[]).data
     }
 
     /// The directory with all data and logs.
@@ -146,38 +168,54 @@ impl World {
         EtcdMetadata::new(EtcdConfig { endpoints: vec![self.etcd.endpoint()], ..EtcdConfig::default() }).unwrap()
     }
 
-    fn launcher(&self) -> Launcher {
-        Launcher { programs: built_programs(), etcd: self.etcd.endpoint(), cluster: "test".to_owned() }
-    }
-
-    fn launch(&self, name: &str, mut command: Command, settings: &[(&str, &str)]) -> Process {
-        command.env("STATE_DIRECTORY", self.folder()).envs(settings.iter().copied());
+    /// The configuration of a process on any free ports, according to the current fields of this world.
+    fn config(&self, member: Member, settings: &Settings) -> ServerConfig {
+        let mut config = ServerConfig::new(member, CLUSTER_ID, &self.cluster.programs, self.folder());
+        config.etcd_url = self.etcd.endpoint();
+        config.environment.push(("STATE_DIRECTORY", self.folder().into()));
+        config.environment.extend(settings.iter().map(|(name, value)| (*name, value.into())));
         if let Some((endpoint, ratio)) = &self.traces {
-            command.env("FULCRUM__TELEMETRY__OTLP_ENDPOINT", endpoint).env("FULCRUM__TELEMETRY__TRACE_RATIO", ratio);
+            config.environment.push(("FULCRUM__TELEMETRY__OTLP_ENDPOINT", endpoint.into()));
+            config.environment.push(("FULCRUM__TELEMETRY__TRACE_RATIO", ratio.into()));
         }
         if let Some(encrypted) = &self.encrypted {
-            command.args(tls_flags(&encrypted.authority, &encrypted.processes));
+            config.arguments = tls_flags(&encrypted.authority, &encrypted.processes);
         }
-        Process::start(command, &self.folder().join(format!("{name}.log"))).unwrap()
+
+        let Member::Node(node) = member else { return config };
+        if self.without_etcd == Some(node as usize) {
+            config.etcd_url = NO_ETCD.to_owned();
+        }
+        if self.zones > 0 {
+            config.zone = Some((node - 1) % self.zones + 1);
+        }
+        if let Some(limit) = self.open_files {
+            config.wrapper = vec!["sh".into(), "-c".into(), format!("ulimit -n {limit} && exec \"$0\" \"$@\"")];
+        }
+        config
     }
 
-    /// Starts a shard-node for the cluster named `cluster`, which need not be the test's own cluster.
-    pub fn shard_node(&self, node: usize, cluster: &str, data_dir: &Path, listen: &str) -> Process {
-        let mut launcher = Launcher { cluster: cluster.to_owned(), ..self.launcher() };
-        if self.without_etcd == Some(node) {
-            launcher.etcd = NO_ETCD.to_owned();
-        }
-        let zone = if self.zones > 0 { (node - 1) % self.zones + 1 } else { node };
-        let mut command = launcher.node(node as u64, zone as u64, data_dir, listen, ANY_PORT);
-        if let Some(limit) = self.open_files {
-            command = wrapped(&["sh", "-c", &format!("ulimit -n {limit} && exec \"$0\" \"$@\"")], command);
-        }
-        self.launch(&format!("node-{node}-{cluster}"), command, &self.settings)
+    /// Starts or restarts a member of the cluster on its own ports.
+    pub fn start_member(&mut self, member: Member, settings: &Settings) {
+        let mut config = self.config(member, settings);
+        config.listen.clone_from(&self.cluster.config(member).listen);
+        config.auxiliary = self.metrics(member).to_owned();
+        *self.cluster.config_mut(member) = config;
+        self.cluster.start(member).unwrap();
+    }
+
+    /// Starts a shard-node that the caller owns, for the cluster named `cluster`. That need not be the test's cluster.
+    pub fn shard_node(&self, node: usize, cluster: &str, data_dir: &Path) -> Process {
+        let mut config = self.config(member(node), &self.settings);
+        config.cluster_id = cluster.to_owned();
+        config.data = data_dir.to_owned();
+        config.log.set_file_name(format!("other-node-{node}-{cluster}.log"));
+        config.spawn().unwrap()
     }
 
     /// Starts a router and this number of nodes. Waits until the router serves.
     pub fn start(&mut self, nodes: usize) {
-        self.add_router();
+        self.start_router();
         (0..nodes).for_each(|_| self.add_node());
         self.wait_for_router();
     }
@@ -185,57 +223,52 @@ impl World {
     /// Waits until the cluster map has all nodes.
     pub async fn wait_for_nodes(&self) {
         let known = || self.ok(&["status"])["nodes"].as_array().map(Vec::len);
-        eventually!("the cluster map has all nodes", known() == Some(self.nodes.len()));
+        eventually!("the cluster map has all nodes", known() == Some(self.cluster.nodes().len()));
     }
 
     /// Starts the next node of the cluster.
     pub fn add_node(&mut self) {
-        self.listen.push(ReservedPort::any().unwrap());
-        let (service, probed) = self.start_node(self.listen.len());
-        self.nodes.push(service);
-        self.probed.push(probed);
+        let node = self.cluster.nodes().len() + 1;
+        self.cluster.add(member(node)).unwrap();
+        self.restart_node(node);
     }
 
-    /// Restarts a node that has ended.
+    /// Restarts a node that has ended, and waits until it listens.
     pub fn restart_node(&mut self, node: usize) {
-        (self.nodes[node - 1], self.probed[node - 1]) = self.start_node(node);
+        self.start_member(member(node), &self.settings.clone());
+        announced(self.node(node), "metrics");
     }
 
-    fn start_node(&self, node: usize) -> (Process, String) {
-        let service = self.shard_node(node, "test", &self.data_dir(node), &self.node_address(node));
-        let probed = announced(&service, "metrics");
-        (service, probed)
-    }
-
-    pub fn add_router(&mut self) {
-        let command = self.launcher().service(Role::Router, ANY_PORT, &self.router_probed);
-        self.router = Some(self.launch("router", command, &self.gate_settings));
+    /// Starts the router. Kills it first if it runs.
+    pub fn start_router(&mut self) {
+        self.start_member(ROUTER, &self.gate_settings.clone());
     }
 
     /// Starts another router that ignores `gate_settings`. This router requires no tokens and sends none.
     pub fn other_router(&self) -> Process {
-        self.service("other-router", Role::Router, ANY_PORT, &[])
+        self.service(Member::Router(2), &[])
     }
 
-    /// Starts a router or coordinator that the caller owns. `name` names its log.
-    pub fn service(&self, name: &str, role: Role, listen: &str, settings: &[(&str, &str)]) -> Process {
-        self.launch(name, self.launcher().service(role, listen, ANY_PORT), settings)
+    /// Starts a router or coordinator that the caller owns, on any free ports.
+    pub fn service(&self, member: Member, settings: &Settings) -> Process {
+        self.config(member, settings).spawn().unwrap()
     }
 
-    /// Starts a stand-alone coordinator.
+    /// Starts a stand-alone coordinator that the caller owns. [`World::metrics`] returns the address of its probes.
     pub fn coordinator(&self) -> Process {
-        let command = self.launcher().service(Role::Coordinator, ANY_PORT, &self.coordinator_probed);
-        self.launch("coordinator", command, &self.gate_settings)
+        let mut config = self.config(Member::Coordinator, &self.gate_settings);
+        config.auxiliary = self.metrics(Member::Coordinator).to_owned();
+        config.spawn().unwrap()
     }
 
     /// Waits until the router serves.
-    pub fn wait_for_router(&mut self) {
-        self.router_address = announced(self.router.as_ref().unwrap(), "address");
+    pub fn wait_for_router(&self) {
+        announced(self.router(), "address");
     }
 
     /// Returns whether every node is ready. A rolling restart waits for this before it stops the next node.
     pub fn all_ready(&self) -> bool {
-        self.probed.iter().all(|probed| probe(probed, "/readyz").0 == 200)
+        self.cluster.nodes().into_iter().all(|node| probe(self.metrics(node), "/readyz").0 == 200)
     }
 
     /// Runs the `fulcrum` command line.
@@ -271,11 +304,15 @@ impl World {
 
     pub fn all_in_sync(&self) -> bool {
         let group = self.group();
-        group["ready"] == true && group["in_sync"].as_array().is_some_and(|in_sync| in_sync.len() == self.nodes.len())
+        group["ready"] == true
+            && group["in_sync"].as_array().is_some_and(|in_sync| in_sync.len() == self.cluster.nodes().len())
     }
 
     pub fn logs(&self) -> String {
-        let nodes = self.nodes.iter().map(Process::log);
-        nodes.chain(self.router.iter().map(Process::log)).collect::<Vec<_>>().join("\n--\n")
+        self.cluster.logs()
     }
+}
+
+fn member(node: usize) -> Member {
+    Member::Node(node as u64)
 }

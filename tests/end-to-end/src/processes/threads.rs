@@ -41,7 +41,7 @@ async fn four_threads_share_the_work_of_sixteen_connections() {
     };
     join_all(clients.iter().map(work)).await;
 
-    let pid = world.router.as_ref().unwrap().pid();
+    let pid = world.router().pid();
     let before = ticks_by_thread(pid);
     let mut spent: Vec<u64> = Vec::new();
     while spent.iter().sum::<u64>() < 100 {

@@ -113,7 +113,7 @@ async fn only_the_log_gives_the_reason_for_a_rejected_token(tokens: &Tokens, app
     let id = std::fs::read_to_string(app).unwrap().split('_').nth(1).unwrap().to_owned();
     let wrong = tokens.file("wrong", &Secret::random().unwrap().to_text(&id));
     assert_eq!(tokens.refused(Some(&wrong), &["put", "orders", "k", "3"]), "UNAUTHENTICATED");
-    let log = tokens.world.router.as_ref().unwrap().log();
+    let log = tokens.world.router().log();
     for reason in ["no authorization header", "wrong secret for the token"] {
         assert!(log.contains(reason), "{reason}: {log}");
     }
@@ -153,7 +153,7 @@ async fn a_router_without_the_internal_secret_is_rejected(tokens: &Tokens) {
     let asked = client.keyspace("orders").get("k").await;
     assert!(asked.is_err(), "nodes answered a router without the internal secret: {asked:?}");
     eventually!("a node logs the rejected router", {
-        let mut nodes = tokens.world.nodes.iter();
+        let mut nodes = tokens.world.nodes();
         nodes.any(|node| {
             node.log().contains("compare auth.internal_secret_file") || node.log().contains("no authorization header")
         })

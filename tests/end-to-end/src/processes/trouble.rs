@@ -8,7 +8,7 @@ use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_metadata::{Replacement, StoreError};
 use fulcrum_test_support::certificates::{Authority, Holds};
-use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::wrapped;
 use fulcrum_types::{GroupId, NodeId};
@@ -72,15 +72,15 @@ fn a_process_with_an_expired_certificate_does_not_start() {
     let authority = Authority::new(folder.path());
     let expired = authority.sign("node", &["node"], Holds::Expired);
     let data = folder.path().join("data");
-    for role in [Role::Node, Role::Router, Role::Coordinator] {
-        let mut command = program(role.program());
+    for member in [Member::Node(1), Member::Router(1), Member::Coordinator] {
+        let mut command = program(member.program());
         command
             .env("FULCRUM__ETCD__ENDPOINTS", "https://127.0.0.1:1")
             .env("FULCRUM__ETCD__CA_FILE", authority.file())
             .env("FULCRUM__ETCD__CERTIFICATE_FILE", &expired.certificate)
             .env("FULCRUM__ETCD__KEY_FILE", &expired.key)
             .args(["--listen", "127.0.0.1:0"]);
-        if role == Role::Node {
+        if member == Member::Node(1) {
             command.args(["--node", "1", "--data-dir"]).arg(&data);
         }
         let ended = command.output().unwrap();
@@ -110,7 +110,7 @@ async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
     world.ok(&["--deadline", "2s", "put", "users", "alice", "2"]);
     let primary = world.primary().unwrap();
     eventually!("the primary logs the missing node", {
-        let log = world.nodes[primary - 1].log();
+        let log = world.node(primary).log();
         log.contains("is not in the cluster map") && log.contains("n9")
     });
     assert!(short(&world), "{}", world.group());
@@ -145,7 +145,7 @@ async fn a_node_survives_more_connections_than_its_file_limit() {
     }
     let closed = crowd.iter().filter(|connection| is_closed(connection)).count();
     assert!(closed >= 400 - 256 / 2, "only {closed} of 400 connections were closed");
-    assert!(!world.nodes[0].log().contains("ERROR"), "{}", world.nodes[0].log());
+    assert!(!world.node(1).log().contains("ERROR"), "{}", world.node(1).log());
 }
 
 fn is_closed(mut connection: &TcpStream) -> bool {

@@ -4,10 +4,9 @@
 
 mod load;
 
-use crate::processes::support::{ANY_PORT, TIMEOUT, World, announced, ended, probe};
-use fulcrum_api::sockets::ReservedPort;
+use crate::processes::support::{TIMEOUT, World, announced, ended, probe};
 use fulcrum_client::{Client, ClusterStatus, Config};
-use fulcrum_test_support::cluster::Role;
+use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::{Process, Signal};
 use fulcrum_types::release::NEWEST;
@@ -19,14 +18,13 @@ use tokio::time::Instant;
 type Release = &'static [(&'static str, &'static str)];
 const OLD: Release = &[];
 const NEXT: Release = &[("PLANTED_NEXT_RELEASE", "1")];
+const ROUTERS: [Member; 2] = [Member::Router(1), Member::Router(2)];
 const NODES: [usize; 3] = [1, 2, 3];
 /// What a node logs about the additions of the next cluster version.
 const ADDITIONS: [&str; 2] = ["applied the next release's command", "received the next release's message"];
 
 struct Cluster {
     world: World,
-    routers: Vec<Process>,
-    ports: [ReservedPort; 2],
     client: Client,
 }
 
@@ -72,14 +70,15 @@ async fn a_cluster_rolls_forward_back_and_forward_without_a_failed_request() {
 
 impl Cluster {
     async fn start(mut world: World) -> Self {
-        let ports = [ReservedPort::any().unwrap(), ReservedPort::any().unwrap()];
-        let routers = ports.iter().map(|port| start_router(&world, port, OLD)).collect();
-        let [first, second] = ports.each_ref().map(address);
-        world.router_address.clone_from(&first);
+        world.cluster.add(Member::Router(2)).unwrap();
+        for router in ROUTERS {
+            start_router(&mut world, router, OLD);
+        }
+        let [first, second] = ROUTERS.map(|router| world.cluster.config(router).listen.clone());
         NODES.iter().for_each(|_| world.add_node());
         world.wait_for_nodes().await;
         let client = Client::connect(Config::new(first).or(second).deadline(TIMEOUT)).await.unwrap();
-        Self { world, routers, ports, client }
+        Self { world, client }
     }
 
     async fn status(&self) -> ClusterStatus {
@@ -88,16 +87,16 @@ impl Cluster {
 
     /// Starts a coordinator of the old release that will lose its lease, so that finalizing misses it.
     async fn paused_coordinator(&self) -> Process {
-        let coordinator = self.world.service("coordinator", Role::Coordinator, ANY_PORT, OLD);
+        let coordinator = self.world.service(Member::Coordinator, OLD);
         eventually!("all processes are registered", self.status().await.processes.len() == 3);
         coordinator.signal(Signal::STOP);
         coordinator
     }
 
     async fn stop_node(&mut self, node: usize) {
-        let metrics = probe(&self.world.probed[node - 1], "/metrics").1;
+        let metrics = probe(self.world.node_metrics(node), "/metrics").1;
         assert!(metrics.contains("fulcrum_release_info{") && !metrics.contains("peer_messages_unknown"), "{metrics}");
-        stop(&mut self.world.nodes[node - 1]).await;
+        stop(&mut self.world.take_node(node)).await;
     }
 
     async fn start_node(&mut self, node: usize, release: Release) {
@@ -114,9 +113,9 @@ impl Cluster {
     }
 
     async fn restart_routers(&mut self, release: Release) {
-        for (router, port) in self.routers.iter_mut().zip(&self.ports) {
-            stop(router).await;
-            *router = start_router(&self.world, port, release);
+        for router in ROUTERS {
+            stop(&mut self.world.cluster.take_process(router)).await;
+            start_router(&mut self.world, router, release);
         }
     }
 
@@ -160,7 +159,7 @@ impl Cluster {
             let groups = self.status().await.groups.into_iter().filter(|group| !group.is_leaderless());
             groups.flat_map(|group| group.replicas).all(|replica| replica.cluster_version == Some(next))
         });
-        for (node, probed) in self.world.nodes.iter().zip(&self.world.probed) {
+        for (node, probed) in self.world.nodes().zip(self.world.all_metrics()) {
             eventually!("the node uses the additions", ADDITIONS.iter().all(|addition| node.log().contains(addition)));
             let line = format!("fulcrum_cluster_version {next}\n");
             eventually!("the node has the new map", probe(probed, "/metrics").1.contains(&line));
@@ -170,34 +169,28 @@ impl Cluster {
     async fn assert_old_release_is_refused(&mut self, forgotten: Process) {
         forgotten.signal(Signal::CONT);
         refusal(forgotten).await;
-        refusal(self.world.service("old-router", Role::Router, ANY_PORT, OLD)).await;
+        refusal(self.world.service(Member::Router(3), OLD)).await;
         self.world.settings = OLD.to_vec();
-        refusal(self.world.shard_node(4, "test", &self.world.data_dir(4), ANY_PORT)).await;
+        refusal(self.world.shard_node(4, "test", &self.world.data_dir(4))).await;
         assert_eq!(self.status().await.nodes.len(), NODES.len(), "the old node must not join");
 
         // Without etcd, only the data directory knows the version.
         self.stop_node(1).await;
         self.world.without_etcd = Some(1);
-        let refusal = refusal(self.world.shard_node(1, "test", &self.world.data_dir(1), ANY_PORT)).await;
+        let refusal = refusal(self.world.shard_node(1, "test", &self.world.data_dir(1))).await;
         assert!(refusal.contains(&format!("cannot open {}", self.world.data_dir(1).display())), "{refusal}");
         println!("{refusal}");
         // Without that file, the node's copy of the metadata stops it.
         std::fs::remove_file(self.world.data_dir(1).join("cluster-version")).unwrap();
-        self::refusal(self.world.shard_node(1, "test", &self.world.data_dir(1), ANY_PORT)).await;
+        self::refusal(self.world.shard_node(1, "test", &self.world.data_dir(1))).await;
         self.world.without_etcd = None;
         self.start_node(1, NEXT).await;
     }
 }
 
-fn address(port: &ReservedPort) -> String {
-    port.address().unwrap().to_string()
-}
-
-fn start_router(world: &World, port: &ReservedPort, release: Release) -> Process {
-    let name = format!("router-{}", port.address().unwrap().port());
-    let router = world.service(&name, Role::Router, &address(port), release);
-    announced(&router, "address");
-    router
+fn start_router(world: &mut World, router: Member, release: Release) {
+    world.start_member(router, release);
+    announced(world.cluster.process(router), "address");
 }
 
 async fn stop(process: &mut Process) {

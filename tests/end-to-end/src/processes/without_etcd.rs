@@ -34,7 +34,7 @@ async fn processes_serve_and_start_without_etcd() {
 async fn a_node_without_a_connection_takes_part_in_a_scale(tokens: &mut Tokens, root: &Path) {
     let first = tokens.ok(root, &["status", "leaderless"])["groups"][0]["replicas"][0]["node"].as_u64();
     let node = usize::try_from(first.unwrap()).unwrap();
-    tokens.world.nodes[node - 1].kill();
+    tokens.world.kill_node(node);
     tokens.world.without_etcd = Some(node);
     tokens.world.restart_node(node);
     tokens.world.without_etcd = None;
@@ -42,7 +42,7 @@ async fn a_node_without_a_connection_takes_part_in_a_scale(tokens: &mut Tokens, 
         let problem = tokens.ok(root, &["status"])["nodes"][node - 1]["metadata_problem"].clone();
         problem.as_str().is_some_and(|problem| problem.contains("relayed by"))
     });
-    let metrics = probe(&tokens.world.probed[node - 1], "/metrics").1;
+    let metrics = probe(tokens.world.node_metrics(node), "/metrics").1;
     assert!(metrics.contains("fulcrum_metadata_disconnected 1"), "{metrics}");
     tokens.ok(root, &["keyspace", "create", "sync", "--groups", "1"]);
     tokens.ok(root, &["keyspace", "scale", "leaderless", "--groups", "2"]);
@@ -51,10 +51,9 @@ async fn a_node_without_a_connection_takes_part_in_a_scale(tokens: &mut Tokens, 
 
 async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) {
     let world = &mut tokens.world;
-    world.nodes.iter_mut().for_each(|node| node.kill());
-    world.router = None;
+    world.cluster.kill_all();
     world.etcd.stop();
-    world.add_router();
+    world.start_router();
     (1..=2).for_each(|node| world.restart_node(node));
     world.wait_for_router();
     // No node can check its disk version, so the voters wait for the third one. Other restarts wait only 5.2 s.

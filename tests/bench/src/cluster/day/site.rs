@@ -2,13 +2,14 @@
 
 use crate::cluster::ClusterOptions;
 use crate::cluster::credentials::Credentials;
-use crate::cluster::processes::{Node, Processes};
+use crate::cluster::processes::Processes;
 use crate::cluster::sandbox::{Sandbox, until_ready};
 use crate::cluster::zones::{B, RoundTrips};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use fulcrum_client::{Client, Config, GroupStatus};
-use fulcrum_test_support::process::{Process, Signal};
-use std::cell::{RefCell, RefMut};
+use fulcrum_test_support::cluster::Member;
+use fulcrum_test_support::process::Signal;
+use std::cell::RefCell;
 use std::path::PathBuf;
 
 /// Nodes 1 and 4 share zone a.
@@ -21,9 +22,8 @@ pub(super) struct Site<'a> {
     pub(super) client: Client,
     sandbox: &'a Sandbox,
     credentials: Credentials,
-    routers: [String; 2],
-    nodes: RefCell<Vec<Node>>,
-    _others: (Process, Processes),
+    routers: Vec<String>,
+    processes: RefCell<Processes>,
 }
 
 impl<'a> Site<'a> {
@@ -35,15 +35,14 @@ impl<'a> Site<'a> {
         let credentials = Credentials::create(sandbox, options).await?;
         let mut processes =
             Processes::start(sandbox, options, NODES as u32, round_trips, Some(credentials.clone())).await?;
-        credentials.admit_application(sandbox, &processes.router_address).await?;
-        let (router, address, _) = processes.router_in(sandbox, B).await?;
+        credentials.admit_application(sandbox, processes.router_address()).await?;
+        processes.add_router(sandbox, Some(B)).await?;
         Ok(Self {
-            client: processes.client.clone(),
+            client: processes.client().clone(),
             sandbox,
             credentials,
-            routers: [processes.router_address.clone(), address],
-            nodes: RefCell::new(std::mem::take(&mut processes.nodes)),
-            _others: (router, processes),
+            routers: processes.cluster.router_addresses(),
+            processes: RefCell::new(processes),
         })
     }
 
@@ -57,13 +56,13 @@ impl<'a> Site<'a> {
         self.credentials.fulcrum(self.sandbox, &self.routers[0], name, arguments).await
     }
 
-    /// Returns the path of a file in the working directory of the processes.
+    /// Returns the path of a file in the working directory of `fulcrum`.
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.sandbox.path().join(name)
     }
 
     pub(super) fn data_directory(&self, node: u64) -> PathBuf {
-        self.path(&format!("node-{node}"))
+        self.processes.borrow().cluster.config(Member::Node(node)).data.clone()
     }
 
     /// Returns the groups that own slots.
@@ -75,9 +74,9 @@ impl<'a> Site<'a> {
 
     /// Ends the process of a node, and waits until its lease has ended too. Only then may it start with an empty disk.
     pub(super) async fn stop_node(&self, node: u64, signal: Signal) -> Result<()> {
-        self.node(node).server.signal(signal);
+        self.processes.borrow_mut().cluster.signal(Member::Node(node), signal)?;
         until_ready("the stop of a node", async || {
-            self.node(node).server.exit_status().context("the process still runs")?;
+            ensure!(!self.is_running(node), "the process still runs");
             tokio::time::sleep(super::phases::POLL_EVERY).await;
             let nodes = self.client.admin().status(None).await?.nodes;
             ensure!(!nodes.iter().any(|other| other.id == node && other.leased()), "n{node} still has its lease");
@@ -87,19 +86,19 @@ impl<'a> Site<'a> {
     }
 
     pub(super) fn start_node(&self, node: u64) -> Result<()> {
-        self.node(node).restart()
+        self.processes.borrow_mut().restart(Member::Node(node))
     }
 
     /// Fails if the process of a node has ended.
     pub(super) fn check_nodes(&self) -> Result<()> {
         for node in 1..=NODES {
-            ensure!(self.node(node).server.exit_status().is_none(), "the process of n{node} has ended");
+            ensure!(self.is_running(node), "the process of n{node} has ended");
         }
         Ok(())
     }
 
-    fn node(&self, node: u64) -> RefMut<'_, Node> {
-        RefMut::map(self.nodes.borrow_mut(), |nodes| &mut nodes[node as usize - 1])
+    fn is_running(&self, node: u64) -> bool {
+        self.processes.borrow_mut().cluster.is_running(Member::Node(node))
     }
 }
 

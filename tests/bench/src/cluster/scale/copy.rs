@@ -29,7 +29,7 @@ pub(super) async fn run(
 ) -> Result<Verdict> {
     let disk = disk_mb_per_second(sandbox.path(), options.copy_mb).context("cannot measure the disk")?;
     let (keys, size) = (2 * options.copy_mb * 1_000_000 / options.value_bytes, options.value_bytes);
-    let keyspace = scenario::keyspace(&nodes.client, KEYSPACE, mode, REPLICAS, 1).await?;
+    let keyspace = scenario::keyspace(nodes.client(), KEYSPACE, mode, REPLICAS, 1).await?;
     eprintln!("writing {keys} keys ...");
     scenario::fill_random(&keyspace, keys, size).await?;
     // Let checkpoints and table merges finish.

@@ -5,6 +5,7 @@ use anyhow::{Context, Result, bail, ensure};
 use fulcrum_api::wire::v1;
 use fulcrum_client::{GroupStatus, NodeId, ScaleReport};
 use fulcrum_cluster::SlotTable;
+use fulcrum_test_support::cluster::Member;
 use fulcrum_types::{GroupId, SLOTS, Slot, SlotSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -46,7 +47,7 @@ impl Scaled {
 /// Scales the keyspace, and waits until the last move has finished.
 pub(super) async fn scale(processes: &mut Processes, request: ScaleRequest) -> Result<Scaled> {
     eprintln!("scaling to {} groups ...", request.groups);
-    let mut router = v1::admin_client::AdminClient::connect(format!("http://{}", processes.router_address)).await?;
+    let mut router = v1::admin_client::AdminClient::connect(format!("http://{}", processes.router_address())).await?;
     let mut maps = router.watch_map(v1::WatchMapRequest {}).await?.into_inner();
     let mut owners = next_owners(&mut maps, request.keyspace).await?;
     let mut decisions = Vec::new();
@@ -75,7 +76,7 @@ pub(super) async fn scale(processes: &mut Processes, request: ScaleRequest) -> R
 }
 
 async fn report(processes: &Processes, request: ScaleRequest) -> Result<ScaleReport> {
-    let mut reports = processes.client.admin().list_moves(Some(request.keyspace)).await?;
+    let mut reports = processes.client().admin().list_moves(Some(request.keyspace)).await?;
     reports.pop().context("the router does not list the scale")
 }
 
@@ -88,7 +89,7 @@ async fn next_owners(maps: &mut Streaming<v1::ClusterMap>, name: &str) -> Result
 
 /// Starts the scale, and waits until both groups of the first move are ready. Returns [`Scaled::prepared`].
 async fn begin(processes: &Processes, request: ScaleRequest) -> Result<Instant> {
-    let (begun, admin) = (Instant::now(), processes.client.admin());
+    let (begun, admin) = (Instant::now(), processes.client().admin());
     admin.scale_keyspace(request.keyspace, request.groups).await?;
     let mut prepared = begun;
     while begun.elapsed() < request.time_limit {
@@ -105,7 +106,7 @@ async fn begin(processes: &Processes, request: ScaleRequest) -> Result<Instant> 
 
 /// Polls until the scale has ended, and kills a primary whenever a kill is due. Returns the number of kills.
 async fn supervise(processes: &mut Processes, request: ScaleRequest, begun: Instant) -> Result<u32> {
-    let admin = processes.client.admin();
+    let admin = processes.client().admin();
     let mut kills = 0;
     let (mut next_kill, mut next_print) = (request.kill_every.map(|every| begun + every / 2), begun + PRINT_EVERY);
     loop {
@@ -134,7 +135,7 @@ async fn supervise(processes: &mut Processes, request: ScaleRequest, begun: Inst
             let group = if kills % 3 == 2 { current.to } else { current.from };
             if let Some(node) = victim(&groups, group) {
                 eprintln!("  killing {node}, the primary of {}", fulcrum_types::GroupId(group));
-                processes.kill_and_restart(node)?;
+                processes.restart(Member::Node(node.0))?;
                 kills += 1;
                 next_kill = request.kill_every.map(|every| now + every);
             }

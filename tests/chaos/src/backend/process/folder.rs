@@ -1,29 +1,26 @@
 //! Manages the directory of a cluster, with its data and logs, and cleans up after killed invocations of the chaos
 //! tool.
 //!
-//! A running invocation holds a lock on its directory. On loopback, the directory also contains a list of all started
+//! A running invocation holds a lock on its directory. The directory also contains a list of all started
 //! processes. An unlocked directory belongs to an invocation that has ended. The next invocation deletes that directory
 //! ([`sweep`]) and kills the listed processes that still run. A process is killed only if its id and start time
 //! match the list. In isolated namespaces, the kernel has already killed all processes.
 
-use super::super::Member;
 use anyhow::{Context, Result};
-use fulcrum_test_support::process::{Identity, Signal};
+use fulcrum_test_support::cluster::{Cluster, replace_file};
 use fulcrum_types::NodeId;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 const PREFIX: &str = "cluster-";
-const LEDGER: &str = "processes.json";
 const LOCK: &str = "lock";
 
-/// The directory of a cluster. It stays locked until the last clone is dropped.
-#[derive(Clone, Debug)]
+/// The directory of a cluster. It stays locked until this value is dropped.
+#[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
-    _lock: Arc<File>,
+    _lock: File,
 }
 
 impl Folder {
@@ -34,53 +31,26 @@ impl Folder {
     pub fn make(parent: &Path) -> Result<Self> {
         std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
         let (path, lock) = fresh(&parent.canonicalize()?)?;
-        for part in ["data", "logs", "failpoints"] {
-            let part = path.join(part);
-            std::fs::create_dir_all(&part).with_context(|| format!("cannot create {}", part.display()))?;
-        }
-        Ok(Self { path, _lock: Arc::new(lock) })
+        Ok(Self { path, _lock: lock })
     }
 
-    pub(super) fn data(&self, member: Member) -> PathBuf {
-        self.path.join("data").join(member.to_string())
-    }
-
-    pub(super) fn log(&self, member: Member) -> PathBuf {
-        self.path.join("logs").join(format!("{member}.log"))
-    }
-
-    pub(super) fn failpoints_folder(&self) -> PathBuf {
-        self.path.join("failpoints")
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     pub(super) fn failpoints(&self, node: NodeId) -> PathBuf {
-        self.failpoints_folder().join(Member::Node(node).to_string())
+        self.path.join(format!("failpoints-{node}"))
     }
 
-    /// Sets the failpoints of a node. The file is replaced atomically, because the node reads it continuously.
+    /// Sets the failpoints of a node, which reads the file continuously.
     pub(super) fn set_failpoints(&self, node: NodeId, lines: &str) -> Result<()> {
-        let file = self.failpoints(node);
-        let draft = file.with_extension("new");
-        std::fs::write(&draft, lines)
-            .and_then(|()| std::fs::rename(&draft, &file))
-            .with_context(|| format!("cannot write {}", file.display()))
+        replace_file(&self.failpoints(node), lines.as_bytes())
     }
 
     /// Returns the failpoint status that the node reports.
     pub(super) fn seen_failpoints(&self, node: NodeId) -> Result<String> {
         let file = self.failpoints(node).with_extension("seen");
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))
-    }
-
-    /// Adds a process to the list of started processes.
-    pub(super) fn enter(&self, process: Identity) -> Result<()> {
-        let mut started = ledger(&self.path)?;
-        started.retain(Identity::is_running);
-        started.push(process);
-        let (file, draft) = (self.path.join(LEDGER), self.path.join("processes.new"));
-        std::fs::write(&draft, serde_json::to_vec_pretty(&started)?)
-            .and_then(|()| std::fs::rename(&draft, &file))
-            .with_context(|| format!("cannot write {}", file.display()))
     }
 
     pub(super) fn copy_logs(&self, into: &Path) -> Result<()> {
@@ -119,21 +89,12 @@ pub fn sweep(parent: &Path) -> Result<()> {
         if lock.try_lock().is_err() {
             continue;
         }
-        for left in ledger(&path)? {
-            left.signal(Signal::KILL);
+        if let Some(mut cluster) = Cluster::find_running(&path)? {
+            cluster.kill_all();
         }
         std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
-}
-
-fn ledger(folder: &Path) -> Result<Vec<Identity>> {
-    let file = folder.join(LEDGER);
-    match std::fs::read(&file) {
-        Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| format!("cannot read {}", file.display())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
-    }
 }
 
 /// Creates and locks a directory that no other invocation uses. The invocation that holds the lock owns the directory.
@@ -175,11 +136,14 @@ pub(super) fn empty(directory: &Path, but: Option<&str>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_test_support::cluster::Member;
     use fulcrum_test_support::wait::{TIMEOUT, until};
-    use std::process::{Child, Command};
 
-    fn sleeping() -> Child {
-        Command::new("/bin/sleep").arg("60").spawn().unwrap()
+    fn sleeping_cluster(folder: &Folder) -> Cluster {
+        let mut cluster = Cluster::new("test", PathBuf::new(), folder.path()).unwrap();
+        cluster.add(Member::Etcd).unwrap().wrapper = ["sh", "-c", "exec sleep 600"].map(str::to_owned).into();
+        cluster.start(Member::Etcd).unwrap();
+        cluster
     }
 
     #[test]
@@ -187,10 +151,8 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let (alive, dead) = (Folder::make(parent.path()).unwrap(), Folder::make(parent.path()).unwrap());
         assert_ne!(alive.path, dead.path);
-        let (mut kept, mut left) = (sleeping(), sleeping());
-        for (folder, child) in [(&alive, &kept), (&dead, &left)] {
-            folder.enter(Identity::of(child.id())).unwrap();
-        }
+        let mut kept = sleeping_cluster(&alive);
+        let mut left = sleeping_cluster(&dead);
         let path = dead.path.clone();
         drop(dead);
         // Retry the cleanup. A child process that another test has just forked inherits the directory lock and holds it
@@ -200,10 +162,8 @@ mod tests {
             !path.exists()
         });
         assert!(alive.path.exists() && !path.exists());
-        assert!(!left.wait().unwrap().success(), "the remaining process was killed");
-        assert!(kept.try_wait().unwrap().is_none(), "the process of a running command was not killed");
-        kept.kill().unwrap();
-        kept.wait().unwrap();
+        until(TIMEOUT, || !left.is_running(Member::Etcd)).expect("the remaining process is killed");
+        assert!(kept.is_running(Member::Etcd), "the process of a running command was killed");
         alive.remove().unwrap();
         sweep(&parent.path().join("none")).unwrap();
     }

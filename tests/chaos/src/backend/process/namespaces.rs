@@ -10,7 +10,6 @@
 use super::super::{Link, Member, ObservedLink};
 use super::datagrams::{self, PROBE_PORT};
 use super::enclosure::command;
-use super::members::Address;
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,19 +85,10 @@ impl Namespaces {
         format!("10.77.{number}.2")
     }
 
-    pub(super) fn address(&self, member: Member) -> Address {
-        let host = self.host(member);
-        let (serves, probed) = match member {
-            Member::Etcd => (ETCD_PORT, ETCD_PORT),
-            _ => (SERVICE_PORT, METRICS_PORT),
-        };
-        Address {
-            listens: format!("{host}:{serves}"),
-            serves: format!("{host}:{serves}"),
-            probed: format!("{host}:{probed}"),
-            etcd: format!("http://{}:{ETCD_PORT}", self.host(Member::Etcd)),
-            peers: format!("{host}:{ETCD_PEERS_PORT}"),
-        }
+    /// The address on which a member serves requests, and its auxiliary address.
+    pub(super) fn addresses(&self, member: Member) -> [String; 2] {
+        let ports = if member == Member::Etcd { [ETCD_PORT, ETCD_PEERS_PORT] } else { [SERVICE_PORT, METRICS_PORT] };
+        ports.map(|port| format!("{}:{port}", self.host(member)))
     }
 
     /// The command prefix that runs a command in a member's namespace. `nsenter` executes the command in place, so
