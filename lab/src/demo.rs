@@ -19,10 +19,11 @@ pub use results::DemoResults;
 pub use story::Story;
 
 use crate::lab::Lab;
-use crate::recorded::health::until_healthy;
+use crate::recorded::bank::Bank;
+use crate::recorded::health::{LossCertificates, until_healthy};
 use crate::recorded::judge::{self, final_reads};
 use crate::recorded::{ClientRecords, LoadContext};
-use crate::tradeoff;
+use crate::tradeoff::{self, Matrix};
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Config};
 use fulcrum_terminal::ProgressDisplay;
@@ -87,21 +88,42 @@ pub async fn run(lab: &Lab, options: DemoOptions, story: Story) -> Result<DemoRe
     let (keyspaces, bank) = tokio::try_join!(demo.prepare(&data, &mut records), demo.open_bank())?;
     records.join(demo.load(&keyspaces, &data, &bank).await?);
 
-    story.step(3, "Check", "compare every response with the guarantees");
-    let (client, names) = (&demo.client, MODES.map(keyspace_of));
-    let health = until_healthy(client, &names, true, RECOVER_WITHIN).await?;
-    let finals = try_join_all(names.iter().zip(MODES).map(|(name, mode)| final_reads(client, name, mode))).await?;
-    let (mut checks, mut lost) = (Vec::new(), 0);
-    for (mode, finals) in MODES.into_iter().zip(finals) {
-        let name = keyspace_of(mode);
-        let (history, health) = (records.take_history(&name), health.clone());
-        let judging = tokio::task::spawn_blocking(move || judge::keyspace(&name, mode, &history, &finals, &health));
-        let judged = judging.await.context("a checker stopped unexpectedly")?;
-        lost += judged.lost.len();
-        checks.extend(judged.checks.into_iter().map(|check| (keyspace_of(mode), check)));
+    demo.check(records, &bank, matrix).await
+}
+
+impl Demo<'_> {
+    /// Waits until the cluster has recovered, and checks everything that the clients have observed.
+    async fn check(&self, mut records: ClientRecords, bank: &Bank, matrix: Matrix) -> Result<DemoResults> {
+        self.story.step(3, "Check", "compare every response with the guarantees");
+        let names = MODES.map(keyspace_of);
+        let health = until_healthy(&self.client, &names, LossCertificates::Complete, RECOVER_WITHIN).await?;
+        let reads = names.iter().zip(MODES).map(|(name, mode)| final_reads(&self.client, name, mode));
+        let final_values = try_join_all(reads).await?;
+
+        // The checkers run on another thread, because the cluster shares this runtime.
+        let mut checks = Vec::new();
+        let mut lost = 0;
+        for (mode, values) in MODES.into_iter().zip(final_values) {
+            let name = keyspace_of(mode);
+            let history = records.take_history(&name);
+            let health = health.clone();
+            let verdict = tokio::task::spawn_blocking(move || judge::keyspace(&name, mode, &history, &values, &health))
+                .await
+                .context("a checker stopped unexpectedly")?;
+
+            lost += verdict.lost.len();
+            checks.extend(verdict.checks.into_iter().map(|check| (keyspace_of(mode), check)));
+        }
+        checks.extend(self.judge_bank(bank).await?.map(|check| ("bank".to_owned(), check)));
+
+        Ok(DemoResults {
+            seed: self.options.seed,
+            matrix,
+            operations: records.samples.len(),
+            transfers: bank.records().transfers.len(),
+            lost,
+            not_recovered: health.problem,
+            checks,
+        })
     }
-    checks.extend(demo.judge_bank(&bank).await?.map(|check| ("bank".to_owned(), check)));
-    let transfers = bank.records().transfers.len();
-    let operations = records.samples.len();
-    Ok(DemoResults { seed: options.seed, matrix, operations, transfers, lost, not_recovered: health.problem, checks })
 }

@@ -1,7 +1,9 @@
-//! The recorded workload of `fulcrum demo` and `cargo xtask chaos`: clients that record every response, and the checks
-//! of these records.
+//! The checked load: clients that record every response, and the checks of these records. `fulcrum demo`, the chaos
+//! tool, the benchmarks and the end-to-end tests combine its parts.
 //!
-//! - [`RecordingClient`] reads and writes single keys in a session.
+//! - [`traffic`] reads and writes shared keys. Each of its clients records a history with a [`RecordingClient`].
+//! - [`ledger`] knows the exact state of keys that have one writer at a time.
+//! - [`inserts`] writes new keys, and finds the lost ones in any mode.
 //! - [`bank`] moves money in transactions.
 //! - [`health`] waits until the cluster is ready for the load, or has recovered from its faults.
 //! - [`judge`] compares the records with the guarantees.
@@ -11,7 +13,10 @@
 pub mod bank;
 mod client;
 pub mod health;
+pub mod inserts;
 pub mod judge;
+pub mod ledger;
+pub mod traffic;
 
 pub(crate) use client::outcome_of_failure;
 pub use client::{ClientRecords, OperationKind, PlacedKey, RecordingClient, Sample};
@@ -20,7 +25,7 @@ use crate::ycsb::random_stream;
 use fastrand::Rng;
 use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Error, KeyspaceSpec};
-use fulcrum_types::Mode;
+use fulcrum_types::{ClientId, Mode};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -73,12 +78,12 @@ pub fn spec(mode: Mode, groups: u32, replicas: u32) -> KeyspaceSpec {
 /// State that all clients of a load share.
 #[derive(Default)]
 pub struct LoadContext {
-    /// Number of finished reads and writes, including failed ones.
-    pub ended: AtomicU64,
     seed: u64,
     began: u64,
     is_over: AtomicBool,
+    /// Number of sessions that the clients have started.
     sessions: AtomicU64,
+    finished_operations: AtomicU64,
 }
 
 impl LoadContext {
@@ -92,6 +97,17 @@ impl LoadContext {
     #[must_use]
     pub fn rng(&self, client: u64) -> Rng {
         random_stream(self.seed, client)
+    }
+
+    /// Number of finished reads and writes of all [`RecordingClient`]s, including failed ones.
+    #[must_use]
+    pub fn finished_operations(&self) -> u64 {
+        self.finished_operations.load(Ordering::SeqCst)
+    }
+
+    /// Returns the id under which the history records a new session. The first id is 1.
+    fn next_session_id(&self) -> ClientId {
+        ClientId(self.sessions.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
     /// Tells the clients to stop after their current request.

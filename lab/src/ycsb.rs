@@ -1,15 +1,24 @@
-//! Synthetic load: selects operations and keys.
+//! The measured load of `fulcrum bench` and of the benchmarks.
 //!
-//! The load follows the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010), with its six core workloads and three key
+//! [`drive`] repeats the calls of any [`Caller`], and records their latencies. A [`Workload`] creates callers that run
+//! a [`Mix`] of operations against a [`Store`].
+//!
+//! The mixes follow the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010), with its six core workloads and three key
 //! distributions. A seeded generator makes all choices, so the same seed produces the same requests. Unlike in YCSB, a
 //! record is a single value without fields.
 
+mod driver;
+mod histogram;
 mod keys;
 mod mix;
+mod workload;
 mod zipfian;
 
+pub use driver::{Caller, Schedule, drive};
+pub use histogram::Histogram;
 pub use keys::{KeyChooser, KeyDistribution, key_name};
 pub use mix::{Mix, WorkloadOperation};
+pub use workload::{MixCaller, OperationOutcome, Store, StoreError, Workload, WorkloadOptions};
 
 use bytes::Bytes;
 use fastrand::Rng;

@@ -8,7 +8,7 @@
 //! load.
 
 mod report;
-mod worker;
+mod store;
 
 use crate::args::BenchArgs;
 use crate::context::{CommandResult, Context, note, show_plan};
@@ -16,28 +16,33 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{BatchSender, LoadOptions, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::records::KeyValueRecord;
 use crate::render::{ProgressDisplay, number_of, rate, span};
-use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, RequestError, Session};
-use fulcrum_lab::ycsb::{KeyChooser, key_name, random_stream, random_text};
-use report::BenchReport;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use fulcrum_lab::ycsb::{Histogram, Schedule, Workload, WorkloadOptions, drive, key_name, random_stream, random_text};
+use report::{BenchReport, Measurements};
 use std::time::Duration;
+use store::KeyspaceStore;
 use tokio::task::JoinSet;
-use worker::{BenchPlan, BenchWorker, Measurements};
 
 /// How long the load retries a batch. A benchmark does not wait for an outage to end.
 const LOAD_RETRIES: Duration = Duration::from_secs(2);
+const LOAD_BATCH_RECORDS: usize = 256;
+const LOAD_BATCHES_IN_FLIGHT: usize = 8;
+/// The stream of random numbers for the loaded values. No caller uses it.
+const LOAD_STREAM: u64 = u64::MAX;
+/// Each client has this many streams of random numbers, one for each operation in flight.
+const STREAMS_PER_CLIENT: u64 = 1 << 16;
 
 /// Runs a benchmark.
 pub async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     let client = context.client().await?;
     let default_level = prepare(&client, args).await?;
     let keyspace = client.keyspace(&args.keyspace);
+
     show_plan(format!("use and overwrite the keys of '{}' that consist of `user` and 20 digits", args.keyspace));
     if !args.skip_load {
         fill(&keyspace, args).await?;
     }
+
     let report = measure(&client, args, args.read.level.unwrap_or(default_level)).await?;
     context.show(report.as_json(args), report.render(args, context.paint))?;
     Ok(if report.answered() == 0 { Exit::Failed } else { Exit::Ok })
@@ -54,15 +59,19 @@ async fn prepare(client: &Client, args: &BenchArgs) -> Result<Level, CliError> {
         }
         other => other,
     };
+
     let info = info.or_fail(format!("cannot use keyspace '{}'", args.keyspace))?;
     Ok(info.options.default_level)
 }
 
+/// Writes the initial records.
 async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
-    let (mut sender, source) = BatchSender::new(256, LoadedValues::Single);
-    let (records, size, seed) = (args.records, args.value_size as usize, args.seed);
+    // Another thread generates the values, while this task sends them.
+    let (mut sender, source) = BatchSender::new(LOAD_BATCH_RECORDS, LoadedValues::Single);
+    let records = args.records;
+    let size = args.value_size as usize;
+    let mut rng = random_stream(args.seed, LOAD_STREAM);
     tokio::task::spawn_blocking(move || {
-        let mut rng = random_stream(seed, u64::MAX);
         for record in 0..records {
             let record = KeyValueRecord { key: key_name(record), value: random_text(&mut rng, size), expires_at_ms: 0 };
             if !sender.send(NumberedRecord { line: 0, record }) {
@@ -70,9 +79,10 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
             }
         }
     });
+
     let progress = ProgressDisplay::start("load", Some(records));
     let options = LoadOptions {
-        parallel: 8,
+        parallel: LOAD_BATCHES_IN_FLIGHT,
         values: LoadedValues::Single,
         overwrite: Overwrite::All,
         keep_going: false,
@@ -80,6 +90,7 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     };
     let loaded = load(keyspace, source, options, |records, _| progress.add(records)).await;
     let took = progress.finish();
+
     if let Some(refused) = loaded.refused.first() {
         return Err(CliError::client("cannot load the records", &refused.error));
     }
@@ -88,38 +99,45 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Runs the workload for the duration of the benchmark. `level` is the level of its reads.
 async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<BenchReport, CliError> {
-    let choice = args.distribution.unwrap_or(args.workload.usual_choice());
-    let began = SystemClock.now().mono;
-    let plan = Arc::new(BenchPlan {
+    let distribution = args.distribution.unwrap_or(args.workload.default_distribution());
+    let workload = Workload::new(WorkloadOptions {
         mix: args.workload,
-        chooser: KeyChooser::new(choice, args.records),
-        records: AtomicU64::new(args.records),
-        value_size: args.value_size as usize,
-        until: began + args.duration,
-        read: args.read.clone(),
+        distribution,
+        records: args.records,
+        first_insert: args.records,
+        value_bytes: args.value_size as usize,
     });
+    let schedule = Schedule::all_calls(args.duration);
     let progress = ProgressDisplay::start("bench", None);
-    let mut workers = JoinSet::new();
+
+    // A pipelined client consists of one caller for each operation in flight.
+    let mut callers = JoinSet::new();
     for number in 0..args.clients {
-        let pipeline = args.pipeline.map(|_| client.pipeline());
+        let pipeline = args.pipeline.is_some().then(|| client.pipeline());
         for lane in 0..args.pipeline.unwrap_or(1) {
-            let keyspace = client.keyspace(&args.keyspace);
-            let keyspace = match level {
-                Level::Session => keyspace.in_session(&Session::new()),
-                _ => keyspace,
-            };
-            let rng = random_stream(args.seed, number << 16 | lane);
-            workers.spawn(BenchWorker::new(Arc::clone(&plan), keyspace, pipeline.clone(), rng).run());
+            let mut keyspace = client.keyspace(&args.keyspace);
+            if level == Level::Session {
+                keyspace = keyspace.in_session(&Session::new());
+            }
+
+            let mut caller = workload.caller(KeyspaceStore::new(keyspace, pipeline.clone(), args.read.clone()));
+            let rng = random_stream(args.seed, number * STREAMS_PER_CLIENT + lane);
+            callers.spawn(async move {
+                let latencies = drive(&mut caller, rng, schedule).await;
+                (latencies, caller.into_store())
+            });
         }
     }
-    let mut total = Measurements::default();
-    while let Some(ended) = workers.join_next().await {
-        let measurements = ended.or_fail("a benchmark client failed")?;
-        progress.add(measurements.operations());
-        total.merge(&measurements);
+
+    let mut measurements = Measurements::default();
+    while let Some(ended) = callers.join_next().await {
+        let (latencies, store) = ended.or_fail("a benchmark client failed")?;
+        let latencies = latencies.expect("`KeyspaceStore` has no fatal errors");
+        progress.add(latencies.values().map(Histogram::count).sum());
+        measurements.add_caller(&latencies, store.stats());
     }
     progress.finish();
-    let took = SystemClock.now().mono.since(began);
-    Ok(BenchReport { measurements: total, took, choice })
+    Ok(BenchReport { measurements, took: schedule.measured_from.elapsed(), distribution })
 }

@@ -5,7 +5,7 @@
 
 use super::{Demo, TIMEOUT, connect};
 use crate::recorded::bank::{Account, Bank, Statement};
-use crate::recorded::health::until_decided;
+use crate::recorded::health::{TransactionStage, until_decided};
 use crate::recorded::judge::Check;
 use anyhow::Result;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ const KEYSPACES: [&str; 2] = ["demo-current", "demo-savings"];
 /// Number of accounts in each keyspace.
 const ACCOUNTS: u64 = 12;
 /// Number of clients that make transfers. Two more clients take statements.
-const TRANSFERS: u64 = 3;
+const TRANSFER_CLIENTS: u64 = 3;
 const TRANSFER_EVERY: Duration = Duration::from_millis(300);
 const STATEMENT_EVERY: Duration = Duration::from_millis(300);
 /// Maximum wait after the last transfer for all pending transactions to finish. A participant with a transaction in
@@ -41,11 +41,13 @@ impl Demo<'_> {
     pub(super) async fn start_bank_clients(&self, bank: &Arc<Bank>) -> Result<JoinSet<()>> {
         let router = self.lab.start_second_router().await?;
         let config = Config::new(router.to_string()).or(self.lab.router_address().to_string());
+
         let mut clients = JoinSet::new();
-        for number in 0..TRANSFERS {
-            clients.spawn(bank.clone().transfers(connect(config.clone(), TIMEOUT).await?, number, TRANSFER_EVERY));
+        for number in 0..TRANSFER_CLIENTS {
+            let client = connect(config.clone(), TIMEOUT).await?;
+            clients.spawn(bank.clone().transfers(client, number, TRANSFER_EVERY));
         }
-        for (number, kind) in (TRANSFERS..).zip([Statement::Snapshot, Statement::Validated]) {
+        for (number, kind) in (TRANSFER_CLIENTS..).zip([Statement::Snapshot, Statement::Validated]) {
             let client = connect(config.clone(), TIMEOUT).await?;
             clients.spawn(bank.clone().statements(client, number, STATEMENT_EVERY, kind));
         }
@@ -54,7 +56,7 @@ impl Demo<'_> {
 
     /// Checks the bank after its clients have stopped.
     pub(super) async fn judge_bank(&self, bank: &Bank) -> Result<[Check; 2]> {
-        let pending = until_decided(&self.client, true, DECIDED_WITHIN).await?;
+        let pending = until_decided(&self.client, TransactionStage::Resolved, DECIDED_WITHIN).await?;
         let atomic = bank.judge(&self.client).await?;
         let decided = Check::new("no transaction stays in doubt", bank.records().attempts, "transactions");
         Ok([atomic, Check { violations: pending.count, ..decided }])

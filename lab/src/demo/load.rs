@@ -5,19 +5,18 @@ use super::setup::Record;
 use super::{Demo, RECOVER_WITHIN};
 use crate::local_cluster::Zone;
 use crate::recorded::bank::Bank;
-use crate::recorded::{ClientRecords, DEADLINE, LoadContext, PlacedKey, RecordingClient};
-use crate::workload::levels;
-use crate::ycsb::{KeyChooser, KeyDistribution};
+use crate::recorded::traffic::{OperationMix, Pace, Traffic, levels_of};
+use crate::recorded::{ClientRecords, DEADLINE, PlacedKey};
+use crate::ycsb::KeyDistribution;
 use anyhow::{Result, ensure};
-use bytes::Bytes;
-use fulcrum_client::{Client, GroupStatus};
+use fulcrum_client::GroupStatus;
 use fulcrum_cluster::Keyspace;
 use fulcrum_terminal::span;
 use fulcrum_types::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Interval between the requests of one client. It is longer than the slowest write takes without a fault.
 const REQUEST_EVERY: Duration = Duration::from_millis(200);
@@ -25,35 +24,14 @@ const REQUEST_EVERY: Duration = Duration::from_millis(200);
 const VICTIM: NodeId = NodeId(1);
 /// Time from partitioning the node to killing it. Its `async` groups meanwhile acknowledge writes that are then lost.
 const PARTITIONED_FOR: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 
-/// State that all clients share.
-struct Load {
-    context: Arc<LoadContext>,
-    keys: Vec<Bytes>,
-    /// Spreads the hot keys over the whole data set, so that every group has some.
-    chooser: KeyChooser,
-}
-
-impl Load {
-    /// Runs one client until the load ends. Half of its requests are reads, at all levels of the mode.
-    async fn client(self: Arc<Self>, client: Client, keyspace: Arc<Keyspace>, number: u64) -> ClientRecords {
-        let (mut rng, levels) = (self.context.rng(number), levels(keyspace.options.mode));
-        let mut recorder = RecordingClient::new(self.context.clone(), client.keyspace(&keyspace.name).within(DEADLINE));
-        let mut ticks = interval_at(Instant::now() + REQUEST_EVERY.mul_f64(rng.f64()), REQUEST_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while !self.context.is_over() {
-            ticks.tick().await;
-            let key = self.keys[self.chooser.choose(&mut rng) as usize].clone();
-            let place = PlacedKey { group: keyspace.group_of(&key), key };
-            if rng.bool() {
-                recorder.read(&place, levels[rng.usize(..levels.len())]).await;
-            } else {
-                recorder.put(&place).await;
-            }
-        }
-        recorder.finish()
-    }
+/// Describes the clients of a keyspace. The hot keys are spread over the data set, so that every group has some.
+fn traffic_of(keyspace: &Keyspace, data: &[Record]) -> Traffic {
+    let keys = data.iter().map(|(key, _)| PlacedKey { key: key.clone(), group: keyspace.group_of(key) });
+    Traffic::new(keys.collect(), OperationMix::READS_AND_PUTS, Pace::Interval(REQUEST_EVERY))
+        .with_distribution(KeyDistribution::Zipfian)
+        .with_levels(levels_of(keyspace.options.mode))
 }
 
 impl Demo<'_> {
@@ -64,65 +42,79 @@ impl Demo<'_> {
         data: &[Record],
         bank: &Arc<Bank>,
     ) -> Result<ClientRecords> {
-        let load = Arc::new(Load {
-            context: self.context.clone(),
-            keys: data.iter().map(|(key, _)| key.clone()).collect(),
-            chooser: KeyChooser::new(KeyDistribution::Zipfian, data.len() as u64),
-        });
-        let tellers = self.start_bank_clients(bank).await?;
+        let bank_clients = self.start_bank_clients(bank).await?;
+        let clients = self.start_clients(keyspaces, data).await?;
+        let description = format!("{} clients in all zones read and write, and a bank moves money", clients.len());
+        self.story.step(2, "Load", &description);
+
+        self.inject_faults().await?;
+
+        self.context.stop();
+        bank_clients.join_all().await;
+        Ok(clients.join_all().await.into_iter().collect())
+    }
+
+    /// Starts the clients of each keyspace in each zone.
+    async fn start_clients(&self, keyspaces: &[Arc<Keyspace>], data: &[Record]) -> Result<JoinSet<ClientRecords>> {
         let mut clients = JoinSet::new();
-        for zone in Zone::ALL {
-            let client = self.lab.client_in(zone).await?;
-            for keyspace in (0..self.options.clients).flat_map(|_| keyspaces) {
-                let number = clients.len() as u64;
-                clients.spawn(load.clone().client(client.clone(), keyspace.clone(), number));
+        for keyspace in keyspaces {
+            let traffic = traffic_of(keyspace, data);
+            for zone in Zone::ALL {
+                let target = self.lab.client_in(zone).await?.keyspace(&keyspace.name).within(DEADLINE);
+                for _ in 0..self.options.clients {
+                    let number = clients.len() as u64;
+                    clients.spawn(traffic.clone().run(self.context.clone(), target.clone(), number));
+                }
             }
         }
-        let about = format!("{} clients in all zones read and write, and a bank moves money", clients.len());
-        self.story.step(2, "Load", &about);
-        self.crashes().await?;
-        self.context.stop();
-        tellers.join_all().await;
-        let mut records = ClientRecords::default();
-        clients.join_all().await.into_iter().for_each(|client| records.join(client));
-        Ok(records)
+        Ok(clients)
     }
 
     /// Kills a node and the coordinator, and restarts the node. Returns when the load must end.
-    async fn crashes(&self) -> Result<()> {
-        let (lab, story, began) = (self.lab, self.story, Instant::now());
+    async fn inject_faults(&self) -> Result<()> {
+        let Self { lab, story, .. } = self;
+        let began = Instant::now();
         let after_tenths = |tenths: u32| sleep_until(began + self.options.duration * tenths / 10);
+
         after_tenths(2).await;
-        let groups = self.groups_that_wait().await?;
+        let groups = self.pending_failovers().await?;
         lab.isolate(VICTIM);
         sleep(PARTITIONED_FOR).await;
         lab.kill(VICTIM).await;
         story.event(began, &format!("{VICTIM}, the primary of {groups} groups, is cut off and then killed"));
 
         // Restart the node only after the failovers. Otherwise its replicas could stay primaries.
-        let killed = Instant::now();
-        while self.groups_that_wait().await? > 0 {
-            ensure!(
-                killed.elapsed() < RECOVER_WITHIN,
-                "a group has no primary {} after the crash",
-                span(RECOVER_WITHIN)
-            );
-            sleep(LOOK_EVERY).await;
-        }
+        self.wait_for_failovers().await?;
         story.event(began, "all these groups have a new primary");
+
         after_tenths(5).await;
         lab.kill_coordinator().await;
         story.event(began, "the bank's router and coordinator are killed");
+
         after_tenths(6).await;
         lab.heal().await?;
         story.event(began, &format!("{VICTIM} restarts with the data that it had synced"));
+
         after_tenths(10).await;
         Ok(())
     }
 
-    /// Number of groups that have their primary on the victim, or have no primary that serves.
-    async fn groups_that_wait(&self) -> Result<usize> {
-        let waits = |group: &&GroupStatus| !group.is_leaderless() && (!group.ready || group.primary == Some(VICTIM.0));
-        Ok(self.client.admin().status(None).await?.groups.iter().filter(waits).count())
+    async fn wait_for_failovers(&self) -> Result<()> {
+        let deadline = Instant::now() + RECOVER_WITHIN;
+        while self.pending_failovers().await? > 0 {
+            ensure!(Instant::now() < deadline, "a group has no primary {} after the crash", span(RECOVER_WITHIN));
+            sleep(POLL_EVERY).await;
+        }
+        Ok(())
     }
+
+    async fn pending_failovers(&self) -> Result<usize> {
+        let status = self.client.admin().status(None).await?;
+        Ok(status.groups.iter().filter(|group| needs_failover(group)).count())
+    }
+}
+
+/// Whether a group has its primary on the victim, or has no primary that serves.
+fn needs_failover(group: &GroupStatus) -> bool {
+    !group.is_leaderless() && (!group.ready || group.primary == Some(VICTIM.0))
 }

@@ -4,8 +4,11 @@ use super::RECOVER_WITHIN;
 use super::story::{COLUMNS, Story};
 use crate::recorded::judge::Check;
 use crate::tradeoff::Matrix;
-use fulcrum_terminal::{count, number_of, wrap};
+use fulcrum_terminal::{Paint, count, number_of, wrap};
 use serde_json::{Value, json};
+
+/// Indentation of the continuation of a wrapped line, in columns.
+const WRAP_INDENT: usize = 6;
 
 /// Everything that the demo has measured and checked.
 pub struct DemoResults {
@@ -35,10 +38,12 @@ impl DemoResults {
         if self.matrix.breaks_a_guarantee() {
             problems.push("the table shows a stale linearizable read, or a lost write outside async".to_owned());
         }
+
         for (keyspace, check) in self.checks.iter().filter(|(_, check)| !check.holds()) {
             problems.push(format!("{keyspace}: {}: {} violations", check.name, check.violations));
             problems.extend_from_slice(&check.shown);
         }
+
         if let Some(missing) = &self.not_recovered {
             let within = RECOVER_WITHIN.as_secs();
             problems.push(format!("the cluster has not recovered {within} s after the load: {missing}"));
@@ -49,36 +54,37 @@ impl DemoResults {
     /// Formats the verdict. A verbose `story` first lists every check.
     #[must_use]
     pub fn report(&self, story: Story) -> String {
-        let (paint, problems) = (story.paint, self.problems());
         let mut lines = Vec::new();
-        for (keyspace, check) in self.checks.iter().filter(|_| story.verbose) {
-            let verdict = match (check.violations, check.undecided) {
-                (0, 0) => paint.green("kept"),
-                (0, _) => paint.yellow("undecided"),
-                _ => paint.red("BROKEN"),
-            };
-            lines.push(format!(
-                "{verdict}  {keyspace}: {} ({} {})",
-                check.name,
-                count(check.judged as u64),
-                check.unit
-            ));
+        if story.verbose {
+            lines.extend(self.checks.iter().map(|(keyspace, check)| describe_check(keyspace, check, story.paint)));
         }
+
+        let problems = self.problems();
         if problems.is_empty() {
-            let [operations, transfers] = [self.operations, self.transfers].map(|number| count(number as u64));
-            let checks = self.checks.len();
-            lines.push(paint.green("All guarantees were kept."));
-            lines
-                .push(format!("{checks} checks cover {operations} requests and {transfers} transfers; -v lists them."));
-            let lost = number_of(self.lost as u64, "acknowledged write");
-            lines
-                .extend((self.lost > 0).then(|| format!("Only async lost data: {lost}. Loss certificates list each.")));
+            lines.extend(self.describe_success(story.paint));
         } else {
-            lines.push(paint.red("A guarantee was broken or could not be checked:"));
+            lines.push(story.paint.red("A guarantee was broken or could not be checked:"));
             lines.extend(problems.iter().flat_map(|problem| problem.lines()).map(|line| format!("  {line}")));
             lines.push(format!("Repeat the demo with the same load: fulcrum demo --seed {}", self.seed));
         }
-        lines.iter().map(|line| wrap(line, COLUMNS, 6)).collect::<Vec<_>>().join("\n")
+
+        lines.iter().map(|line| wrap(line, COLUMNS, WRAP_INDENT)).collect::<Vec<_>>().join("\n")
+    }
+
+    fn describe_success(&self, paint: Paint) -> Vec<String> {
+        let checks = self.checks.len();
+        let operations = count(self.operations as u64);
+        let transfers = count(self.transfers as u64);
+        let mut lines = vec![
+            paint.green("All guarantees were kept."),
+            format!("{checks} checks cover {operations} requests and {transfers} transfers; -v lists them."),
+        ];
+
+        if self.lost > 0 {
+            let lost = number_of(self.lost as u64, "acknowledged write");
+            lines.push(format!("Only async lost data: {lost}. Loss certificates list each."));
+        }
+        lines
     }
 
     /// Returns all results as JSON.
@@ -96,6 +102,15 @@ impl DemoResults {
             "checks": checks.collect::<Value>(),
         })
     }
+}
+
+fn describe_check(keyspace: &str, check: &Check, paint: Paint) -> String {
+    let verdict = match (check.violations, check.undecided) {
+        (0, 0) => paint.green("kept"),
+        (0, _) => paint.yellow("undecided"),
+        _ => paint.red("BROKEN"),
+    };
+    format!("{verdict}  {keyspace}: {} ({} {})", check.name, count(check.judged as u64), check.unit)
 }
 
 #[cfg(test)]

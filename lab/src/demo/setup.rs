@@ -11,7 +11,7 @@ use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
 use fulcrum_client::{Error, KeyspaceSpec};
 use fulcrum_cluster::Keyspace;
 use fulcrum_terminal::{ProgressDisplay, count};
-use fulcrum_types::{ClientId, Index, Mode, Mutation, WriteOp, WriteOutcome};
+use fulcrum_types::{ClientId, GroupId, Index, Mode, Mutation, Receipt, WriteOp, WriteOutcome};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +46,7 @@ impl Demo<'_> {
         let in_zone_a = |mode| KeyspaceSpec { primary_zone: Some(Zone::A.to_string()), ..spec(mode, GROUPS, REPLICAS) };
         let specs = keyspaces.iter().map(|(name, mode)| (name.clone(), in_zone_a(*mode)));
         create_keyspaces(&self.client, &specs.collect::<Vec<_>>()).await?;
+
         let map = self.lab.map().await?;
         let found = keyspaces.iter().map(|(name, _)| map.keyspace_by_name(name).cloned());
         found.collect::<Option<_>>().context("a new keyspace is not in the cluster map")
@@ -53,47 +54,33 @@ impl Demo<'_> {
 
     /// Creates a keyspace for each of the [`MODES`], and imports `data`. Adds the writes to `records`.
     pub(super) async fn prepare(&self, data: &[Record], records: &mut ClientRecords) -> Result<Vec<Arc<Keyspace>>> {
-        let (characters, modes) = (count(data.len() as u64), MODES.map(Mode::name).join(", "));
+        let characters = count(data.len() as u64);
+        let modes = MODES.map(Mode::name).join(", ");
         self.story.step(1, "Import", &format!("{characters} Unicode characters into three keyspaces: {modes}"));
         let keyspaces = self.create(&MODES.map(|mode| (keyspace_of(mode), mode))).await?;
+
         let total = (keyspaces.len() * data.len()) as u64;
         let progress = ProgressDisplay::start("  import", Some(total));
         for keyspace in &keyspaces {
-            let batches = stream::iter(data.chunks(BATCH)).map(|batch| self.import(keyspace, batch, &progress));
-            let logs = batches.buffer_unordered(BATCHES_IN_FLIGHT).try_collect::<Vec<_>>().await;
-            let logs = logs.with_context(|| format!("cannot import into '{}'", keyspace.name))?;
+            let logs = stream::iter(data.chunks(BATCH))
+                .map(|batch| self.import(keyspace, batch, &progress))
+                .buffer_unordered(BATCHES_IN_FLIGHT)
+                .try_collect::<Vec<_>>()
+                .await
+                .with_context(|| format!("cannot import into '{}'", keyspace.name))?;
             records.logs.insert(keyspace.name.clone(), logs);
         }
         progress.finish();
         Ok(keyspaces)
     }
 
-    /// Writes a batch and retries its failed records. Logs each record as a separate operation.
+    /// Writes a batch and retries its failed records.
     async fn import(&self, keyspace: &Keyspace, batch: &[Record], progress: &ProgressDisplay) -> Result<ClientLog> {
-        let (mut log, mut pending) = (ClientLog::new(IMPORTER), batch.to_vec());
-        let target = self.client.keyspace(&keyspace.name);
+        let mut log = ClientLog::new(IMPORTER);
+        let mut pending = batch.to_vec();
+
         for _ in 0..ATTEMPTS {
-            let puts = pending.iter().map(|(key, value)| WriteOp::new(key.clone(), Mutation::put(value.clone())));
-            let began = now();
-            let written = target.batch_write(puts).await?;
-            let ended = now();
-            for ((key, value), item) in std::mem::take(&mut pending).into_iter().zip(written.items) {
-                let ticket = log.begin(began, key.clone(), Call::Put(ValueId::of(&value)));
-                let Ok(WriteOutcome::Applied { version, .. }) = item else {
-                    let outcome =
-                        item.map_or_else(|error| outcome_of_failure(&Error::Request(error)), |_| Outcome::Unknown);
-                    log.end(ticket, ended, outcome, None);
-                    pending.push((key, value));
-                    continue;
-                };
-                // All records of a group share one receipt.
-                let (group, index) = (keyspace.group_of(&key), Index(version.0));
-                let mut facts = written.receipts.iter().find(|receipt| receipt.group == group).map(Facts::from);
-                if let Some(facts) = &mut facts {
-                    facts.position.index = index;
-                }
-                log.end(ticket, ended, Outcome::Written { version: Some(index) }, facts);
-            }
+            pending = self.write_batch(keyspace, pending, &mut log).await?;
             if pending.is_empty() {
                 progress.add(batch.len() as u64);
                 return Ok(log);
@@ -102,6 +89,40 @@ impl Demo<'_> {
         }
         bail!("{} records failed in {ATTEMPTS} attempts; the machine may be overloaded: try again", pending.len())
     }
+
+    /// Sends a batch once, and logs each record as a separate operation. Returns the failed records.
+    async fn write_batch(&self, keyspace: &Keyspace, batch: Vec<Record>, log: &mut ClientLog) -> Result<Vec<Record>> {
+        let puts = batch.iter().map(|(key, value)| WriteOp::new(key.clone(), Mutation::put(value.clone())));
+        let began = now();
+        let written = self.client.keyspace(&keyspace.name).batch_write(puts).await?;
+        let ended = now();
+
+        let mut failed = Vec::new();
+        for ((key, value), item) in batch.into_iter().zip(written.items) {
+            let ticket = log.begin(began, key.clone(), Call::Put(ValueId::of(&value)));
+            if let Ok(WriteOutcome::Applied { version, .. }) = item {
+                let index = Index(version.0);
+                let facts = facts_of_record(&written.receipts, keyspace.group_of(&key), index);
+                log.end(ticket, ended, Outcome::Written { version: Some(index) }, facts);
+                continue;
+            }
+
+            let outcome = match item {
+                Ok(_) => Outcome::Unknown,
+                Err(error) => outcome_of_failure(&Error::Request(error)),
+            };
+            log.end(ticket, ended, outcome, None);
+            failed.push((key, value));
+        }
+        Ok(failed)
+    }
+}
+
+/// Derives the facts of one record of a batch. All records of a group share one receipt, but each has its own index.
+fn facts_of_record(receipts: &[Receipt], group: GroupId, index: Index) -> Option<Facts> {
+    let mut facts = Facts::from(receipts.iter().find(|receipt| receipt.group == group)?);
+    facts.position.index = index;
+    Some(facts)
 }
 
 #[cfg(test)]

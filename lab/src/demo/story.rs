@@ -36,8 +36,8 @@ impl Story {
     }
 
     /// Prints the heading of a step: its number, name and description.
-    pub(super) fn step(self, number: u32, name: &str, about: &str) {
-        self.line(&self.paint.bold(&format!("{number}/3 {name:<6}")), about);
+    pub(super) fn step(self, number: u32, name: &str, description: &str) {
+        self.line(&self.paint.bold(&format!("{number}/3 {name:<6}")), description);
     }
 
     /// Prints an event with the time since `began`.

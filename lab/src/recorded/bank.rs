@@ -10,9 +10,10 @@ use super::{Failures, LoadContext, between, now, sleep_about};
 use crate::lock;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use fastrand::Rng;
 use fulcrum_checker::bank::{self, BankLog, Ledger};
 use fulcrum_checker::transactions::{TransactionKey, TransactionOutcome as Outcome};
-use fulcrum_client::{Client, Error, TransactionOutcome, TransactionResult};
+use fulcrum_client::{Client, Error, TransactionOutcome, TransactionResult, Transactions};
 use fulcrum_terminal::count;
 use fulcrum_types::{ClientId, KeyspaceId};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,8 +25,8 @@ pub const DEADLINE: Duration = Duration::from_secs(4);
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(6);
 const OPENING_BALANCE: i64 = 1_000;
 const LARGEST_TRANSFER: u64 = 100;
-/// Client id of the final statement. It is greater than the numbers of all clients of the load.
-const FINAL_CLIENT: ClientId = ClientId(1_000_000);
+/// Client number of the final statement. It is greater than the numbers of all clients of the load.
+const FINAL_CLIENT: u64 = 1_000_000;
 
 /// An account of the bank.
 #[derive(Clone, Debug)]
@@ -47,6 +48,15 @@ pub enum Statement {
     Validated,
 }
 
+/// When a transaction of the bank gives up.
+#[derive(Clone, Copy, Debug)]
+pub struct TransactionLimits {
+    /// The deadline for all attempts together.
+    pub deadline: Duration,
+    /// The maximum number of attempts. `None` selects the default of the client library.
+    pub attempts: Option<u32>,
+}
+
 /// What the clients of the bank have measured.
 #[derive(Default)]
 pub struct BankRecords {
@@ -56,6 +66,7 @@ pub struct BankRecords {
     pub failures: Failures,
     /// Number of statements whose balances do not add up to the total.
     wrong_totals: usize,
+    /// Number of attempts of the finished transactions.
     pub(crate) attempts: usize,
 }
 
@@ -78,7 +89,8 @@ impl BankRecords {
 pub struct Bank {
     context: Arc<LoadContext>,
     accounts: Vec<Account>,
-    deadline: Duration,
+    limits: TransactionLimits,
+    /// One log for each finished transfer and statement.
     logs: Mutex<Vec<BankLog>>,
     records: Mutex<BankRecords>,
 }
@@ -89,29 +101,33 @@ impl Bank {
     /// # Errors
     /// The transaction did not commit.
     pub async fn open(client: &Client, context: Arc<LoadContext>, accounts: Vec<Account>) -> Result<Arc<Self>> {
-        Self::open_with_deadline(client, context, accounts, DEADLINE).await
+        Self::open_with_limits(client, context, accounts, TransactionLimits { deadline: DEADLINE, attempts: None })
+            .await
     }
 
-    /// Like [`Self::open`], with another deadline for each transaction.
+    /// Like [`Self::open`], with other limits for each transaction.
     ///
     /// # Errors
     /// The transaction did not commit.
-    pub async fn open_with_deadline(
+    pub async fn open_with_limits(
         client: &Client,
         context: Arc<LoadContext>,
         accounts: Vec<Account>,
-        deadline: Duration,
+        limits: TransactionLimits,
     ) -> Result<Arc<Self>> {
-        let opening = accounts.iter().fold(client.commit(), |opening, account| {
-            opening.put(&account.keyspace, &account.key, OPENING_BALANCE.to_string())
-        });
+        let mut opening = client.commit();
+        for account in &accounts {
+            opening = opening.put(&account.keyspace, &account.key, OPENING_BALANCE.to_string());
+        }
+
         let opened = opening.await.context("cannot open the accounts")?;
         ensure!(opened.committed(), "the transaction that opens the accounts did not commit");
-        Ok(Arc::new(Self { context, accounts, deadline, logs: Mutex::default(), records: Mutex::default() }))
+        Ok(Arc::new(Self { context, accounts, limits, logs: Mutex::default(), records: Mutex::default() }))
     }
 
     /// The sum of all balances.
-    fn total(&self) -> i64 {
+    #[must_use]
+    pub fn total(&self) -> i64 {
         OPENING_BALANCE * self.accounts.len() as i64
     }
 
@@ -122,60 +138,89 @@ impl Bank {
 
     /// Makes transfers until the load ends. `pause` is the mean time between two of them.
     pub async fn transfers(self: Arc<Self>, client: Client, number: u64, pause: Duration) {
-        let (mut rng, mut log) = (self.context.rng(number), BankLog::new(ClientId(number)));
-        let accounts = &self.accounts;
+        let mut rng = self.context.rng(number);
         while !self.context.is_over() {
-            let from = rng.usize(..accounts.len());
-            let to = (from + rng.usize(1..accounts.len())) % accounts.len();
-            let amount = rng.u64(1..=LARGEST_TRANSFER);
-            let began = now();
-            let ticket = log.begin(began, from, to, amount);
-            let outcome =
-                match transfer(&client, self.deadline, &accounts[from], &accounts[to], amount.cast_signed()).await {
-                    Ok(done) => self.records().note_transfer(&done, between(began, now())),
-                    Err(error) => {
-                        self.records().note_failure(&error);
-                        find_outcome(&client, &error).await
-                    }
-                };
-            log.end(ticket, now(), outcome);
+            self.transfer(&client, number, &mut rng).await;
             sleep_about(pause, &mut rng).await;
         }
+    }
+
+    /// Makes and records one random transfer. `number` identifies the client in the history.
+    pub async fn transfer(&self, client: &Client, number: u64, rng: &mut Rng) {
+        let accounts = &self.accounts;
+        let from = rng.usize(..accounts.len());
+        let to = (from + rng.usize(1..accounts.len())) % accounts.len();
+        let amount = rng.u64(1..=LARGEST_TRANSFER);
+
+        let began = now();
+        let result = move_money(self.transactions(client), &accounts[from], &accounts[to], amount.cast_signed()).await;
+        let outcome = match result {
+            Ok(done) => self.records().note_transfer(&done, between(began, now())),
+            Err(error) => {
+                self.records().note_failure(&error);
+                find_outcome(client, &error).await
+            }
+        };
+
+        let mut log = BankLog::new(ClientId(number));
+        let ticket = log.begin(began, from, to, amount);
+        log.end(ticket, now(), outcome);
         lock(&self.logs).push(log);
     }
 
     /// Takes statements until the load ends. `pause` is the time between two of them.
     pub async fn statements(self: Arc<Self>, client: Client, number: u64, pause: Duration, kind: Statement) {
-        let mut log = BankLog::new(ClientId(number));
         while !self.context.is_over() {
-            if let Err(error) = self.statement(&client, kind, &mut log).await {
+            if let Err(error) = self.statement(&client, number, kind).await {
                 self.records().note_failure(&error);
             }
             tokio::time::sleep(pause).await;
         }
-        lock(&self.logs).push(log);
     }
 
-    async fn statement(&self, client: &Client, kind: Statement, log: &mut BankLog) -> Result<(), Error> {
-        let keys: Vec<_> = self.accounts.iter().map(|one| (one.keyspace.clone(), one.key.clone())).collect();
+    /// Takes and records one statement.
+    ///
+    /// # Errors
+    /// The accounts could not be read.
+    pub async fn statement(&self, client: &Client, number: u64, kind: Statement) -> Result<(), Error> {
         let began = now();
-        let values: Vec<Option<Bytes>> = match kind {
+        let values = self.read_accounts(client, kind).await?;
+        let ended = now();
+
+        let balances: Vec<Option<i64>> = values.iter().map(|value| balance(value.as_ref()?)).collect();
+        if balances.iter().flatten().sum::<i64>() != self.total() {
+            self.records().wrong_totals += 1;
+        }
+
+        let mut log = BankLog::new(ClientId(number));
+        log.statement(began, ended, balances);
+        lock(&self.logs).push(log);
+        Ok(())
+    }
+
+    async fn read_accounts(&self, client: &Client, kind: Statement) -> Result<Vec<Option<Bytes>>, Error> {
+        let keys: Vec<_> =
+            self.accounts.iter().map(|account| (account.keyspace.clone(), account.key.clone())).collect();
+        match kind {
             Statement::Snapshot => {
-                let snapshot = client.transactions().within(self.deadline).snapshot(keys).await?;
-                snapshot.values.into_iter().map(|found| Some(found?.value)).collect()
+                let snapshot = self.transactions(client).snapshot(keys).await?;
+                Ok(snapshot.values.into_iter().map(|found| Some(found?.value)).collect())
             }
             Statement::Validated => {
-                let done = read_in_halves(client, self.deadline, &keys).await?;
+                let done = read_in_halves(self.transactions(client), &keys).await?;
                 self.records().attempts += done.attempts as usize;
                 // The transaction has no conditions, so none can fail.
-                done.outcome.unwrap_or_default()
+                Ok(done.outcome.unwrap_or_default())
             }
-        };
-        let ended = now();
-        let balances: Vec<Option<i64>> = values.iter().map(|value| balance(value.as_ref()?)).collect();
-        self.records().wrong_totals += usize::from(balances.iter().flatten().sum::<i64>() != self.total());
-        log.statement(began, ended, balances);
-        Ok(())
+        }
+    }
+
+    fn transactions(&self, client: &Client) -> Transactions {
+        let transactions = client.transactions().within(self.limits.deadline);
+        match self.limits.attempts {
+            Some(attempts) => transactions.attempts(attempts),
+            None => transactions,
+        }
     }
 
     /// Takes a final statement and checks all statements. Call it when the clients have stopped and no transaction is
@@ -184,13 +229,13 @@ impl Bank {
     /// # Errors
     /// The final statement failed.
     pub async fn judge(&self, client: &Client) -> Result<Check> {
-        let mut last = BankLog::new(FINAL_CLIENT);
-        self.statement(client, Statement::Snapshot, &mut last).await.context("cannot read the final balances")?;
+        self.statement(client, FINAL_CLIENT, Statement::Snapshot).await.context("cannot read the final balances")?;
+
         let accounts = self.accounts.iter().map(|account| bank::Account {
             key: TransactionKey { keyspace: account.id, key: account.key.clone() },
             opening: OPENING_BALANCE,
         });
-        let ledger = Ledger::merge(accounts.collect(), lock(&self.logs).drain(..).chain([last]));
+        let ledger = Ledger::merge(accounts.collect(), lock(&self.logs).drain(..));
         let wrong_totals = self.records().wrong_totals;
         Ok(tokio::task::spawn_blocking(move || check(&ledger, wrong_totals)).await?)
     }
@@ -202,50 +247,49 @@ fn check(ledger: &Ledger, wrong_totals: usize) -> Check {
     let mut check = Check::new("transfers are atomic", report.statements, &unit)
         .with_violations(report.violations.iter().map(|violation| ledger.describe(violation)))
         .with_undecided(report.undecided);
+
+    // The checker can report a statement with a wrong total too, so the two counts overlap.
     check.violations = wrong_totals.max(check.violations + report.more);
     check
 }
 
+/// Parses the value of an account. A negative balance is invalid.
 fn balance(value: &Bytes) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse::<i64>().ok().filter(|balance| *balance >= 0)
 }
 
 /// Makes one transfer. The `bool` in the result is true if the balance was sufficient.
-async fn transfer(
-    client: &Client,
-    deadline: Duration,
+async fn move_money(
+    transactions: Transactions,
     from: &Account,
     to: &Account,
     amount: i64,
 ) -> Result<TransactionResult<bool>, Error> {
-    client
-        .transactions()
-        .within(deadline)
-        .run(async |t| -> Result<_, Error> {
-            let found = t.get_many([(&*from.keyspace, &from.key), (&*to.keyspace, &to.key)]).await?;
+    transactions
+        .run(async |transaction| -> Result<_, Error> {
+            let found = transaction.get_many([(&*from.keyspace, &from.key), (&*to.keyspace, &to.key)]).await?;
             let found: Vec<i64> = found.iter().flatten().filter_map(balance).collect();
-            let [had, has] = found[..] else { return Ok(false) };
-            if had >= amount {
-                t.put(&from.keyspace, &from.key, (had - amount).to_string());
-                t.put(&to.keyspace, &to.key, (has + amount).to_string());
+            let [from_balance, to_balance] = found[..] else { return Ok(false) };
+            if from_balance < amount {
+                return Ok(false);
             }
-            Ok(had >= amount)
+
+            transaction.put(&from.keyspace, &from.key, (from_balance - amount).to_string());
+            transaction.put(&to.keyspace, &to.key, (to_balance + amount).to_string());
+            Ok(true)
         })
         .await
 }
 
 async fn read_in_halves(
-    client: &Client,
-    deadline: Duration,
+    transactions: Transactions,
     keys: &[(String, Bytes)],
 ) -> Result<TransactionResult<Vec<Option<Bytes>>>, Error> {
     let (first, second) = keys.split_at(keys.len() / 2);
-    client
-        .transactions()
-        .within(deadline)
-        .run(async |t| -> Result<_, Error> {
-            let mut values = t.get_many(first.to_owned()).await?;
-            values.extend(t.get_many(second.to_owned()).await?);
+    transactions
+        .run(async |transaction| -> Result<_, Error> {
+            let mut values = transaction.get_many(first.to_owned()).await?;
+            values.extend(transaction.get_many(second.to_owned()).await?);
             Ok(values)
         })
         .await

@@ -5,9 +5,9 @@
 
 use super::{Failures, LoadContext, between, now};
 use bytes::Bytes;
-use fulcrum_checker::{Call, ClientLog, Facts, History, Outcome, Seen, ValueId};
-use fulcrum_client::{Error, GetResult, Keyspace, Session, Write, WriteResult};
-use fulcrum_types::{ClientId, GroupId, Index, Level, NodeId, Receipt, RequestError, Versioned};
+use fulcrum_checker::{Call, ClientLog, Condition, Facts, History, Outcome, Seen, ValueId};
+use fulcrum_client::{Error, GetResult, Keyspace, Session, WriteResult};
+use fulcrum_types::{GroupId, Index, Level, NodeId, Receipt, RequestError, Version, Versioned};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,6 +19,17 @@ pub struct PlacedKey {
     pub key: Bytes,
     /// The key's group.
     pub group: GroupId,
+}
+
+impl PlacedKey {
+    /// Finds the group of a key with a read.
+    ///
+    /// # Errors
+    /// The read has failed.
+    pub async fn locate(keyspace: &Keyspace, key: String) -> Result<Self, Error> {
+        let group = keyspace.get(&key).await?.receipt.group;
+        Ok(Self { key: key.into(), group })
+    }
 }
 
 /// The kind of an operation.
@@ -74,6 +85,16 @@ impl ClientRecords {
     }
 }
 
+impl FromIterator<ClientRecords> for ClientRecords {
+    fn from_iter<I: IntoIterator<Item = ClientRecords>>(clients: I) -> Self {
+        let mut merged = Self::default();
+        for records in clients {
+            merged.join(records);
+        }
+        merged
+    }
+}
+
 /// A client of one keyspace that records its operations.
 pub struct RecordingClient {
     context: Arc<LoadContext>,
@@ -81,14 +102,22 @@ pub struct RecordingClient {
     /// The log of the current session.
     log: ClientLog,
     records: ClientRecords,
+    /// The version that this client has seen last, for each key. `None` if the key had no value.
+    versions: BTreeMap<Bytes, Option<Version>>,
 }
 
 impl RecordingClient {
     /// Creates a client with a new session.
     #[must_use]
     pub fn new(context: Arc<LoadContext>, keyspace: Keyspace) -> Self {
-        let log = ClientLog::new(ClientId(context.sessions.fetch_add(1, Ordering::SeqCst) + 1));
-        Self { context, keyspace: keyspace.in_session(&Session::new()), log, records: ClientRecords::default() }
+        let log = ClientLog::new(context.next_session_id());
+        Self {
+            context,
+            keyspace: keyspace.in_session(&Session::new()),
+            log,
+            records: ClientRecords::default(),
+            versions: BTreeMap::new(),
+        }
     }
 
     /// Returns the records of all sessions of this client.
@@ -102,58 +131,116 @@ impl RecordingClient {
     pub async fn read(&mut self, place: &PlacedKey, level: Level) -> Option<GetResult> {
         let began = now();
         let response = self.keyspace.get(&place.key).at(level).send().await;
-        let result = response.as_ref().map(|got| (Outcome::Read(seen(got.value.as_ref())), &got.receipt));
-        self.record(place, Call::Get(level), began, result);
-        response.ok()
-    }
 
-    /// Returns the value for the next write. It is unique, so that the checkers can tell which write a read has seen.
-    #[must_use]
-    pub fn next_value(&self) -> Bytes {
-        let (client, turn, seed) = (self.log.client().0, self.log.len(), self.context.seed);
-        format!(r#"{{"by":"client {client}","turn":{turn},"seed":{seed},"note":"every value is unique"}}"#).into()
+        let mut outcome = Outcome::Failed;
+        if let Ok(read) = &response {
+            outcome = Outcome::Read(seen(read.value.as_ref()));
+            self.versions.insert(place.key.clone(), read.value.as_ref().map(|value| value.version));
+        }
+        self.record(place, Call::Get(level), began, outcome, response.as_ref().map(|read| &read.receipt));
+        response.ok()
     }
 
     /// Writes a unique value to a key. Returns `None` if the write failed.
     pub async fn put(&mut self, place: &PlacedKey) -> Option<WriteResult> {
         let value = self.next_value();
-        self.write(place, Call::Put(ValueId::of(&value)), |keyspace| keyspace.put(&place.key, value)).await
+        let call = Call::Put(ValueId::of(&value));
+
+        let began = now();
+        let response = self.keyspace.put(&place.key, value).send().await;
+        self.record_write(place, call, began, response)
     }
 
-    /// Sends the write that `request` creates, and records it as `call`. Returns `None` if the write failed.
-    pub async fn write(
+    /// Like [`Self::put`], if the key is still as this client has seen it last. An unseen key must have no value.
+    pub async fn compare_and_set(&mut self, place: &PlacedKey) -> Option<WriteResult> {
+        let value = self.next_value();
+        let value_id = ValueId::of(&value);
+        let (condition, request) = match self.versions.get(&place.key).copied().flatten() {
+            Some(version) => {
+                (Condition::VersionIs(Index(version.0)), self.keyspace.compare_and_set(&place.key, version, value))
+            }
+            None => {
+                (Condition::Absent, self.keyspace.put(&place.key, value).only_if(fulcrum_client::Condition::Absent))
+            }
+        };
+
+        let began = now();
+        let response = request.send().await;
+        self.record_write(place, Call::CompareAndSet { condition, value: Some(value_id) }, began, response)
+    }
+
+    /// Deletes a key. Returns `None` if the write failed.
+    pub async fn delete(&mut self, place: &PlacedKey) -> Option<WriteResult> {
+        let began = now();
+        let response = self.keyspace.delete(&place.key).send().await;
+        self.record_write(place, Call::Delete, began, response)
+    }
+
+    /// Returns the value for the next write. It is unique, so that the checkers can tell which write a read has seen.
+    fn next_value(&self) -> Bytes {
+        let client = self.log.client().0;
+        let turn = self.log.len();
+        let seed = self.context.seed;
+        format!(r#"{{"by":"client {client}","turn":{turn},"seed":{seed},"note":"every value is unique"}}"#).into()
+    }
+
+    fn record_write(
         &mut self,
         place: &PlacedKey,
         call: Call,
-        request: impl FnOnce(&Keyspace) -> Write<'_>,
+        began: u64,
+        response: Result<WriteResult, Error>,
     ) -> Option<WriteResult> {
-        let began = now();
-        let response = request(&self.keyspace).send().await;
-        self.record(place, call, began, response.as_ref().map(|written| (outcome_of_write(written), &written.receipt)));
+        let outcome = match &response {
+            Ok(written) => {
+                let version = if call == Call::Delete { None } else { written.version() };
+                self.versions.insert(place.key.clone(), version);
+                outcome_of_write(written)
+            }
+            Err(error) => outcome_of_failure(error),
+        };
+
+        self.record(place, call, began, outcome, response.as_ref().map(|written| &written.receipt));
         response.ok()
     }
 
-    fn record(&mut self, place: &PlacedKey, call: Call, began: u64, result: Result<(Outcome, &Receipt), &Error>) {
+    /// Adds a finished operation to the history and to the measurements.
+    fn record(
+        &mut self,
+        place: &PlacedKey,
+        call: Call,
+        began: u64,
+        outcome: Outcome,
+        receipt: Result<&Receipt, &Error>,
+    ) {
         let ended = now();
-        let kind = if matches!(call, Call::Get(_)) { OperationKind::Read } else { OperationKind::Write };
-        let (outcome, receipt) = match result {
-            Ok((outcome, receipt)) => (outcome, Some(receipt)),
-            Err(_) if kind == OperationKind::Read => (Outcome::Failed, None),
-            Err(error) => (outcome_of_failure(error), None),
-        };
         let ticket = self.log.begin(began, place.key.clone(), call);
-        self.log.end(ticket, ended, outcome, receipt.map(Facts::from));
-        let (group, replica) = (place.group, receipt.map(|receipt| receipt.replica));
-        self.records.samples.push(Sample { kind, group, began, ended, replica, error: result.err().map(Error::code) });
-        self.context.ended.fetch_add(1, Ordering::SeqCst);
+        self.log.end(ticket, ended, outcome, receipt.ok().map(Facts::from));
 
-        let Err(error) = result else { return };
-        let (key, sent) = (place.key.escape_ascii(), between(self.context.began, began).as_secs_f64());
-        self.records.failures.note(format!("{call:?} of {key} in {group}, sent {sent:.2} s after the start"), error);
+        self.records.samples.push(Sample {
+            kind: if matches!(call, Call::Get(_)) { OperationKind::Read } else { OperationKind::Write },
+            group: place.group,
+            began,
+            ended,
+            replica: receipt.ok().map(|receipt| receipt.replica),
+            error: receipt.err().map(Error::code),
+        });
+        self.context.finished_operations.fetch_add(1, Ordering::SeqCst);
+
+        let Err(error) = receipt else { return };
+        let key = place.key.escape_ascii();
+        let sent = between(self.context.began, began).as_secs_f64();
+        let request = format!("{call:?} of {key} in {}, sent {sent:.2} s after the start", place.group);
+        self.records.failures.note(request, error);
         if let Some(RequestError::HistoryLost { .. }) = error.request_error() {
-            let next = Self::new(self.context.clone(), self.keyspace.clone());
-            self.records = std::mem::replace(self, next).finish();
+            self.start_new_session();
         }
+    }
+
+    fn start_new_session(&mut self) {
+        let old_log = std::mem::replace(&mut self.log, ClientLog::new(self.context.next_session_id()));
+        self.records.logs.entry(self.keyspace.name().to_owned()).or_default().push(old_log);
+        self.keyspace = self.keyspace.clone().in_session(&Session::new());
     }
 }
 
@@ -173,8 +260,8 @@ pub(crate) fn outcome_of_failure(error: &Error) -> Outcome {
 
 /// Converts the result of a read for the checkers.
 pub(super) fn seen(value: Option<&Versioned>) -> Seen {
-    value.map_or(Seen::Absent, |found| Seen::Present {
-        value: ValueId::of(&found.value),
-        version: Some(Index(found.version.0)),
-    })
+    match value {
+        Some(found) => Seen::Present { value: ValueId::of(&found.value), version: Some(Index(found.version.0)) },
+        None => Seen::Absent,
+    }
 }

@@ -16,16 +16,20 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use evidence::{losses, surviving_logs};
 use fulcrum_checker::receipts::{self, Promise};
-use fulcrum_checker::{History, Seen, Violation, durability, epochs, linearizability, sessions, staleness};
+use fulcrum_checker::{
+    History, Seen, SurvivingLog, Violation, durability, epochs, linearizability, sessions, staleness,
+};
 use fulcrum_client::{Certificate, Client, Range};
 use fulcrum_terminal::count;
-use fulcrum_types::{ClientId, Fsync, Level, Mode};
+use fulcrum_types::{ClientId, Fsync, GroupId, Level, Mode};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of violations that a check describes.
 const SHOWN: usize = 3;
+/// Receipts must show at least the default `min_in_sync` of a keyspace with this many replicas.
+const REPLICAS: u32 = 3;
 
 /// The result of one check.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -49,6 +53,19 @@ impl Check {
     #[must_use]
     pub fn new(name: &str, judged: usize, unit: &str) -> Self {
         Self { name: name.to_owned(), judged, unit: unit.to_owned(), ..Self::default() }
+    }
+
+    /// Adds one violation.
+    pub fn add_violation(&mut self, description: String) {
+        self.violations += 1;
+        if self.shown.len() < SHOWN {
+            self.shown.push(description);
+        }
+    }
+
+    /// Adds violations that refer to the operations of a history.
+    fn with_violations_in(self, history: &History, violations: &[Violation]) -> Self {
+        self.with_violations(violations.iter().map(|violation| violation.describe(history)))
     }
 
     /// Adds one violation for each description.
@@ -94,6 +111,7 @@ pub async fn final_reads(client: &Client, name: &str, mode: Mode) -> Result<BTre
         // After this sleep, even a read that is stale by the full bound sees all writes.
         tokio::time::sleep(BOUND).await;
     }
+
     let rows = client.keyspace(name).scan(Range::all()).at(level).rows();
     let finals = rows.map_ok(|row| (row.key, seen(Some(&row.value)))).try_collect().await;
     finals.with_context(|| format!("cannot read all keys of {name}"))
@@ -108,41 +126,73 @@ pub fn keyspace(
     finals: &BTreeMap<Bytes, Seen>,
     health: &ClusterHealth,
 ) -> KeyspaceChecks {
-    let certificates: Vec<&Certificate> = health.certificates.iter().filter(|one| one.keyspace == name).collect();
+    let certificates: Vec<&Certificate> =
+        health.certificates.iter().filter(|certificate| certificate.keyspace == name).collect();
     let logs = surviving_logs(name, history, &health.status, &certificates);
-    let check = |name: &str, judged, unit: &str, violations: &[Violation]| {
-        Check::new(name, judged, unit).with_violations(violations.iter().map(|violation| violation.describe(history)))
-    };
+
+    // Check what the reads have returned.
     let mut checks = Vec::new();
     if !mode.may_lose_writes() {
-        let report = linearizability::check(history);
-        let unit = format!("operations on {} keys", count(report.keys as u64));
-        checks
-            .push(check("linearizable", report.operations, &unit, &report.violations).with_undecided(report.undecided));
+        checks.push(check_linearizability(history));
     }
-    let report = sessions::check(history, &logs);
-    let unit = format!("sessions, {} reads, {} writes", count(report.reads as u64), count(report.writes as u64));
-    checks.push(check("session guarantees", report.sessions, &unit, &report.violations));
+    checks.push(check_sessions(history, &logs));
+    checks.push(check_staleness(history, &logs));
 
-    let stale = staleness::check(history, &logs);
-    let bounded = stale.levels.values().map(|served| served.bounded).sum();
-    checks.push(check("staleness bounds", bounded, "reads with a proved bound", &stale.violations));
-
-    let durable = durability::check(history, mode, &logs, &losses(&certificates));
+    // Check which writes have survived.
+    let report = durability::check(history, mode, &logs, &losses(&certificates));
     let promise = if mode.may_lose_writes() { "certificates list every loss" } else { "no acknowledged write is lost" };
-    checks.push(check(promise, durable.acknowledged, "acknowledged writes", &durable.violations));
+    let durability = Check::new(promise, report.acknowledged, "acknowledged writes");
+    checks.push(durability.with_violations_in(history, &report.violations));
+    let lost: BTreeSet<usize> = report.lost.into_iter().collect();
+    checks.push(check_final_values(history, mode, finals, &lost));
 
-    // An `async` keyspace may lose writes, so the check of its final values ignores the lost ones. In the other modes,
-    // a lost write fails both the durability check and the check of the final values.
-    let lost: BTreeSet<usize> = durable.lost.into_iter().collect();
-    let report = durability::check_final(history, finals, |place| !(mode.may_lose_writes() && lost.contains(&place)));
-    let missing = report.lost.iter().map(|place| &history.operations()[*place]);
-    let missing = missing.map(|write| format!("the final value of key {} lacks {write}", write.key.escape_ascii()));
-    checks.push(check("final value of every key", report.keys, "keys", &report.altered).with_violations(missing));
+    // Check what the receipts have claimed.
+    checks.push(check_receipts(history, mode));
+    let primaries = Check::new("one primary per epoch", logs.len(), "groups");
+    checks.push(primaries.with_violations_in(history, &epochs::check(history)));
 
-    let min_in_sync = spec(mode, 1, 3).resolve().unwrap_or_default().min_in_sync as usize;
+    KeyspaceChecks { checks, lost: lost.iter().map(|index| history.operations()[*index].client).collect() }
+}
+
+/// Checks that the writes and the linearizable reads of each key have a valid order.
+#[must_use]
+pub fn check_linearizability(history: &History) -> Check {
+    let report = linearizability::check(history);
+    let unit = format!("operations on {} keys", count(report.keys as u64));
+    Check::new("linearizable", report.operations, &unit)
+        .with_violations_in(history, &report.violations)
+        .with_undecided(report.undecided)
+}
+
+fn check_sessions(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Check {
+    let report = sessions::check(history, logs);
+    let unit = format!("sessions, {} reads, {} writes", count(report.reads as u64), count(report.writes as u64));
+    Check::new("session guarantees", report.sessions, &unit).with_violations_in(history, &report.violations)
+}
+
+fn check_staleness(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Check {
+    let report = staleness::check(history, logs);
+    let reads = report.levels.values().map(|level| level.bounded).sum();
+    Check::new("staleness bounds", reads, "reads with a proved bound").with_violations_in(history, &report.violations)
+}
+
+/// `lost` holds the indexes of the lost writes in the history. An `async` keyspace may lose writes, so this check
+/// ignores them there. In the other modes, a lost write fails both the durability check and this one.
+fn check_final_values(history: &History, mode: Mode, finals: &BTreeMap<Bytes, Seen>, lost: &BTreeSet<usize>) -> Check {
+    let must_survive = |index| !(mode.may_lose_writes() && lost.contains(&index));
+    let report = durability::check_final(history, finals, must_survive);
+
+    let mut check =
+        Check::new("final value of every key", report.keys, "keys").with_violations_in(history, &report.altered);
+    for index in report.lost {
+        let write = &history.operations()[index];
+        check.add_violation(format!("the final value of key {} lacks {write}", write.key.escape_ascii()));
+    }
+    check
+}
+
+fn check_receipts(history: &History, mode: Mode) -> Check {
+    let min_in_sync = spec(mode, 1, REPLICAS).resolve().unwrap_or_default().min_in_sync as usize;
     let report = receipts::check(history, &Promise { mode, fsync: Fsync::Always, min_in_sync, weaker_accepted: false });
-    checks.push(check("receipts are correct", report.receipts, "receipts", &report.violations));
-    checks.push(check("one primary per epoch", logs.len(), "groups", &epochs::check(history)));
-    KeyspaceChecks { checks, lost: lost.iter().map(|place| history.operations()[*place].client).collect() }
+    Check::new("receipts are correct", report.receipts, "receipts").with_violations_in(history, &report.violations)
 }

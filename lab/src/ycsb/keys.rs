@@ -33,7 +33,7 @@ fn unknown_key_distribution(text: &str) -> String {
 /// Selects records, which are numbered from 0.
 #[derive(Clone, Debug)]
 pub struct KeyChooser {
-    choice: KeyDistribution,
+    distribution: KeyDistribution,
     records: u64,
     zipfian: Zipfian,
 }
@@ -41,8 +41,8 @@ pub struct KeyChooser {
 impl KeyChooser {
     /// Creates a chooser for this number of records, at least one.
     #[must_use]
-    pub fn new(choice: KeyDistribution, records: u64) -> Self {
-        KeyChooser { choice, records: records.max(1), zipfian: Zipfian::new(records) }
+    pub fn new(distribution: KeyDistribution, records: u64) -> Self {
+        KeyChooser { distribution, records: records.max(1), zipfian: Zipfian::new(records) }
     }
 
     /// Extends the range of selectable records to `records`, after inserts.
@@ -55,7 +55,7 @@ impl KeyChooser {
 
     /// Returns the number of the next record to use.
     pub fn choose(&self, rng: &mut Rng) -> u64 {
-        match self.choice {
+        match self.distribution {
             KeyDistribution::Uniform => rng.u64(..self.records),
             KeyDistribution::Latest => self.records - 1 - self.zipfian.draw(rng),
             KeyDistribution::Zipfian => scramble(self.zipfian.draw(rng).wrapping_add(1)) % self.records,
@@ -74,8 +74,8 @@ mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    fn histogram(choice: KeyDistribution, records: u64) -> BTreeMap<u64, u32> {
-        let (chooser, mut rng) = (KeyChooser::new(choice, records), Rng::with_seed(11));
+    fn histogram(distribution: KeyDistribution, records: u64) -> BTreeMap<u64, u32> {
+        let (chooser, mut rng) = (KeyChooser::new(distribution, records), Rng::with_seed(11));
         let mut counts = BTreeMap::new();
         for _ in 0..20_000 {
             *counts.entry(chooser.choose(&mut rng)).or_default() += 1;

@@ -53,7 +53,7 @@ pub enum Mix {
 
 impl Mix {
     /// Returns the share of each operation in percent.
-    const fn parts(self) -> [(WorkloadOperation, u64); 2] {
+    const fn shares(self) -> [(WorkloadOperation, u64); 2] {
         match self {
             Mix::A => [(WorkloadOperation::Read, 50), (WorkloadOperation::Update, 50)],
             Mix::B => [(WorkloadOperation::Read, 95), (WorkloadOperation::Update, 5)],
@@ -66,7 +66,7 @@ impl Mix {
 
     /// Returns the key distribution that YCSB uses for this workload.
     #[must_use]
-    pub const fn usual_choice(self) -> KeyDistribution {
+    pub const fn default_distribution(self) -> KeyDistribution {
         match self {
             Mix::D => KeyDistribution::Latest,
             _ => KeyDistribution::Zipfian,
@@ -75,7 +75,7 @@ impl Mix {
 
     /// Returns the next operation.
     pub fn draw(self, rng: &mut Rng) -> WorkloadOperation {
-        let [(first, share), (second, _)] = self.parts();
+        let [(first, share), (second, _)] = self.shares();
         if rng.u64(..100) < share { first } else { second }
     }
 }
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn the_drawn_operations_match_the_shares_of_each_workload() {
         for mix in [Mix::A, Mix::B, Mix::C, Mix::D, Mix::E, Mix::F] {
-            let [(first, share), (_, rest)] = mix.parts();
+            let [(first, share), (_, rest)] = mix.shares();
             assert_eq!(share + rest, 100);
             let mut rng = Rng::with_seed(5);
             let drawn = (0..10_000).filter(|_| mix.draw(&mut rng) == first).count() as u64;

@@ -12,7 +12,9 @@ const THETA: f64 = 0.99;
 #[derive(Clone, Debug)]
 pub(super) struct Zipfian {
     items: u64,
+    /// The sum of the weights of all items.
     zeta: f64,
+    /// The constant of the paper's approximation for the ranks from 2.
     eta: f64,
 }
 
@@ -20,10 +22,10 @@ impl Zipfian {
     /// Creates the distribution for this number of items, at least one.
     pub(super) fn new(items: u64) -> Self {
         let items = items.max(1);
-        Self::with(items, zeta(0, items, 0.0))
+        Self::with_zeta(items, zeta(0, items, 0.0))
     }
 
-    fn with(items: u64, zeta_all: f64) -> Self {
+    fn with_zeta(items: u64, zeta_all: f64) -> Self {
         let zeta_two = zeta(0, 2, 0.0);
         let eta = (1.0 - (2.0 / items as f64).powf(1.0 - THETA)) / (1.0 - zeta_two / zeta_all);
         Zipfian { items, zeta: zeta_all, eta }
@@ -32,25 +34,30 @@ impl Zipfian {
     /// Extends the distribution to more items. Reuses the sum over the existing items.
     pub(super) fn grow(&mut self, items: u64) {
         if items > self.items {
-            *self = Self::with(items, zeta(self.items, items, self.zeta));
+            *self = Self::with_zeta(items, zeta(self.items, items, self.zeta));
         }
     }
 
     /// Returns the next rank. It is below the number of items.
     pub(super) fn draw(&self, rng: &mut Rng) -> u64 {
-        let u = rng.f64();
-        let scaled = u * self.zeta;
+        let uniform = rng.f64();
+
+        // The first two ranks get their exact probabilities.
+        let scaled = uniform * self.zeta;
         if scaled < 1.0 || self.items == 1 {
             return 0;
         }
         if scaled < 1.0 + 0.5_f64.powf(THETA) || self.items == 2 {
             return 1;
         }
-        let rank = self.items as f64 * (self.eta * u - self.eta + 1.0).powf(1.0 / (1.0 - THETA));
+
+        // The other ranks follow a continuous approximation.
+        let rank = self.items as f64 * (self.eta * uniform - self.eta + 1.0).powf(1.0 / (1.0 - THETA));
         (rank as u64).min(self.items - 1)
     }
 }
 
+/// Adds the weights of the items `from..to` to `known`, which is the sum for the items before them.
 fn zeta(from: u64, to: u64, known: f64) -> f64 {
     (from..to).fold(known, |sum, item| sum + 1.0 / ((item + 1) as f64).powf(THETA))
 }

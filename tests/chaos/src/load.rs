@@ -15,17 +15,18 @@
 //! computed from the timing of these operations.
 
 pub mod changes;
-mod client;
 pub mod leaderless;
 pub mod lists;
-mod probe;
 pub mod setup;
 
-pub use client::client;
-pub use probe::probe;
-
 use fulcrum_lab::recorded::PlacedKey;
+use fulcrum_lab::recorded::traffic::{OperationMix, Pace, Traffic, levels_of};
 use fulcrum_types::Mode;
+use std::time::Duration;
+
+const CLIENT_MIX: OperationMix = OperationMix { reads: 50, puts: 30, compare_and_sets: 15, deletes: 5 };
+const CLIENT_PACE: Pace = Pace::RandomPause { mean: Duration::from_millis(12), after_error: Duration::from_millis(40) };
+const PROBE_PACE: Pace = Pace::Pause(Duration::from_millis(15));
 
 /// A keyspace of a run and its keys.
 #[derive(Clone, Debug)]
@@ -38,4 +39,17 @@ pub struct LoadKeyspace {
     pub keys: Vec<PlacedKey>,
     /// Keys that the probes use, one for each group.
     pub probes: Vec<PlacedKey>,
+}
+
+/// The requests of a client. Its number selects the level of all its reads.
+#[must_use]
+pub fn client(keyspace: &LoadKeyspace, number: u64) -> Traffic {
+    let levels = levels_of(keyspace.mode);
+    Traffic::new(keyspace.keys.clone(), CLIENT_MIX, CLIENT_PACE).with_levels(&[levels[number as usize % levels.len()]])
+}
+
+/// The requests of the probe of one group.
+#[must_use]
+pub fn probe(key: &PlacedKey) -> Traffic {
+    Traffic::new(vec![key.clone()], OperationMix::PUTS, PROBE_PACE)
 }

@@ -12,14 +12,13 @@ use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
 use anyhow::{Context, Result};
 use fulcrum_checker::History;
 use fulcrum_lab::recorded::bank::{BankRecords, Statement};
-use fulcrum_lab::recorded::health::{ClusterHealth, until_decided, until_healthy};
+use fulcrum_lab::recorded::health::{ClusterHealth, LossCertificates, TransactionStage, until_decided, until_healthy};
 use fulcrum_lab::recorded::judge::{self as shared_judge, Check, KeyspaceChecks, final_reads};
 use fulcrum_lab::recorded::{ClientRecords, DEADLINE, LoadContext, between, nanos, now, sleep_until};
 use fulcrum_types::{ClientId, GroupId, Mode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -149,8 +148,10 @@ pub async fn run(
 
     let mut checks = changing.join_all().await;
     cluster.until_led(&grounds.names, LED_WITHIN).await.context(Stall)?;
-    let in_doubt = until_decided(&cluster.client, false, DOUBT_AT_MOST).await.context(Stall)?;
-    let health = until_healthy(&cluster.client, &grounds.names, !scenario.loses_disks, WHOLE_WITHIN).await;
+    let in_doubt = until_decided(&cluster.client, TransactionStage::Decided, DOUBT_AT_MOST).await.context(Stall)?;
+    let certificates =
+        if scenario.loses_disks { LossCertificates::MayBeIncomplete } else { LossCertificates::Complete };
+    let health = until_healthy(&cluster.client, &grounds.names, certificates, WHOLE_WITHIN).await;
     let health = health.and_then(ClusterHealth::require);
     let money = grounds.bank.judge(&cluster.client).await.context(Stall)?;
     let last = lists::read_all(&cluster.client, &grounds.shelves, &lists, LAST_READER).await;
@@ -254,10 +255,10 @@ impl LoadClients {
                 connection.keyspace(&ground.name)
             };
             for place in &ground.probes {
-                load.clients.spawn(probe(context.clone(), keyspace(0), place.clone()));
+                load.clients.spawn(probe(place).run(context.clone(), keyspace(0), number));
             }
             for _ in 0..CLIENTS {
-                load.clients.spawn(client(context.clone(), keyspace(number / 4), ground.clone(), number));
+                load.clients.spawn(client(ground, number).run(context.clone(), keyspace(number / 4), number));
                 number += 1;
             }
         }
@@ -292,7 +293,7 @@ impl LoadClients {
         let numbered = (FIRST_ROUTER_CLIENTS..).zip(grounds.all.iter().cycle());
         for (number, ground) in numbered.take(16) {
             let keyspace = connection.keyspace(&ground.name);
-            self.clients.spawn(client(context.clone(), keyspace, ground.clone(), number));
+            self.clients.spawn(client(ground, number).run(context.clone(), keyspace, number));
         }
         Ok(())
     }
@@ -340,7 +341,7 @@ async fn conduct(
     }
     let (mut all, mut records) = (Vec::new(), Vec::new());
     let end = began + nanos(plan.load);
-    let before = context.ended.load(Ordering::SeqCst);
+    let before = context.finished_operations();
     let mut number = plan.events.len();
     while let Some(((at, _), next)) = agenda.pop_first() {
         sleep_until(at).await;
@@ -366,7 +367,7 @@ async fn conduct(
     }
     sleep_until(end).await;
     let latest = end + nanos(LONGER_AT_MOST);
-    while context.ended.load(Ordering::SeqCst) < before + OPERATIONS && now() < latest {
+    while context.finished_operations() < before + OPERATIONS && now() < latest {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok((all, records))

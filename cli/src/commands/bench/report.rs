@@ -1,75 +1,112 @@
-//! Text and JSON output of a benchmark.
+//! Sums up the measurements of all callers of a benchmark, and formats them as text and as JSON.
 
-use super::worker::{Latency, Measurements};
+use super::store::ConsistencyStats;
 use crate::args::BenchArgs;
 use crate::render::{Paint, Table, count, latency, number_of, rate, span};
 use fulcrum_api::wire::types::micros;
-use fulcrum_lab::ycsb::KeyDistribution;
+use fulcrum_lab::ycsb::{Histogram, KeyDistribution, OperationOutcome, WorkloadOperation};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// The merged results of the callers.
+#[derive(Default)]
+pub(super) struct Measurements {
+    /// The latencies of the successful operations.
+    latencies: BTreeMap<WorkloadOperation, Histogram>,
+    /// The number of failures, by operation and error code.
+    errors: BTreeMap<(WorkloadOperation, &'static str), u64>,
+    consistency: ConsistencyStats,
+}
+
+impl Measurements {
+    pub(super) fn add_caller(&mut self, outcomes: &BTreeMap<OperationOutcome, Histogram>, stats: &ConsistencyStats) {
+        for (outcome, latencies) in outcomes {
+            match outcome.error {
+                None => self.latencies.entry(outcome.operation).or_default().merge(latencies),
+                Some(code) => *self.errors.entry((outcome.operation, code)).or_default() += latencies.count(),
+            }
+        }
+        self.consistency.merge(stats);
+    }
+
+    fn failures_of(&self, operation: WorkloadOperation) -> u64 {
+        self.errors.iter().filter(|((failed, _), _)| *failed == operation).map(|(_, number)| number).sum()
+    }
+}
 
 /// The measurements of all clients and the duration of the run.
 pub(super) struct BenchReport {
     pub(super) measurements: Measurements,
     pub(super) took: Duration,
-    pub(super) choice: KeyDistribution,
+    pub(super) distribution: KeyDistribution,
 }
 
 const QUANTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)];
 
 impl BenchReport {
+    /// The number of successful operations.
     pub(super) fn answered(&self) -> u64 {
-        self.measurements.operations()
+        self.measurements.latencies.values().map(Histogram::count).sum()
     }
 
+    /// Formats the report for a terminal.
     pub(super) fn render(&self, args: &BenchArgs, paint: Paint) -> String {
-        let how = args
-            .pipeline
-            .map_or("one operation at a time".to_owned(), |depth| format!("{depth} operations in flight per client"));
-        let mut text = format!(
-            "{}: {}, {how}, {} distribution over {}, values of {} bytes, reads {}\n\n",
-            paint.bold(&format!("YCSB {}", args.workload)),
-            number_of(args.clients, "client"),
-            self.choice.name(),
-            number_of(args.records, "record"),
-            args.value_size,
-            args.read.level.map_or("at the default level".to_owned(), |level| level.to_string()),
-        );
+        let mut text = self.heading(args, paint);
         text.push_str(&self.table(paint));
-        let total = rate(self.answered(), self.took);
-        text.push_str(&format!("\n{total} operations/s over {}\n", span(self.took)));
-        if self.measurements.staleness.count() > 0 {
-            let bounds = &self.measurements.staleness;
+        text.push_str(&format!("\n{} operations/s over {}\n", rate(self.answered(), self.took), span(self.took)));
+
+        let ConsistencyStats { staleness, reads_without_bound, conflicts } = &self.measurements.consistency;
+        if staleness.count() > 0 {
             text.push_str(&format!(
                 "staleness bounds of reads: {} (p50), {} (p99), {} (max); {} reads had no bound\n",
-                latency(bounds.at(0.5)),
-                latency(bounds.at(0.99)),
-                latency(bounds.max()),
-                count(self.measurements.unproved)
+                latency(staleness.at(0.5)),
+                latency(staleness.at(0.99)),
+                latency(staleness.max()),
+                count(*reads_without_bound)
             ));
         }
-        if self.measurements.conflicts > 0 {
-            text.push_str(&format!(
-                "{} read-modify-writes conflicted with another write\n",
-                count(self.measurements.conflicts)
-            ));
+        if *conflicts > 0 {
+            text.push_str(&format!("{} read-modify-writes conflicted with another write\n", count(*conflicts)));
         }
-        for ((step, code), number) in &self.measurements.errors {
-            text.push_str(&paint.yellow(&format!("{} {}: {code}\n", count(*number), step.name())));
+
+        for ((operation, code), number) in &self.measurements.errors {
+            text.push_str(&paint.yellow(&format!("{} {}: {code}\n", count(*number), operation.name())));
         }
         text
+    }
+
+    fn heading(&self, args: &BenchArgs, paint: Paint) -> String {
+        let concurrency = match args.pipeline {
+            Some(depth) => format!("{depth} operations in flight per client"),
+            None => "one operation at a time".to_owned(),
+        };
+        let level = match args.read.level {
+            Some(level) => level.to_string(),
+            None => "at the default level".to_owned(),
+        };
+
+        format!(
+            "{}: {}, {concurrency}, {} distribution over {}, values of {} bytes, reads {level}\n\n",
+            paint.bold(&format!("YCSB {}", args.workload)),
+            number_of(args.clients, "client"),
+            self.distribution.name(),
+            number_of(args.records, "record"),
+            args.value_size,
+        )
     }
 
     fn table(&self, paint: Paint) -> String {
         let quantiles = QUANTILES.map(|(name, _)| name);
         let mut table =
             Table::new(&["operation"]).right(&["answered", "op/s"]).right(&quantiles).right(&["max", "failed"]);
-        for (step, latencies) in &self.measurements.latencies {
-            let failed = self.measurements.errors.iter().filter(|((of, _), _)| of == step);
-            let mut cells = vec![step.name().to_owned(), count(latencies.count()), rate(latencies.count(), self.took)];
+
+        for (operation, latencies) in &self.measurements.latencies {
+            let mut cells =
+                vec![operation.name().to_owned(), count(latencies.count()), rate(latencies.count(), self.took)];
             cells.extend(QUANTILES.map(|(_, quantile)| latency(latencies.at(quantile))));
             cells.push(latency(latencies.max()));
-            cells.push(count(failed.map(|(_, number)| number).sum()));
+            cells.push(count(self.measurements.failures_of(*operation)));
             table.row(cells);
         }
         table.render(paint)
@@ -77,23 +114,23 @@ impl BenchReport {
 
     pub(super) fn as_json(&self, args: &BenchArgs) -> Value {
         let seconds = self.took.as_secs_f64();
-        let operations = self.measurements.latencies.iter().map(|(step, latencies)| {
+        let operations = self.measurements.latencies.iter().map(|(operation, latencies)| {
             json!({
-                "operation": step.name(),
+                "operation": operation.name(),
                 "answered": latencies.count(),
                 "operations_per_second": latencies.count() as f64 / seconds.max(f64::MIN_POSITIVE),
                 "latency_us": quantiles(latencies),
             })
         });
-        let errors = self
-            .measurements
-            .errors
-            .iter()
-            .map(|((step, code), number)| json!({"operation": step.name(), "code": code, "count": number}));
+        let errors =
+            self.measurements.errors.iter().map(
+                |((operation, code), number)| json!({"operation": operation.name(), "code": code, "count": number}),
+            );
+
         json!({
             "workload": args.workload.to_string(),
             "keyspace": args.keyspace,
-            "distribution": self.choice.name(),
+            "distribution": self.distribution.name(),
             "clients": args.clients,
             "pipeline": args.pipeline,
             "records": args.records,
@@ -104,14 +141,14 @@ impl BenchReport {
             "operations_per_second": self.answered() as f64 / seconds.max(f64::MIN_POSITIVE),
             "operations": operations.collect::<Vec<_>>(),
             "errors": errors.collect::<Vec<_>>(),
-            "conflicts": self.measurements.conflicts,
-            "proved_staleness_us": quantiles(&self.measurements.staleness),
-            "reads_without_proof": self.measurements.unproved,
+            "conflicts": self.measurements.consistency.conflicts,
+            "proved_staleness_us": quantiles(&self.measurements.consistency.staleness),
+            "reads_without_proof": self.measurements.consistency.reads_without_bound,
         })
     }
 }
 
-fn quantiles(latencies: &Latency) -> Value {
+fn quantiles(latencies: &Histogram) -> Value {
     let mut object = json!({"max": micros(latencies.max()), "count": latencies.count()});
     for (name, quantile) in QUANTILES {
         object[name] = micros(latencies.at(quantile)).into();

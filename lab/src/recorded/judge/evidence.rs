@@ -15,8 +15,7 @@ pub(super) fn losses(certificates: &[&Certificate]) -> Certificates {
             losses.open.insert(certificate.group);
         }
         for entry in certificate.entries.iter().filter(|entry| entry.acknowledged) {
-            let at = entry.position;
-            losses.lost.insert((certificate.group, at.epoch, at.index));
+            losses.lost.insert((certificate.group, entry.position.epoch, entry.position.index));
         }
     }
     losses
@@ -33,30 +32,47 @@ pub(super) fn surviving_logs(
     status: &ClusterStatus,
     certificates: &[&Certificate],
 ) -> BTreeMap<GroupId, SurvivingLog> {
-    let mut first_seen: BTreeMap<GroupId, BTreeMap<Epoch, Index>> = BTreeMap::new();
-    for (group, at) in history.operations().iter().filter_map(|operation| operation.position()) {
-        let first = first_seen.entry(group).or_default().entry(at.epoch).or_insert(at.index);
-        *first = at.index.min(*first);
-    }
+    let mut first_indexes = first_indexes_seen(history);
     let mut logs = BTreeMap::new();
+
     for group in status.groups.iter().filter(|group| group.keyspace == keyspace) {
         let id = GroupId(group.id);
-        let mut starts = first_seen.remove(&id).unwrap_or_default();
+        let mut starts = first_indexes.remove(&id).unwrap_or_default();
         starts.remove(&Epoch::ZERO);
+
         // The first known epoch starts at the beginning of the log.
         if let Some(mut first) = starts.first_entry() {
             *first.get_mut() = Index(1);
         }
-        for certificate in certificates.iter().filter(|c| c.group == id) {
-            // After an unverified election, only the holder of the lost entries writes a certificate.
-            let common = certificate.common.filter(|_| certificate.acknowledged_lost > 0);
-            if let Some(end) = certificate.promotion.or(common) {
-                starts.insert(certificate.new_epoch, end.index.next());
+        for certificate in certificates.iter().filter(|certificate| certificate.group == id) {
+            if let Some(start) = start_of_new_epoch(certificate) {
+                starts.insert(certificate.new_epoch, start);
             }
         }
-        let last = group.replicas.iter().map(|replica| replica.last_index).max();
-        let log = SurvivingLog { starts, last: Index(last.unwrap_or(0)) };
-        logs.insert(id, log);
+
+        let last = group.replicas.iter().map(|replica| replica.last_index).max().unwrap_or(0);
+        logs.insert(id, SurvivingLog { starts, last: Index(last) });
     }
     logs
+}
+
+/// Returns the lowest index that a client has seen in each epoch of each group.
+fn first_indexes_seen(history: &History) -> BTreeMap<GroupId, BTreeMap<Epoch, Index>> {
+    let mut groups: BTreeMap<GroupId, BTreeMap<Epoch, Index>> = BTreeMap::new();
+    for (group, position) in history.operations().iter().filter_map(|operation| operation.position()) {
+        let first = groups.entry(group).or_default().entry(position.epoch).or_insert(position.index);
+        *first = position.index.min(*first);
+    }
+    groups
+}
+
+/// Returns the first index after a failover, if its certificate shows that index.
+fn start_of_new_epoch(certificate: &Certificate) -> Option<Index> {
+    let last_surviving = match certificate.promotion {
+        Some(promotion) => promotion,
+        // After an unverified election, only the holder of the lost entries writes a certificate.
+        None if certificate.acknowledged_lost > 0 => certificate.common?,
+        None => return None,
+    };
+    Some(last_surviving.index.next())
 }

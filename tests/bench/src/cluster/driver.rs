@@ -1,29 +1,22 @@
-//! The load driver: a closed loop that is the same for all systems.
+//! Runs the [closed loop](fulcrum_lab::ycsb::drive) on one thread, and samples the CPU time meanwhile.
 //!
 //! The callers run without a pause through the warm-up and the measured interval. Only calls that complete within the
 //! interval count.
 
 use super::work::Work;
-use crate::load::{Load, with_latencies};
+use crate::load::Load;
 use anyhow::{Context, Result};
 use fastrand::Rng;
+use fulcrum_lab::ycsb::{Caller, Histogram, Schedule, drive};
 use serde::Serialize;
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep_until, timeout};
 
 /// Number of clients that the callers of Fulcrum and of etcd share. Fulcrum's library gives them a single connection.
 pub(super) const CLIENTS: usize = 16;
 /// Time limit for a call that is in flight at the end of the measured interval.
 const LAST_CALL_WITHIN: Duration = Duration::from_secs(60);
-
-/// One caller of a system.
-pub(super) trait Caller: 'static {
-    /// Sends [`Work::depth`] operations on random keys, then waits for all responses and checks them.
-    async fn call(&mut self, draw: &mut Rng) -> Result<()>;
-}
 
 /// Parameters of one measurement.
 #[derive(Clone, Copy)]
@@ -55,53 +48,37 @@ pub(super) struct Sample {
     pub(super) cpu: Option<CpuTimes>,
 }
 
-/// State that all callers share.
-#[derive(Default)]
-struct Recorder {
-    latencies_us: RefCell<Vec<u32>>,
-    stopped: Cell<bool>,
-}
-
 /// Runs the callers on the current `LocalSet`. `cpu` returns the CPU time since the processes started.
-pub(super) async fn measure<C: Caller>(
-    callers: Vec<C>,
+pub(super) async fn measure<Outcome: Ord + 'static>(
+    callers: Vec<impl Caller<Outcome> + 'static>,
     turn: Turn,
     cpu: impl Fn() -> Option<CpuTimes>,
 ) -> Result<Sample> {
-    let recorder = Rc::new(Recorder::default());
+    let schedule = Schedule::steady_state(turn.length / 4, turn.length);
     let mut tasks = JoinSet::new();
-    for (number, caller) in callers.into_iter().enumerate() {
-        tasks.spawn_local(repeat(caller, Rng::with_seed((turn.seed + number) as u64), recorder.clone()));
+    for (seed, mut caller) in (turn.seed as u64..).zip(callers) {
+        tasks.spawn_local(async move { drive(&mut caller, Rng::with_seed(seed), schedule).await });
     }
-    sleep(turn.length / 4).await;
-    recorder.latencies_us.borrow_mut().clear();
-    let (before, begun) = (cpu(), Instant::now());
-    sleep(turn.length).await;
-    let (seconds, after) = (begun.elapsed().as_secs_f64(), cpu());
-    let latencies = recorder.latencies_us.take();
-    recorder.stopped.set(true);
+
+    sleep_until(schedule.measured_from).await;
+    let before = cpu();
+    sleep_until(schedule.ends_at).await;
+    let after = cpu();
+
+    let mut latencies = Histogram::default();
     let late = || format!("a call got no response within {} s", LAST_CALL_WITHIN.as_secs());
     while let Some(ended) = timeout(LAST_CALL_WITHIN, tasks.join_next()).await.with_context(late)? {
-        ended??;
+        ended??.values().for_each(|of_outcome| latencies.merge(of_outcome));
     }
-    let operations = latencies.len() * turn.work.depth();
-    let load = Load { per_second: operations as f64 / seconds, answered: operations as u64, ..Load::default() };
+
+    let answered = latencies.count() * turn.work.depth() as u64;
+    let [p50_us, p99_us, slowest_us] = [0.5, 0.99, 1.0].map(|quantile| latencies.at(quantile).as_micros() as f64);
     Ok(Sample {
-        load: with_latencies(load, latencies),
+        load: Load { per_second: answered as f64 / turn.length.as_secs_f64(), p50_us, p99_us, slowest_us, answered },
         cpu: before.zip(after).map(|(before, after)| CpuTimes {
             client: after.client - before.client,
             router: after.router - before.router,
             nodes: after.nodes - before.nodes,
         }),
     })
-}
-
-async fn repeat<C: Caller>(mut caller: C, mut draw: Rng, recorder: Rc<Recorder>) -> Result<()> {
-    while !recorder.stopped.get() {
-        let sent = Instant::now();
-        caller.call(&mut draw).await?;
-        let latency = u32::try_from(sent.elapsed().as_micros()).unwrap_or(u32::MAX);
-        recorder.latencies_us.borrow_mut().push(latency);
-    }
-    Ok(())
 }

@@ -3,13 +3,14 @@
 //!
 //! The callers share 16 connections to the leader, so that no member forwards requests. Gets are linearizable.
 
-use super::driver::{self, CLIENTS, Caller, Sample, Turn};
+use super::driver::{self, CLIENTS, Sample, Turn};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Result, bail, ensure};
 use etcd_client::{Client, KvClient, Txn, TxnOp};
 use fastrand::Rng;
+use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::etcd;
 use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;

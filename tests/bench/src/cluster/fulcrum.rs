@@ -4,7 +4,7 @@
 //! its requests through the router. The services use their default settings, unless the environment overrides them.
 
 use super::ClusterOptions;
-use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
+use super::driver::{self, CLIENTS, CpuTimes, Sample, Turn};
 use super::processes::Processes;
 use super::sandbox::{Sandbox, until_ready};
 use super::work::{ACCOUNTS, HOT_ACCOUNTS, Work};
@@ -15,6 +15,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
+use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::cluster::Member;
 use futures::TryStreamExt;
 use futures::future::try_join_all;

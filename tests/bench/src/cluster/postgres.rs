@@ -5,12 +5,13 @@
 //! the same time. The second runs `COMMIT PREPARED` on both. The caller does not store its decision, which favours
 //! PostgreSQL. Connections stay open between rounds, because a new backend process starts with empty caches.
 
-use super::driver::{self, Caller, Sample, Turn};
+use super::driver::{self, Sample, Turn};
 use super::postgres_protocol::{Connection, USER};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::{ACCOUNTS, CASES, Work};
 use anyhow::{Result, ensure};
 use fastrand::Rng;
+use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::process::{Process, Signal, search_path};
 use rustix::process::geteuid;
 use std::path::{Path, PathBuf};
@@ -66,7 +67,8 @@ impl Postgres {
 
     /// Measures transfers.
     pub(super) async fn measure(&self, turn: Turn) -> Result<Sample> {
-        driver::measure(self.sessions[..turn.callers].to_vec(), turn, || None).await
+        driver::measure(self.sessions[..turn.callers].iter().cloned().map(PostgresCaller).collect(), turn, || None)
+            .await
     }
 
     /// Checks that the balances of all accounts sum to zero.
@@ -174,9 +176,11 @@ impl Session {
     }
 }
 
-impl Caller for Rc<Mutex<Session>> {
+struct PostgresCaller(Rc<Mutex<Session>>);
+
+impl Caller for PostgresCaller {
     async fn call(&mut self, draw: &mut Rng) -> Result<()> {
-        let mut session = self.lock().await;
+        let mut session = self.0.lock().await;
         let id = session.number;
         let [debit, credit] = [-1, 1].map(|amount: i64| {
             let account = draw.u64(..ACCOUNTS);

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Deadline of every request. A request that takes longer counts as an error at a client.
-const DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 /// The nodes count as idle if their total CPU use is below this fraction of one core.
 const SETTLED_BELOW: f64 = 0.25;

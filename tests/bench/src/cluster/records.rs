@@ -20,35 +20,35 @@ pub(super) const LOADERS: usize = 8;
 const GROUPS: u32 = 8;
 
 /// One caller's connection to a system.
-pub(super) enum Store {
+pub(super) enum Connection {
     Fulcrum(Keyspace),
     Etcd(Box<KvClient>),
     Redis(redis::ClusterClient),
 }
 
-impl Store {
+impl Connection {
     /// Reads a key, and returns the length of its value.
     pub(super) async fn value_length(&mut self, key: Bytes) -> Result<Option<usize>> {
         Ok(match self {
-            Store::Fulcrum(keyspace) => {
+            Connection::Fulcrum(keyspace) => {
                 // In a leaderless keyspace, concurrent writes of a popular key leave siblings.
                 let got = keyspace.get(key).siblings().send().await.map_err(annotate)?;
                 got.values.first().map(|sibling| sibling.value.len())
             }
-            Store::Etcd(client) => client.get(key, None).await?.kvs().first().map(|pair| pair.value().len()),
-            Store::Redis(client) => client.value_length(&key).await?,
+            Connection::Etcd(client) => client.get(key, None).await?.kvs().first().map(|pair| pair.value().len()),
+            Connection::Redis(client) => client.value_length(&key).await?,
         })
     }
 
     /// Writes a key durably.
     pub(super) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
         match self {
-            Store::Fulcrum(keyspace) => {
+            Connection::Fulcrum(keyspace) => {
                 let written = keyspace.put(key, value).send().await.map_err(annotate)?;
                 ensure!(written.receipt.durable, "the write is not durable");
             }
-            Store::Etcd(client) => drop(client.put(key, value, None).await?),
-            Store::Redis(client) => client.set_all(&[(key, value)]).await?,
+            Connection::Etcd(client) => drop(client.put(key, value, None).await?),
+            Connection::Redis(client) => client.set_all(&[(key, value)]).await?,
         }
         Ok(())
     }
@@ -56,29 +56,29 @@ impl Store {
     /// Reads up to `limit` rows in key order, and returns their number.
     pub(super) async fn scan(&mut self, start: Bytes, limit: u32) -> Result<usize> {
         match self {
-            Store::Fulcrum(keyspace) => {
+            Connection::Fulcrum(keyspace) => {
                 let rows = keyspace.scan(Range::from(start)).limit(limit.into()).rows();
                 Ok(rows.try_collect::<Vec<_>>().await.map_err(annotate)?.len())
             }
-            Store::Etcd(client) => {
+            Connection::Etcd(client) => {
                 let options = GetOptions::new().with_from_key().with_limit(limit.into());
                 Ok(client.get(start, Some(options)).await?.kvs().len())
             }
-            Store::Redis(_) => bail!("Redis has no ordered scan"),
+            Connection::Redis(_) => bail!("Redis has no ordered scan"),
         }
     }
 
     async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<()> {
         match self {
-            Store::Fulcrum(keyspace) => {
+            Connection::Fulcrum(keyspace) => {
                 let puts = pairs.into_iter().map(|(key, value)| WriteOp::new(key, Mutation::put(value)));
                 scenario::write_batch(keyspace, puts.collect()).await
             }
-            Store::Etcd(client) => {
+            Connection::Etcd(client) => {
                 let puts: Vec<_> = pairs.into_iter().map(|(key, value)| TxnOp::put(key, value, None)).collect();
                 Ok(client.txn(Txn::new().and_then(puts)).await.map(drop)?)
             }
-            Store::Redis(client) => client.set_all(&pairs).await,
+            Connection::Redis(client) => client.set_all(&pairs).await,
         }
     }
 }
@@ -89,13 +89,13 @@ pub(super) async fn keyspace(client: &Client, mode: Mode) -> Result<Keyspace> {
 }
 
 /// Writes the records from 0 to `count`, exclusive. The keys arrive in random order, and the values compress poorly.
-pub(super) async fn load(stores: Vec<Store>, count: u64) -> Result<()> {
-    let (batch, loaders) = (super::etcd::BATCH, stores.len());
-    let shares = stores.into_iter().zip(0..).map(async |(mut store, loader)| {
+pub(super) async fn load(connections: Vec<Connection>, count: u64) -> Result<()> {
+    let (batch, loaders) = (super::etcd::BATCH, connections.len());
+    let shares = connections.into_iter().zip(0..).map(async |(mut connection, loader)| {
         let mut draw = Rng::with_seed(loader);
         for first in (loader * batch..count).step_by(loaders * batch as usize) {
             let pair = |record| (key_name(record), random_text(&mut draw, RECORD_BYTES));
-            store.put_all((first..count.min(first + batch)).map(pair).collect()).await?;
+            connection.put_all((first..count.min(first + batch)).map(pair).collect()).await?;
         }
         Ok(())
     });

@@ -8,7 +8,7 @@
 //! The servers are Valkey if `valkey-server` is on `PATH`. [`ClusterClient`] then waits with `WAITAOF`, which confirms
 //! an fsync on all three copies.
 
-use super::driver::{self, Caller, Sample, Turn};
+use super::driver::{self, Sample, Turn};
 use super::redis_protocol::{Connection, Reply, command};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
@@ -16,6 +16,7 @@ use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
+use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
 use std::path::Path;

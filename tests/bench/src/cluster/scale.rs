@@ -4,11 +4,10 @@
 //! the load during each scale. The scenario `copy` measures the rate of a move between idle groups. A violation fails a
 //! scenario, but a missed goal does not.
 //!
-//! Reading order: [`workload`] generates the load, [`ledger`] checks it, [`moves`] runs one scale, and [`rows`]
+//! Reading order: [`workload`] generates and checks the load, [`moves`] runs one scale, and [`rows`]
 //! computes the results.
 
 mod copy;
-mod ledger;
 pub(super) mod moves;
 mod rows;
 mod workload;
@@ -22,7 +21,6 @@ use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
 use fulcrum_client::Client;
-use ledger::Violation;
 use moves::ScaleRequest;
 use std::ops::Range;
 use std::time::Duration;
@@ -100,7 +98,7 @@ async fn under_load(processes: &mut Processes, plan: Plan, options: &ScaleOption
     let keyspace = scenario::keyspace(&client, KEYSPACE, plan.mode, REPLICAS, options.groups).await?;
     eprintln!("writing {} keys ...", plan.keys);
     scenario::fill(&keyspace, plan.keys).await?;
-    let workload = Workload::start(&client, KEYSPACE, plan.keys, options.rate, options.transfers).await?;
+    let workload = Workload::start(&client, plan.keys as usize, options.rate, options.transfers).await?;
     let mut baselines = vec![baseline(&client, options.baseline).await?];
     let mut scales = Vec::new();
     for (from, to) in [(options.groups, options.scale_to), (options.scale_to, options.groups)] {
@@ -114,9 +112,8 @@ async fn under_load(processes: &mut Processes, plan: Plan, options: &ScaleOption
     for ((name, scaled), around) in scales.iter().zip(baselines.windows(2)) {
         rows.extend(rows::of_scale(name, scaled, around, &observed));
     }
-    rows.extend(rows::of_checks(&observed, plan.keys));
-    let violations = &observed.ledger.violations;
-    let is_correct = Violation::ALL.iter().all(|(kind, _)| violations.count(*kind) == 0);
+    rows.extend(rows::of_checks(&observed.checks));
+    let is_correct = observed.checks.iter().all(|check| check.holds());
     Ok(Verdict { rows, is_correct })
 }
 

@@ -3,10 +3,10 @@
 //! The peers hold the same records, but have no memory limit. As in YCSB, a read-modify-write is a read and then an
 //! unconditional write. Valkey has no ordered scan, so it skips mix E.
 
-use super::driver::{self, Caller, Turn};
+use super::driver::{self, Turn};
 use super::etcd::{self, Etcd};
 use super::processes::Processes;
-use super::records::{self, RECORD_BYTES, Store};
+use super::records::{self, Connection, RECORD_BYTES};
 use super::redis::{self, Redis};
 use super::sandbox::{Program, Sandbox};
 use super::work::Work;
@@ -15,17 +15,14 @@ use crate::Plan;
 use crate::load::Load;
 use crate::report::{Bar, Row, median};
 use crate::scenario::CALLERS;
-use anyhow::{Context, Result, ensure};
-use fastrand::Rng;
+use anyhow::{Context, Result, anyhow};
+use bytes::Bytes;
 use fulcrum_client::Keyspace;
-use fulcrum_lab::ycsb::{KeyChooser, Mix, WorkloadOperation, key_name, random_text};
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use fulcrum_lab::ycsb::{Mix, Store, StoreError, Workload, WorkloadOptions, key_name};
+use std::cell::Cell;
 
 /// The mixes that insert come last, so that the others see a constant number of records.
 const MIXES: [Mix; 6] = [Mix::A, Mix::B, Mix::C, Mix::F, Mix::D, Mix::E];
-/// Maximum number of rows per scan, as in YCSB.
-const SCAN_ROWS: u32 = 100;
 const WRITTEN_PER_BYTE_MAX: f64 = 3.0;
 
 /// Runs the scenario. The large data set is `data_factor` times as large as `memory`.
@@ -59,7 +56,7 @@ struct Target {
     name: String,
     servers: Servers,
     /// Number of the next record to insert.
-    next_record: Rc<Cell<u64>>,
+    next_record: Cell<u64>,
 }
 
 enum Servers {
@@ -70,32 +67,37 @@ enum Servers {
 
 impl Target {
     fn new(name: String, servers: Servers) -> Self {
-        Self { name, servers, next_record: Rc::default() }
+        Self { name, servers, next_record: Cell::default() }
     }
 
-    async fn connect(&self, callers: usize) -> Result<Vec<Store>> {
-        let mut stores = Vec::new();
+    async fn connect(&self, callers: usize) -> Result<Vec<Connection>> {
+        let mut connections = Vec::new();
         match &self.servers {
-            Servers::Fulcrum(keyspace) => stores.resize_with(callers, || Store::Fulcrum(keyspace.clone())),
+            Servers::Fulcrum(keyspace) => connections.resize_with(callers, || Connection::Fulcrum(keyspace.clone())),
             Servers::Etcd(etcd) => {
-                stores.extend(etcd.clients(callers).await?.into_iter().map(Box::new).map(Store::Etcd));
+                connections.extend(etcd.clients(callers).await?.into_iter().map(Box::new).map(Connection::Etcd));
             }
             Servers::Redis(redis) => {
                 for _ in 0..callers {
-                    stores.push(Store::Redis(redis.client().await?));
+                    connections.push(Connection::Redis(redis.client().await?));
                 }
             }
         }
-        Ok(stores)
+        Ok(connections)
     }
 
     async fn measure(&self, mix: Mix, loaded: u64, turn: Turn) -> Result<Load> {
-        let selectable = if mix == Mix::D { self.next_record.get() } else { loaded };
-        let chooser = Rc::new(RefCell::new(KeyChooser::new(mix.usual_choice(), selectable)));
-        let caller =
-            |store| MixCaller { store, mix, loaded, chooser: chooser.clone(), next_record: self.next_record.clone() };
-        let callers = self.connect(turn.callers).await?.into_iter().map(caller);
-        Ok(driver::measure(callers.collect(), turn, || None).await?.load)
+        let first_insert = self.next_record.get();
+        let records = if mix == Mix::D { first_insert } else { loaded };
+        let distribution = mix.default_distribution();
+        let options = WorkloadOptions { mix, distribution, records, first_insert, value_bytes: RECORD_BYTES };
+        let workload = Workload::new(options);
+
+        let connections = self.connect(turn.callers).await?;
+        let callers = connections.into_iter().map(|connection| workload.caller(CheckedStore { connection, loaded }));
+        let sample = driver::measure(callers.collect(), turn, || None).await?;
+        self.next_record.set(workload.next_insert());
+        Ok(sample.load)
     }
 }
 
@@ -162,51 +164,35 @@ async fn compare(
     Ok(rows.collect())
 }
 
-struct MixCaller {
-    store: Store,
-    mix: Mix,
+/// A store that fails the scenario at the first error or missing record.
+struct CheckedStore {
+    connection: Connection,
     /// Records below this number exist. The insert of a later record can still be in flight.
     loaded: u64,
-    chooser: Rc<RefCell<KeyChooser>>,
-    next_record: Rc<Cell<u64>>,
 }
 
-impl Caller for MixCaller {
-    async fn call(&mut self, draw: &mut Rng) -> Result<()> {
-        let record = self.chooser.borrow().choose(draw);
-        match self.mix.draw(draw) {
-            WorkloadOperation::Read => self.read(record).await,
-            WorkloadOperation::Update => self.write(record, draw).await,
-            WorkloadOperation::ReadModifyWrite => {
-                self.read(record).await?;
-                self.write(record, draw).await
-            }
-            WorkloadOperation::Insert => {
-                let record = self.next_record.replace(self.next_record.get() + 1);
-                self.write(record, draw).await?;
-                // In mix E, a growing chooser would select other popular keys after every insert.
-                if self.mix == Mix::D {
-                    self.chooser.borrow_mut().grow(record + 1);
-                }
-                Ok(())
-            }
-            WorkloadOperation::Scan => {
-                let rows = self.store.scan(key_name(record), draw.u32(1..=SCAN_ROWS)).await?;
-                ensure!(rows > 0, "a scan from record {record} returned no rows");
-                Ok(())
-            }
+impl Store for CheckedStore {
+    async fn read(&mut self, record: u64) -> Result<(), StoreError> {
+        let length = self.connection.value_length(key_name(record)).await?;
+        if length != Some(RECORD_BYTES) && record < self.loaded {
+            return Err(anyhow!("record {record} has no value of {RECORD_BYTES} bytes").into());
         }
-    }
-}
-
-impl MixCaller {
-    async fn read(&mut self, record: u64) -> Result<()> {
-        let found = self.store.value_length(key_name(record)).await? == Some(RECORD_BYTES);
-        ensure!(found || record >= self.loaded, "record {record} has no value of {RECORD_BYTES} bytes");
         Ok(())
     }
 
-    async fn write(&mut self, record: u64, draw: &mut Rng) -> Result<()> {
-        self.store.put(key_name(record), random_text(draw, RECORD_BYTES)).await
+    async fn write(&mut self, record: u64, value: Bytes) -> Result<(), StoreError> {
+        Ok(self.connection.put(key_name(record), value).await?)
+    }
+
+    async fn read_modify_write(&mut self, record: u64, value: Bytes) -> Result<(), StoreError> {
+        self.read(record).await?;
+        self.write(record, value).await
+    }
+
+    async fn scan(&mut self, record: u64, rows: u64) -> Result<(), StoreError> {
+        match self.connection.scan(key_name(record), rows as u32).await? {
+            0 => Err(anyhow!("a scan from record {record} returned no rows").into()),
+            _ => Ok(()),
+        }
     }
 }

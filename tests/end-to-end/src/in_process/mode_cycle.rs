@@ -1,14 +1,15 @@
-//! A keyspace goes through all ordered modes while clients write and keep a ledger.
+//! A keyspace goes through all ordered modes while clients write new keys.
 //!
 //! `MODE_CHANGES=full` selects the acceptance run. It goes through the modes twice, waits for a failover after every
 //! crash, and limits the pauses. Run it on an idle machine, with `--nocapture --test-threads 1`.
 
 use crate::in_process::alter::{alter, to_mode, until_changed};
 use crate::in_process::support::{TIMEOUT, World};
-use fulcrum_client::{Certificate, Client};
-use fulcrum_types::{Level, LogPosition, Mode, NodeId, Receipt};
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use fulcrum_client::Client;
+use fulcrum_lab::recorded::LoadContext;
+use fulcrum_lab::recorded::inserts::Inserter;
+use fulcrum_types::{Mode, NodeId};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep};
 const ROUND: [Mode; 5] = [Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Sync, Mode::Async];
 /// The longest pause that a change may cause if no node crashes.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+const WRITE_PAUSE: Duration = Duration::from_millis(5);
 
 fn is_full() -> bool {
     std::env::var("MODE_CHANGES").is_ok_and(|form| form == "full")
@@ -34,94 +36,38 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     }
 }
 
-#[derive(Default)]
-struct Ledger {
-    acknowledged: Vec<(String, Receipt)>,
-    errors: Vec<String>,
-    /// The slowest write since the last call of [`Writers::longest_pause`].
-    longest: Duration,
-    is_closed: bool,
-}
-
 /// Clients that write new keys to `cache`.
 struct Writers {
-    ledger: Arc<Mutex<Ledger>>,
+    context: Arc<LoadContext>,
+    inserter: Arc<Inserter>,
     tasks: JoinSet<()>,
 }
 
 impl Writers {
     fn start(client: &Client) -> Self {
-        let (ledger, mut tasks) = (Arc::new(Mutex::new(Ledger::default())), JoinSet::new());
-        for writer in 0..if is_full() { 4 } else { 1 } {
-            let (ledger, cache) = (ledger.clone(), client.keyspace("cache"));
-            tasks.spawn(async move {
-                for number in (0..).take_while(|_| !ledger.lock().unwrap().is_closed) {
-                    let (key, began) = (format!("key/{writer}/{number}"), Instant::now());
-                    let result = cache.put(key.clone(), "1").await;
-                    ledger.lock().unwrap().record(key, result.map(|w| w.receipt), began);
-                    sleep(Duration::from_millis(5)).await;
-                }
-            });
-        }
-        Self { ledger, tasks }
+        let context = Arc::new(LoadContext::new(0));
+        let inserter = Inserter::new(client.keyspace("cache"));
+        let writers = 0..if is_full() { 4 } else { 1 };
+        let tasks = writers.map(|writer| inserter.clone().run(context.clone(), writer, WRITE_PAUSE)).collect();
+        Self { context, inserter, tasks }
     }
 
     /// Waits for one more write in `mode`. Returns and prints the slowest write since the last call.
     async fn longest_pause(&self, mode: Mode) -> Duration {
-        let before = self.ledger.lock().unwrap().acknowledged.len();
-        let has_written = async || {
-            let ledger = self.ledger.lock().unwrap();
-            ledger.acknowledged[before..].iter().any(|(_, r)| r.mode == mode)
-        };
+        let records = || self.inserter.records();
+        let before = records().acknowledged.len();
+        let has_written = async || records().acknowledged[before..].iter().any(|write| write.receipt.mode == mode);
         until("a write in the new mode", has_written).await;
-        let longest = std::mem::take(&mut self.ledger.lock().unwrap().longest);
+        let longest = std::mem::take(&mut records().slowest);
         println!("change to {mode}: the longest pause was {longest:.1?}");
         longest
     }
 
-    async fn finish(self) -> Ledger {
-        self.ledger.lock().unwrap().is_closed = true;
+    async fn finish(self) -> Arc<Inserter> {
+        self.context.stop();
         self.tasks.join_all().await;
-        std::mem::take(&mut self.ledger.lock().unwrap())
-    }
-}
-
-impl Ledger {
-    fn record(&mut self, key: String, result: Result<Receipt, fulcrum_client::Error>, began: Instant) {
-        self.longest = self.longest.max(began.elapsed());
-        match result {
-            Ok(receipt) => self.acknowledged.push((key, receipt)),
-            Err(error) => self.errors.push(error.to_string()),
-        }
-    }
-
-    /// The acknowledged keys that the keyspace lacks. The keyspace must serve linearizable reads.
-    async fn lost(&self, client: &Client) -> BTreeSet<&str> {
-        let mut lost = BTreeSet::new();
-        for writes in self.acknowledged.chunks(200) {
-            let cache = client.keyspace("cache");
-            let reads = writes.iter().map(|(key, _)| cache.get(key.clone()).into_future());
-            for ((key, receipt), read) in writes.iter().zip(futures::future::join_all(reads).await) {
-                let read = read.unwrap();
-                assert_eq!(read.receipt.achieved, Level::Linearizable);
-                assert!(read.value.is_some() || receipt.mode == Mode::Async, "lost {key}: {receipt:?}");
-                lost.extend(read.value.is_none().then_some(key.as_str()));
-            }
-        }
-        println!("{} writes acknowledged, {} lost in async", self.acknowledged.len(), lost.len());
-        lost
-    }
-
-    /// The acknowledged keys that a certificate lists at the position of their receipt.
-    fn certified(&self, certificates: &[Certificate]) -> BTreeSet<&str> {
-        let is_listed = |(key, receipt): &&(String, Receipt)| {
-            let of_group = certificates.iter().filter(|one| one.group == receipt.group);
-            let mut entries = of_group.flat_map(|one| &one.entries);
-            let at = LogPosition::new(receipt.epoch, receipt.index);
-            entries.any(|e| e.position == at && e.acknowledged && e.writes.iter().any(|w| w.key == key.as_bytes()))
-        };
-        let listed = self.acknowledged.iter().filter(is_listed);
-        listed.map(|(key, _)| key.as_str()).collect()
+        println!("{} writes acknowledged", self.inserter.records().acknowledged.len());
+        self.inserter
     }
 }
 
@@ -141,30 +87,29 @@ async fn no_write_fails_while_a_keyspace_goes_through_all_modes() {
         alter(&world.client, "cache", to_mode(mode)).await;
         longest = longest.max(writers.longest_pause(mode).await);
     }
-    let ledger = writers.finish().await;
-    assert!(ledger.errors.is_empty(), "{:?}", ledger.errors);
+    let inserter = writers.finish().await;
+    let failures = inserter.records().failures.clone();
+    assert!(failures.by_code.is_empty(), "{failures:?}");
 
     // Stop the metadata store and crash a primary. Without the store, the group can fail over only if it has really
     // changed to `raft`.
     let primary = first_primary(&world).await.unwrap();
     world.cluster.stop_metadata();
     assert!(world.cluster.crash_node(primary).await);
-    assert_eq!(ledger.lost(&world.client).await, BTreeSet::new());
+    assert_eq!(inserter.find_lost().await.unwrap(), []);
     assert!(!is_full() || longest <= PAUSE_MAX, "a write took {longest:?}");
 }
 
 /// Cuts a primary off from its backups and sends writes that only it stores, so that its crash loses them.
 async fn write_to_primary_alone(world: &World, primary: NodeId, writers: &Writers) {
-    let (map, cache) = (world.map().await, world.client.keyspace("cache"));
+    let map = world.map().await;
     let keyspace = map.keyspace_by_name("cache").unwrap();
     let first = map.groups_of(keyspace.id).next().unwrap();
-    let round = writers.ledger.lock().unwrap().acknowledged.len();
+    let round = writers.inserter.records().acknowledged.len();
     let keys = (0..).map(|number| format!("alone/{round}/{number}"));
     world.cluster.silence_node(primary);
     for key in keys.filter(|key| keyspace.group_of(key.as_bytes()) == first).take(3) {
-        let began = Instant::now();
-        let result = cache.put(key.clone(), "1").await.map(|written| written.receipt);
-        writers.ledger.lock().unwrap().record(key, result, began);
+        writers.inserter.insert(key).await;
     }
 }
 
@@ -201,14 +146,19 @@ async fn a_crash_during_each_change_loses_exactly_the_certified_async_writes() {
         crash_during_change(&mut world, mode, &writers).await;
         writers.longest_pause(mode).await;
     }
-    let ledger = writers.finish().await;
+    let inserter = writers.finish().await;
     alter(&world.client, "cache", to_mode(Mode::Sync)).await;
     world.in_sync().await;
     let admin = world.client.admin();
     let certificates = async || admin.failover_report(None, true).await.unwrap().certificates;
     let are_complete = async || certificates().await.iter().all(|one| one.extent_known);
     until("complete certificates", are_complete).await;
-    let lost = ledger.lost(&world.client).await;
-    assert_eq!(lost, ledger.certified(&certificates().await));
+    let lost = inserter.find_lost().await.unwrap();
+    println!("{} writes lost", lost.len());
+    assert!(lost.iter().all(|write| write.receipt.mode == Mode::Async), "{lost:?}");
+    let certificates = certificates().await;
+    let mut certified = inserter.records().acknowledged.clone();
+    certified.retain(|write| write.is_listed_in(&certificates));
+    assert_eq!(lost, certified);
     assert!(!is_full() || !lost.is_empty(), "no failover lost a write, so no certificate was checked");
 }

@@ -3,19 +3,18 @@
 use crate::in_process::support::start;
 use bytes::Bytes;
 use fulcrum_api::entropy::random_u64;
-use fulcrum_client::{
-    Client, Condition, Config, Error, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Session, Version,
-    WriteOp, WriteOutcome,
-};
+use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Session, WriteOp};
 use fulcrum_cluster::{ClusterMap, SlotTable};
 use fulcrum_lab::local_cluster::LocalCluster;
+use fulcrum_lab::recorded::LoadContext;
+use fulcrum_lab::recorded::bank::{Account, Bank, Statement, TransactionLimits};
+use fulcrum_lab::recorded::ledger::{Ledger, WriteKind};
 use fulcrum_metadata::ClusterEvent;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{GroupId, NodeId, SLOTS, Slot, SlotMove};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -26,7 +25,7 @@ pub const NAME: &str = "orders";
 pub const LIMIT: Duration = Duration::from_secs(60);
 /// Prefix of the rows that never change.
 pub const FIXED: &str = "fixed/";
-/// Prefix of the accounts. Their balances sum to 0.
+/// Prefix of the accounts.
 pub const ACCOUNT: &str = "account/";
 
 const FIXED_ROWS: usize = 300;
@@ -163,40 +162,49 @@ impl Scene {
 
     /// Starts writers of all kinds, a scanner and, if the mode allows transactions, transfers.
     pub async fn load(&self) -> Load {
-        let stop = Arc::new(AtomicBool::new(false));
+        let context = Arc::new(LoadContext::new(random_u64()));
         let writers = [
             ("single", &self.client, Style::Single),
             ("batch", &self.client, Style::Batch),
             ("pipeline", &self.client, Style::Pipeline),
         ];
-        let writers = writers.map(|(name, client, style)| write(client.clone(), name, style, stop.clone()));
+        let writers = writers.map(|(name, client, style)| write(client.clone(), name, style, context.clone()));
         let mut tasks: Vec<_> = writers.into_iter().map(tokio::spawn).collect();
-        tasks.push(tokio::spawn(scan(self.orders.clone(), self.fixed.clone(), stop.clone())));
+        tasks.push(tokio::spawn(scan(self.orders.clone(), self.fixed.clone(), context.clone())));
+        let mut total_balance = 0;
         if self.mode != Mode::Async {
-            tasks.push(tokio::spawn(transfer(self.client.clone(), stop.clone())));
+            let id = self.map().await.keyspace_by_name(NAME).unwrap().id;
+            let account = |number| Account { keyspace: NAME.into(), id, key: format!("{ACCOUNT}{number}").into() };
+            let accounts = (0..ACCOUNTS).map(account).collect();
+            let limits = TransactionLimits { deadline: LIMIT, attempts: Some(u32::MAX) };
+            let bank = Bank::open_with_limits(&self.client, context.clone(), accounts, limits).await.unwrap();
+            total_balance = bank.total();
+            tasks.push(tokio::spawn(transfer(self.client.clone(), bank, context.clone())));
         }
-        Load { stop, tasks }
+        Load { context, tasks, total_balance }
     }
 }
 
-/// Running tasks. Each one panics at the first error or wrong response.
+/// Running tasks. Each one panics after an error or a wrong response.
 pub struct Load {
-    stop: Arc<AtomicBool>,
+    context: Arc<LoadContext>,
     tasks: Vec<JoinHandle<()>>,
+    /// The sum of all accounts.
+    pub total_balance: i64,
 }
 
 impl Load {
     /// Lets each task run one more round and check its final state.
     pub async fn finish(self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.context.stop();
         try_join_all(self.tasks).await.unwrap();
     }
 }
 
-/// The numbers of the rounds. The last round starts after `stop` is set.
-fn rounds(stop: Arc<AtomicBool>) -> impl Iterator<Item = usize> {
+/// The numbers of the rounds. The last round starts after the end of the load.
+fn rounds(context: Arc<LoadContext>) -> impl Iterator<Item = usize> {
     let mut was_last = false;
-    (0..).take_while(move |_| !std::mem::replace(&mut was_last, stop.load(Ordering::Relaxed)))
+    (0..).take_while(move |_| !std::mem::replace(&mut was_last, context.is_over()))
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -208,16 +216,15 @@ enum Style {
 
 /// Creates, changes and deletes its own keys. Each write requires the result of the previous one, so a write that is
 /// lost or applied twice fails a condition.
-async fn write(client: Client, name: &str, style: Style, stop: Arc<AtomicBool>) {
+async fn write(client: Client, name: &str, style: Style, context: Arc<LoadContext>) {
     let keyspace = client.keyspace(NAME).in_session(&Session::new()).at(Level::Session);
     let pipeline = client.pipeline();
-    let key = |number: usize| format!("{name}/{number}");
-    // The last version of each key, and whether it has a value.
-    let mut known = [(Version(0), false); KEYS_PER_WRITER];
-    for round in rounds(stop) {
+    let mut ledger = Ledger::new(&format!("{name}/"), KEYS_PER_WRITER, None);
+    let kinds = [WriteKind::PutIfVersion, WriteKind::PutIfVersion, WriteKind::DeleteIfVersion];
+    for round in rounds(context) {
         let count = if style == Style::Single { 1 } else { KEYS_PER_WRITER / 3 };
         let numbers: Vec<usize> = (0..count).map(|at| (round * count + at) % KEYS_PER_WRITER).collect();
-        let ops = numbers.iter().map(|&number| next_write(key(number), known[number]));
+        let ops = numbers.iter().map(|&number| ledger.begin_write(number, kinds[random_u64() as usize % 3]).unwrap());
         let ops: Vec<WriteOp> = ops.collect();
         let outcomes = match style {
             Style::Batch => {
@@ -234,34 +241,20 @@ async fn write(client: Client, name: &str, style: Style, stop: Arc<AtomicBool>) 
                 written.into_iter().map(|written| written.outcome).collect()
             }
         };
-        for ((&number, op), outcome) in numbers.iter().zip(&ops).zip(outcomes) {
-            let last = known[number].0;
-            match outcome {
-                WriteOutcome::Applied { version, .. } if version > last => {
-                    known[number] = (version, op.mutation.value().is_some());
-                }
-                _ => panic!("{op:?} after {last:?} got {outcome:?}"),
-            }
+        for (number, outcome) in numbers.into_iter().zip(outcomes) {
+            ledger.end_write(number, &outcome);
         }
+        assert!(ledger.checks().writes.holds(), "{name}: {:#?}", ledger.checks().writes);
         let number = random_u64() as usize % KEYS_PER_WRITER;
-        let (got, (version, exists)) = (keyspace.get(key(number)).await.unwrap(), known[number]);
-        let found = got.value.as_ref().map(|value| value.version);
-        assert_eq!(found, exists.then_some(version), "{}: {got:?}", key(number));
+        ledger.check_read(number, keyspace.get(ledger.key(number)).await.unwrap().value.as_ref());
         sleep(PAUSE).await;
     }
-    let items = keyspace.batch_get((0..KEYS_PER_WRITER).map(key)).await.unwrap().items;
-    let found: Vec<_> = items.into_iter().map(|item| Some(item.unwrap()?.version)).collect();
-    assert_eq!(found, known.map(|(version, exists)| exists.then_some(version)), "{name}");
-}
-
-fn next_write(key: String, (version, exists): (Version, bool)) -> WriteOp {
-    let put = Mutation::put(Bytes::from_static(b"value"));
-    let (condition, mutation) = match exists {
-        false => (Condition::Absent, put),
-        true if random_u64().is_multiple_of(3) => (Condition::VersionIs(version), Mutation::Delete),
-        true => (Condition::VersionIs(version), put),
-    };
-    WriteOp { key: key.into(), condition, mutation, context: Default::default() }
+    let items = keyspace.batch_get((0..KEYS_PER_WRITER).map(|number| ledger.key(number))).await.unwrap().items;
+    assert_eq!(items.len(), KEYS_PER_WRITER);
+    for (number, item) in items.into_iter().enumerate() {
+        ledger.check_read(number, item.unwrap().as_ref());
+    }
+    assert!(ledger.checks().reads.holds(), "{name}: {:#?}", ledger.checks().reads);
 }
 
 fn request<'a>(keyspace: &'a Keyspace, op: &WriteOp) -> fulcrum_client::Write<'a> {
@@ -277,8 +270,8 @@ pub async fn scan_fixed(keyspace: &Keyspace) -> Vec<Row> {
 }
 
 /// Every scan must return each fixed row once, with its original version and expiry.
-async fn scan(keyspace: Keyspace, fixed: Vec<Row>, stop: Arc<AtomicBool>) {
-    for _ in rounds(stop) {
+async fn scan(keyspace: Keyspace, fixed: Vec<Row>, context: Arc<LoadContext>) {
+    for _ in rounds(context) {
         let rows = scan_fixed(&keyspace).await;
         let wrong = rows.iter().zip(&fixed).find(|(found, expected)| found != expected);
         assert_eq!((rows.len(), wrong), (fixed.len(), None));
@@ -291,27 +284,15 @@ pub fn balance(value: Option<&Bytes>) -> i64 {
     value.map_or(0, |value| std::str::from_utf8(value).unwrap().parse().unwrap())
 }
 
-/// Transfers 1 between random accounts. Snapshots must show exactly the acknowledged transfers.
-async fn transfer(client: Client, stop: Arc<AtomicBool>) {
-    let account = |number: usize| (NAME, format!("{ACCOUNT}{number}"));
-    let mut balances = [0; ACCOUNTS];
-    let transactions = client.transactions().attempts(u32::MAX);
-    for _ in rounds(stop) {
-        let from = random_u64() as usize % ACCOUNTS;
-        let to = (from + 1 + random_u64() as usize % (ACCOUNTS - 1)) % ACCOUNTS;
-        let committed = transactions.run(|t| async move {
-            let found = t.get_many([account(from), account(to)]).await?;
-            t.put(NAME, account(from).1, (balance(found[0].as_ref()) - 1).to_string());
-            t.put(NAME, account(to).1, (balance(found[1].as_ref()) + 1).to_string());
-            Ok::<(), Error>(())
-        });
-        assert!(committed.await.unwrap().committed());
-        balances[from] -= 1;
-        balances[to] += 1;
-        let accounts: Vec<_> = (0..ACCOUNTS).map(account).collect();
-        let seen = transactions.snapshot(accounts).await.unwrap().values;
-        let seen: Vec<i64> = seen.iter().map(|v| balance(v.as_ref().map(|v| &v.value))).collect();
-        assert_eq!(seen, balances);
+/// Alternates transfers and snapshots. Each snapshot must therefore show exactly the acknowledged transfers.
+async fn transfer(client: Client, bank: Arc<Bank>, context: Arc<LoadContext>) {
+    let mut rng = context.rng(0);
+    for _ in rounds(context) {
+        bank.transfer(&client, 0, &mut rng).await;
+        bank.statement(&client, 0, Statement::Snapshot).await.unwrap();
         sleep(PAUSE).await;
     }
+    let check = bank.judge(&client).await.unwrap();
+    let failures = bank.records().failures.clone();
+    assert!(check.holds() && failures.by_code.is_empty(), "{check:#?} {failures:#?}");
 }

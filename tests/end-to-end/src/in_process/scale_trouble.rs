@@ -170,7 +170,7 @@ async fn a_backup_during_a_move_contains_every_key_once() {
         let found = back_up(&scene.client).await?;
         let with = |prefix: &'static str| found.values().filter(|row| row.key.starts_with(prefix.as_bytes()));
         assert!(with(FIXED).eq(&scene.fixed), "{} fixed rows", with(FIXED).count());
-        assert_eq!(with(ACCOUNT).map(|row| balance(Some(&row.value.value))).sum::<i64>(), 0);
+        assert_eq!(with(ACCOUNT).map(|row| balance(Some(&row.value.value))).sum::<i64>(), load.total_balance);
         backups += 1;
         let keyspace = scene.client.admin().show_keyspace(NAME).await.unwrap();
         keyspace.scaling.is_none().then_some(())

@@ -1,10 +1,10 @@
 //! Computes the result rows of the scenario `scale`.
 
-use super::ledger::Violation;
 use super::moves::Scaled;
 use super::workload::{Observations, Sample};
 use crate::load::{Load, with_latencies};
 use crate::report::{Bar, Row};
+use fulcrum_lab::recorded::judge::Check;
 use fulcrum_types::Slot;
 use std::ops::Range;
 
@@ -80,18 +80,9 @@ fn describe(load: &Load) -> String {
 }
 
 /// One row for each kind of violation, with the extent of its check.
-pub(super) fn of_checks(observed: &Observations, keys: u64) -> Vec<Row> {
-    let ledger = &observed.ledger;
-    let rows = Violation::ALL.map(|(kind, name)| {
-        let checked = match kind {
-            Violation::ClientError => String::new(),
-            Violation::WrongOutcome => format!("{} writes acknowledged", ledger.acknowledged),
-            Violation::WrongRow => format!("{keys} keys"),
-            Violation::WrongEvent => format!("{} changes reported", ledger.watched),
-            Violation::WrongBalance => format!("{} transfers", observed.transfers.len()),
-            Violation::InvalidHistory => format!("{} operations", observed.checked_operations),
-        };
-        Row::new(name, ledger.violations.count(kind) as f64, "", checked).bar(Bar::AtMost(0.0))
-    });
-    rows.into()
+pub(super) fn of_checks(checks: &[Check]) -> impl Iterator<Item = Row> {
+    checks.iter().map(|check| {
+        let extent = if check.unit.is_empty() { String::new() } else { format!("{} {}", check.judged, check.unit) };
+        Row::new(&check.name, (check.violations + check.undecided) as f64, "", extent).bar(Bar::AtMost(0.0))
+    })
 }

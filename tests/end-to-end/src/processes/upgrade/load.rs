@@ -2,14 +2,17 @@
 
 use crate::processes::support::TIMEOUT;
 use fulcrum_client::Client;
-use fulcrum_lab::recorded::bank::{Account, Bank, Statement};
-use fulcrum_lab::recorded::health::{create_keyspaces, until_decided, until_healthy};
-use fulcrum_lab::recorded::{ClientRecords, LoadContext, PlacedKey, RecordingClient, between, judge, spec};
+use fulcrum_lab::recorded::bank::{Account, Bank, Statement, TransactionLimits};
+use fulcrum_lab::recorded::health::{
+    LossCertificates, TransactionStage, create_keyspaces, until_decided, until_healthy,
+};
+use fulcrum_lab::recorded::inserts::Inserter;
+use fulcrum_lab::recorded::traffic::{OperationMix, Pace, Traffic};
+use fulcrum_lab::recorded::{ClientRecords, LoadContext, PlacedKey, between, judge, spec};
 use fulcrum_types::{GroupId, Level, Mode};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::task::JoinSet;
 
 /// The keyspace of the accounts. Each other keyspace has the name of its mode, and one group.
 pub const BANK: &str = "bank";
@@ -19,9 +22,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct Load {
     context: Arc<LoadContext>,
     clients: JoinSet<ClientRecords>,
-    leaderless: JoinHandle<u32>,
+    leaderless: Arc<Inserter>,
     bank: Arc<Bank>,
-    tellers: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Load {
@@ -32,38 +35,42 @@ impl Load {
         let id = create_keyspaces(client, &keyspaces).await.unwrap()[0];
         let context = Arc::new(LoadContext::new(1));
         let accounts = (0..12).map(|number| Account { keyspace: BANK.into(), id, key: number.to_string().into() });
-        let bank = Bank::open_with_deadline(client, context.clone(), accounts.collect(), TIMEOUT).await.unwrap();
-        let (mut clients, mut tellers) = (JoinSet::new(), JoinSet::new());
-        tellers.spawn(bank.clone().transfers(client.clone(), 0, 4 * PAUSE));
-        tellers.spawn(bank.clone().statements(client.clone(), 1, 10 * PAUSE, Statement::Snapshot));
+        let limits = TransactionLimits { deadline: TIMEOUT, attempts: None };
+        let bank = Bank::open_with_limits(client, context.clone(), accounts.collect(), limits).await.unwrap();
+        let (mut clients, mut tasks) = (JoinSet::new(), JoinSet::new());
+        tasks.spawn(bank.clone().transfers(client.clone(), 0, 4 * PAUSE));
+        tasks.spawn(bank.clone().statements(client.clone(), 1, 10 * PAUSE, Statement::Snapshot));
         for mode in ORDERED {
-            clients.spawn(read_and_write(client.clone(), context.clone(), mode, clients.len() as u64 + 2));
+            let group = GroupId(client.admin().status(Some(mode.name())).await.unwrap().groups[0].id);
+            let keys = (0..8).map(|key| PlacedKey { key: key.to_string().into(), group });
+            let traffic = Traffic::new(keys.collect(), OperationMix::READS_AND_PUTS, Pace::Pause(PAUSE))
+                .with_levels(&[mode.level_of_writes(), Level::Session]);
+            clients.spawn(traffic.run(context.clone(), client.keyspace(mode.name()), clients.len() as u64 + 2));
         }
-        let leaderless = tokio::spawn(write_new_keys(client.clone(), context.clone()));
-        Self { context, clients, leaderless, bank, tellers }
+        let leaderless = Inserter::new(client.keyspace(Mode::Leaderless.name()));
+        tasks.spawn(leaderless.clone().run(context.clone(), 0, 2 * PAUSE));
+        Self { context, clients, leaderless, bank, tasks }
     }
 
     /// Stops the load. Checks that no request has failed, and that the histories keep all guarantees.
     pub async fn check(self, client: &Client) {
         self.context.stop();
-        self.tellers.join_all().await;
-        let mut records = ClientRecords::default();
-        self.clients.join_all().await.into_iter().for_each(|one| records.join(one));
+        self.tasks.join_all().await;
+        let mut records: ClientRecords = self.clients.join_all().await.into_iter().collect();
+        records.failures.join(self.leaderless.records().failures.clone());
         records.failures.join(self.bank.records().failures.clone());
         assert!(records.failures.by_code.is_empty(), "{:#?}", records.failures);
-        let written = self.leaderless.await.unwrap();
-        let leaderless = client.keyspace(Mode::Leaderless.name());
-        for key in 0..written {
-            assert!(leaderless.get(key.to_string()).await.unwrap().value.is_some(), "key {key} is lost");
-        }
+        assert_eq!(self.leaderless.find_lost().await.unwrap(), []);
+        let written = self.leaderless.records().acknowledged.len();
 
         let groups = client.admin().status(Some(BANK)).await.unwrap().groups;
         assert!(groups.iter().filter(|group| group.slots > 0).count() > 1, "no slot has moved");
-        assert_eq!(until_decided(client, true, TIMEOUT).await.unwrap().count, 0);
+        assert_eq!(until_decided(client, TransactionStage::Resolved, TIMEOUT).await.unwrap().count, 0);
         let mut checks = vec![self.bank.judge(client).await.unwrap()];
         for mode in ORDERED {
             let name = mode.name();
-            let health = until_healthy(client, &[name.to_owned()], true, TIMEOUT).await.unwrap().require().unwrap();
+            let health = until_healthy(client, &[name.to_owned()], LossCertificates::Complete, TIMEOUT).await;
+            let health = health.unwrap().require().unwrap();
             let finals = judge::final_reads(client, name, mode).await.unwrap();
             let judged = judge::keyspace(name, mode, &records.take_history(name), &finals, &health);
             assert_eq!(judged.lost, [], "{name}");
@@ -78,31 +85,4 @@ impl Load {
         println!("{requests} requests, {written} leaderless writes, {transfers} transfers, {checks} checks");
         println!("median {median:.1?}, 99th percentile {p99:.1?}, slowest {slowest:.1?}");
     }
-}
-
-async fn read_and_write(client: Client, context: Arc<LoadContext>, mode: Mode, number: u64) -> ClientRecords {
-    let group = GroupId(client.admin().status(Some(mode.name())).await.unwrap().groups[0].id);
-    let mut recorder = RecordingClient::new(context.clone(), client.keyspace(mode.name()));
-    let (mut rng, strongest) = (context.rng(number), mode.level_of_writes());
-    while !context.is_over() {
-        let place = PlacedKey { key: rng.u8(..8).to_string().into(), group };
-        match rng.u8(..4) {
-            0 => drop(recorder.read(&place, strongest).await),
-            1 => drop(recorder.read(&place, Level::Session).await),
-            _ => drop(recorder.put(&place).await),
-        }
-        sleep(PAUSE).await;
-    }
-    recorder.finish()
-}
-
-/// Writes the keys 0, 1 and so on to the leaderless keyspace. Returns their number.
-async fn write_new_keys(client: Client, context: Arc<LoadContext>) -> u32 {
-    let (keyspace, mut written) = (client.keyspace(Mode::Leaderless.name()), 0_u32);
-    while !context.is_over() {
-        keyspace.put(written.to_string(), "1").await.unwrap();
-        written += 1;
-        sleep(2 * PAUSE).await;
-    }
-    written
 }

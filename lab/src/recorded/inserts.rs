@@ -1,0 +1,114 @@
+//! Writes of new keys, and the search for the lost ones.
+//!
+//! Each key is written once, so a read shows whether its write has survived. This needs no knowledge of the log. It
+//! therefore also works in a leaderless keyspace, and across changes of the mode.
+
+use super::{Failures, LoadContext, between, now};
+use crate::lock;
+use anyhow::{Result, ensure};
+use fulcrum_client::{Certificate, Keyspace};
+use fulcrum_types::{Level, LogPosition, Receipt};
+use futures::future::try_join_all;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+const READS_IN_FLIGHT: usize = 200;
+
+/// An acknowledged write of a new key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Insert {
+    /// The key.
+    pub key: String,
+    /// The receipt of the write.
+    pub receipt: Receipt,
+}
+
+impl Insert {
+    /// Whether a loss certificate lists this write as acknowledged, at the position of its receipt.
+    #[must_use]
+    pub fn is_listed_in(&self, certificates: &[Certificate]) -> bool {
+        let position = LogPosition::new(self.receipt.epoch, self.receipt.index);
+        certificates
+            .iter()
+            .filter(|certificate| certificate.group == self.receipt.group)
+            .flat_map(|certificate| &certificate.entries)
+            .filter(|entry| entry.position == position && entry.acknowledged)
+            .flat_map(|entry| &entry.writes)
+            .any(|write| write.key == self.key.as_bytes())
+    }
+}
+
+/// What the writers have observed so far.
+#[derive(Default)]
+pub struct InsertRecords {
+    /// The acknowledged writes, in the order of their responses.
+    pub acknowledged: Vec<Insert>,
+    /// The failed writes.
+    pub failures: Failures,
+    /// Duration of the slowest write.
+    pub slowest: Duration,
+}
+
+/// Writes new keys to one keyspace. Several writers can share it.
+pub struct Inserter {
+    keyspace: Keyspace,
+    records: Mutex<InsertRecords>,
+}
+
+impl Inserter {
+    /// Creates an inserter without records.
+    #[must_use]
+    pub fn new(keyspace: Keyspace) -> Arc<Self> {
+        Arc::new(Self { keyspace, records: Mutex::default() })
+    }
+
+    /// Locks the records.
+    pub fn records(&self) -> MutexGuard<'_, InsertRecords> {
+        lock(&self.records)
+    }
+
+    /// Writes keys until the load ends, with a pause after each. Each writer needs its own number.
+    pub async fn run(self: Arc<Self>, context: Arc<LoadContext>, writer: u64, pause: Duration) {
+        let mut number = 0_u64;
+        while !context.is_over() {
+            self.insert(format!("key/{writer}/{number}")).await;
+            number += 1;
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Writes one key, which must be new.
+    pub async fn insert(&self, key: String) {
+        let began = now();
+        let response = self.keyspace.put(&key, "1").await;
+
+        let mut records = self.records();
+        records.slowest = records.slowest.max(between(began, now()));
+        match response {
+            Ok(written) => records.acknowledged.push(Insert { key, receipt: written.receipt }),
+            Err(error) => records.failures.note(format!("put of {key}"), &error),
+        }
+    }
+
+    /// Reads all acknowledged keys at the default level of the keyspace. Returns the writes whose keys are missing.
+    ///
+    /// # Errors
+    /// A read has failed. Or a read of an ordered keyspace was not linearizable, and therefore proves nothing.
+    pub async fn find_lost(&self) -> Result<Vec<Insert>> {
+        let acknowledged = self.records().acknowledged.clone();
+        let mut lost = Vec::new();
+
+        for inserts in acknowledged.chunks(READS_IN_FLIGHT) {
+            let reads = try_join_all(inserts.iter().map(|insert| self.keyspace.get(&insert.key).send())).await?;
+            for (insert, read) in inserts.iter().zip(reads) {
+                if read.receipt.mode.is_ordered() {
+                    ensure!(read.receipt.achieved == Level::Linearizable, "a final read was not linearizable");
+                }
+                if read.value.is_none() {
+                    lost.push(insert.clone());
+                }
+            }
+        }
+        Ok(lost)
+    }
+}
