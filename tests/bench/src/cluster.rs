@@ -25,9 +25,7 @@ mod zones;
 mod etcd;
 mod fulcrum;
 mod postgres;
-mod postgres_protocol;
 mod redis;
-mod redis_protocol;
 
 use crate::Plan;
 use anyhow::{Context, Result, anyhow};

@@ -6,7 +6,6 @@
 //! PostgreSQL. Connections stay open between rounds, because a new backend process starts with empty caches.
 
 use super::driver::{self, Sample, Turn};
-use super::postgres_protocol::{Connection, USER};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::{ACCOUNTS, CASES, Work};
 use anyhow::{Result, ensure};
@@ -16,12 +15,13 @@ use fulcrum_test_support::process::{Process, Signal, search_path};
 use rustix::process::geteuid;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use tokio::sync::Mutex;
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 /// The line in the report if PostgreSQL is not installed.
 pub(super) const MISSING: &str =
     "skipped PostgreSQL: cannot find its server programs; run `apt-get install postgresql`";
 
+const USER: &str = "bench";
 /// Debian installs each major version below this directory, which is not in `PATH`.
 const DEBIAN_VERSIONS: &str = "/usr/lib/postgresql";
 /// The user id and group id of the servers if this process runs as root. PostgreSQL does not start as root.
@@ -37,7 +37,7 @@ const PREPARE: &str = "PREPARE adjust (int, bigint) AS UPDATE accounts SET balan
 pub(super) struct Postgres {
     pub(super) version: String,
     ports: [u16; 2],
-    sessions: Vec<Rc<Mutex<Session>>>,
+    sessions: Vec<Rc<Session>>,
     _servers: Vec<Process>,
 }
 
@@ -59,7 +59,7 @@ impl Postgres {
         let transfers = CASES.into_iter().filter(|case| matches!(case.work, Work::Transfer | Work::Increments));
         let mut sessions = Vec::new();
         for number in 0..transfers.map(|case| case.callers).max().unwrap_or(0) {
-            sessions.push(Rc::new(Mutex::new(Session::open(ports, number).await?)));
+            sessions.push(Rc::new(Session::open(ports, number).await?));
         }
         let version = query(ports[0], "SELECT split_part(current_setting('server_version'), ' ', 1)").await?;
         Ok(Some(Self { version, ports, sessions, _servers: servers }))
@@ -144,43 +144,50 @@ async fn create_accounts(port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Runs a statement on a new connection.
+async fn connect(port: u16) -> Result<Client> {
+    let parameters = format!("host=127.0.0.1 port={port} user={USER} dbname=postgres");
+    let (client, connection) = tokio_postgres::connect(&parameters, NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+/// Runs a statement on a new connection. Returns the first column of the first row, or an empty string.
 async fn query(port: u16, statement: &str) -> Result<String> {
-    let mut connection = Connection::open(port).await?;
-    connection.query(statement).await
+    for message in connect(port).await?.simple_query(statement).await? {
+        if let SimpleQueryMessage::Row(row) = message {
+            return Ok(row.get(0).unwrap_or_default().to_owned());
+        }
+    }
+    Ok(String::new())
 }
 
 /// One caller's connections to both primaries.
 struct Session {
-    debit: Connection,
-    credit: Connection,
+    debit: Client,
+    credit: Client,
     /// The id of this caller's prepared transactions. An id is free again after its commit.
     number: usize,
 }
 
 impl Session {
     async fn open(ports: [u16; 2], number: usize) -> Result<Self> {
-        let (mut debit, mut credit) = (Connection::open(ports[0]).await?, Connection::open(ports[1]).await?);
-        debit.query(PREPARE).await?;
-        credit.query(PREPARE).await?;
-        Ok(Self { debit, credit, number })
+        let session = Self { debit: connect(ports[0]).await?, credit: connect(ports[1]).await?, number };
+        session.round_trip(PREPARE, PREPARE).await?;
+        Ok(session)
     }
 
     /// Sends statements to both primaries, then waits for both responses.
-    async fn round_trip(&mut self, debit: &str, credit: &str) -> Result<()> {
-        self.debit.send(debit).await?;
-        self.credit.send(credit).await?;
-        self.debit.receive().await?;
-        self.credit.receive().await?;
+    async fn round_trip(&self, debit: &str, credit: &str) -> Result<()> {
+        tokio::try_join!(self.debit.batch_execute(debit), self.credit.batch_execute(credit))?;
         Ok(())
     }
 }
 
-struct PostgresCaller(Rc<Mutex<Session>>);
+struct PostgresCaller(Rc<Session>);
 
 impl Caller for PostgresCaller {
     async fn call(&mut self, draw: &mut Rng) -> Result<()> {
-        let mut session = self.0.lock().await;
+        let session = &self.0;
         let id = session.number;
         let [debit, credit] = [-1, 1].map(|amount: i64| {
             let account = draw.u64(..ACCOUNTS);

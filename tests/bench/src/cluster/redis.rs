@@ -9,7 +9,6 @@
 //! an fsync on all three copies.
 
 use super::driver::{self, Sample, Turn};
-use super::redis_protocol::{Connection, Reply, command};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
@@ -19,8 +18,11 @@ use fastrand::Rng;
 use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::process::Process;
 use futures::future::try_join_all;
+use redis::{Cmd, Value, from_redis_value, parse_redis_value_async};
 use std::path::Path;
 use std::rc::Rc;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 /// The line in the report if Redis is not installed.
 pub(super) const MISSING: &str = "skipped Redis: cannot find redis-server; run `apt-get install redis-server`";
@@ -123,16 +125,9 @@ pub(super) struct ClusterClient {
 impl ClusterClient {
     /// Reads a key, and returns the length of its value.
     pub(super) async fn value_length(&mut self, key: &[u8]) -> Result<Option<usize>> {
-        let (connection, mut length) = (&mut self.connections[owner(slot(key))], None);
+        let connection = &mut self.connections[owner(slot(key))];
         connection.queue(&[b"GET", key]);
-        let record = |reply: Reply<'_>| {
-            if let Reply::Text(value) = reply {
-                length = Some(value.len());
-            }
-            Ok(())
-        };
-        connection.exchange(record).await?;
-        Ok(length)
+        Ok(value_length(&connection.exchange().await?[0]))
     }
 
     /// Writes the keys, and waits for their replicas.
@@ -148,6 +143,55 @@ impl ClusterClient {
         }
         Ok(())
     }
+}
+
+/// A connection that pipelines commands. It uses the encoder and the parser of the library directly. The library's own
+/// connection passes each request through another task, which would take CPU time from the measured servers.
+struct Connection {
+    socket: TcpStream,
+    /// Reused for each command, to avoid allocations.
+    command: Cmd,
+    output: Vec<u8>,
+    /// Number of commands in `output`.
+    queued: usize,
+}
+
+impl Connection {
+    async fn open(port: u16) -> Result<Self> {
+        let socket = TcpStream::connect(("127.0.0.1", port)).await?;
+        socket.set_nodelay(true)?;
+        Ok(Self { socket, command: Cmd::new(), output: Vec::new(), queued: 0 })
+    }
+
+    fn queue(&mut self, words: &[&[u8]]) {
+        self.command.clear();
+        self.command.arg(words).write_packed_command(&mut self.output);
+        self.queued += 1;
+    }
+
+    /// Sends all queued commands in one write, and returns their replies.
+    async fn exchange(&mut self) -> Result<Vec<Value>> {
+        self.socket.write_all(&self.output).await?;
+        self.output.clear();
+
+        let mut decoder = Default::default();
+        let mut replies = Vec::with_capacity(self.queued);
+        for _ in 0..std::mem::take(&mut self.queued) {
+            replies.push(parse_redis_value_async(&mut decoder, &mut self.socket).await?.extract_error()?);
+        }
+        Ok(replies)
+    }
+}
+
+/// Sends one command on a new connection, and returns the text of its reply. Spaces separate the command's words.
+async fn command(port: u16, line: &str) -> Result<String> {
+    let mut connection = Connection::open(port).await?;
+    connection.queue(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    Ok(from_redis_value(connection.exchange().await?.remove(0))?)
+}
+
+fn value_length(reply: &Value) -> Option<usize> {
+    if let Value::BulkString(value) = reply { Some(value.len()) } else { None }
 }
 
 /// Makes the first three servers primaries and the others their replicas. Waits until all replicas are online.
@@ -219,15 +263,14 @@ async fn replicate(connection: &mut Connection, waits_for_fsync: bool) -> Result
         if waits_for_fsync { (&[b"WAITAOF", b"1", b"2", b"20000"], 3) } else { (&[b"WAIT", b"2", b"20000"], 2) };
     connection.queue(wait);
     let mut copies = 0;
-    let count = |reply: Reply<'_>| {
+    for reply in connection.exchange().await? {
         match reply {
-            Reply::Text(b"OK") | Reply::Array(_) => {}
-            Reply::Integer(count) => copies += count,
+            Value::Okay => {}
+            Value::Int(count) => copies += count,
+            Value::Array(_) => copies += from_redis_value::<Vec<i64>>(reply)?.iter().sum::<i64>(),
             other => bail!("expected OK or a number of copies, got {other:?}"),
         }
-        Ok(())
-    };
-    connection.exchange(count).await?;
+    }
     ensure!(copies == expected, "{copies} of {expected} copies acknowledged a write");
     Ok(())
 }
@@ -236,12 +279,10 @@ async fn get_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>
     for number in numbers {
         connection.queue(&[b"GET", scenario::key(number).as_bytes()]);
     }
-    connection
-        .exchange(|reply| match reply {
-            Reply::Text(value) if value.len() == VALUE_BYTES => Ok(()),
-            _ => bail!("a key has no value of {VALUE_BYTES} bytes"),
-        })
-        .await
+    for reply in connection.exchange().await? {
+        ensure!(value_length(&reply) == Some(VALUE_BYTES), "a key has no value of {VALUE_BYTES} bytes");
+    }
+    Ok(())
 }
 
 struct RedisCaller {
