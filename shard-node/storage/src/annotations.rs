@@ -27,15 +27,17 @@ pub fn annotations(
     first: Index,
     last: Index,
 ) -> Result<BTreeMap<Index, Bytes>, StorageError> {
-    let (start, end) = (annotation_key(group, first), annotation_key(group, last.next()));
-    let mut found = BTreeMap::new();
+    let start = annotation_key(group, first);
+    let end = annotation_key(group, last.next());
+
+    let mut by_index = BTreeMap::new();
     for record in reader.range(Space::Meta, &start, &end) {
         let (key, value) = record?;
-        let index = index_of(&key, start.len()).map_err(|e| corrupt(group, first, e))?;
-        let content = unseal_bytes(&value).map_err(|e| corrupt(group, index, e))?;
-        found.insert(index, content);
+        let index = index_of(&key, start.len()).map_err(|error| corrupt(group, first, error))?;
+        let content = unseal_bytes(&value).map_err(|error| corrupt(group, index, error))?;
+        by_index.insert(index, content);
     }
-    Ok(found)
+    Ok(by_index)
 }
 
 /// Removes the annotations of the entries from `first` through `last`.
@@ -45,12 +47,13 @@ pub(super) fn forget(store: &mut Store, group: GroupId, first: Index, last: Inde
     }
 }
 
+/// Returns the index at the end of an annotation's key, which must have `length` bytes.
 fn index_of(key: &Bytes, length: usize) -> Result<Index, Malformed> {
     if key.len() != length {
         return Err(Malformed::TooLong);
     }
-    let mut own = key.slice(length - 8..);
-    Ok(Index(own.get_u64()))
+    let mut index = key.slice(length - size_of::<u64>()..);
+    Ok(Index(index.get_u64()))
 }
 
 fn corrupt(group: GroupId, index: Index, reason: Malformed) -> StorageError {

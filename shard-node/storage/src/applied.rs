@@ -26,9 +26,14 @@ pub struct Applied {
 impl Applied {
     /// Reads the record of a state generation. Returns zeros for an empty state.
     pub fn read(reader: &impl Reader, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
-        let record = reader.get(Space::State, &state_key(group, generation, StateKind::Applied, &[]))?;
-        let damaged = |e| StorageError::Damaged { space: Space::State, reason: format!("applied position: {e}") };
-        record.map_or(Ok(Self::default()), |record| codec::decode(&record)).map_err(damaged)
+        let key = state_key(group, generation, StateKind::Applied, &[]);
+        let Some(record) = reader.get(Space::State, &key)? else {
+            return Ok(Self::default());
+        };
+        codec::decode(&record).map_err(|error| StorageError::Damaged {
+            space: Space::State,
+            reason: format!("applied position: {error}"),
+        })
     }
 
     /// Stages the record for a state generation.

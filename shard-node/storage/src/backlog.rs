@@ -16,23 +16,37 @@ const MARK_BYTES: u64 = 64 * 1024;
 /// writes. At their full size, they would push a watch out of the backlog in a fraction of a second.
 const MOVE_DISCOUNT: usize = 8;
 
+/// A point of the log, and the bytes that were appended through it since the log was opened.
+#[derive(Debug)]
+struct Mark {
+    index: Index,
+    bytes: u64,
+}
+
 /// Tracks the log records that are kept before the log's base.
 #[derive(Debug)]
 pub(super) struct Backlog {
+    /// All entries after this index are stored.
     kept_after: Index,
-    /// Pairs of an index and the total bytes appended through that index since the log was opened, in index order.
-    marks: VecDeque<(Index, u64)>,
-    appended: u64,
-    most: u64,
+    /// In index order.
+    marks: VecDeque<Mark>,
+    appended_bytes: u64,
+    /// How many bytes before the base to keep for watches.
+    limit_bytes: u64,
     /// Peers need the entries after this index.
-    pub(super) needed_after: Option<Index>,
+    needed_after: Option<Index>,
 }
 
 impl Backlog {
     /// Creates the backlog of a log that was just opened and has records after `kept_after`.
     pub(super) fn new(kept_after: Index, base: Index, log: &[Entry]) -> Self {
-        let mut backlog =
-            Backlog { kept_after, marks: VecDeque::from([(base, 0)]), appended: 0, most: 0, needed_after: None };
+        let mut backlog = Backlog {
+            kept_after,
+            marks: VecDeque::from([Mark { index: base, bytes: 0 }]),
+            appended_bytes: 0,
+            limit_bytes: 0,
+            needed_after: None,
+        };
         for entry in log {
             backlog.append(entry);
         }
@@ -45,32 +59,45 @@ impl Backlog {
 
     /// Sets how many bytes to keep, approximately.
     pub(super) fn keep(&mut self, bytes: usize) {
-        self.most = bytes as u64;
+        self.limit_bytes = bytes as u64;
     }
 
+    /// Keeps the entries after this index, whatever their size. `None` releases them.
+    pub(super) fn keep_for_peers(&mut self, after: Option<Index>) {
+        self.needed_after = after;
+    }
+
+    /// Counts an entry that was appended to the log.
     pub(super) fn append(&mut self, entry: &Entry) {
-        self.appended += match &entry.payload {
+        let size = match &entry.payload {
             Payload::Command(command) if Command::is_move(command) => entry.size() / MOVE_DISCOUNT,
             _ => entry.size(),
-        } as u64;
-        let marked = self.marks.back().map_or(0, |(_, bytes)| *bytes);
-        if self.appended >= marked + MARK_BYTES {
-            self.marks.push_back((entry.position.index, self.appended));
+        };
+        self.appended_bytes += size as u64;
+
+        if self.appended_bytes >= self.marked_bytes() + MARK_BYTES {
+            self.marks.push_back(Mark { index: entry.position.index, bytes: self.appended_bytes });
         }
+    }
+
+    fn marked_bytes(&self) -> u64 {
+        self.marks.back().map_or(0, |mark| mark.bytes)
     }
 
     /// Removes the marks of the entries from index `from` on.
     pub(super) fn truncate(&mut self, from: Index) {
-        while self.marks.back().is_some_and(|(index, _)| *index >= from) {
+        while self.marks.back().is_some_and(|mark| mark.index >= from) {
             self.marks.pop_back();
         }
-        self.appended = self.marks.back().map_or(0, |(_, bytes)| *bytes);
+        self.appended_bytes = self.marked_bytes();
     }
 
     /// Returns the index through which a log with this base can delete its records.
     pub(super) fn trim(&mut self, base: Index) -> Index {
-        self.kept_after = self.kept_after.max(self.surplus(base).min(self.needed_after.unwrap_or(base)));
-        while self.marks.get(1).is_some_and(|(index, _)| *index <= self.kept_after) {
+        let deletable = self.surplus(base).min(self.needed_after.unwrap_or(base));
+        self.kept_after = self.kept_after.max(deletable);
+
+        while self.marks.get(1).is_some_and(|mark| mark.index <= self.kept_after) {
             self.marks.pop_front();
         }
         self.kept_after
@@ -78,18 +105,18 @@ impl Backlog {
 
     /// Returns the index through which entries must be dropped to bring the backlog within its size limit.
     fn surplus(&self, base: Index) -> Index {
-        if self.most == 0 {
+        if self.limit_bytes == 0 {
             return base;
         }
-        let through = |wanted: &dyn Fn(&(Index, u64)) -> bool| {
-            let after = self.marks.iter().take_while(|mark| wanted(mark)).count();
-            after.checked_sub(1).map(|at| self.marks[at])
-        };
-        let behind_base = through(&|(index, _)| *index <= base).map_or(0, |(_, bytes)| bytes);
-        let Some(limit) = behind_base.checked_sub(self.most) else {
+
+        let mark_at_base = self.marks.iter().take_while(|mark| mark.index <= base).last();
+        let bytes_before_base = mark_at_base.map_or(0, |mark| mark.bytes);
+        let Some(surplus_bytes) = bytes_before_base.checked_sub(self.limit_bytes) else {
             return Index::ZERO;
         };
-        through(&|(_, bytes)| *bytes <= limit).map_or(Index::ZERO, |(index, _)| index)
+
+        let last_dropped = self.marks.iter().take_while(|mark| mark.bytes <= surplus_bytes).last();
+        last_dropped.map_or(Index::ZERO, |mark| mark.index)
     }
 }
 

@@ -11,7 +11,7 @@
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 
 use super::error::StorageError;
-use super::keys::{certificate_key, group_range};
+use super::keys::{GROUP_BYTES, certificate_key, group_range};
 use super::reader::Reader;
 use super::record::{seal, unseal};
 use super::space::Space;
@@ -68,16 +68,19 @@ pub struct EpochNeverLed {
     pub before: Option<Member>,
 }
 
+/// Stores the opening of a certificate.
 pub(super) fn open(store: &mut Store, group: GroupId, new_epoch: Epoch, opening: &Opening) {
     let key = certificate_key(group, new_epoch, OPENING);
     store.put_certificate(key, seal(opening));
 }
 
+/// Records that no write was acknowledged in an epoch.
 pub(super) fn note_empty(store: &mut Store, group: GroupId, epoch: Epoch) {
     let key = certificate_key(group, epoch, EMPTY);
     store.put_certificate(key, seal(&epoch));
 }
 
+/// Records that this node led no epoch from `never_led.first` through `last`.
 pub(super) fn note_never_led(store: &mut Store, group: GroupId, last: Epoch, never_led: &EpochNeverLed) {
     let key = certificate_key(group, last, NEVER_LED);
     store.put_certificate(key, seal(never_led));
@@ -88,13 +91,17 @@ pub(super) fn record(store: &mut Store, group: GroupId, divergence: &Divergence)
     let record = seal(divergence);
     let first = certificate_key(group, divergence.new_epoch, OPENING + 1);
     let end = certificate_key(group, divergence.new_epoch, NEVER_LED);
+
+    // The new record follows the existing ones.
     let mut count = 0;
-    for known in store.range(Space::Certificates, &first, &end) {
-        if known?.1 == record {
+    for stored in store.range(Space::Certificates, &first, &end) {
+        let (_, stored) = stored?;
+        if stored == record {
             return Ok(());
         }
         count += 1;
     }
+
     let key = certificate_key(group, divergence.new_epoch, OPENING + 1 + count);
     store.put_certificate(key, record);
     Ok(())
@@ -103,11 +110,11 @@ pub(super) fn record(store: &mut Store, group: GroupId, divergence: &Divergence)
 /// Returns all certificates of a group on this node, oldest first.
 pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certificate>, StorageError> {
     let KeyRange { start, end } = group_range(group);
-    let mut found: BTreeMap<Epoch, Certificate> = BTreeMap::new();
+    let mut by_epoch: BTreeMap<Epoch, Certificate> = BTreeMap::new();
     for record in reader.range(Space::Certificates, &start, &end) {
         let (key, value) = record?;
-        let (epoch, number) = parse(&key)?;
-        let certificate = found.entry(epoch).or_insert_with(|| Certificate {
+        let (epoch, number) = parse_key(&key)?;
+        let certificate = by_epoch.entry(epoch).or_insert_with(|| Certificate {
             group,
             new_epoch: epoch,
             opening: None,
@@ -115,6 +122,7 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
             empty: false,
             never_led: None,
         });
+
         match number {
             OPENING => certificate.opening = Some(unseal(&value).map_err(damaged)?),
             NEVER_LED => certificate.never_led = Some(unseal(&value).map_err(damaged)?),
@@ -122,14 +130,15 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
             _ => certificate.diverged.push(unseal(&value).map_err(damaged)?),
         }
     }
-    Ok(found.into_values().collect())
+    Ok(by_epoch.into_values().collect())
 }
 
-fn parse(key: &Bytes) -> Result<(Epoch, u64), StorageError> {
-    if key.len() != 24 {
+/// Returns the epoch and the record number of a [`certificate_key`].
+fn parse_key(key: &Bytes) -> Result<(Epoch, u64), StorageError> {
+    if key.len() != GROUP_BYTES + 2 * size_of::<u64>() {
         return Err(damaged("a key has the wrong length"));
     }
-    let mut key = key.slice(8..);
+    let mut key = key.slice(GROUP_BYTES..);
     Ok((Epoch(key.get_u64()), key.get_u64()))
 }
 

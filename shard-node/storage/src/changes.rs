@@ -3,14 +3,13 @@
 //! Every write passes through this map, and CPU cache misses dominate the cost. The map therefore stores short keys
 //! inline in its tree nodes, and small values in one shared buffer. Most changes need no allocation of their own.
 
+use super::keys::GROUP_BYTES;
 use bytes::Bytes;
 use fulcrum_types::KeyRange;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Bound;
 
-/// Length of the group id at the start of a key, in bytes.
-const GROUP_BYTES: usize = 8;
 /// The group id and `Key::head` cover this many bytes of a key.
 const HEAD_END: usize = GROUP_BYTES + 23;
 /// Values up to this many bytes are copied into the buffer.
@@ -44,25 +43,32 @@ impl Key {
         let mut padded = [0; HEAD_END + 1];
         padded[..start.len()].copy_from_slice(start);
         padded[HEAD_END] = start.len() as u8;
+
         let word = |at: usize| u64::from_be_bytes(padded.as_chunks().0[at]);
-        Key { head: (word(1), word(2), word(3)), tail: (!tail.is_empty()).then(|| Box::new(Tail(tail.into()))) }
+        let tail = if tail.is_empty() { None } else { Some(Box::new(Tail(tail.into()))) };
+        Key { head: (word(1), word(2), word(3)), tail }
     }
 
-    /// Returns the length of the key without its tail, and the tail.
-    fn parts(&self) -> (usize, &[u8]) {
-        let tail = self.tail.as_ref().map_or(&[][..], |tail| &tail.0);
-        (usize::from(self.head.2 as u8), tail)
+    /// Length of the key without its tail. It is the last byte of the head.
+    fn head_len(&self) -> usize {
+        usize::from(self.head.2 as u8)
+    }
+
+    fn tail(&self) -> &[u8] {
+        match &self.tail {
+            Some(tail) => &tail.0,
+            None => &[],
+        }
     }
 
     fn len(&self) -> usize {
-        let (start, tail) = self.parts();
-        start + tail.len()
+        self.head_len() + self.tail().len()
     }
 
+    /// Returns the whole key, including its group id.
     fn to_vec(&self, group: u64) -> Vec<u8> {
         let words = [group, self.head.0, self.head.1, self.head.2].map(u64::to_be_bytes);
-        let (start, tail) = self.parts();
-        [&words.as_flattened()[..start], tail].concat()
+        [&words.as_flattened()[..self.head_len()], self.tail()].concat()
     }
 }
 
@@ -86,6 +92,17 @@ enum Value {
 }
 
 impl Value {
+    fn new(value: Bytes, small: &mut Vec<u8>) -> Self {
+        if value.len() <= SMALL_BYTES { Value::push(&value, small) } else { Value::Large(Box::new(value)) }
+    }
+
+    /// Moves a small value from one buffer to the end of another.
+    fn relocate(&mut self, from: &[u8], to: &mut Vec<u8>) {
+        if let Value::Small { start, length } = *self {
+            *self = Value::push(&from[start..start + usize::from(length)], to);
+        }
+    }
+
     fn bytes<'a>(&'a self, small: &'a [u8]) -> Option<&'a [u8]> {
         match self {
             Value::Removed => None,
@@ -126,24 +143,29 @@ pub(super) struct Changes {
     small: Vec<u8>,
     bytes: usize,
     /// Ranges whose older records are gone. The changes in `by_key` come after these clears.
-    pub(super) cleared: Vec<KeyRange>,
+    cleared: Vec<KeyRange>,
 }
 
 impl Changes {
-    /// Adds a new value, or a removal if `value` is `None`. `fresh` says that the key does not exist yet.
-    pub(super) fn set(&mut self, key: &[u8], value: Option<Bytes>, fresh: bool) {
+    /// Adds a new value, or a removal if `value` is `None`.
+    pub(super) fn set(&mut self, key: &[u8], value: Option<Bytes>) {
         let value = match value {
+            Some(value) => Value::new(value, &mut self.small),
             None => Value::Removed,
-            Some(value) if value.len() <= SMALL_BYTES => Value::push(&value, &mut self.small),
-            Some(value) => Value::Large(Box::new(value)),
         };
-        self.insert(Key::new(key), Change { value, fresh });
+        self.insert(Key::new(key), Change { value, fresh: false });
+    }
+
+    /// Adds the value of a key that does not exist yet.
+    pub(super) fn set_new(&mut self, key: &[u8], value: Bytes) {
+        let value = Value::new(value, &mut self.small);
+        self.insert(Key::new(key), Change { value, fresh: true });
     }
 
     /// Adds a copy of a value.
     pub(super) fn set_copy(&mut self, key: &[u8], value: &[u8]) {
         if value.len() > SMALL_BYTES {
-            return self.set(key, Some(Bytes::copy_from_slice(value)), false);
+            return self.set(key, Some(Bytes::copy_from_slice(value)));
         }
         let value = Value::push(value, &mut self.small);
         self.insert(Key::new(key), Change { value, fresh: false });
@@ -171,11 +193,12 @@ impl Changes {
             *self = later;
             return;
         }
-        later.cleared.into_iter().for_each(|range| self.clear(range));
+
+        for range in later.cleared {
+            self.clear(range);
+        }
         for (key, mut change) in later.by_key {
-            if let (Value::Small { .. }, Some(value)) = (&change.value, change.value.bytes(&later.small)) {
-                change.value = Value::push(value, &mut self.small);
-            }
+            change.value.relocate(&later.small, &mut self.small);
             self.insert(key, change);
         }
     }
@@ -183,18 +206,22 @@ impl Changes {
     /// Adds a change. If its value is `Value::Small`, that value must be the last one in the `small` buffer.
     fn insert(&mut self, key: Key, change: Change) {
         self.bytes += change.value.len();
-        let mut known = match self.by_key.entry(key) {
+        let mut existing = match self.by_key.entry(key) {
             Entry::Vacant(new) => {
                 self.bytes += new.key().len();
                 new.insert(change);
                 return;
             }
-            Entry::Occupied(known) => known,
+            Entry::Occupied(existing) => existing,
         };
-        self.bytes -= known.get().value.len();
-        let fresh = known.get().fresh;
-        match (&mut known.get_mut().value, change.value) {
-            (_, Value::Removed) if fresh => self.bytes -= known.remove_entry().0.len(),
+
+        self.bytes -= existing.get().value.len();
+        let fresh = existing.get().fresh;
+        match (&mut existing.get_mut().value, change.value) {
+            (_, Value::Removed) if fresh => {
+                let (key, _) = existing.remove_entry();
+                self.bytes -= key.len();
+            }
             // Move the new value into the place of the old one, so that the buffer does not grow.
             (Value::Small { start: place, length }, Value::Small { start, length: new }) if new <= *length => {
                 self.small.copy_within(start.., *place);
@@ -211,18 +238,24 @@ impl Changes {
         if self.small.len() <= 2 * self.bytes + 8 * SMALL_BYTES {
             return;
         }
+
         let before = std::mem::take(&mut self.small);
         for change in self.by_key.values_mut() {
-            if let (Value::Small { .. }, Some(value)) = (&change.value, change.value.bytes(&before)) {
-                change.value = Value::push(value, &mut self.small);
-            }
+            change.value.relocate(&before, &mut self.small);
         }
     }
 
     /// Returns the change of a key, if there is one.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        let change = self.by_key.get(&Key::new(key)).map(|change| change.value.to_bytes(&self.small));
-        change.or_else(|| self.has_cleared(key).then_some(None))
+        match self.by_key.get(&Key::new(key)) {
+            Some(change) => Some(change.value.to_bytes(&self.small)),
+            None if self.has_cleared(key) => Some(None),
+            None => None,
+        }
+    }
+
+    pub(super) fn cleared(&self) -> &[KeyRange] {
+        &self.cleared
     }
 
     pub(super) fn has_cleared(&self, key: &[u8]) -> bool {
@@ -260,8 +293,10 @@ impl Changes {
 
 /// Returns the bounds of a range among the keys of a group. An empty `end` means no end.
 fn bounds(group: u64, start: &[u8], end: &[u8]) -> (Bound<Key>, Bound<Key>) {
-    let within = |bound: &[u8]| (!bound.is_empty() && group_of(bound) == group).then(|| Key::new(bound));
-    (within(start).map_or(Bound::Unbounded, Bound::Included), within(end).map_or(Bound::Unbounded, Bound::Excluded))
+    let is_in_group = |key: &[u8]| !key.is_empty() && group_of(key) == group;
+    let start = if is_in_group(start) { Bound::Included(Key::new(start)) } else { Bound::Unbounded };
+    let end = if is_in_group(end) { Bound::Excluded(Key::new(end)) } else { Bound::Unbounded };
+    (start, end)
 }
 
 #[cfg(test)]
@@ -287,7 +322,7 @@ mod tests {
             for _ in 0..random.u64(..200) {
                 let (key, length) = (key(&mut random), random.usize(..SMALL_BYTES + 100));
                 let value = (random.u64(..4) > 0).then(|| Bytes::from(vec![random.u8(..); length]));
-                later.set(&key, value.clone(), false);
+                later.set(&key, value.clone());
                 assert_eq!(later.get(&key), Some(value.clone()));
                 model.insert(Bytes::from(key), value);
             }

@@ -12,45 +12,90 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 
+/// One step frees this many bytes at first.
 const STEP_BYTES: u64 = 256 * 1024;
+/// One step frees at most this many bytes without a pause.
+const UNPACED_BYTES_MAX: u64 = 16 * STEP_BYTES;
 /// The thread takes this many steps within `idle_after`: 16 MiB per second by default.
 const STEPS: f64 = 640.0;
 /// The rate doubles whenever a file has waited this many times `idle_after`. A terabyte thus takes 6 minutes.
 const DOUBLING: f64 = 3.0;
+const DOUBLINGS_MAX: u32 = 16;
 
-/// The number of a file that no table uses, and since when it is unused.
-pub(super) type UnusedFile = (u64, Mono);
+/// A file that no table uses.
+pub(super) struct UnusedFile {
+    pub(super) number: u64,
+    pub(super) unused_since: Mono,
+}
 
-pub(super) fn run(engine: &Engine, unused: &Receiver<UnusedFile>) {
-    while let Ok(first) = unused.recv() {
-        let mut matched = engine.written_bytes.load(Ordering::Relaxed);
-        for (number, since) in std::iter::once(first).chain(unused.try_iter()) {
-            let file = File::options().write(true).open(engine.files.path(number));
-            engine.files.delete(number);
-            // After a failure, closing the file frees the rest.
-            let _ = file.and_then(|file| shrink(engine, &file, since, &mut matched));
-            engine.reserve.measure();
+/// Deletes files until the channel closes.
+pub(super) fn run(engine: &Engine, inbox: &Receiver<UnusedFile>) {
+    while let Ok(first) = inbox.recv() {
+        let mut deleter = Deleter { engine, matched_bytes: engine.written_bytes.load(Ordering::Relaxed) };
+        deleter.delete(&first);
+        for unused in inbox.try_iter() {
+            deleter.delete(&unused);
         }
     }
 }
 
-/// Frees a file. As many bytes as the node has written beyond `matched` need no pause, so that the thread keeps up with
-/// the merges.
-#[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
-fn shrink(engine: &Engine, file: &File, since: Mono, matched: &mut u64) -> io::Result<()> {
-    let found = file.metadata()?;
-    // A copy of the data directory may consist of hard links.
-    let mut length = if found.nlink() == 0 { found.len() } else { 0 };
-    while length > 0 && !engine.is_stopping.load(Ordering::Relaxed) {
-        let doublings = SystemClock.now().mono.since(since).div_duration_f64(engine.idle_after) / DOUBLING;
-        let paced = STEP_BYTES << (doublings as u32).min(16);
-        let free = (engine.written_bytes.load(Ordering::Relaxed) - *matched).min(16 * STEP_BYTES).min(length);
-        let step = length.min(paced.max(free));
-        (length, *matched) = (length - step, *matched + free);
-        file.set_len(length)?;
-        if engine.reserve.is_ample() {
-            std::thread::sleep(engine.idle_after.mul_f64((step - free) as f64 / paced as f64 / STEPS));
+/// The state of the thread while files are waiting.
+struct Deleter<'a> {
+    engine: &'a Engine,
+    /// The part of [`Engine::written_bytes`] for which the thread has already freed as many bytes.
+    matched_bytes: u64,
+}
+
+impl Deleter<'_> {
+    fn delete(&mut self, unused: &UnusedFile) {
+        // An open file keeps its blocks after its name is gone.
+        let files = &self.engine.files;
+        let file = File::options().write(true).open(files.path(unused.number));
+        files.delete(unused.number);
+
+        if let Ok(file) = file {
+            // After a failure, closing the file frees the rest.
+            let _ = self.shrink(&file, unused.unused_since);
         }
+        self.engine.reserve.measure();
     }
-    Ok(())
+
+    /// Frees the blocks of a file, from its end.
+    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
+    fn shrink(&mut self, file: &File, unused_since: Mono) -> io::Result<()> {
+        // A copy of the data directory may consist of hard links.
+        let metadata = file.metadata()?;
+        if metadata.nlink() > 0 {
+            return Ok(());
+        }
+
+        let mut length = metadata.len();
+        while length > 0 && !self.engine.is_stopping.load(Ordering::Relaxed) {
+            let paced = self.paced_bytes(unused_since);
+            let unpaced = self.unpaced_bytes().min(length);
+            let step = paced.max(unpaced).min(length);
+            length -= step;
+            self.matched_bytes += unpaced;
+            file.set_len(length)?;
+
+            if self.engine.reserve.is_ample() {
+                let paced_share = (step - unpaced) as f64 / paced as f64;
+                std::thread::sleep(self.engine.idle_after.mul_f64(paced_share / STEPS));
+            }
+        }
+        Ok(())
+    }
+
+    /// The bytes to free between two pauses. They grow with the time that the file has waited.
+    fn paced_bytes(&self, unused_since: Mono) -> u64 {
+        let waited = SystemClock.now().mono.since(unused_since);
+        let doublings = waited.div_duration_f64(self.engine.idle_after) / DOUBLING;
+        STEP_BYTES << (doublings as u32).min(DOUBLINGS_MAX)
+    }
+
+    /// The bytes that need no pause, because the node has written as many. The thread thus keeps up with the merges.
+    fn unpaced_bytes(&self) -> u64 {
+        let written = self.engine.written_bytes.load(Ordering::Relaxed);
+        (written - self.matched_bytes).min(UNPACED_BYTES_MAX)
+    }
 }

@@ -1,6 +1,6 @@
 //! The data directory: its owner, its lock, and whether it was closed cleanly. It contains:
 //!
-//! - `identity`: format, cluster, node a random tag and a checksum, as text.
+//! - `identity`: format, cluster, node, a random tag and a checksum, as text.
 //! - `lock`: locked while the directory is in use.
 //! - `clean`: exists only after a clean shutdown. Without it, acknowledged writes may be missing if `fsync` is not
 //!   `always`.
@@ -44,17 +44,19 @@ impl Directory {
     /// Locks a directory and checks its owner. Creates the directory if it is missing. Returns whether it was closed
     /// cleanly.
     pub(super) fn open(path: &Path, owner: &DataDirectoryOwner) -> Result<(Self, bool), StorageError> {
-        let failed = |e: io::Error| io_error(path, e);
+        let failed = |error: io::Error| io_error(path, error);
         create_durably(path).map_err(failed)?;
+
         let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock")).map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(StorageError::Locked { path: shown(path) }),
-            Err(TryLockError::Error(e)) => return Err(failed(e)),
+            Err(TryLockError::WouldBlock) => return Err(StorageError::Locked { path: display_path(path) }),
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
+
         let mut directory = Directory { path: path.to_owned(), tag: entropy::random_u64(), _lock: lock };
-        let fresh = directory.check_identity(owner)?;
-        let clean = fresh || directory.take_clean_mark().map_err(failed)?;
+        let is_new = directory.check_identity(owner)?;
+        let clean = if is_new { true } else { directory.take_clean_mark().map_err(failed)? };
         Ok((directory, clean))
     }
 
@@ -82,13 +84,13 @@ impl Directory {
         fs::read(self.file("identity")).is_ok()
     }
 
-    pub(super) fn shown(&self) -> String {
-        shown(&self.path)
+    pub(super) fn display_path(&self) -> String {
+        display_path(&self.path)
     }
 
     /// Creates the error for a store that cannot be trusted because `file` is damaged.
     pub(super) fn corrupt(&self, file: &Path, reason: String) -> StorageError {
-        StorageError::CorruptStore { file: shown(file), reason, directory: self.shown() }
+        StorageError::CorruptStore { file: display_path(file), reason, directory: self.display_path() }
     }
 
     pub(super) fn io_error(&self, error: io::Error) -> StorageError {
@@ -97,75 +99,86 @@ impl Directory {
 
     /// Creates the error for a write after which the content of the disk is unknown.
     pub(super) fn write_failed(&self, reason: impl ToString) -> StorageError {
-        StorageError::WriteFailed { path: self.shown(), reason: reason.to_string() }
+        StorageError::WriteFailed { path: self.display_path(), reason: reason.to_string() }
     }
 
     /// Marks the directory as closed cleanly.
     pub(super) fn mark_clean(&self) -> Result<(), StorageError> {
-        self.write_file("clean", &[]).map_err(|e| self.io_error(e))
+        self.write_file("clean", &[]).map_err(|error| self.io_error(error))
     }
 
     /// Checks the owner of the directory. Returns true if the directory was empty and now belongs to this node.
-    fn check_identity(&mut self, wanted: &DataDirectoryOwner) -> Result<bool, StorageError> {
+    fn check_identity(&mut self, owner: &DataDirectoryOwner) -> Result<bool, StorageError> {
         match fs::read_to_string(self.path.join("identity")) {
             Ok(text) => {
-                self.tag = self.compare(&text, wanted)?;
+                self.tag = self.check_identity_text(&text, owner)?;
                 Ok(false)
             }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                if self.tables().exists() {
-                    return Err(self.damaged("the file is missing"));
-                }
-                if wanted.cluster.lines().count() != 1 {
-                    return Err(self.damaged("the cluster id must be a single line"));
-                }
-                let (cluster, node, tag) = (&wanted.cluster, wanted.node.0, self.tag);
-                let text = format!("format {FORMAT}\ncluster {cluster}\nnode {node}\ntag {tag}\n");
-                let text = format!("{text}checksum {}\n", crc32fast::hash(text.as_bytes()));
-                self.write_file("identity", text.as_bytes()).map_err(|e| self.io_error(e))?;
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.create_identity(owner)?;
                 Ok(true)
             }
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(self.damaged(e)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(self.damaged(error)),
             // A failed read does not prove damage, so the error must not advise giving up the directory.
-            Err(e) => Err(self.io_error(e)),
+            Err(error) => Err(self.io_error(error)),
         }
     }
 
+    /// Assigns an empty directory to `owner`.
+    fn create_identity(&self, owner: &DataDirectoryOwner) -> Result<(), StorageError> {
+        if self.tables().exists() {
+            return Err(self.damaged("the file is missing"));
+        }
+        if owner.cluster.lines().count() != 1 {
+            return Err(self.damaged("the cluster id must be a single line"));
+        }
+
+        let fields = format!("format {FORMAT}\ncluster {}\nnode {}\ntag {}\n", owner.cluster, owner.node.0, self.tag);
+        let text = format!("{fields}checksum {}\n", crc32fast::hash(fields.as_bytes()));
+        self.write_file("identity", text.as_bytes()).map_err(|error| self.io_error(error))
+    }
+
     /// Checks the text of the identity file, and returns its tag.
-    fn compare(&self, text: &str, wanted: &DataDirectoryOwner) -> Result<u64, StorageError> {
-        let path = self.shown();
+    fn check_identity_text(&self, text: &str, owner: &DataDirectoryOwner) -> Result<u64, StorageError> {
+        let path = self.display_path();
         let field = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             line.ok_or_else(|| self.damaged(format!("the line '{name}' is missing")))
         };
+
         // Compare the checksum first. A damaged number would otherwise look like another format, cluster or node.
-        let checked = text.rsplit_once("checksum ");
-        if checked.is_some_and(|(lines, sum)| sum.trim().parse() != Ok(crc32fast::hash(lines.as_bytes()))) {
+        if let Some((fields, checksum)) = text.rsplit_once("checksum ")
+            && checksum.trim().parse() != Ok(crc32fast::hash(fields.as_bytes()))
+        {
             return Err(self.damaged("wrong checksum"));
         }
-        let found: u64 = field("format")?.parse().map_err(|e| self.damaged(e))?;
+
+        let found: u64 = field("format")?.parse().map_err(|error| self.damaged(error))?;
         if found > FORMAT {
             return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
         }
         if found < FORMAT {
             return Err(StorageError::OlderFormat { path, found, supported: FORMAT });
         }
+
         let cluster = field("cluster")?;
-        if cluster != wanted.cluster {
-            return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: wanted.cluster.clone() });
+        if cluster != owner.cluster {
+            return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: owner.cluster.clone() });
         }
-        let node = NodeId(field("node")?.parse().map_err(|e| self.damaged(e))?);
-        if node != wanted.node {
-            return Err(StorageError::OtherNode { path, found: node, expected: wanted.node });
+        let node = NodeId(field("node")?.parse().map_err(|error| self.damaged(error))?);
+        if node != owner.node {
+            return Err(StorageError::OtherNode { path, found: node, expected: owner.node });
         }
-        field("tag")?.parse().map_err(|e| self.damaged(e))
+
+        field("tag")?.parse().map_err(|error| self.damaged(error))
     }
 
+    /// Durably removes the mark of a clean shutdown. Returns whether it existed.
     fn take_clean_mark(&self) -> io::Result<bool> {
         match fs::remove_file(self.path.join("clean")) {
             Ok(()) => self.sync().map(|()| true),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(e) => Err(e),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -185,7 +198,7 @@ impl Directory {
     }
 
     fn damaged(&self, reason: impl Display) -> StorageError {
-        StorageError::Identity { path: self.shown(), reason: reason.to_string() }
+        StorageError::Identity { path: self.display_path(), reason: reason.to_string() }
     }
 }
 
@@ -194,7 +207,11 @@ fn create_durably(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|folder| !folder.exists()).count();
     fs::create_dir_all(&path)?;
-    path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+
+    for parent in path.ancestors().skip(1).take(missing) {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Whether the device is full or a quota is exceeded.
@@ -202,12 +219,12 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-fn shown(path: &Path) -> String {
+fn display_path(path: &Path) -> String {
     path.display().to_string()
 }
 
 fn io_error(path: &Path, error: io::Error) -> StorageError {
-    let path = shown(path);
+    let path = display_path(path);
     if is_full(&error) {
         return StorageError::Full { path };
     }

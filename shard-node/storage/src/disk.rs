@@ -8,11 +8,12 @@
 //! the changes of a running checkpoint, and the tables. The event loop owns all of these, so a read needs no lock.
 
 use super::backend::{Backend, BatchId, Notifier};
-use super::batch::{Batch, get_through, records_through};
+use super::batch::Batch;
 use super::directory::{DataDirectoryOwner, Directory};
 use super::engine::{DiskOptions, Engine};
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
+use super::layers::{get_through, records_through};
 use super::pins::{Pin, PinId};
 use super::reader::{Reader, RecordIter};
 use super::space::Space;
@@ -28,6 +29,10 @@ use std::sync::atomic::Ordering;
 /// This many checkpoints follow the last write. The first frees the space of deleted data, and the others shrink the
 /// two files of the journal.
 const IDLE_CHECKPOINTS: u32 = 3;
+/// Changes wait for a checkpoint at most this many times `idle_after`.
+const CHECKPOINT_INTERVAL: u32 = 2;
+/// If a checkpoint would free disk space, they wait at most `idle_after` divided by this number.
+const URGENT_DIVISOR: u32 = 10;
 
 /// An open data directory.
 pub struct DiskBackend {
@@ -69,6 +74,7 @@ impl DiskBackend {
         let engine = Arc::new(Engine::new(directory, options, Arc::new(wake)));
         let writer = Writer::start(engine.clone(), notifier)?;
         let tables = engine.published.lock().take().expect("the recovery publishes the tables");
+
         let backend = DiskBackend {
             engine,
             writer,
@@ -95,9 +101,12 @@ impl DiskBackend {
     fn follow_tables(&mut self) -> bool {
         // Read the counter first. A checkpoint publishes its tables before it counts.
         let is_finished = self.engine.checkpoints.load(Ordering::Acquire) == self.checkpoints;
+
+        // Another thread frees the old values, because that would block the event loop.
         let published = self.engine.published.lock().take();
         if let Some(tables) = published {
-            self.writer.send(Job::Free(Box::new(std::mem::replace(&mut self.tables, tables))));
+            let old_tables = std::mem::replace(&mut self.tables, tables);
+            self.writer.send(Job::Free(Box::new(old_tables)));
         }
         if is_finished && !self.checkpointing.is_empty() {
             self.writer.send(Job::Free(Box::new(std::mem::take(&mut self.checkpointing))));
@@ -111,34 +120,48 @@ impl Backend for DiskBackend {
         if let Some(last) = self.last.replace(batch.clone()) {
             self.recent.absorb(Arc::unwrap_or_clone(last));
         }
+
         self.submitted_bytes += batch.footprint();
         self.has_cleared |= batch.clears().any(|(space, _)| space == Space::State);
         if self.has_cleared || batch.bytes_in(Space::State) + batch.bytes_in(Space::Log) > 0 {
             self.idle_checkpoints = IDLE_CHECKPOINTS;
         }
+
         self.writer.send(Job::Write { id, batch, sync });
     }
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
-        if !self.follow_tables() {
+        let is_finished = self.follow_tables();
+        if !is_finished {
             return false;
         }
-        let (reserve, idle_after) = (&self.engine.reserve, self.engine.idle_after);
+
+        let reserve = &self.engine.reserve;
+        if self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes {
+            return true;
+        }
+
         // An operator may be waiting for the disk space.
-        let is_awaited = self.has_cleared || reserve.fullness() != Fullness::Normal;
-        let interval = if is_awaited { idle_after / 10 } else { 2 * idle_after };
+        let is_urgent = self.has_cleared || reserve.fullness() != Fullness::Normal;
+        let idle_after = self.engine.idle_after;
+        let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_INTERVAL };
         let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
-        self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes
-            || (has_changes && SystemClock.now().mono.since(self.last_checkpoint) >= interval)
+        has_changes && SystemClock.now().mono.since(self.last_checkpoint) >= interval
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {
         let recent = Arc::new(std::mem::take(&mut self.recent));
-        let changes: Vec<_> = [Some(deferred), self.last.take(), Some(recent)].into_iter().flatten().collect();
+        let mut changes = vec![deferred];
+        changes.extend(self.last.take());
+        changes.push(recent);
         self.checkpointing.splice(..0, changes.iter().cloned());
+
         self.checkpoints += 1;
         self.idle_checkpoints = self.idle_checkpoints.saturating_sub(1);
-        (self.submitted_bytes, self.has_cleared, self.last_checkpoint) = (0, false, SystemClock.now().mono);
+        self.submitted_bytes = 0;
+        self.has_cleared = false;
+        self.last_checkpoint = SystemClock.now().mono;
+
         self.writer.send(Job::Checkpoint(changes));
     }
 
@@ -147,19 +170,23 @@ impl Backend for DiskBackend {
     }
 
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
-        let copy = |layer: &Batch| group.map_or_else(|| layer.clone(), |group| layer.state_of(group));
-        Box::new(DiskSnapshot { layers: self.layers().map(copy).collect(), tables: self.tables.of(group) })
+        let layers = match group {
+            Some(group) => self.layers().map(|layer| layer.state_of(group)).collect(),
+            None => self.layers().cloned().collect(),
+        };
+        Box::new(DiskSnapshot { layers, tables: self.tables.snapshot(group) })
     }
 
     fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
         let own = self.layers().map(|layer| layer.state_of(id.group));
         let layers = newer.into_iter().chain(own).map(Arc::new).collect();
-        let trees = self.tables.of(Some(id.group)).trees;
+        let trees = self.tables.snapshot(Some(id.group)).trees;
         self.engine.pins.lock().insert(id, Pin { layers, trees });
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
-        self.engine.pins.lock().retain(|id, _| id.group != group || label.is_some_and(|label| id.label != label));
+        let is_released = |id: &PinId| id.group == group && label.is_none_or(|label| id.label == label);
+        self.engine.pins.lock().retain(|id, _| !is_released(id));
     }
 
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
@@ -177,12 +204,16 @@ impl Backend for DiskBackend {
 
     fn take_damage(&mut self) -> Vec<StorageError> {
         let reports = std::mem::take(&mut self.engine.files.damage.lock().unreported);
-        // The replica may have been rebuilt since the last checkpoint, or before the report.
-        let is_used = |table: &(u64, u64), key: &Bytes| {
-            let space = self.tables.space_of(*table, key);
-            space.is_some_and(|space| !self.layers().any(|layer| layer.has_cleared(space, key)))
-        };
-        reports.into_iter().filter(|(table, (key, _))| is_used(table, key)).map(|(_, (_, error))| error).collect()
+
+        let mut errors = Vec::new();
+        for (table, report) in reports {
+            // The replica may have been rebuilt since the last checkpoint, or before the report.
+            let Some(space) = self.tables.space_of(table, &report.first_key) else { continue };
+            if !self.layers().any(|layer| layer.has_cleared(space, &report.first_key)) {
+                errors.push(report.error);
+            }
+        }
+        errors
     }
 
     fn counts(&self) -> StorageCounts {

@@ -1,4 +1,7 @@
 //! What the event loop and the storage threads share.
+//!
+//! Three threads work for a data directory: the `writer` of the journal, `maintenance` of the tables, and the
+//! `deleter`. The [`Engine`] holds their progress and their first failure.
 
 use super::directory::Directory;
 use super::error::StorageError;
@@ -100,8 +103,12 @@ impl Engine {
     /// the storage is marked as failed, and all later calls return that error.
     pub(super) fn guard<T>(&self, work: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
         self.health()?;
-        let panicked = |panic: Box<dyn Any + Send>| Err(self.directory().write_failed(message(&*panic)));
-        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked).map_err(|error| {
+
+        let result = match catch_unwind(AssertUnwindSafe(work)) {
+            Ok(result) => result,
+            Err(panic) => Err(self.directory().write_failed(panic_message(&*panic))),
+        };
+        result.map_err(|error| {
             tracing::error!(%error, "the storage failed; the node stops at its next write");
             self.failure.get_or_init(|| error).clone()
         })
@@ -109,7 +116,10 @@ impl Engine {
 
     /// Returns the first error of a storage thread, if there was one.
     pub(super) fn health(&self) -> Result<(), StorageError> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+        match self.failure.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Repeats `write` while it finds no space on the disk.
@@ -121,10 +131,13 @@ impl Engine {
                 Err(StorageError::Full { .. }) if !self.is_stopping.load(Ordering::Relaxed) => self.reserve.measure(),
                 other => return other,
             }
-            if std::mem::replace(&mut has_released, true) {
+
+            // The first retry needs no pause, because the ballast makes room.
+            if has_released {
                 std::thread::sleep(RETRY_FULL);
             }
             self.reserve.release_ballast();
+            has_released = true;
         }
     }
 
@@ -138,7 +151,12 @@ impl Engine {
     }
 }
 
-fn message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("a storage thread failed without a message").to_owned()
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        text
+    } else if let Some(text) = panic.downcast_ref::<String>() {
+        text
+    } else {
+        "a storage thread failed without a message"
+    }
 }

@@ -9,7 +9,8 @@
 //!
 //! The running attempt is a property of the thread, so that it covers the store and all snapshots.
 
-use parking_lot::{Condvar, Mutex};
+use super::tables::FileOffset;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,7 +22,8 @@ const READS_PER_ATTEMPT: usize = 64;
 /// An attempt waits for a block after this many misses. Other reads can push a block out of the cache before the retry.
 const MISSES_MAX: u32 = 4;
 /// Limits for the number of reads that the pool runs at once.
-const THREADS: (usize, usize) = (8, 32);
+const THREADS_MIN: usize = 8;
+const THREADS_MAX: usize = 32;
 /// The pool has one thread for this many bytes of the block cache.
 const CACHE_PER_THREAD: u64 = 512 * 1024;
 /// A new thread replaces one that has read this many bytes. The allocator keeps freed memory for each thread.
@@ -30,20 +32,25 @@ const THREAD_BYTES: usize = 1024 * 1024;
 const IDLE: Duration = Duration::from_secs(5);
 
 thread_local! {
+    /// The fetch whose attempt runs on this thread.
     static RUNNING: RefCell<Option<Fetch>> = const { RefCell::new(None) };
+    /// The bytes that this thread has read from the disk.
     static READ_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The attempts of one read.
 #[derive(Debug, Default)]
-pub struct Fetch(Option<Box<Misses>>);
+pub struct Fetch {
+    /// `None` until the first miss, so that a read from memory allocates nothing.
+    misses: Option<Box<Misses>>,
+}
 
 #[derive(Debug, Default)]
 struct Misses {
-    /// How often earlier attempts have missed each block, by file and offset.
-    earlier: BTreeMap<(u64, u64), u32>,
-    /// Those of the running attempt.
-    latest: Vec<(u64, u64)>,
+    /// How often earlier attempts have missed each block.
+    earlier: BTreeMap<FileOffset, u32>,
+    /// The blocks that the running attempt has missed.
+    latest: Vec<FileOffset>,
     /// Number of reads that have not ended.
     reading: Arc<AtomicUsize>,
 }
@@ -52,19 +59,22 @@ impl Fetch {
     /// Whether the pool still reads for the last attempt.
     #[must_use]
     pub fn is_pending(&self) -> bool {
-        self.0.as_ref().is_some_and(|misses| misses.reading.load(Ordering::Acquire) > 0)
+        self.misses.as_ref().is_some_and(|misses| misses.reading.load(Ordering::Acquire) > 0)
     }
 
     /// Runs `read`. Returns `None` if it has missed a block, whatever its result.
     pub fn attempt<T>(&mut self, read: impl FnOnce() -> T) -> Option<T> {
         self.begin();
         let result = read();
-        self.end().then_some(result)
+        let is_complete = self.end();
+        is_complete.then_some(result)
     }
 
     /// Forgets the misses of earlier attempts, after a read has advanced beyond them.
     pub fn forget_earlier(&mut self) {
-        self.0.iter_mut().for_each(|misses| misses.earlier.clear());
+        if let Some(misses) = &mut self.misses {
+            misses.earlier.clear();
+        }
     }
 
     /// Begins an attempt on this thread.
@@ -74,27 +84,37 @@ impl Fetch {
 
     /// Ends the attempt. Returns whether it has found everything.
     pub fn end(&mut self) -> bool {
-        let Some(mut misses) = RUNNING.take().and_then(|fetch| fetch.0).filter(|misses| !misses.latest.is_empty())
-        else {
+        let Some(Fetch { misses: Some(mut misses) }) = RUNNING.take() else {
             return true;
         };
+        if misses.latest.is_empty() {
+            return true;
+        }
+
+        // Count only the blocks for which a read has started, and each of them once.
         misses.latest.truncate(READS_PER_ATTEMPT);
         misses.latest.sort_unstable();
         misses.latest.dedup();
-        misses.latest.drain(..).for_each(|block| *misses.earlier.entry(block).or_default() += 1);
-        self.0 = Some(misses);
+        for block in misses.latest.drain(..) {
+            *misses.earlier.entry(block).or_default() += 1;
+        }
+        self.misses = Some(misses);
         false
     }
 }
 
 /// Records that a block is not in memory. Returns whether the caller must wait for it all the same.
-pub(super) fn must_wait(block: (u64, u64)) -> bool {
+pub(super) fn must_wait(block: FileOffset) -> bool {
     RUNNING.with_borrow_mut(|running| {
-        let Some(misses) = running.as_mut().map(|fetch| fetch.0.get_or_insert_default()) else {
+        let Some(fetch) = running else {
             return true;
         };
+
+        let misses = fetch.misses.get_or_insert_default();
         let is_repeated = misses.earlier.get(&block).is_some_and(|count| *count >= MISSES_MAX);
-        misses.latest.extend((!is_repeated).then_some(block));
+        if !is_repeated {
+            misses.latest.push(block);
+        }
         is_repeated
     })
 }
@@ -111,10 +131,18 @@ impl PendingRead {
     /// Starts a read for the last miss of the running attempt, unless the attempt has started too many.
     pub(super) fn start() -> Option<Self> {
         RUNNING.with_borrow(|running| {
-            let misses = running.as_ref()?.0.as_ref().filter(|misses| misses.latest.len() <= READS_PER_ATTEMPT)?;
+            let misses = running.as_ref()?.misses.as_ref()?;
+            if misses.latest.len() > READS_PER_ATTEMPT {
+                return None;
+            }
             misses.reading.fetch_add(1, Ordering::Relaxed);
             Some(Self(Arc::downgrade(&misses.reading)))
         })
+    }
+
+    /// Whether the request has dropped its fetch.
+    fn is_cancelled(&self) -> bool {
+        self.0.strong_count() == 0
     }
 }
 
@@ -126,7 +154,10 @@ impl Drop for PendingRead {
     }
 }
 
-type Job = (PendingRead, Box<dyn FnOnce() + Send>);
+struct Job {
+    pending: PendingRead,
+    read: Box<dyn FnOnce() + Send>,
+}
 
 /// The threads that load blocks for the event loop. They start on demand.
 pub(super) struct Pool {
@@ -147,7 +178,7 @@ struct Queue {
 
 impl Pool {
     pub(super) fn new(cache_bytes: u64, wake: Arc<dyn Fn() + Send + Sync>) -> Arc<Self> {
-        let threads_max = ((cache_bytes / CACHE_PER_THREAD) as usize).clamp(THREADS.0, THREADS.1);
+        let threads_max = ((cache_bytes / CACHE_PER_THREAD) as usize).clamp(THREADS_MIN, THREADS_MAX);
         Arc::new(Self { queue: Mutex::default(), has_jobs: Condvar::new(), threads_max, wake })
     }
 
@@ -155,9 +186,11 @@ impl Pool {
     pub(super) fn fetch(self: &Arc<Self>, read: impl FnOnce() + Send + 'static) {
         let Some(pending) = PendingRead::start() else { return };
         let mut queue = self.queue.lock();
-        queue.jobs.push_back((pending, Box::new(read)));
+        queue.jobs.push_back(Job { pending, read: Box::new(read) });
         self.has_jobs.notify_one();
-        if queue.threads >= self.threads_max.min(queue.busy + queue.jobs.len()) {
+
+        let threads_needed = self.threads_max.min(queue.busy + queue.jobs.len());
+        if queue.threads >= threads_needed {
             return;
         }
         match self.spawn() {
@@ -172,30 +205,42 @@ impl Pool {
         std::thread::Builder::new().name("storage-reader".into()).spawn(move || pool.run()).map(drop)
     }
 
+    /// The body of one thread.
     fn run(self: Arc<Self>) {
         let mut queue = self.queue.lock();
-        loop {
-            let Some((pending, read)) = queue.jobs.pop_front() else {
-                if self.has_jobs.wait_for(&mut queue, IDLE).timed_out() && queue.jobs.is_empty() {
-                    queue.threads -= 1;
+        while let Some(job) = self.await_job(&mut queue) {
+            queue.busy += 1;
+            MutexGuard::unlocked(&mut queue, || self.execute(job));
+            queue.busy -= 1;
+
+            if READ_BYTES.get() >= THREAD_BYTES {
+                let is_replaced = self.spawn().is_ok();
+                if is_replaced {
                     return;
                 }
-                continue;
-            };
-            queue.busy += 1;
-            parking_lot::MutexGuard::unlocked(&mut queue, || {
-                // The request may have been cancelled.
-                if pending.0.strong_count() > 0 {
-                    read();
-                }
-                drop(pending);
-                (self.wake)();
-            });
-            queue.busy -= 1;
-            if READ_BYTES.get() >= THREAD_BYTES && self.spawn().is_ok() {
-                return;
             }
         }
+        queue.threads -= 1;
+    }
+
+    /// Returns the next job, or `None` if none arrives within [`IDLE`].
+    fn await_job(&self, queue: &mut MutexGuard<'_, Queue>) -> Option<Job> {
+        while queue.jobs.is_empty() {
+            let wait = self.has_jobs.wait_for(queue, IDLE);
+            if wait.timed_out() {
+                break;
+            }
+        }
+        queue.jobs.pop_front()
+    }
+
+    fn execute(&self, job: Job) {
+        if !job.pending.is_cancelled() {
+            (job.read)();
+        }
+        // The event loop must find the read ended when it wakes.
+        drop(job.pending);
+        (self.wake)();
     }
 
     /// Waits until all reads have ended. They keep the data directory locked.
@@ -215,7 +260,11 @@ mod tests {
     #[test]
     fn an_attempt_waits_only_for_a_block_that_many_attempts_have_missed() {
         let mut fetch = Fetch::default();
-        let waits = (0..20).position(|_| fetch.attempt(|| must_wait((1, 0)) | must_wait((1, 0))) == Some(true));
+        let waits = (0..20).position(|_| {
+            fetch
+                .attempt(|| must_wait(FileOffset { file: 1, offset: 0 }) | must_wait(FileOffset { file: 1, offset: 0 }))
+                == Some(true)
+        });
         assert_eq!(waits, Some(4));
     }
 }

@@ -26,43 +26,80 @@ const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Estimated memory of a gap in addition to its keys.
 const OVERHEAD_BYTES: usize = 96;
 
+/// A gap, without its first key.
+struct Gap {
+    /// The first key after the gap.
+    end: Bytes,
+    /// The highest [`Record::hidden`] in the gap.
+    hidden: Version,
+}
+
+/// A jump over adjoining gaps, in the direction of a walk.
+struct Jump {
+    /// The boundary at which the walk enters the first gap.
+    entry: Bytes,
+    /// The boundary at which it leaves the last gap.
+    exit: Bytes,
+    /// The highest [`Record::hidden`] in these gaps.
+    hidden: Version,
+}
+
+/// Consecutive dead records that a walk has read, and that no gap covers yet.
+struct DeadRun {
+    /// The boundary before the first record.
+    from: Bytes,
+    work: usize,
+    /// The highest [`Record::hidden`] of the records.
+    hidden: Version,
+}
+
+impl DeadRun {
+    fn starting_at(from: Bytes) -> Self {
+        Self { from, work: 0, hidden: Version(0) }
+    }
+}
+
 /// Disjoint gaps.
 #[derive(Default)]
 pub(super) struct Gaps {
-    /// Maps the first key of a gap to the first key after it, and to the highest [`Record::hidden`] in it.
-    ends: BTreeMap<Bytes, (Bytes, Version)>,
+    by_start: BTreeMap<Bytes, Gap>,
+    /// Estimated memory of all gaps.
     bytes: usize,
 }
 
 impl Gaps {
-    fn containing(&self, key: &[u8]) -> Option<(&Bytes, &(Bytes, Version))> {
-        let before = self.ends.range::<[u8], _>((Unbounded, Included(key))).next_back();
-        before.filter(|(_, (end, _))| key < &end[..])
+    /// Returns the gap that contains `key`, with its first key.
+    fn containing(&self, key: &[u8]) -> Option<(&Bytes, &Gap)> {
+        let (start, gap) = self.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        if key < &gap.end[..] { Some((start, gap)) } else { None }
     }
 
-    /// Returns the boundary at which a walk enters the gap that contains `key`, and the one at which it leaves the last
-    /// gap that adjoins it. Also returns the highest version in these gaps.
-    fn around(&self, key: &[u8], direction: Direction) -> Option<(Bytes, Bytes, Version)> {
-        let (start, (end, hidden)) = self.containing(key)?;
-        let mut highest = *hidden;
-        let (entry, mut exit, further) = match direction {
-            Direction::Forward => (start, end, (Excluded(start), Unbounded)),
-            Direction::Reverse => (end, start, (Unbounded, Excluded(start))),
+    /// Returns the jump over the gap that contains `key`, and over the gaps that follow it directly.
+    fn jump_from(&self, key: &[u8], direction: Direction) -> Option<Jump> {
+        let (start, gap) = self.containing(key)?;
+        let (entry, mut exit) = in_walk_order(start, &gap.end, direction);
+        let mut hidden = gap.hidden;
+
+        let further = match direction {
+            Direction::Forward => (Excluded(start), Unbounded),
+            Direction::Reverse => (Unbounded, Excluded(start)),
         };
-        for (start, (end, hidden)) in direction.order(self.ends.range::<Bytes, _>(further)) {
-            let (near, far) = if direction == Direction::Forward { (start, end) } else { (end, start) };
+        for (start, gap) in direction.order(self.by_start.range::<Bytes, _>(further)) {
+            let (near, far) = in_walk_order(start, &gap.end, direction);
             if near != exit {
                 break;
             }
-            (exit, highest) = (far, highest.max(*hidden));
+            exit = far;
+            hidden = hidden.max(gap.hidden);
         }
-        Some((entry.clone(), exit.clone(), highest))
+
+        Some(Jump { entry: entry.clone(), exit: exit.clone(), hidden })
     }
 
     /// Removes the gap that contains `key`.
     pub(super) fn invalidate(&mut self, key: &[u8]) {
         // Every put calls this method, and most stores have no gaps.
-        if !self.ends.is_empty()
+        if !self.by_start.is_empty()
             && let Some(start) = self.containing(key).map(|(start, _)| start.clone())
         {
             self.remove(&start);
@@ -70,7 +107,7 @@ impl Gaps {
     }
 
     fn remove(&mut self, start: &Bytes) {
-        if let Some((end, _)) = self.ends.remove(start) {
+        if let Some(Gap { end, .. }) = self.by_start.remove(start) {
             self.bytes -= start.len() + end.len() + OVERHEAD_BYTES;
         }
     }
@@ -82,12 +119,23 @@ impl Gaps {
             // Most of the old gaps cover records that merges have dropped. Walks find the others again.
             *self = Self::default();
         }
+
+        // The gaps must stay disjoint.
         self.invalidate(&start);
-        while let Some(overlap) = self.ends.range::<Bytes, _>(&start..&end).next() {
-            self.remove(&overlap.0.clone());
+        while let Some((overlapping, _)) = self.by_start.range::<Bytes, _>(&start..&end).next() {
+            self.remove(&overlapping.clone());
         }
+
         self.bytes += start.len() + end.len() + OVERHEAD_BYTES;
-        self.ends.insert(start, (end, hidden));
+        self.by_start.insert(start, Gap { end, hidden });
+    }
+}
+
+/// Returns the boundaries of a gap in the order in which a walk meets them.
+fn in_walk_order<'a>(start: &'a Bytes, end: &'a Bytes, direction: Direction) -> (&'a Bytes, &'a Bytes) {
+    match direction {
+        Direction::Forward => (start, end),
+        Direction::Reverse => (end, start),
     }
 }
 
@@ -99,8 +147,8 @@ pub(super) struct Walk<'a, F> {
     /// Returns the records of a part of the range. A record must stay dead until its key is put again.
     seek: F,
     records: RecordIter<'a>,
-    /// The boundary since which all records were dead, the work of reading them, and their highest version.
-    run: Option<(Bytes, usize, Version)>,
+    /// `None` after a live record.
+    run: Option<DeadRun>,
     /// The work of all dead records so far.
     dead_work: usize,
 }
@@ -110,35 +158,40 @@ impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
         Self { gaps, records: seek(&range), range, direction, seek, run: None, dead_work: 0 }
     }
 
+    /// Ends the run of dead records, and records it if the walk has met many of them.
     fn pass_live(&mut self, key: &Bytes) {
-        if let Some((from, work, hidden)) = self.run.take()
-            && work >= SHORT_GAP_WORK
-            && self.dead_work >= SCATTERED_WORK
-        {
-            self.gaps.borrow_mut().insert(from, self.direction.before(key), hidden);
+        let Some(run) = self.run.take() else { return };
+        if run.work >= SHORT_GAP_WORK && self.dead_work >= SCATTERED_WORK {
+            self.gaps.borrow_mut().insert(run.from, self.direction.before(key), run.hidden);
         }
     }
 
     fn pass_dead(&mut self, record: &mut Record) {
         self.dead_work += record.work();
-        let (key, direction, mut gaps) = (&record.key, self.direction, self.gaps.borrow_mut());
-        let (from, work, hidden) = self.run.take().unwrap_or_else(|| (direction.before(key), 0, Version(0)));
-        self.run = Some(match gaps.around(key, direction) {
-            Some((entry, exit, skipped)) => {
-                if direction.compare(&from, &entry).is_lt() {
-                    gaps.insert(from, entry, hidden);
-                }
-                self.records = (self.seek)(&self.range.rest(direction, exit.clone()));
-                record.hidden = skipped;
-                (exit, 0, Version(0))
+        let direction = self.direction;
+        let mut gaps = self.gaps.borrow_mut();
+        let mut run = self.run.take().unwrap_or_else(|| DeadRun::starting_at(direction.before(&record.key)));
+
+        // Within a known gap, continue behind it. The run before it becomes an adjoining gap.
+        if let Some(jump) = gaps.jump_from(&record.key, direction) {
+            if direction.compare(&run.from, &jump.entry).is_lt() {
+                gaps.insert(run.from, jump.entry, run.hidden);
             }
-            None if work + record.work() >= GAP_WORK => {
-                let to = direction.after(key);
-                gaps.insert(from, to.clone(), hidden.max(record.hidden));
-                (to, 0, Version(0))
-            }
-            None => (from, work + record.work(), hidden.max(record.hidden)),
-        });
+            self.records = (self.seek)(&self.range.rest(direction, jump.exit.clone()));
+            record.hidden = jump.hidden;
+            self.run = Some(DeadRun::starting_at(jump.exit));
+            return;
+        }
+
+        // Otherwise the run grows, until it is worth a gap.
+        run.work += record.work();
+        run.hidden = run.hidden.max(record.hidden);
+        if run.work >= GAP_WORK {
+            let to = direction.after(&record.key);
+            gaps.insert(run.from, to.clone(), run.hidden);
+            run = DeadRun::starting_at(to);
+        }
+        self.run = Some(run);
     }
 }
 

@@ -58,6 +58,7 @@ pub struct GroupStore {
     pub(super) backlog: Backlog,
     /// A copy of the last record, so that the removal of a replica reads nothing.
     hard_state: Option<HardState>,
+    /// The snapshot that is being received.
     staging: Option<Staging>,
     /// Whether the next generation may hold a snapshot that a restart has interrupted.
     has_leftovers: bool,
@@ -71,27 +72,35 @@ impl GroupStore {
     /// new data id.
     pub fn open(store: &Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
         let mut hard_state: Option<HardState> = read_meta(store, group, MetaField::HardState)?;
-        let LogBase { position, time } = read_meta(store, group, MetaField::LogBase)?.unwrap_or_default();
+        let base: LogBase = read_meta(store, group, MetaField::LogBase)?.unwrap_or_default();
         let generation = read_generation(store, group)?;
-        let noted: Option<Index> = read_meta(store, group, MetaField::AppliedThrough)?;
+
+        // Only committed entries are applied, even if the hard state does not say so yet.
+        let applied_through: Option<Index> = read_meta(store, group, MetaField::AppliedThrough)?;
         if let Some(state) = &mut hard_state {
-            state.commit = state.commit.max(noted.unwrap_or_default());
+            state.commit = state.commit.max(applied_through.unwrap_or_default());
         }
-        let base = LogBase { position, time };
+
+        // The log must have every committed entry, and reach the applied state.
         let LoadedLog { log, entries, evicted } = Log::read(store, group, base)?;
         let last = log.last();
         if let Some(state) = &hard_state
             && state.commit > last
         {
-            return Err(self::corrupt(group, last.next(), "committed entries are missing"));
+            return Err(corrupt(group, last.next(), "committed entries are missing"));
         }
         let applied = Applied::read(store, group, generation)?.position.index;
         if applied > last || applied < base.position.index {
-            return Err(self::corrupt(group, applied, "the applied state does not match the log"));
+            return Err(corrupt(group, applied, "the applied state does not match the log"));
         }
+
         let staged = generation_range(group, generation.next());
         let first_staged = store.range(Space::State, &staged.start, &staged.end).next();
-        let kept_after = log.first().map_or(base.position.index, |first| first.prev().min(base.position.index));
+        let kept_after = match log.first() {
+            Some(first) => first.prev().min(base.position.index),
+            None => base.position.index,
+        };
+
         let storage = GroupStore {
             group,
             generation,
@@ -126,8 +135,12 @@ impl GroupStore {
 
     /// Removes all records of a group, except those that `kept` names. It reads nothing.
     pub fn remove(store: &mut Store, group: GroupId, kept: Kept) {
-        let goes = |space: &Space| *space != Space::Certificates || kept == Kept::Nothing;
-        Space::ALL.into_iter().filter(goes).for_each(|space| store.clear(space, group_range(group)));
+        for space in Space::ALL {
+            let is_kept = space == Space::Certificates && kept == Kept::Certificates;
+            if !is_kept {
+                store.clear(space, group_range(group));
+            }
+        }
         store.unpin(group, None);
         store.require(Durability::Synced);
     }
@@ -176,6 +189,8 @@ impl GroupStore {
             LogChange::Append(entries) => self.append(store, entries),
             LogChange::Truncate { from } => self.truncate(store, *from),
             LogChange::Compact { through, time } => self.compact(store, LogBase { position: *through, time: *time }),
+
+            // Loss certificates.
             LogChange::OpenCertificate { old_epoch, new_epoch, promotion, deposed } => {
                 let opening = Opening { old_epoch: *old_epoch, promotion: *promotion, deposed: *deposed };
                 certificates::open(store, self.group, *new_epoch, &opening);
@@ -186,6 +201,8 @@ impl GroupStore {
                 certificates::note_never_led(store, self.group, *last, &never_led);
             }
             LogChange::Diverged(divergence) => certificates::record(store, self.group, divergence)?,
+
+            // Replacements of the whole state.
             LogChange::InstallSnapshot { transfer, meta, hard_state } => {
                 let base = LogBase { position: meta.position, time: meta.time };
                 let staging = self.staging.take();
@@ -208,7 +225,9 @@ impl GroupStore {
 
     fn append(&mut self, store: &mut Store, entries: &[Entry]) {
         self.log.append(store, entries);
-        entries.iter().for_each(|entry| self.backlog.append(entry));
+        for entry in entries {
+            self.backlog.append(entry);
+        }
     }
 
     fn truncate(&mut self, store: &mut Store, from: Index) {
@@ -245,6 +264,7 @@ impl GroupStore {
         store.clear(Space::Log, group_range(group));
         store.clear(Space::Meta, group_until(group, meta_key(group, MetaField::HardState)));
         store.clear(Space::State, generation_range(group, self.generation));
+
         self.log = Log::empty(group, base.position.index);
         self.backlog = Backlog::new(base.position.index, base.position.index, &[]);
         self.generation = generation;
@@ -297,8 +317,10 @@ fn read_generation(store: &Store, group: GroupId) -> Result<Generation, StorageE
 }
 
 fn read_meta<T: DeserializeOwned>(store: &Store, group: GroupId, field: MetaField) -> Result<Option<T>, StorageError> {
-    let decoded = store.get(Space::Meta, &meta_key(group, field))?.as_ref().map(unseal).transpose();
-    decoded.map_err(|reason| corrupt(group, Index::ZERO, reason))
+    let Some(record) = store.get(Space::Meta, &meta_key(group, field))? else {
+        return Ok(None);
+    };
+    unseal(&record).map(Some).map_err(|reason| corrupt(group, Index::ZERO, reason))
 }
 
 fn corrupt(group: GroupId, index: Index, reason: impl ToString) -> StorageError {

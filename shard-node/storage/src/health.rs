@@ -1,7 +1,6 @@
 //! What a backend reports about its disk.
 
 use std::path::Path;
-
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// How much room the disk has.
@@ -57,10 +56,10 @@ pub struct DiskSpace {
 impl DiskSpace {
     /// Measures the file system that holds `path`.
     pub fn of(path: &Path) -> std::io::Result<Self> {
-        let found = rustix::fs::statvfs(path)?;
+        let stats = rustix::fs::statvfs(path)?;
         Ok(Self {
-            free: found.f_bavail.saturating_mul(found.f_frsize),
-            size: found.f_blocks.saturating_mul(found.f_frsize),
+            free: stats.f_bavail.saturating_mul(stats.f_frsize),
+            size: stats.f_blocks.saturating_mul(stats.f_frsize),
         })
     }
 }

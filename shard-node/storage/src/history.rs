@@ -31,7 +31,7 @@ impl GroupStore {
 
     /// Keeps the entries after this index for lagging peers. `None` releases them.
     pub fn keep_for_peers(&mut self, after: Option<Index>) {
-        self.backlog.needed_after = after;
+        self.backlog.keep_for_peers(after);
     }
 
     /// Adds about `bytes` of the entries from `first` up to the base to `entries`. Adds none if `first` is not kept.
@@ -42,14 +42,15 @@ impl GroupStore {
         bytes: usize,
         entries: &mut Vec<Entry>,
     ) -> Result<(), StorageError> {
-        let (last, mut size) = (self.base().position.index, 0);
+        let last = self.base().position.index;
         if first <= self.kept_after() || first > last {
             return Ok(());
         }
+
         let mut stored = self.log.entries(store, first, last)?;
-        while size < bytes
-            && let Some(entry) = stored.next().transpose()?
-        {
+        let mut size = 0;
+        while size < bytes {
+            let Some(entry) = stored.next().transpose()? else { break };
             size += entry.size();
             entries.push(entry);
         }

@@ -39,7 +39,8 @@ use std::os::unix::fs::FileExt;
 const FILES: [&str; 2] = ["journal-0", "journal-1"];
 /// Magic bytes at the start of every frame header. They let recovery find the headers that follow damaged bytes.
 const MAGIC: &[u8; 8] = b"\xF7fulcrum";
-const HEADER_BYTES: usize = MAGIC.len() + 3 * 8 + 2 * 4;
+const HEADER_BYTES: usize = MAGIC.len() + 3 * size_of::<u64>() + 2 * CHECKSUM_BYTES;
+const CHECKSUM_BYTES: usize = size_of::<u32>();
 /// A file grows to a multiple of this many bytes.
 const GROWTH_BYTES: u64 = 128 * 1024;
 /// The frame buffer shrinks to this many bytes after a larger batch.
@@ -62,7 +63,9 @@ pub(super) struct Journal {
     last: u64,
     /// Number of the last batch known to be synced.
     synced: Watermark,
+    /// See [`Directory::tag`].
     tag: u64,
+    /// The buffer in which each frame is built.
     frame: Vec<u8>,
     sync_file: fn(&File) -> io::Result<()>,
 }
@@ -73,7 +76,7 @@ struct JournalFile {
 }
 
 /// The result of reading the journal at startup.
-pub(super) struct Recovered {
+pub(super) struct Recovery {
     /// The changes of all batches after the checkpoint.
     pub(super) changes: Batch,
     /// Whether unreadable data follows the last batch. It can be a torn write, or an acknowledged batch with damage.
@@ -84,30 +87,40 @@ pub(super) struct Recovered {
 
 impl Journal {
     /// Reads the batches after batch `checkpointed`. Fails if a synced batch is missing.
-    pub(super) fn recover(directory: &Directory, checkpointed: u64) -> Result<Recovered, StorageError> {
+    pub(super) fn recover(directory: &Directory, checkpointed: u64) -> Result<Recovery, StorageError> {
+        let failed = |error| directory.io_error(error);
         let synced = Watermark::open(directory)?;
         let tag = directory.tag();
-        let read = |name| JournalFile::read(directory, name).map_err(|error| directory.io_error(error));
-        let ((first, first_bytes), (second, second_bytes)) = (read(FILES[0])?, read(FILES[1])?);
+        let (first, first_bytes) = JournalFile::read(directory, FILES[0]).map_err(failed)?;
+        let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
         let mut unread = [first_bytes, second_bytes];
-        let (mut changes, mut last, mut newest) = (Batch::default(), checkpointed, 0);
+
         // The first batch after the checkpoint can be in either file, and later batches may continue in the other file.
-        for at in [0, 1, 0] {
-            while let Some(payload) = take_frame(&mut unread[at], last + 1, tag) {
-                let damaged = |error: Malformed| directory.corrupt(&directory.file(FILES[at]), error.to_string());
-                decode(payload, &mut changes).map_err(damaged)?;
-                (last, newest) = (last + 1, at);
+        let mut changes = Batch::default();
+        let mut last = checkpointed;
+        let mut newest_file = 0;
+        for file in [0, 1, 0] {
+            while let Some(payload) = take_frame(&mut unread[file], last + 1, tag) {
+                decode(payload, &mut changes)
+                    .map_err(|error| directory.corrupt(&directory.file(FILES[file]), error.to_string()))?;
+                last += 1;
+                newest_file = file;
             }
         }
-        let in_headers = unread.iter().flat_map(|bytes| headers_in(bytes, tag));
-        let required = in_headers.map(|header| header.synced).fold(synced.through(), u64::max);
+
+        // The watermark or a later header can prove that an unreadable batch was acknowledged.
+        let unread_headers = unread.iter().flat_map(|bytes| headers_in(bytes, tag));
+        let required = unread_headers.map(|header| header.synced).fold(synced.through(), u64::max);
         if last < required {
             let reason = format!("batches up to {required} were synced, but batch {} is unreadable", last + 1);
-            return Err(directory.corrupt(&directory.file(FILES[newest]), reason));
+            return Err(directory.corrupt(&directory.file(FILES[newest_file]), reason));
         }
+
         let is_whole = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
         let has_dropped_tail = !is_whole(&first, &unread[0]) || !is_whole(&second, &unread[1]);
-        directory.sync().map_err(|error| directory.io_error(error))?;
+
+        // The files may be new.
+        directory.sync().map_err(failed)?;
         let journal = Journal {
             files: [first, second],
             active: 0,
@@ -119,7 +132,7 @@ impl Journal {
             frame: Vec::new(),
             sync_file: File::sync_data,
         };
-        Ok(Recovered { changes, has_dropped_tail, journal })
+        Ok(Recovery { changes, has_dropped_tail, journal })
     }
 
     /// Number of the last batch.
@@ -146,6 +159,7 @@ impl Journal {
 
     /// Passes a batch to the operating system. The call may be repeated if the disk was full.
     pub(super) fn append(&mut self, batch: &Batch) -> io::Result<()> {
+        // The header has the checksum of the changes, so it is filled in last.
         self.frame.clear();
         self.frame.shrink_to(BUFFER_BYTES);
         self.frame.resize(HEADER_BYTES, 0);
@@ -158,6 +172,8 @@ impl Journal {
             payload_checksum: checksum(self.tag, payload),
         };
         header.write(head, self.tag);
+
+        // The same write adds the end marker, and the zeros by which the file grows.
         let JournalFile { file, length } = &mut self.files[self.active];
         let end = self.end + self.frame.len() as u64;
         let mut marker = [0; HEADER_BYTES];
@@ -167,9 +183,12 @@ impl Journal {
         if written > *length {
             self.frame.put_bytes(0, (written.next_multiple_of(GROWTH_BYTES) - written) as usize);
         }
+
+        // Advance only after the write, so that the caller can repeat it.
         file.write_all_at(&self.frame, self.end)?;
         *length = (*length).max(self.end + self.frame.len() as u64);
-        (self.end, self.last) = (end, header.number);
+        self.end = end;
+        self.last = header.number;
         Ok(())
     }
 
@@ -201,6 +220,8 @@ impl Journal {
         self.active = 1 - self.active;
         self.end = 0;
         self.synced_end = 0;
+
+        // Return disk space if the writes have slowed down.
         let JournalFile { file, length } = &mut self.files[self.active];
         if *length > 2 * enough {
             file.set_len(enough)?;
@@ -242,7 +263,7 @@ struct Header {
 
 impl Header {
     fn write(&self, head: &mut [u8], tag: u64) {
-        let (content, stored) = head.split_at_mut(HEADER_BYTES - 4);
+        let (content, stored) = head.split_at_mut(HEADER_BYTES - CHECKSUM_BYTES);
         let mut fields = &mut *content;
         fields.put_slice(MAGIC);
         fields.put_u64(self.number);
@@ -254,9 +275,13 @@ impl Header {
 
     /// Reads the header at the start of `bytes`, if it is whole and belongs to this store.
     fn read(bytes: &[u8], tag: u64) -> Option<Self> {
-        let (content, stored) = bytes.get(..HEADER_BYTES)?.split_at(HEADER_BYTES - 4);
+        let (content, stored) = bytes.get(..HEADER_BYTES)?.split_at(HEADER_BYTES - CHECKSUM_BYTES);
         let mut fields = content.strip_prefix(MAGIC)?;
-        (checksum(tag, content).to_be_bytes() == stored).then(|| Header {
+        if checksum(tag, content).to_be_bytes() != stored {
+            return None;
+        }
+
+        Some(Header {
             number: fields.get_u64(),
             synced: fields.get_u64(),
             length: fields.get_u64(),
@@ -268,10 +293,16 @@ impl Header {
 /// Removes the frame at the start of `bytes` and returns its encoded changes. Returns `None` unless the frame is intact
 /// and has batch number `number`.
 fn take_frame(bytes: &mut Bytes, number: u64, tag: u64) -> Option<Bytes> {
-    let header = Header::read(bytes, tag).filter(|header| header.number == number)?;
+    let header = Header::read(bytes, tag)?;
+    if header.number != number {
+        return None;
+    }
+
     let end = HEADER_BYTES.checked_add(usize::try_from(header.length).ok()?)?;
-    let is_whole = checksum(tag, bytes.get(HEADER_BYTES..end)?) == header.payload_checksum;
-    is_whole.then(|| bytes.split_to(end).slice(HEADER_BYTES..))
+    if checksum(tag, bytes.get(HEADER_BYTES..end)?) != header.payload_checksum {
+        return None;
+    }
+    Some(bytes.split_to(end).slice(HEADER_BYTES..))
 }
 
 /// Whether the unread `rest` of a file holds no trace of a batch after batch `last`. It then begins with an end marker
@@ -294,6 +325,7 @@ fn encode(batch: &Batch, frame: &mut Vec<u8>) {
         codec::put_bytes(frame, &range.start);
         codec::put_bytes(frame, &range.end);
     }
+
     for (space, key, value) in batch.changes() {
         frame.put_u8(2 * space as u8 + u8::from(value.is_some()));
         codec::put_bytes(frame, &key);
@@ -303,20 +335,25 @@ fn encode(batch: &Batch, frame: &mut Vec<u8>) {
     }
 }
 
+/// Adds the changes of a frame to `changes`. See [`encode`] for the format.
 fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
     while !payload.is_empty() {
         let tag: u8 = codec::take(&mut payload)?;
-        let space =
-            *Space::ALL.get(usize::from(tag.checked_sub(CLEAR).unwrap_or(tag / 2))).ok_or(Malformed::Invalid)?;
+        let is_clear = tag >= CLEAR;
+        let space_number = if is_clear { tag - CLEAR } else { tag / 2 };
+        let space = *Space::ALL.get(usize::from(space_number)).ok_or(Malformed::Invalid)?;
         let key = codec::take_bytes(&mut payload)?;
-        if tag >= CLEAR {
+
+        if is_clear {
             // The tables keep these keys, so they must not share the buffer of the whole journal.
-            let [start, end] = [key, codec::take_bytes(&mut payload)?].map(|key| Bytes::copy_from_slice(&key));
+            let start = Bytes::copy_from_slice(&key);
+            let end = Bytes::copy_from_slice(&codec::take_bytes(&mut payload)?);
             changes.clear(space, KeyRange { start, end });
-            continue;
+        } else {
+            let has_value = tag % 2 == 1;
+            let value = if has_value { Some(codec::take_bytes(&mut payload)?) } else { None };
+            changes.set(space, key, value);
         }
-        let value = (tag % 2 == 1).then(|| codec::take_bytes(&mut payload)).transpose()?;
-        changes.set(space, key, value);
     }
     Ok(())
 }

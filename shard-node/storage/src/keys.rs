@@ -4,6 +4,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::range::after_prefix;
 use fulcrum_types::{Epoch, GroupId, Index, KeyRange};
 
+/// Length of the group id with which every key begins, in bytes.
+pub(super) const GROUP_BYTES: usize = 8;
+/// Length of the group id and the generation with which every state key begins, in bytes.
+pub(super) const GENERATION_END: usize = GROUP_BYTES + 4;
+
 /// Generation of a group's state. A snapshot is installed under a new generation next to the current state. One small
 /// write then makes the new generation current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -96,7 +101,7 @@ impl StateKind {
 }
 
 /// Length of the prefix of a state key: group id, generation and kind.
-pub const STATE_PREFIX: usize = 8 + 4 + 1;
+pub const STATE_PREFIX: usize = GENERATION_END + 1;
 
 /// The bytes with which the keys of one kind of state record begin.
 pub type StatePrefix = [u8; STATE_PREFIX];
@@ -105,9 +110,9 @@ pub type StatePrefix = [u8; STATE_PREFIX];
 #[must_use]
 pub fn state_prefix(group: GroupId, generation: Generation, kind: StateKind) -> StatePrefix {
     let mut prefix = [0; STATE_PREFIX];
-    prefix[..8].copy_from_slice(&group.0.to_be_bytes());
-    prefix[8..12].copy_from_slice(&generation.0.to_be_bytes());
-    prefix[12] = kind as u8;
+    prefix[..GROUP_BYTES].copy_from_slice(&group.0.to_be_bytes());
+    prefix[GROUP_BYTES..GENERATION_END].copy_from_slice(&generation.0.to_be_bytes());
+    prefix[GENERATION_END] = kind as u8;
     prefix
 }
 
@@ -142,10 +147,17 @@ pub(super) fn group_until(group: GroupId, end: Bytes) -> KeyRange {
 
 /// Returns the parts of `range` before and after `hole`.
 pub(super) fn without(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> + use<> {
-    let before = (!hole.start.is_empty()).then(|| KeyRange::new(Bytes::new(), hole.start.clone()));
-    let after = (!hole.end.is_empty()).then(|| KeyRange::new(hole.end.clone(), Bytes::new()));
-    let parts = [before, after].map(|side| side.map(|side| side.intersect(range.clone())));
-    parts.into_iter().flatten().filter(|part| !part.is_empty())
+    // An empty bound means that the hole has no end on that side.
+    let mut before = None;
+    if !hole.start.is_empty() {
+        before = Some(KeyRange::new(Bytes::new(), hole.start.clone()).intersect(range.clone()));
+    }
+    let mut after = None;
+    if !hole.end.is_empty() {
+        after = Some(KeyRange::new(hole.end.clone(), Bytes::new()).intersect(range.clone()));
+    }
+
+    [before, after].into_iter().flatten().filter(|part| !part.is_empty())
 }
 
 /// Key of a log entry.

@@ -34,8 +34,8 @@
 //! **Backends.** [`DiskBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
 //! where the caller triggers crashes, stalls and corruption.
 //!
-//! **Out of scope.** `state_machine` defines what commands mean. The replication core decides when a write may be
-//! acknowledged.
+//! **Out of scope.** The node's state machine defines what commands mean. The replication core decides when a write may
+//! be acknowledged.
 
 #![allow(clippy::disallowed_macros, reason = "the profile `dev` enables debug assertions in this crate")]
 
@@ -59,6 +59,7 @@ mod health;
 mod history;
 mod journal;
 mod keys;
+mod layers;
 mod log;
 mod maintenance;
 mod memory;

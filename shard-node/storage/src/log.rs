@@ -7,12 +7,12 @@
 //! cuts. Compacting inside a run keeps the whole run. Readers skip the entries at or before the log's base.
 
 use super::error::StorageError;
-use super::keys::{group_range, group_until, log_key};
+use super::keys::{GROUP_BYTES, group_range, group_until, log_key};
 use super::reader::Reader;
 use super::record::{seal, unseal};
 use super::space::Space;
 use super::store::Store;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use fulcrum_types::{Entry, GroupId, Index, KeyRange, LogPosition, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -62,33 +62,38 @@ impl Log {
         let mut loader = LogLoader {
             log: Self::empty(group, base.position.index),
             base: base.position.index,
-            before: base.position,
+            previous: base.position,
             time: base.time,
             entries: Vec::new(),
         };
         let KeyRange { start, end } = group_range(group);
+
         // Process each run only after reading the next run's key, which shows where the run ends. Skip runs that end
         // before the log's base.
         let mut pending: Option<(Index, Bytes)> = None;
         let mut evicted = Vec::new();
         for record in store.range(Space::Log, &start, &end) {
             let (key, record) = record?;
-            let due = loader.before.index.next();
-            let first = first_of(&key).ok_or_else(|| loader.log.corrupt(due, "a key has the wrong length"))?;
+            let expected = loader.previous.index.next();
+            let first =
+                first_index_of(&key).ok_or_else(|| loader.log.corrupt(expected, "a key has the wrong length"))?;
             if first <= base.position.index {
                 evicted.push((first.prev(), record.len()));
             }
-            if let Some((run, record)) = pending.replace((first, record))
-                && first > due
+
+            let previous = pending.replace((first, record));
+            if let Some((run, record)) = previous
+                && first > expected
             {
-                loader.take(run..first, &record)?;
+                loader.add_run(run..first, &record)?;
             }
             loader.log.runs.push_back(first);
         }
+
         if let Some((run, record)) = pending {
-            loader.take(run..Index(u64::MAX), &record)?;
+            loader.add_run(run..Index(u64::MAX), &record)?;
         }
-        loader.log.last = loader.before.index;
+        loader.log.last = loader.previous.index;
         Ok(LoadedLog { log: loader.log, entries: loader.entries, evicted })
     }
 
@@ -135,17 +140,19 @@ impl Log {
 
     /// Removes the runs that end at or before `through`. Returns the last removed index.
     pub(super) fn drop_through(&mut self, store: &mut Store, through: Index) -> Option<Index> {
-        let mut gone = None;
+        let mut last_dropped = None;
         while !self.runs.is_empty() {
             let end = self.runs.get(1).map_or(self.last, |next| next.prev());
             if end > through {
                 break;
             }
             self.runs.pop_front();
-            gone = Some(end);
+            last_dropped = Some(end);
         }
-        store.clear(Space::Log, group_until(self.group, log_key(self.group, gone?.next())));
-        gone
+
+        let last_dropped = last_dropped?;
+        store.clear(Space::Log, group_until(self.group, log_key(self.group, last_dropped.next())));
+        Some(last_dropped)
     }
 
     /// Returns the entries from `first` through `last`, in order and without gaps. Records are read as the iterator
@@ -157,21 +164,26 @@ impl Log {
         last: Index,
     ) -> Result<impl Iterator<Item = Result<Entry, StorageError>> + use<'a>, StorageError> {
         let group = self.group;
-        let (start, end) = (log_key(group, self.run_of(first)?), log_key(group, last.next()));
-        let mut due = first;
+        let start = log_key(group, self.run_of(first)?);
+        let end = log_key(group, last.next());
+
+        let mut expected = first;
         let runs = store.range(Space::Log, &start, &end).map(move |record| {
             let (_, record) = record?;
-            let mut run = unseal::<Vec<Entry>>(&record).map_err(|e| self.corrupt(due, e))?;
-            let wanted = first..=last.min(self.end_of_run(due));
+            let mut run = unseal::<Vec<Entry>>(&record).map_err(|error| self.corrupt(expected, error))?;
+
+            // A run can still hold entries that a truncation has replaced.
+            let wanted = first..=last.min(self.end_of_run(expected));
             run.retain(|entry| wanted.contains(&entry.position.index));
             for entry in &run {
-                if entry.position.index != due {
-                    return Err(self.corrupt(due, "the entry is missing"));
+                if entry.position.index != expected {
+                    return Err(self.corrupt(expected, "the entry is missing"));
                 }
-                due = due.next();
+                expected = expected.next();
             }
             Ok(run)
         });
+
         Ok(runs.flat_map(|run| match run {
             Ok(run) => run.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
@@ -180,14 +192,16 @@ impl Log {
 
     /// Finds the run that contains the entry at `index`, and returns the first index of that run.
     fn run_of(&self, index: Index) -> Result<Index, StorageError> {
-        let behind = self.runs.partition_point(|first| *first <= index);
-        let run = behind.checked_sub(1).and_then(|at| self.runs.get(at));
-        run.copied().ok_or_else(|| self.corrupt(index, "the entry is missing"))
+        match self.runs.partition_point(|first| *first <= index) {
+            0 => Err(self.corrupt(index, "the entry is missing")),
+            next_run => Ok(self.runs[next_run - 1]),
+        }
     }
 
     /// Returns the last index of the run that contains the entry at `index`.
     fn end_of_run(&self, index: Index) -> Index {
-        self.runs.get(self.runs.partition_point(|first| *first <= index)).map_or(self.last, |next| next.prev())
+        let next_run = self.runs.partition_point(|first| *first <= index);
+        self.runs.get(next_run).map_or(self.last, |next| next.prev())
     }
 
     fn corrupt(&self, index: Index, reason: impl ToString) -> StorageError {
@@ -199,29 +213,42 @@ impl Log {
 struct LogLoader {
     log: Log,
     base: Index,
-    before: LogPosition,
+    /// The last entry that was loaded, or the base.
+    previous: LogPosition,
+    /// Replicated time of that entry.
     time: ReplicatedTime,
     entries: Vec<Entry>,
 }
 
 impl LogLoader {
     /// Decodes and checks the next run, and adds its entries after the log's base.
-    fn take(&mut self, Range { start: first, end }: Range<Index>, record: &Bytes) -> Result<(), StorageError> {
-        let due = self.before.index.next();
+    fn add_run(&mut self, indexes: Range<Index>, record: &Bytes) -> Result<(), StorageError> {
+        let first = indexes.start;
+        let expected = self.previous.index.next();
         // Only the first run may begin before the base.
-        if first > due || (first < due && !self.entries.is_empty()) {
-            return Err(self.log.corrupt(due, "the entry is missing"));
+        if first > expected || (first < expected && !self.entries.is_empty()) {
+            return Err(self.log.corrupt(expected, "the entry is missing"));
         }
-        let run = unseal::<Vec<Entry>>(record).map_err(|e| self.log.corrupt(due, e))?;
+
+        let run = unseal::<Vec<Entry>>(record).map_err(|error| self.log.corrupt(expected, error))?;
         if run.first().is_some_and(|entry| entry.position.index != first) {
-            return Err(self.log.corrupt(due, "an entry is missing or out of order"));
+            return Err(self.log.corrupt(expected, "an entry is missing or out of order"));
         }
-        for entry in run.into_iter().filter(|entry| entry.position.index > self.base && entry.position.index < end) {
-            let due = self.before.index.next();
-            if entry.position.index != due || entry.position.epoch < self.before.epoch || entry.time < self.time {
-                return Err(self.log.corrupt(due, "an entry is missing or out of order"));
+
+        for entry in run {
+            let is_compacted = entry.position.index <= self.base;
+            let is_truncated = entry.position.index >= indexes.end;
+            if is_compacted || is_truncated {
+                continue;
             }
-            (self.before, self.time) = (entry.position, entry.time);
+
+            let expected = self.previous.index.next();
+            let goes_back = entry.position.epoch < self.previous.epoch || entry.time < self.time;
+            if entry.position.index != expected || goes_back {
+                return Err(self.log.corrupt(expected, "an entry is missing or out of order"));
+            }
+            self.previous = entry.position;
+            self.time = entry.time;
             self.entries.push(entry);
         }
         Ok(())
@@ -231,17 +258,19 @@ impl LogLoader {
 /// Returns how many of these entries go into the next record. At least one, unless `entries` is empty.
 fn run_length(entries: &[Entry]) -> usize {
     let mut bytes = 0;
-    let fitting = entries.iter().take(RUN_ENTRIES).take_while(|entry| {
-        let fits = bytes < RUN_BYTES;
+    for (count, entry) in entries.iter().enumerate() {
+        if count == RUN_ENTRIES || bytes >= RUN_BYTES {
+            return count;
+        }
         bytes += entry.size();
-        fits
-    });
-    fitting.count()
+    }
+    entries.len()
 }
 
-fn first_of(key: &[u8]) -> Option<Index> {
-    let mut index = key.get(8..)?;
-    (index.len() == 8).then(|| Index(index.get_u64()))
+/// Returns the index in the key of a run, or `None` if the key has the wrong length.
+fn first_index_of(key: &[u8]) -> Option<Index> {
+    let index = key.get(GROUP_BYTES..)?.try_into().ok()?;
+    Some(Index(u64::from_be_bytes(index)))
 }
 
 /// Returns the key of the record that holds a log entry, among all records of [`Space::Log`].

@@ -24,13 +24,15 @@ use scrub::Scrub;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 /// Limits for the bytes that one edit merges or copies. Between them, it is the size of a checkpoint.
-const STEP_BYTES: (u64, u64) = (256 * 1024, 32 * 1024 * 1024);
+const STEP_BYTES_MIN: u64 = 256 * 1024;
+const STEP_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// The thread looks for work this many times within [`Engine::idle_after`].
 const TICKS_UNTIL_IDLE: u32 = 20;
 
@@ -47,9 +49,9 @@ pub(super) struct Maintenance {
     engine: Arc<Engine>,
     manifest: Manifest,
     next_file: u64,
-    /// For each file of the live trees: when it was written or found, and the size of the tables that still use it.
-    usage: BTreeMap<u64, (Mono, u64)>,
-    /// Files that only snapshots and running reads still use.
+    /// The files of the live trees, by number.
+    usage: BTreeMap<u64, FileUsage>,
+    /// Files that only snapshots and running reads still use, with their numbers.
     obsolete: Vec<(u64, FileSummary)>,
     deleter: Sender<UnusedFile>,
     /// The trees that have changed since their garbage was last estimated while they were idle.
@@ -57,6 +59,14 @@ pub(super) struct Maintenance {
     /// Whether a tree may need a merge.
     may_merge: bool,
     scrub: Scrub,
+}
+
+/// How much of a file the live trees need.
+struct FileUsage {
+    /// When the file was written, or found at the start.
+    written_at: Mono,
+    /// Size of the tables that still use the file.
+    used_bytes: u64,
 }
 
 /// A change of the tables that is not committed yet.
@@ -72,14 +82,17 @@ impl Maintenance {
         fs::create_dir_all(directory.tables())?;
         // A crashed process may have replaced the manifest without a sync.
         directory.sync()?;
-        let names = fs::read_dir(directory.tables())?.map(|entry| Ok(entry?.file_name()));
-        let names = names.collect::<io::Result<Vec<_>>>()?;
-        let found = names.iter().filter_map(|name| name.to_str()?.parse().ok());
-        let (listed, unlisted): (Vec<u64>, Vec<u64>) = found.partition(|file| manifest.files.contains_key(file));
+
+        let on_disk = file_numbers(&directory.tables())?;
+        let (listed, unlisted): (Vec<u64>, Vec<u64>) =
+            on_disk.into_iter().partition(|file| manifest.files.contains_key(file));
         // If a listed file is missing, the manifest may be an old copy. The other files then hold data.
         if listed.len() == manifest.files.len() {
-            unlisted.iter().for_each(|file| engine.files.delete(*file));
+            for file in &unlisted {
+                engine.files.delete(*file);
+            }
         }
+
         engine.pins.lock().extend(manifest.pins.iter().map(|(id, trees)| (id.clone(), Pin::durable(trees))));
         let now = SystemClock.now().mono;
         let mut maintenance = Self {
@@ -97,25 +110,32 @@ impl Maintenance {
         Ok(maintenance)
     }
 
+    /// Runs the jobs, and background work between them, until the channel closes.
     pub(super) fn run(mut self, jobs: &Receiver<Job>) {
-        let (engine, mut is_busy) = (self.engine.clone(), true);
+        let engine = self.engine.clone();
+        let mut wait = Duration::ZERO;
         loop {
-            let wait = if is_busy { Duration::ZERO } else { engine.idle_after / TICKS_UNTIL_IDLE };
-            // After a failure, the changes stay in memory, and the next batch reports the error.
-            is_busy = match jobs.recv_timeout(wait) {
+            let job = jobs.recv_timeout(wait);
+            wait = Duration::ZERO;
+
+            match job {
                 Ok(Job::Checkpoint { changes, through }) => {
-                    let written = engine.guard(|| engine.with_space(|| self.checkpoint(&changes, through)));
+                    // After a failure, the changes stay in memory, and the next batch reports the error.
+                    let result = engine.guard(|| engine.with_space(|| self.checkpoint(&changes, through)));
                     drop(changes);
-                    engine.checkpoints.fetch_add(u64::from(written.is_ok()), Ordering::Release);
-                    true
+                    if result.is_ok() {
+                        engine.checkpoints.fetch_add(1, Ordering::Release);
+                    }
                 }
-                Ok(Job::Free(unused)) => {
-                    drop(unused);
-                    true
+                Ok(Job::Free(unused)) => drop(unused),
+                Err(RecvTimeoutError::Timeout) => {
+                    let has_more = engine.guard(|| self.tidy()).unwrap_or(false);
+                    if !has_more {
+                        wait = engine.idle_after / TICKS_UNTIL_IDLE;
+                    }
                 }
-                Err(RecvTimeoutError::Timeout) => engine.guard(|| self.tidy()) == Ok(true),
                 Err(RecvTimeoutError::Disconnected) => return,
-            };
+            }
         }
     }
 
@@ -125,73 +145,116 @@ impl Maintenance {
         self.delete_obsolete();
         self.engine.reserve.keep_ballast();
         let now = SystemClock.now().mono;
-        self.scrub(now);
-        let mut work = || Ok(self.rewrite_files(now)? | self.estimate_garbage(now)? | self.merge()?);
-        match work() {
+        self.scrub.step(&self.engine, &self.manifest, now);
+
+        match self.reclaim_space(now) {
             Err(StorageError::Full { .. }) => Ok(false),
             other => other,
         }
     }
 
+    /// Takes one step of each kind of work that frees disk space. Returns whether more may be due.
+    fn reclaim_space(&mut self, now: Mono) -> Result<bool, StorageError> {
+        let has_rewritten = self.rewrite_files(now)?;
+        let has_more_to_sample = self.estimate_garbage(now)?;
+        let has_merged = self.merge()?;
+        Ok(has_rewritten || has_more_to_sample || has_merged)
+    }
+
+    /// Passes the files that have lost their last reader to the deleter.
     fn delete_obsolete(&mut self) {
-        for (file, _) in self.obsolete.extract_if(.., |(_, summary)| Arc::strong_count(&summary.users) == 1) {
+        for (number, _) in self.obsolete.extract_if(.., |(_, summary)| Arc::strong_count(&summary.users) == 1) {
             // If the thread has ended, the next start deletes the file.
-            let _ = self.deleter.send((file, SystemClock.now().mono));
+            let _ = self.deleter.send(UnusedFile { number, unused_since: SystemClock.now().mono });
         }
         self.engine.reserve.measure();
     }
 
     fn step_bytes(&self) -> u64 {
-        self.engine.reserve.checkpoint_bytes.clamp(STEP_BYTES.0, STEP_BYTES.1)
+        self.engine.reserve.checkpoint_bytes.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
     }
 
     /// Runs `change` and commits the result. After [`StorageError::Full`], nothing has changed.
     fn edit(&mut self, change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>) -> Result<(), StorageError> {
-        let (files, number) = (self.engine.files.clone(), self.next_file);
+        let number = self.next_file;
         self.next_file += 1;
-        let failed = |error| files.directory.io_error(error);
-        let write = || {
-            let file = FileWriter::create(&files.path(number), number).map_err(failed)?;
-            let mut edit = Edit { manifest: self.manifest.clone(), file };
-            change(self, &mut edit)?;
-            let Edit { mut manifest, file } = edit;
-            manifest.trees.retain(|_, tree| tree.tables().next().is_some());
-            let used = used_bytes(manifest.pins.values().chain([&manifest.trees]));
-            // A new pin can need a file that a merge has replaced since.
-            manifest.files.extend(self.obsolete.iter().cloned());
-            manifest.files.retain(|file, _| used.contains_key(file));
-            if used.contains_key(&number) {
-                let (file, summary) = file.finish().map_err(failed)?;
-                files.directory.sync_tables().map_err(failed)?;
-                self.engine.written_bytes.fetch_add(summary.bytes, Ordering::Relaxed);
-                manifest.files.insert(number, summary);
-                files.add(number, file);
-            }
-            manifest.store(&files.directory).map(|()| manifest)
+        let result = self.write_edit(number, change);
+
+        let is_file_unused = match &result {
+            Ok(manifest) => !manifest.files.contains_key(&number),
+            Err(StorageError::Full { .. }) => true,
+            // The new manifest may have reached the disk.
+            Err(_) => false,
         };
-        let written = write();
-        match &written {
-            Ok(manifest) if !manifest.files.contains_key(&number) => files.delete(number),
-            Err(StorageError::Full { .. }) => files.delete(number),
-            _ => {}
+        if is_file_unused {
+            self.engine.files.delete(number);
         }
-        self.publish(written?);
+
+        self.publish(result?);
         Ok(())
+    }
+
+    /// Runs `change` with the new file `number`, and makes the result durable. Returns the new manifest.
+    fn write_edit(
+        &self,
+        number: u64,
+        change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>,
+    ) -> Result<Manifest, StorageError> {
+        let files = &self.engine.files;
+        let failed = |error| files.directory.io_error(error);
+        let file = FileWriter::create(&files.path(number), number).map_err(failed)?;
+        let mut edit = Edit { manifest: self.manifest.clone(), file };
+        change(self, &mut edit)?;
+        let Edit { mut manifest, file } = edit;
+
+        // List exactly the files in use. A new pin can need a file that a merge has replaced since.
+        manifest.trees.retain(|_, tree| tree.tables().next().is_some());
+        let used = used_bytes(manifest.pins.values().chain([&manifest.trees]));
+        manifest.files.extend(self.obsolete.iter().cloned());
+        manifest.files.retain(|file, _| used.contains_key(file));
+
+        // The file and its name must be durable before the manifest lists it.
+        if used.contains_key(&number) {
+            let (file, summary) = file.finish().map_err(failed)?;
+            files.directory.sync_tables().map_err(failed)?;
+            self.engine.written_bytes.fetch_add(summary.bytes, Ordering::Relaxed);
+            manifest.files.insert(number, summary);
+            files.add(number, file);
+        }
+
+        manifest.store(&files.directory)?;
+        Ok(manifest)
     }
 
     /// Makes a manifest that is durable the current one.
     fn publish(&mut self, manifest: Manifest) {
-        let (now, engine) = (SystemClock.now().mono, &self.engine);
-        let written = |file: &u64| self.usage.get(file).map_or(now, |(written, _)| *written);
-        self.usage =
-            used_bytes([&manifest.trees]).into_iter().map(|(file, bytes)| (file, (written(&file), bytes))).collect();
-        let tables = engine.tables(manifest.trees.clone());
-        let untaken = engine.published.lock().replace(tables);
+        let now = SystemClock.now().mono;
+        let old_usage = std::mem::take(&mut self.usage);
+        for (file, used_bytes) in used_bytes([&manifest.trees]) {
+            let written_at = old_usage.get(&file).map_or(now, |usage| usage.written_at);
+            self.usage.insert(file, FileUsage { written_at, used_bytes });
+        }
+
+        // The event loop shares the lock, so free the previous tables outside it.
+        let tables = self.engine.tables(manifest.trees.clone());
+        let untaken = self.engine.published.lock().replace(tables);
         drop(untaken);
-        let before = std::mem::replace(&mut self.manifest, manifest).files.into_iter();
-        self.obsolete.extend(before);
+
+        let old_manifest = std::mem::replace(&mut self.manifest, manifest);
+        self.obsolete.extend(old_manifest.files);
         self.obsolete.retain(|(file, _)| !self.manifest.files.contains_key(file));
     }
+}
+
+/// Returns the numbers of the table files in a folder.
+fn file_numbers(folder: &Path) -> io::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        if let Ok(number) = entry?.file_name().to_string_lossy().parse() {
+            numbers.push(number);
+        }
+    }
+    Ok(numbers)
 }
 
 /// Returns the size of the tables in each file.

@@ -13,6 +13,7 @@ use super::health::Fullness;
 use super::log::record_of;
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
+use super::tables::FileOffset;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, Index, KeyRange};
 use parking_lot::{Mutex, MutexGuard};
@@ -32,27 +33,40 @@ pub struct MemoryDisk {
     inner: Arc<Mutex<Disk>>,
 }
 
+#[derive(Default)]
 struct Disk {
     spaces: [Arc<Map>; Space::ALL.len()],
     /// Previous values of everything written since the last sync, oldest batch first.
-    undo: Vec<Vec<(Space, Bytes, Option<Bytes>)>>,
-    queue: VecDeque<Submitted>,
+    undo: Vec<Vec<Undo>>,
+    queue: VecDeque<QueuedBatch>,
+    /// Whether batches complete without waiting in `queue`.
     immediate: bool,
     /// Incremented by each crash and each open. Older handles are invalid.
     incarnation: u64,
+    /// The error with which every batch fails.
     failure: Option<StorageError>,
-    opened: bool,
-    clean: bool,
+    /// Whether the disk was opened, and not closed cleanly since.
+    is_dirty: bool,
     fullness: Fullness,
     /// The reads of attempts that wait for [`MemoryDisk::release_reads`]. `None` while all data counts as in memory.
     held_reads: Option<Vec<PendingRead>>,
     blocking_reads: u64,
     /// Keys of the state that cannot be read.
     unreadable: Vec<Bytes>,
+    /// The damage that [`Backend::take_damage`] returns next.
     unreported: Vec<StorageError>,
 }
 
-struct Submitted {
+/// Restores one key to its state before a write.
+#[derive(Clone)]
+struct Undo {
+    space: Space,
+    key: Bytes,
+    old: Option<Bytes>,
+}
+
+/// A batch that was submitted and is not complete yet.
+struct QueuedBatch {
     id: BatchId,
     /// The batch, and the deferred changes that came with it.
     batches: Vec<Arc<Batch>>,
@@ -63,17 +77,17 @@ impl MemoryDisk {
     /// Creates an empty disk. Its batches wait for [`MemoryDisk::complete`].
     #[must_use]
     pub fn new() -> Self {
-        Self::with(false)
+        Self::from_disk(Disk::default())
     }
 
     /// Creates an empty disk. Its batches complete at once.
     #[must_use]
     pub fn immediate() -> Self {
-        Self::with(true)
+        Self::from_disk(Disk { immediate: true, ..Disk::default() })
     }
 
-    fn with(immediate: bool) -> Self {
-        MemoryDisk { inner: Arc::new(Mutex::new(Disk::new(immediate))) }
+    fn from_disk(disk: Disk) -> Self {
+        MemoryDisk { inner: Arc::new(Mutex::new(disk)) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
@@ -83,10 +97,9 @@ impl MemoryDisk {
     /// Opens the disk and invalidates earlier handles. Returns whether it was closed cleanly.
     pub fn open(&self, notifier: Notifier) -> (MemoryBackend, bool) {
         let mut disk = self.lock();
-        let clean = disk.clean && !disk.opened;
+        let clean = !disk.is_dirty;
         disk.incarnation += 1;
-        disk.opened = true;
-        disk.clean = false;
+        disk.is_dirty = true;
         disk.queue.clear();
         (MemoryBackend { disk: self.clone(), incarnation: disk.incarnation, notifier, batches: 0 }, clean)
     }
@@ -94,7 +107,7 @@ impl MemoryDisk {
     /// Returns the oldest batch that waits to be completed, and whether it needs a sync.
     #[must_use]
     pub fn pending(&self) -> Option<(BatchId, bool)> {
-        self.lock().queue.front().map(|s| (s.id, s.sync))
+        self.lock().queue.front().map(|batch| (batch.id, batch.sync))
     }
 
     /// Completes the oldest waiting batch. The notifier is not called, so the caller must inform the store.
@@ -114,9 +127,9 @@ impl MemoryDisk {
         while disk.undo.len() > survivors {
             disk.roll_back();
         }
+
         disk.undo.clear();
         disk.incarnation += 1;
-        disk.opened = false;
         disk.failure = None;
     }
 
@@ -131,11 +144,11 @@ impl MemoryDisk {
     #[must_use]
     pub fn survivor(&self) -> MemoryDisk {
         let disk = self.lock();
-        let mut copy = Disk { spaces: disk.spaces.clone(), undo: disk.undo.clone(), ..Disk::new(false) };
+        let mut copy = Disk { spaces: disk.spaces.clone(), undo: disk.undo.clone(), ..Disk::default() };
         while !copy.undo.is_empty() {
             copy.roll_back();
         }
-        MemoryDisk { inner: Arc::new(Mutex::new(copy)) }
+        Self::from_disk(copy)
     }
 
     /// Records a dropped tail, as the recovery of a real disk does after a torn or damaged last write. `id` must differ
@@ -174,7 +187,9 @@ impl MemoryDisk {
     pub fn damage(&self, group: GroupId, key: Bytes, has_found: bool) {
         let mut disk = self.lock();
         disk.unreadable.push(key);
-        disk.unreported.extend(has_found.then(|| unreadable(group)));
+        if has_found {
+            disk.unreported.push(unreadable(group));
+        }
     }
 
     /// Flips a bit in the record of a log entry. Returns whether the record exists.
@@ -184,6 +199,7 @@ impl MemoryDisk {
         let Some((key, record)) = record_of(map, group, index).and_then(|key| map.get_key_value(&key)) else {
             return false;
         };
+
         let key = key.clone();
         let mut damaged = record.to_vec();
         let Some(last) = damaged.last_mut() else {
@@ -198,13 +214,14 @@ impl MemoryDisk {
     pub fn lose_log_entry(&self, group: GroupId, index: Index) -> bool {
         let mut disk = self.lock();
         let map = Arc::make_mut(&mut disk.spaces[Space::Log as usize]);
-        record_of(map, group, index).is_some_and(|key| map.remove(&key).is_some())
+        let Some(key) = record_of(map, group, index) else { return false };
+        map.remove(&key).is_some()
     }
 
     /// Returns all records of a space, for comparisons.
     #[must_use]
     pub fn dump(&self, space: Space) -> Vec<(Bytes, Bytes)> {
-        self.lock().spaces[space as usize].iter().map(|(k, v)| (k.clone(), v.clone())).collect()
+        self.lock().spaces[space as usize].iter().map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 }
 
@@ -215,25 +232,7 @@ impl Default for MemoryDisk {
 }
 
 impl Disk {
-    fn new(immediate: bool) -> Self {
-        Disk {
-            spaces: std::array::from_fn(|_| Arc::default()),
-            undo: Vec::new(),
-            queue: VecDeque::new(),
-            immediate,
-            incarnation: 0,
-            failure: None,
-            opened: false,
-            clean: true,
-            fullness: Fullness::Normal,
-            held_reads: None,
-            blocking_reads: 0,
-            unreadable: Vec::new(),
-            unreported: Vec::new(),
-        }
-    }
-
-    fn perform(&mut self, submitted: Submitted) -> BatchDone {
+    fn perform(&mut self, submitted: QueuedBatch) -> BatchDone {
         let result = match self.failure.clone() {
             Some(error) => Err(error),
             None => {
@@ -255,9 +254,10 @@ impl Disk {
             for (space, range) in batch.clears() {
                 let map = Arc::make_mut(&mut self.spaces[space as usize]);
                 let cleared = map.extract_if(bounds(range), |_, _| true);
-                undo.extend(cleared.map(|(key, old)| (space, key, Some(old))));
+                undo.extend(cleared.map(|(key, old)| Undo { space, key, old: Some(old) }));
                 self.unreadable.retain(|key| space != Space::State || !range.contains(key));
             }
+
             for (space, key, change) in batch.changes() {
                 let map = Arc::make_mut(&mut self.spaces[space as usize]);
                 let key = Bytes::from(key);
@@ -265,7 +265,7 @@ impl Disk {
                     Some(value) => map.insert(key.clone(), Bytes::copy_from_slice(value)),
                     None => map.remove(&key),
                 };
-                undo.push((space, key, old));
+                undo.push(Undo { space, key, old });
             }
         }
         self.undo.push(undo);
@@ -276,19 +276,24 @@ impl Disk {
         if space != Space::State {
             return Ok(());
         }
+
         if let Some(held) = &mut self.held_reads {
-            if !fetch::must_wait((0, xxhash_rust::xxh3::xxh3_64(key))) {
+            // Each key counts as a block of its own.
+            let block = FileOffset { file: 0, offset: xxhash_rust::xxh3::xxh3_64(key) };
+            if !fetch::must_wait(block) {
                 held.extend(PendingRead::start());
                 return Err(StorageError::NotInMemory);
             }
             self.blocking_reads += 1;
         }
+
         let is_damaged = self.unreadable.iter().any(|damaged| damaged == key);
         if is_damaged { Err(unreadable(GroupId(group_of(key)))) } else { Ok(()) }
     }
 
+    /// Undoes the newest unsynced batch.
     fn roll_back(&mut self) {
-        for (space, key, old) in self.undo.pop().unwrap_or_default().into_iter().rev() {
+        for Undo { space, key, old } in self.undo.pop().unwrap_or_default().into_iter().rev() {
             let map = Arc::make_mut(&mut self.spaces[space as usize]);
             match old {
                 Some(value) => map.insert(key, value),
@@ -323,7 +328,8 @@ pub struct MemoryBackend {
 impl Reader for MemoryBackend {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let mut disk = self.disk.lock();
-        disk.check_read(space, key).map(|()| disk.spaces[space as usize].get(key).cloned())
+        disk.check_read(space, key)?;
+        Ok(disk.spaces[space as usize].get(key).cloned())
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
@@ -331,6 +337,7 @@ impl Reader for MemoryBackend {
         if let Err(error) = disk.check_read(space, start) {
             return Box::new(std::iter::once(Err(error)));
         }
+
         let damaged = disk.unreadable.clone();
         let check = move |record: Record| {
             let is_damaged = space == Space::State && damaged.contains(&record.key);
@@ -347,12 +354,14 @@ impl Backend for MemoryBackend {
         if disk.incarnation != self.incarnation {
             return;
         }
+
         self.batches += 1;
-        let submitted = Submitted { id, batches: vec![batch], sync };
+        let submitted = QueuedBatch { id, batches: vec![batch], sync };
         if !disk.immediate {
             disk.queue.push_back(submitted);
             return;
         }
+
         let done = disk.perform(submitted);
         drop(disk);
         (self.notifier)(done);
@@ -370,6 +379,8 @@ impl Backend for MemoryBackend {
         if let Some(submitted) = disk.queue.back_mut() {
             return submitted.batches.push(deferred);
         }
+
+        // The batch is complete already. The deferred changes become as durable as it is.
         let is_synced = disk.undo.is_empty();
         disk.write(&[deferred]);
         if is_synced {
@@ -397,12 +408,12 @@ impl Backend for MemoryBackend {
         if let Some(error) = disk.failure.clone() {
             return Err(error);
         }
+
         while let Some(submitted) = disk.queue.pop_front() {
             disk.write(&submitted.batches);
         }
         disk.undo.clear();
-        disk.opened = false;
-        disk.clean = true;
+        disk.is_dirty = false;
         Ok(())
     }
 }
@@ -444,7 +455,8 @@ impl MapRange {
             return;
         }
         let range = self.map.range(bounds(&self.rest));
-        self.piece.extend(self.direction.order(range).take(Self::PIECE).map(|(k, v)| (k.clone(), v.clone())));
+        self.piece
+            .extend(self.direction.order(range).take(Self::PIECE).map(|(key, value)| (key.clone(), value.clone())));
         if let Some((last, _)) = self.piece.back() {
             self.rest = self.rest.rest(self.direction, self.direction.after(last));
         }

@@ -39,6 +39,11 @@ impl Record {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 
+    /// The bytes that a walk has read for this record, including its older versions.
+    pub(super) fn read_bytes(&self) -> usize {
+        self.bytes() + self.overhead * BYTES_PER_WORK
+    }
+
     /// The work of reading this record.
     #[must_use]
     pub fn work(&self) -> usize {
@@ -48,7 +53,7 @@ impl Record {
     /// The part of the work that has not produced a value.
     #[must_use]
     pub fn wasted(&self) -> usize {
-        self.value.as_ref().map_or_else(|| self.work(), |_| self.overhead)
+        if self.value.is_some() { self.overhead } else { self.work() }
     }
 }
 
@@ -70,7 +75,10 @@ pub trait Reader {
 
     /// Like [`Reader::records`], without the deleted records.
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        let live = |record: Record| Some((record.key, record.value?));
-        Box::new(self.records(space, start, end).filter_map(move |record| record.map(live).transpose()))
+        Box::new(self.records(space, start, end).filter_map(|record| match record {
+            Ok(Record { key, value: Some(value), .. }) => Some(Ok((key, value))),
+            Ok(Record { value: None, .. }) => None,
+            Err(error) => Some(Err(error)),
+        }))
     }
 }

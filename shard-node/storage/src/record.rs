@@ -5,6 +5,7 @@ use fulcrum_types::codec::{self, FORMAT, Malformed};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+/// Length of the format version and the checksum, in bytes.
 const HEADER: usize = 1 + 4;
 
 /// Encodes a value as a record.
@@ -21,6 +22,7 @@ fn seal_with(size: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut record = Vec::with_capacity(HEADER + size);
     record.resize(HEADER, FORMAT);
     fill(&mut record);
+
     let checksum = crc32fast::hash(&record[HEADER..]);
     record[1..HEADER].copy_from_slice(&checksum.to_be_bytes());
     record.into()

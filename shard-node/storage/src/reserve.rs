@@ -22,6 +22,7 @@ const AMPLE: u64 = 4;
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 const BALLAST_MAX: u64 = 8 * MIB;
 
+/// The size of the reserve, and how much of it is left.
 pub(super) struct Reserve {
     /// The size of a checkpoint that suits the disk, in bytes.
     pub(super) checkpoint_bytes: u64,
@@ -33,10 +34,10 @@ pub(super) struct Reserve {
 impl Reserve {
     /// Chooses the reserve for checkpoints of at most `checkpoint_bytes`.
     pub(super) fn new(directory: &Directory, checkpoint_bytes: u64) -> Self {
-        let most = space(directory.path()).map_or(u64::MAX, |space| space.size / DISK_SHARE);
+        let bytes_max = space(directory.path()).map_or(u64::MAX, |space| space.size / DISK_SHARE);
         let reserve = Self {
-            checkpoint_bytes: checkpoint_bytes.min(most / CHECKPOINTS),
-            bytes: checkpoint_bytes.saturating_mul(CHECKPOINTS).max(RESERVE_MIN).min(most),
+            checkpoint_bytes: checkpoint_bytes.min(bytes_max / CHECKPOINTS),
+            bytes: checkpoint_bytes.saturating_mul(CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
             directory: directory.path().to_owned(),
             fullness: Mutex::default(),
         };
@@ -54,18 +55,23 @@ impl Reserve {
         space(&self.directory).is_none_or(|space| space.free / AMPLE >= self.bytes)
     }
 
+    /// Measures the free space. Logs when the disk becomes full, and when it has room again.
     pub(super) fn measure(&self) {
         let Some(DiskSpace { free, .. }) = space(&self.directory) else { return };
-        let was = self.fullness();
+        let before = self.fullness();
+
         // Writes resume a little later than they stop, so that they do not alternate.
-        let needed = if was == Fullness::Normal { self.bytes } else { self.bytes + self.bytes / 2 };
-        let is = match free {
-            _ if free < self.bytes / 4 => Fullness::Exhausted,
-            _ if free < needed => Fullness::Full,
-            _ => Fullness::Normal,
+        let needed = if before == Fullness::Normal { self.bytes } else { self.bytes + self.bytes / 2 };
+        let fullness = if free < self.bytes / 4 {
+            Fullness::Exhausted
+        } else if free < needed {
+            Fullness::Full
+        } else {
+            Fullness::Normal
         };
-        *self.fullness.lock() = is;
-        match (was, is) {
+        *self.fullness.lock() = fullness;
+
+        match (before, fullness) {
             (Fullness::Normal, Fullness::Full | Fullness::Exhausted) => tracing::error!(
                 free,
                 reserve = self.bytes,

@@ -12,9 +12,9 @@ use super::applied::Applied;
 use super::backend::Durability;
 use super::error::StorageError;
 use super::fetch::Fetch;
-use super::keys::{self, Generation, STATE_PREFIX, StateKind, generation_range, state_key};
+use super::keys::{Generation, STATE_PREFIX, StateKind, generation_range, state_key};
 use super::log::LogBase;
-use super::reader::Reader;
+use super::reader::{Reader, Record};
 use super::record::{seal_bytes, unseal_bytes};
 use super::space::Space;
 use super::store::{Store, StoreSnapshot};
@@ -29,6 +29,8 @@ pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
 
 /// Maximum work that one part spends on deleted and overwritten records. A part can therefore be empty.
 const WASTED_PER_PART: usize = 8_192;
+/// Estimated size of the kind and the lengths of an encoded record.
+const RECORD_OVERHEAD_BYTES: usize = 8;
 
 /// Reads a group's state part by part. It holds a store snapshot, so drop it when the transfer ends.
 pub struct SnapshotSource {
@@ -37,6 +39,7 @@ pub struct SnapshotSource {
     generation: Generation,
     /// First key not sent yet. `None` once all are sent.
     next: Option<Bytes>,
+    /// Number of the next part.
     number: u64,
     /// Approximate size of a part.
     pub part_bytes: usize,
@@ -76,56 +79,83 @@ impl SnapshotSource {
         let Some(start) = self.next.clone() else {
             return Ok(None);
         };
-        let (mut content, mut next) = (BytesMut::new(), Some(start));
+
+        // An attempt that misses a block has no result, but the records before the miss still form a part.
+        let mut part = Part { content: BytesMut::new(), next_key: Some(start) };
         let end = generation_range(self.group, self.generation).end;
-        let read = || {
-            let Applied { position, time, .. } = Applied::read(&self.snapshot, self.group, self.generation)?;
-            fill(&self.snapshot, &mut next, &end, self.part_bytes, &mut content).map(|()| SnapshotMeta {
-                position,
-                time,
-                epoch_starts: Vec::new(),
-            })
-        };
-        let meta = self.fetch.attempt(read).transpose()?;
-        if next != self.next {
+        let attempt = self.fetch.attempt(|| -> Result<Applied, StorageError> {
+            let applied = Applied::read(&self.snapshot, self.group, self.generation)?;
+            part.fill(&self.snapshot, &end, self.part_bytes)?;
+            Ok(applied)
+        });
+        let applied = attempt.transpose()?;
+
+        if part.next_key != self.next {
             self.fetch.forget_earlier();
         }
-        self.next = next;
+        self.next = part.next_key;
         let number = self.number;
         self.number += 1;
-        let data = seal_bytes(&content);
-        let last = meta.filter(|_| self.next.is_none());
-        Ok(Some(SnapshotChunk { number, data, last }))
+
+        let last = match applied {
+            Some(Applied { position, time, .. }) if self.next.is_none() => {
+                Some(SnapshotMeta { position, time, epoch_starts: Vec::new() })
+            }
+            _ => None,
+        };
+        Ok(Some(SnapshotChunk { number, data: seal_bytes(&part.content), last }))
     }
 }
 
-/// Adds the records from `next` on to a part, and advances `next`. It is `None` after the last record.
-fn fill(
-    snapshot: &StoreSnapshot,
-    next: &mut Option<Bytes>,
-    end: &[u8],
-    part_bytes: usize,
-    content: &mut BytesMut,
-) -> Result<(), StorageError> {
-    let (mut last, mut wasted) = (None::<Bytes>, 0);
-    for record in snapshot.records(Space::State, next.as_deref().unwrap_or_default(), end) {
-        let record = record.inspect_err(|_| *next = last.as_deref().map(successor).or(next.take()))?;
-        let size = record.value.as_ref().map_or(0, |_| record.bytes() + 8);
-        if wasted >= WASTED_PER_PART || (size > 0 && !content.is_empty() && content.len() + size > part_bytes) {
-            // The key shares the memory of its block, which can hold a large value.
-            *next = Some(Bytes::copy_from_slice(&record.key));
-            return Ok(());
+/// A part that is being read.
+struct Part {
+    content: BytesMut,
+    /// The first key that is not in `content`. `None` after the last record.
+    next_key: Option<Bytes>,
+}
+
+impl Part {
+    /// Adds records until the part is full. After an error, `next_key` still matches the content.
+    fn fill(&mut self, snapshot: &StoreSnapshot, end: &[u8], part_bytes: usize) -> Result<(), StorageError> {
+        let mut last_key: Option<Bytes> = None;
+        let mut wasted = 0;
+        for record in snapshot.records(Space::State, self.next_key.as_deref().unwrap_or_default(), end) {
+            if record.is_err()
+                && let Some(last_key) = &last_key
+            {
+                self.next_key = Some(successor(last_key));
+            }
+            let record = record?;
+
+            if wasted >= WASTED_PER_PART || !self.has_room_for(&record, part_bytes) {
+                // The key shares the memory of its block, which can hold a large value.
+                self.next_key = Some(Bytes::copy_from_slice(&record.key));
+                return Ok(());
+            }
+
+            wasted += record.wasted();
+            self.add(&record);
+            last_key = Some(record.key);
         }
-        wasted += record.wasted();
-        if let Some(value) = &record.value {
-            content.put_u8(record.key[STATE_PREFIX - 1]);
-            codec::put_bytes(content, &record.key[STATE_PREFIX..]);
-            codec::put_bytes(content, value);
-        }
-        last = Some(record.key);
+
+        self.next_key = None;
+        Ok(())
     }
-    *next = None;
-    Ok(())
+
+    /// A deleted record needs no room, and an empty part takes a record of any size.
+    fn has_room_for(&self, record: &Record, part_bytes: usize) -> bool {
+        let new_size = self.content.len() + record.bytes() + RECORD_OVERHEAD_BYTES;
+        record.value.is_none() || self.content.is_empty() || new_size <= part_bytes
+    }
+
+    /// Encodes a live record without its group and generation, which the receiver chooses.
+    fn add(&mut self, record: &Record) {
+        let Some(value) = &record.value else { return };
+        let kind = record.key[STATE_PREFIX - 1];
+        self.content.put_u8(kind);
+        codec::put_bytes(&mut self.content, &record.key[STATE_PREFIX..]);
+        codec::put_bytes(&mut self.content, value);
+    }
 }
 
 /// A snapshot that is being received.
@@ -133,6 +163,7 @@ fn fill(
 pub(super) struct Staging {
     transfer: TransferId,
     generation: Generation,
+    /// Number of the part that must arrive next.
     next: u64,
     complete: bool,
 }
@@ -142,6 +173,7 @@ impl Staging {
         Staging { transfer, generation, next: 0, complete: false }
     }
 
+    /// Stages the records of the next part. Ignores a part that has arrived before.
     pub(super) fn add(
         &mut self,
         store: &mut Store,
@@ -153,14 +185,17 @@ impl Staging {
             return Ok(());
         }
         if transfer != self.transfer || chunk.number != self.next || self.complete {
-            return Err(bad(group, format!("received part {} instead of part {}", chunk.number, self.next)));
+            return Err(bad_snapshot(group, format!("received part {} instead of part {}", chunk.number, self.next)));
         }
-        let records = parse(&chunk.data).map_err(|e| bad(group, format!("part {}: {e}", chunk.number)))?;
-        for (kind, key, value) in records {
+
+        let records =
+            parse(&chunk.data).map_err(|error| bad_snapshot(group, format!("part {}: {error}", chunk.number)))?;
+        for PartRecord { kind, key, value } in records {
             store.put(Space::State, state_key(group, self.generation, kind, &key), value);
         }
         // Write the part in this iteration of the event loop, because it is too large to stay in memory.
         store.require(Durability::Written);
+
         self.next += 1;
         self.complete = chunk.last.is_some();
         Ok(())
@@ -174,27 +209,40 @@ impl Staging {
         transfer: TransferId,
         base: LogBase,
     ) -> Result<Generation, StorageError> {
-        let Some(staging) = staging.filter(|s| s.transfer == transfer && s.complete) else {
-            return Err(bad(group, "parts are missing".into()));
+        let Some(staging) = staging.filter(|staging| staging.transfer == transfer && staging.complete) else {
+            return Err(bad_snapshot(group, "parts are missing".into()));
         };
+
         let applied = Applied::read(store, group, staging.generation)?;
         if (applied.position, applied.time) != (base.position, base.time) {
-            return Err(bad(group, format!("it ends at entry {} instead of {}", applied.position, base.position)));
+            return Err(bad_snapshot(
+                group,
+                format!("it ends at entry {} instead of {}", applied.position, base.position),
+            ));
         }
         Ok(staging.generation)
     }
 }
 
-fn parse(part: &Bytes) -> Result<Vec<(StateKind, Bytes, Bytes)>, Malformed> {
+/// A record of a received part.
+struct PartRecord {
+    kind: StateKind,
+    key: Bytes,
+    value: Bytes,
+}
+
+fn parse(part: &Bytes) -> Result<Vec<PartRecord>, Malformed> {
     let mut rest = unseal_bytes(part)?;
     let mut records = Vec::new();
     while !rest.is_empty() {
-        let kind = keys::StateKind::from_tag(codec::take(&mut rest)?).ok_or(Malformed::Invalid)?;
-        records.push((kind, codec::take_bytes(&mut rest)?, codec::take_bytes(&mut rest)?));
+        let kind = StateKind::from_tag(codec::take(&mut rest)?).ok_or(Malformed::Invalid)?;
+        let key = codec::take_bytes(&mut rest)?;
+        let value = codec::take_bytes(&mut rest)?;
+        records.push(PartRecord { kind, key, value });
     }
     Ok(records)
 }
 
-fn bad(group: GroupId, reason: String) -> StorageError {
+fn bad_snapshot(group: GroupId, reason: String) -> StorageError {
     StorageError::BadSnapshot { group, reason }
 }

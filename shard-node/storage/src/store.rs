@@ -1,11 +1,12 @@
 //! The store of a node: the deferred changes, the open batch and the batch in flight, on top of a backend.
 
 use super::backend::{Backend, BatchId, Durability};
-use super::batch::{Batch, get_through, records_through};
+use super::batch::Batch;
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
 use super::keys::StatePrefix;
+use super::layers::{get_through, records_through};
 use super::pins::PinId;
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
 use super::space::Space;
@@ -17,29 +18,50 @@ use std::sync::Arc;
 /// The work of starting a walk. A small record counts 1.
 pub const SEEK_WORK: usize = 32;
 
-/// The store of a node, with deferred writes. See the documentation of the module.
+/// A batch that the backend is writing.
+struct BatchInFlight {
+    id: BatchId,
+    batch: Arc<Batch>,
+    /// The deferred changes, if a checkpoint came with the batch.
+    deferred: Option<Arc<Batch>>,
+}
+
+/// What an operation does with its key.
+#[derive(PartialEq, Eq)]
+enum AccessKind {
+    Read,
+    Write,
+}
+
+/// The store of a node, with deferred writes. See the documentation of the [crate].
 pub struct Store {
     backend: Box<dyn Backend>,
+
     /// The changes that the next checkpoint writes. They are newer than those of `open`.
     deferred: Batch,
     /// Whether changes go to `deferred` now.
     is_deferring: bool,
+
+    /// The changes that the next batch writes.
     open: Batch,
     open_id: BatchId,
     open_durability: Durability,
-    /// The batch in flight, and the deferred changes that came with it.
-    in_flight: Option<(BatchId, Arc<Batch>, Option<Arc<Batch>>)>,
+    in_flight: Option<BatchInFlight>,
     /// Something was written without a sync since the last sync.
     unsynced: bool,
     /// Number of records added to loss certificates since the store was opened.
     certificate_writes: u64,
+
     /// Ranges of the state that hold only deleted records.
     deleted: RefCell<Gaps>,
     /// Ranges of the state that hold no record which [`Store::visible`] returns.
     hidden: RefCell<Gaps>,
+
+    /// See [`Store::take_work`].
     work: Cell<usize>,
     /// The buffer of [`Store::put_encoded`].
     record: Vec<u8>,
+    /// `None` until a test calls [`Store::take_accesses`].
     accesses: RefCell<Option<Vec<(Bytes, bool)>>>,
 }
 
@@ -78,7 +100,7 @@ impl Store {
 
     /// Returns the batch for a change of this key.
     fn target(&mut self, space: Space, key: &[u8]) -> &mut Batch {
-        self.note_access(key, true);
+        self.note_access(key, AccessKind::Write);
         debug_assert!(
             self.is_deferring || self.deferred.change(space, key).is_none(),
             "a deferred change hides {key:?}"
@@ -88,8 +110,9 @@ impl Store {
 
     /// The changes in memory, newest first.
     fn layers(&self) -> impl DoubleEndedIterator<Item = &Batch> + Clone {
-        let (batch, deferred) = self.in_flight.as_ref().map(|(_, batch, deferred)| (&**batch, deferred)).unzip();
-        [Some(&self.deferred), Some(&self.open), deferred.and_then(Option::as_deref), batch].into_iter().flatten()
+        let batch = self.in_flight.as_ref().map(|in_flight| &*in_flight.batch);
+        let checkpoint = self.in_flight.as_ref().and_then(|in_flight| in_flight.deferred.as_deref());
+        [Some(&self.deferred), Some(&self.open), checkpoint, batch].into_iter().flatten()
     }
 
     /// Returns the work of all reads and changes since the last call. A small record counts 1, and so does each KiB.
@@ -97,7 +120,7 @@ impl Store {
         self.work.take()
     }
 
-    fn count(&self, work: usize) {
+    fn add_work(&self, work: usize) {
         self.work.set(self.work.get().saturating_add(work));
     }
 
@@ -109,11 +132,11 @@ impl Store {
 
     /// Like [`Store::put`], for a record of the state. `encode` appends the value to a buffer, so a small record needs
     /// no allocation. Returns the value.
-    pub fn put_encoded(&mut self, prefix: StatePrefix, own: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+    pub fn put_encoded(&mut self, prefix: StatePrefix, suffix: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
         let mut record = std::mem::take(&mut self.record);
         record.clear();
         record.extend_from_slice(&prefix);
-        record.extend_from_slice(own);
+        record.extend_from_slice(suffix);
         let key_length = record.len();
         encode(&mut record);
 
@@ -125,7 +148,7 @@ impl Store {
     }
 
     fn before_put(&mut self, space: Space, key: &[u8], value: &[u8]) {
-        self.count(1 + value.len() / BYTES_PER_WORK);
+        self.add_work(1 + value.len() / BYTES_PER_WORK);
         if space == Space::State {
             self.deleted.get_mut().invalidate(key);
             self.hidden.get_mut().invalidate(key);
@@ -148,6 +171,7 @@ impl Store {
             }
             record
         };
+
         Box::new(Walk::new(&self.hidden, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {
             let records = self.all_records(Space::State, &rest.start, &rest.end, direction);
             Box::new(records.map(move |record| record.map(hide)))
@@ -155,10 +179,10 @@ impl Store {
     }
 
     fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        self.note_access(&start[..start.len().min(super::STATE_PREFIX)], false);
+        self.note_access(&start[..start.len().min(super::STATE_PREFIX)], AccessKind::Read);
         let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
-        self.count(SEEK_WORK);
-        Box::new(records.inspect(|record| self.count(record.as_ref().map_or(0, Record::work))))
+        self.add_work(SEEK_WORK);
+        Box::new(records.inspect(|record| self.add_work(record.as_ref().map_or(0, Record::work))))
     }
 
     /// Sets a record of a loss certificate, and counts the write.
@@ -186,7 +210,7 @@ impl Store {
 
     /// Removes a key.
     pub fn delete(&mut self, space: Space, key: Bytes) {
-        self.count(1);
+        self.add_work(1);
         self.target(space, &key).set(space, key, None);
     }
 
@@ -224,18 +248,30 @@ impl Store {
         if self.in_flight.is_some() {
             return None;
         }
-        let checkpoint = self.backend.wants_checkpoint(&self.deferred);
-        (checkpoint || self.open_durability > Durability::Lazy).then(|| self.submit(checkpoint))
+        if self.backend.wants_checkpoint(&self.deferred) {
+            return Some(self.submit_with_checkpoint());
+        }
+        if self.open_durability == Durability::Lazy {
+            return None;
+        }
+        Some(self.submit(None))
     }
 
-    fn submit(&mut self, checkpoint: bool) -> BatchId {
+    fn submit_with_checkpoint(&mut self) -> BatchId {
+        let deferred = Arc::new(std::mem::take(&mut self.deferred));
+        self.submit(Some(deferred))
+    }
+
+    /// Passes the open batch to the backend, and opens the next one.
+    fn submit(&mut self, deferred: Option<Arc<Batch>>) -> BatchId {
         let id = self.open_id;
-        let sync = std::mem::take(&mut self.open_durability) == Durability::Synced;
+        let sync = self.open_durability == Durability::Synced;
         let batch = Arc::new(std::mem::take(&mut self.open));
-        let deferred = checkpoint.then(|| Arc::new(std::mem::take(&mut self.deferred)));
         self.open_id = BatchId(id.0 + 1);
+        self.open_durability = Durability::Lazy;
         self.unsynced = !sync;
-        self.in_flight = Some((id, batch.clone(), deferred.clone()));
+
+        self.in_flight = Some(BatchInFlight { id, batch: batch.clone(), deferred: deferred.clone() });
         self.backend.submit(id, batch, sync);
         if let Some(deferred) = deferred {
             self.backend.checkpoint(deferred);
@@ -248,7 +284,7 @@ impl Store {
     pub fn flush(&mut self, durability: Durability) -> Option<BatchId> {
         let resync = durability == Durability::Synced && self.unsynced;
         if self.open.is_empty() && !resync {
-            return self.in_flight.as_ref().map(|(id, ..)| *id);
+            return self.in_flight.as_ref().map(|in_flight| in_flight.id);
         }
         let id = self.require(durability);
         self.close_iteration();
@@ -257,14 +293,14 @@ impl Store {
 
     /// Records that the backend completed a batch. The next one is submitted at the end of this iteration.
     pub fn persisted(&mut self, id: BatchId) {
-        self.in_flight.take_if(|(flying, ..)| *flying == id);
+        self.in_flight.take_if(|in_flight| in_flight.id == id);
     }
 
     /// Bytes that wait for the journal. Callers reject requests when this number grows too large, which happens if the
     /// disk stalls.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
-        self.open.bytes() + self.in_flight.as_ref().map_or(0, |(_, batch, _)| batch.bytes())
+        self.open.bytes() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.batch.bytes())
     }
 
     /// How much room the disk has.
@@ -318,36 +354,37 @@ impl Store {
     }
 
     /// Returns the keys that were accessed since the last call, and whether each access was a write. A walk counts with
-    /// the prefix of its kind.
+    /// the prefix of its kind. Only tests call this method, and the store records nothing before the first call.
     pub fn take_accesses(&self) -> Vec<(Bytes, bool)> {
         self.accesses.replace(Some(Vec::new())).unwrap_or_default()
     }
 
-    fn note_access(&self, key: &[u8], is_write: bool) {
-        self.accesses.borrow_mut().iter_mut().for_each(|all| all.push((Bytes::copy_from_slice(key), is_write)));
+    fn note_access(&self, key: &[u8], kind: AccessKind) {
+        if let Some(accesses) = &mut *self.accesses.borrow_mut() {
+            accesses.push((Bytes::copy_from_slice(key), kind == AccessKind::Write));
+        }
     }
 
-    /// Submits the open batch with a sync and a checkpoint. No batch may be in flight.
+    /// Submits the open batch with a sync and a checkpoint. Unless the store closes, no batch may be in flight.
     pub fn checkpoint(&mut self) -> BatchId {
         self.require(Durability::Synced);
-        self.submit(true)
+        self.submit_with_checkpoint()
     }
 
     /// Writes and syncs everything and marks the data as clean.
     ///
     /// Dropping a store without calling `close` loses everything that was not submitted, as in a crash.
     pub fn close(mut self) -> Result<(), StorageError> {
-        self.require(Durability::Synced);
-        self.submit(true);
+        self.checkpoint();
         self.backend.close()
     }
 }
 
 impl Reader for Store {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.note_access(key, false);
+        self.note_access(key, AccessKind::Read);
         let value = get_through(self.layers(), &*self.backend, space, key)?;
-        self.count(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_WORK);
+        self.add_work(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_WORK);
         Ok(value)
     }
 

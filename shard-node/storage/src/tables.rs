@@ -13,7 +13,8 @@ mod manifest;
 mod table;
 mod tree;
 
-pub(super) use file::{FileSummary, FileWriter};
+pub(super) use block::Compression;
+pub(super) use file::{FileOffset, FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::Manifest;
 pub(super) use table::{Table, TableWriter};
@@ -22,7 +23,8 @@ pub(super) use tree::{Run, Tree, merged};
 use super::changes::group_of;
 use super::error::StorageError;
 use super::fetch::Pool;
-use super::reader::{BYTES_PER_WORK, Reader, RecordIter};
+use super::keys::{GENERATION_END, GROUP_BYTES};
+use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
@@ -45,13 +47,19 @@ pub(super) struct TreeId {
 
 impl TreeId {
     pub(super) fn of(space: Space, key: &[u8]) -> Self {
-        let after_group = key.get(8..).filter(|_| space == Space::State).unwrap_or_default();
-        Self { space, group: GroupId(group_of(key)), generation: (group_of(after_group) >> 32) as u32 }
+        // The bound of a range can end within the generation. The missing bytes count as zeros.
+        let mut generation = [0; GENERATION_END - GROUP_BYTES];
+        if space == Space::State && key.len() > GROUP_BYTES {
+            let present = &key[GROUP_BYTES..key.len().min(GENERATION_END)];
+            generation[..present.len()].copy_from_slice(present);
+        }
+        Self { space, group: GroupId(group_of(key)), generation: u32::from_be_bytes(generation) }
     }
 
     /// Returns the ids of all trees that can have keys from `start` to `end`. An empty `end` means no end.
     pub(super) fn within(space: Space, start: &[u8], end: &[u8]) -> RangeInclusive<Self> {
-        Self::of(space, start)..=Self::of(space, if end.is_empty() { &[u8::MAX; 12] } else { end.max(start) })
+        let last_key = if end.is_empty() { &[u8::MAX; GENERATION_END] } else { end.max(start) };
+        Self::of(space, start)..=Self::of(space, last_key)
     }
 }
 
@@ -67,32 +75,43 @@ pub(super) struct Tables {
 
 impl Tables {
     /// Returns the trees of one group's state, or all trees.
-    pub(super) fn of(&self, group: Option<GroupId>) -> Self {
+    pub(super) fn snapshot(&self, group: Option<GroupId>) -> Self {
         let id = |group, generation| TreeId { space: Space::State, group, generation };
-        let trees = group.map_or(self.trees.range(..), |group| self.trees.range(id(group, 0)..=id(group, u32::MAX)));
+        let trees = match group {
+            Some(group) => self.trees.range(id(group, 0)..=id(group, u32::MAX)),
+            None => self.trees.range(..),
+        };
         let trees = trees.map(|(id, tree)| (*id, tree.clone())).collect();
         Self { trees, files: self.files.clone(), pool: self.pool.clone() }
     }
 
     /// Returns the space of the table with this id and this key, if a tree still uses the table.
-    pub(super) fn space_of(&self, table: (u64, u64), key: &[u8]) -> Option<Space> {
-        let tables = |space| self.trees.get(&TreeId::of(space, key)).into_iter().flat_map(|tree| tree.tables());
-        Space::ALL.into_iter().find(|space| tables(*space).any(|used| used.id() == table))
+    pub(super) fn space_of(&self, table: FileOffset, key: &[u8]) -> Option<Space> {
+        Space::ALL.into_iter().find(|space| {
+            let tree = self.trees.get(&TreeId::of(*space, key));
+            tree.is_some_and(|tree| tree.tables().any(|used| used.id() == table))
+        })
     }
 
+    /// Returns the records of one tree. If the walk misses a block, the pool loads the blocks from there on.
     fn walk_tree<'a>(&'a self, tree: &'a Arc<Tree>, range: KeyRange, direction: Direction) -> RecordIter<'a> {
         let mut records = merged(&tree.runs, &self.files, &range, direction, Access::Request);
-        let (mut last, mut bytes) = (None::<Bytes>, 0);
+        let mut last_key: Option<Bytes> = None;
+        let mut bytes = 0;
+
         Box::new(std::iter::from_fn(move || {
             let record = records.next()?;
             match &record {
                 Ok(record) => {
-                    bytes += record.bytes() + record.overhead * BYTES_PER_WORK;
-                    last = Some(record.key.clone());
+                    bytes += record.read_bytes();
+                    last_key = Some(record.key.clone());
                 }
                 Err(StorageError::NotInMemory) => {
-                    let rest = last.as_ref().map(|last| range.rest(direction, direction.after(last)));
-                    self.read_ahead(tree, rest.unwrap_or_else(|| range.clone()), direction, 2 * bytes);
+                    let rest = match &last_key {
+                        Some(last_key) => range.rest(direction, direction.after(last_key)),
+                        None => range.clone(),
+                    };
+                    self.read_ahead(tree, rest, direction, 2 * bytes);
                 }
                 Err(_) => {}
             }
@@ -100,13 +119,16 @@ impl Tables {
         }))
     }
 
+    /// Makes the pool load about `bytes` of a range into the cache.
     fn read_ahead(&self, tree: &Arc<Tree>, range: KeyRange, direction: Direction, bytes: usize) {
-        let (tree, files) = (tree.clone(), self.files.clone());
-        let mut left = bytes.clamp(*READ_AHEAD_BYTES.start(), *READ_AHEAD_BYTES.end());
+        let tree = tree.clone();
+        let files = self.files.clone();
+        let mut bytes_left = bytes.clamp(*READ_AHEAD_BYTES.start(), *READ_AHEAD_BYTES.end());
+
         self.pool.fetch(move || {
             for record in merged(&tree.runs, &files, &range, direction, Access::Fetch).map_while(Result::ok) {
-                left = left.saturating_sub(record.bytes() + record.overhead * BYTES_PER_WORK);
-                if left == 0 {
+                bytes_left = bytes_left.saturating_sub(record.read_bytes());
+                if bytes_left == 0 {
                     return;
                 }
             }
@@ -119,9 +141,13 @@ impl Reader for Tables {
         let Some(tree) = self.trees.get(&TreeId::of(space, key)) else {
             return Ok(None);
         };
+
         let found = tree::find(&tree.runs, &self.files, key, Access::Request);
         if let Err(StorageError::NotInMemory) = found {
-            let (tree, files, key) = (tree.clone(), self.files.clone(), key.to_vec());
+            // The same lookup in the pool loads the blocks for the next attempt.
+            let tree = tree.clone();
+            let files = self.files.clone();
+            let key = key.to_vec();
             self.pool.fetch(move || drop(tree::find(&tree.runs, &files, &key, Access::Fetch)));
         }
         Ok(found?.flatten())

@@ -11,9 +11,13 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 
 const NAME: &str = "synced";
+/// The file holds the batch number, and then its checksum.
+const NUMBER_BYTES: usize = size_of::<u64>();
+const RECORD_BYTES: usize = NUMBER_BYTES + size_of::<u32>();
 
 pub(super) struct Watermark {
     file: File,
+    /// See [`Directory::tag`].
     tag: u64,
     through: u64,
 }
@@ -23,15 +27,17 @@ impl Watermark {
     pub(super) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = directory.file(NAME);
         let tag = directory.tag();
-        let failed = |e| directory.io_error(e);
-        let options = || File::options().read(true).write(true).open(&path);
-        let mut file = match options() {
-            Err(e) if e.kind() == ErrorKind::NotFound => {
+        let failed = |error| directory.io_error(error);
+
+        let open = || File::options().read(true).write(true).open(&path);
+        let mut file = match open() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
                 directory.write_file(NAME, &encode(tag, 0)).map_err(failed)?;
-                options().map_err(failed)?
+                open().map_err(failed)?
             }
             other => other.map_err(failed)?,
         };
+
         let mut record = Vec::new();
         file.read_to_end(&mut record).map_err(failed)?;
         // Damage counts like a write of the file that a power loss has undone.
@@ -60,15 +66,18 @@ impl Watermark {
     }
 }
 
-fn encode(tag: u64, through: u64) -> [u8; 12] {
+fn encode(tag: u64, through: u64) -> [u8; RECORD_BYTES] {
     let number = through.to_be_bytes();
-    let mut record = [0; 12];
-    record[..8].copy_from_slice(&number);
-    record[8..].copy_from_slice(&checksum(tag, &number).to_be_bytes());
+    let mut record = [0; RECORD_BYTES];
+    record[..NUMBER_BYTES].copy_from_slice(&number);
+    record[NUMBER_BYTES..].copy_from_slice(&checksum(tag, &number).to_be_bytes());
     record
 }
 
 fn decode(tag: u64, record: &[u8]) -> Option<u64> {
-    let (number, stored) = record.get(..12)?.split_first_chunk::<8>()?;
-    (checksum(tag, number).to_be_bytes() == stored).then(|| u64::from_be_bytes(*number))
+    let (number, stored) = record.get(..RECORD_BYTES)?.split_first_chunk::<NUMBER_BYTES>()?;
+    if checksum(tag, number).to_be_bytes() != stored {
+        return None;
+    }
+    Some(u64::from_be_bytes(*number))
 }

@@ -10,7 +10,7 @@ use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
 use super::health::Fullness;
-use super::journal::{Journal, Recovered};
+use super::journal::{Journal, Recovery};
 use super::maintenance::{self, Maintenance};
 use super::tables::Manifest;
 use fulcrum_os::clock::{Clock, SystemClock};
@@ -58,11 +58,11 @@ struct Threads {
 impl Writer {
     /// Recovers the store of a directory and starts its threads. Fails if synced data is missing.
     pub(super) fn start(engine: Arc<Engine>, notifier: Notifier) -> Result<Self, StorageError> {
-        let failed = |error| engine.directory().write_failed(error);
-        let named = |name: &str| std::thread::Builder::new().name(name.into());
-        let ((unused, unused_inbox), shared) = (channel(), engine.clone());
-        // The recovery may need the space of the files that it replaces.
-        let deleter = named("storage-deleter").spawn(move || deleter::run(&shared, &unused_inbox)).map_err(failed)?;
+        // The deleter starts first, because the recovery may need the space of the files that it replaces.
+        let (unused, unused_inbox) = channel();
+        let deleter_engine = engine.clone();
+        let deleter = spawn(&engine, "storage-deleter", move || deleter::run(&deleter_engine, &unused_inbox))?;
+
         let (tables, journal) = match recover(&engine, unused) {
             Ok(recovered) => recovered,
             // The thread keeps the directory locked until it ends.
@@ -71,11 +71,13 @@ impl Writer {
                 return Err(error);
             }
         };
+
         let (jobs, inbox) = channel();
         let (maintenance_jobs, maintenance_inbox) = channel();
-        let appender = JournalWriter { engine: engine.clone(), journal, bytes: 0, maintenance_jobs, begun: 0 };
-        let maintenance = named("storage-tables").spawn(move || tables.run(&maintenance_inbox)).map_err(failed)?;
-        let journal = named("storage-writer").spawn(move || appender.run(&inbox, &notifier)).map_err(failed)?;
+        let appender =
+            JournalWriter { engine: engine.clone(), journal, bytes: 0, maintenance_jobs, checkpoints_begun: 0 };
+        let maintenance = spawn(&engine, "storage-tables", move || tables.run(&maintenance_inbox))?;
+        let journal = spawn(&engine, "storage-writer", move || appender.run(&inbox, &notifier))?;
         Ok(Writer { engine, threads: Some(Threads { jobs, journal, maintenance, deleter }) })
     }
 
@@ -88,18 +90,21 @@ impl Writer {
 
     /// Finishes all jobs, syncs the journal and marks the directory as clean.
     pub(super) fn close(&mut self) -> Result<(), StorageError> {
-        let (journal, directory) = (self.stop(), self.engine.directory());
+        let journal = self.stop();
+        let directory = self.engine.directory();
         let journal = journal.ok_or_else(|| directory.write_failed("the writer thread panicked"))?;
         self.engine.health()?;
         journal.close().map_err(|error| directory.io_error(error))?;
         directory.mark_clean()
     }
 
+    /// Ends the threads in order. Each one ends when the one before it drops its channel.
     fn stop(&mut self) -> Option<Journal> {
         let threads = self.threads.take()?;
         self.engine.is_stopping.store(true, Ordering::Relaxed);
         drop(threads.jobs);
         let journal = threads.journal.join().ok();
+
         self.engine.checkpoint_urgency.raise();
         self.engine.merge_urgency.raise();
         // Ignore the join result. If the thread panicked, `Engine::guard` has already recorded the panic.
@@ -116,6 +121,14 @@ impl Drop for Writer {
     }
 }
 
+fn spawn<T: Send + 'static>(
+    engine: &Engine,
+    name: &str,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> Result<JoinHandle<T>, StorageError> {
+    std::thread::Builder::new().name(name.into()).spawn(run).map_err(|error| engine.directory().write_failed(error))
+}
+
 /// Moves the batches of the journal into the tables, and empties the journal. A crash at any point is harmless, because
 /// the next start writes the same batches again.
 fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Maintenance, Journal), StorageError> {
@@ -123,16 +136,18 @@ fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Mainten
     if engine.reserve.fullness() == Fullness::Exhausted {
         engine.reserve.release_ballast();
     }
+
     let manifest = Manifest::open(directory)?;
-    let Recovered { mut changes, has_dropped_tail, mut journal } = Journal::recover(directory, manifest.through)?;
+    let Recovery { mut changes, has_dropped_tail, mut journal } = Journal::recover(directory, manifest.through)?;
     if has_dropped_tail {
         tracing::warn!(
             "dropped an unreadable write at the end of the journal, which is normal after a power loss; \
-             the replicas compare their logs with those of their peers before they take part in an election"
+             the replicas compare their logs with those of their peers bytes_before they take part in an election"
         );
         // The checkpoint stores this record before the journal is emptied, so no later crash can hide the loss.
         note_dropped_tail(&mut changes, entropy::random_u64());
     }
+
     let failed = |error| directory.io_error(error);
     let mut tables = Maintenance::open(engine.clone(), manifest, deleter).map_err(failed)?;
     // Sync the journal first. After a process crash, it can contain batches that have not reached the device yet.
@@ -140,12 +155,14 @@ fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Mainten
     engine.checkpoint_urgency.raise();
     engine.guard(|| tables.checkpoint(&[Arc::new(changes)], journal.last()))?;
     journal.clear().map_err(failed)?;
+
     if engine.is_temporary && cfg!(target_vendor = "apple") {
         journal.use_plain_fsync();
     }
     Ok((tables, journal))
 }
 
+/// The state of the thread that appends to the journal.
 struct JournalWriter {
     engine: Arc<Engine>,
     journal: Journal,
@@ -153,7 +170,7 @@ struct JournalWriter {
     bytes: u64,
     maintenance_jobs: Sender<maintenance::Job>,
     /// Number of checkpoints that this thread has begun.
-    begun: u64,
+    checkpoints_begun: u64,
 }
 
 impl JournalWriter {
@@ -175,42 +192,54 @@ impl JournalWriter {
     }
 
     fn write(&mut self, id: BatchId, batch: &Batch, sync: bool) -> BatchDone {
-        let (start, before) = (SystemClock.now().mono, self.bytes);
+        let start = SystemClock.now().mono;
+        let bytes_before = self.bytes;
         let Self { engine, journal, .. } = self;
+
+        // The journal must not outgrow the checkpoints. Hurry a running one, and at the limit wait for it.
         let bytes_max = 2 * engine.reserve.checkpoint_bytes;
-        if before >= bytes_max {
-            engine.await_checkpoints(self.begun);
+        if bytes_before >= bytes_max {
+            engine.await_checkpoints(self.checkpoints_begun);
         }
         self.bytes += batch.footprint();
         if self.bytes >= bytes_max / URGENT_SHARE {
             engine.checkpoint_urgency.raise();
         }
+
         let failed = |error| engine.directory().io_error(error);
         let mut result = engine.guard(|| engine.with_space(|| journal.append(batch).map_err(failed)));
         let written = SystemClock.now().mono;
+
         let must_sync = sync || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
-        let sync = (must_sync && result.is_ok()).then(|| {
+        let mut sync_time = None;
+        if must_sync && result.is_ok() {
             result = engine.guard(|| journal.sync().map_err(failed));
-            SystemClock.now().mono.since(written)
-        });
-        if before / MEASURE_BYTES != self.bytes / MEASURE_BYTES {
+            sync_time = Some(SystemClock.now().mono.since(written));
+        }
+
+        if bytes_before / MEASURE_BYTES != self.bytes / MEASURE_BYTES {
             engine.reserve.measure();
         }
-        BatchDone { id, result, write: written.since(start), sync }
+        BatchDone { id, result, write: written.since(start), sync: sync_time }
     }
 
     fn begin_checkpoint(&mut self, changes: Vec<Arc<Batch>>) {
         let Self { engine, journal, .. } = self;
         // The other journal file is free only after the previous checkpoint.
-        engine.await_checkpoints(self.begun);
+        engine.await_checkpoints(self.checkpoints_begun);
+
         // If the switch fails, skip the checkpoint. The next batch reports the error.
-        if engine.guard(|| journal.switch().map_err(|error| engine.directory().io_error(error))).is_ok() {
-            (self.bytes, self.begun) = (0, self.begun + 1);
-            engine.checkpoint_urgency.clear();
-            // A running merge delays the checkpoint.
-            engine.merge_urgency.raise();
-            self.send(maintenance::Job::Checkpoint { changes, through: self.journal.last() });
+        let switched = engine.guard(|| journal.switch().map_err(|error| engine.directory().io_error(error)));
+        if switched.is_err() {
+            return;
         }
+
+        self.bytes = 0;
+        self.checkpoints_begun += 1;
+        engine.checkpoint_urgency.clear();
+        // A running merge delays the checkpoint.
+        engine.merge_urgency.raise();
+        self.send(maintenance::Job::Checkpoint { changes, through: self.journal.last() });
     }
 
     fn send(&self, job: maintenance::Job) {

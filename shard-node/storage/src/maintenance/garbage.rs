@@ -5,39 +5,54 @@
 //!
 //! **Within a file,** garbage is the tables that no tree uses. The thread copies the other tables to a new file.
 
-use super::{Maintenance, merge, unless_damaged};
+use super::merge::Tombstones;
+use super::{FileUsage, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::health::Fullness;
 use crate::space::Space;
-use crate::tables::{FileWriter, Run, Table, TableWriter, Tree, TreeId};
+use crate::tables::{Compression, FileWriter, Run, Table, TableWriter, Tree, TreeId};
 use fulcrum_types::Mono;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// Number of records that one estimate reads.
 const SAMPLES: u64 = 32;
 /// Maximum number of trees that one step samples.
 const TREES_PER_STEP: usize = 32;
-/// A tree is merged at this share of garbage, in percent: while it changes, once it is idle, and on a full disk.
-const GARBAGE_PERCENT: [u64; 3] = [40, 20, 3];
+/// A tree is merged at this share of garbage.
+const GARBAGE_PERCENT: Thresholds = Thresholds { recent: 40, settled: 20, full_disk: 3 };
 /// Less garbage than this is not worth a merge.
 const GARBAGE_BYTES_MIN: u64 = 16 * 1024;
 /// A tree that is not idle is sampled whenever it has grown by a quarter, and by at least this many bytes.
 const GROWTH_BYTES_MIN: u64 = 256 * 1024;
-/// A file is rewritten below this used share, in percent: while it is young, once it is old, and on a full disk.
-const USED_PERCENT: [u64; 3] = [30, 75, 88];
+/// A file is rewritten below this used share.
+const USED_PERCENT: Thresholds = Thresholds { recent: 30, settled: 75, full_disk: 88 };
 /// A file is old after this many times `idle_after`. Most tables of a checkpoint are merged before that.
 const FILE_AGE: u32 = 3;
 
+/// Percentages that decide when garbage is worth the work of removing it.
+struct Thresholds {
+    /// For a tree that still changes, or a young file.
+    recent: u64,
+    /// For an idle tree, or an old file.
+    settled: u64,
+    full_disk: u64,
+}
+
 /// The changes of a tree since it was last sampled.
 pub(super) struct Growth {
-    pub(super) changed: Mono,
+    changed_at: Mono,
     /// The lowest size of the tree since then.
     from_bytes: u64,
 }
 
 impl Growth {
-    pub(super) fn new(changed: Mono, from_bytes: u64) -> Self {
-        Self { changed, from_bytes }
+    pub(super) fn new(changed_at: Mono, from_bytes: u64) -> Self {
+        Self { changed_at, from_bytes }
+    }
+
+    pub(super) fn note_change(&mut self, now: Mono) {
+        self.changed_at = now;
     }
 }
 
@@ -47,10 +62,15 @@ impl Maintenance {
     pub(super) fn estimate_garbage(&mut self, now: Mono) -> Result<bool, StorageError> {
         let due = self.due_for_sampling(now);
         for (id, percent) in &due {
-            let Some(tree) = self.manifest.trees.get(id).filter(|tree| self.first_free(tree) == 0) else { continue };
+            let Some(tree) = self.manifest.trees.get(id) else { continue };
+            // Only a merge of all runs drops the garbage.
+            if self.first_free_run(tree) > 0 {
+                continue;
+            }
+
             let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
             if garbage >= GARBAGE_BYTES_MIN && 100 * garbage >= percent * tree.bytes() {
-                self.manifest.trees.entry(*id).and_modify(|tree| merge::begin(Arc::make_mut(tree), 0));
+                self.manifest.trees.entry(*id).and_modify(|tree| Arc::make_mut(tree).begin_merge(0));
                 self.may_merge = true;
             }
         }
@@ -61,30 +81,50 @@ impl Maintenance {
     fn due_for_sampling(&mut self, now: Mono) -> Vec<(TreeId, u64)> {
         let is_full = self.engine.reserve.fullness() != Fullness::Normal;
         let mut due = Vec::new();
-        self.growth.retain(|id, growth| {
+        let mut finished = Vec::new();
+        for (id, growth) in &mut self.growth {
             let Some(tree) = self.manifest.trees.get(id).filter(|tree| tree.bytes() >= GARBAGE_BYTES_MIN) else {
-                return false;
+                finished.push(*id);
+                continue;
             };
             if tree.is_merging() || due.len() == TREES_PER_STEP {
-                return true;
+                continue;
             }
-            if is_full || now.since(growth.changed) >= self.engine.idle_after {
-                due.push((*id, GARBAGE_PERCENT[1 + usize::from(is_full)]));
-                return false;
+
+            // After this sample, the tree needs no other until it changes again.
+            let is_idle = now.since(growth.changed_at) >= self.engine.idle_after;
+            if is_full || is_idle {
+                let percent = if is_full { GARBAGE_PERCENT.full_disk } else { GARBAGE_PERCENT.settled };
+                due.push((*id, percent));
+                finished.push(*id);
+                continue;
             }
-            let (bytes, from) = (tree.bytes(), growth.from_bytes);
-            let has_grown = id.space != Space::Log && bytes >= from + GROWTH_BYTES_MIN.max(from / 4);
-            due.extend(has_grown.then_some((*id, GARBAGE_PERCENT[0])));
-            growth.from_bytes = if has_grown { bytes } else { from.min(bytes) };
-            true
-        });
+
+            let bytes = tree.bytes();
+            let has_grown = bytes >= growth.from_bytes + GROWTH_BYTES_MIN.max(growth.from_bytes / 4);
+            if has_grown && id.space != Space::Log {
+                due.push((*id, GARBAGE_PERCENT.recent));
+                growth.from_bytes = bytes;
+            } else {
+                growth.from_bytes = growth.from_bytes.min(bytes);
+            }
+        }
+
+        for id in finished {
+            self.growth.remove(&id);
+        }
         due
     }
 
+    /// Estimates the size of the dead records in a tree.
     fn garbage_bytes(&self, tree: &Tree) -> Result<u64, StorageError> {
-        let (files, mut pacer) = (&*self.engine.files, self.engine.merge_urgency.pacer());
+        let files = &*self.engine.files;
+        let mut pacer = self.engine.merge_urgency.pacer();
+
+        // Each sample stands for `stride` bytes. `offset` counts from the start of the current table.
         let stride = tree.bytes().div_ceil(SAMPLES);
-        let (mut offset, mut garbage) = (stride / 2, 0);
+        let mut offset = stride / 2;
+        let mut garbage = 0;
         for (at, run) in tree.runs.iter().enumerate() {
             for table in &run.tables {
                 while offset < table.bytes() {
@@ -104,19 +144,23 @@ impl Maintenance {
 
     /// Copies the tables out of files that are damaged or mostly unused. Returns whether there were any.
     pub(super) fn rewrite_files(&mut self, now: Mono) -> Result<bool, StorageError> {
-        let victims = self.victims(now);
-        if victims.is_empty() {
+        let files_to_rewrite = self.files_to_rewrite(now);
+        if files_to_rewrite.is_empty() {
             return Ok(false);
         }
-        let is_moved = |table: &Table| victims.contains(&table.file);
+
+        let is_moved = |table: &Table| files_to_rewrite.contains(&table.file);
         self.edit(|this, edit| {
             for tree in edit.manifest.trees.values_mut().filter(|tree| tree.tables().any(is_moved)) {
                 let tree = Arc::make_mut(tree);
                 for run in &mut tree.runs {
-                    let move_table =
-                        |old| if is_moved(&old) { this.rewrite(old, &mut edit.file) } else { Ok(Some(old)) };
-                    let tables = std::mem::take(&mut run.tables).into_iter().map(move_table);
-                    run.tables = tables.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+                    for table in std::mem::take(&mut run.tables) {
+                        if is_moved(&table) {
+                            run.tables.extend(this.rewrite(table, &mut edit.file)?);
+                        } else {
+                            run.tables.push(table);
+                        }
+                    }
                 }
                 tree.prune();
             }
@@ -126,30 +170,50 @@ impl Maintenance {
     }
 
     /// Chooses the files that one edit rewrites.
-    fn victims(&self, now: Mono) -> BTreeSet<u64> {
+    fn files_to_rewrite(&self, now: Mono) -> BTreeSet<u64> {
         let is_full = self.engine.reserve.fullness() != Fullness::Normal;
         let mut damage = self.engine.files.damage.lock();
         damage.files.retain(|file| self.usage.contains_key(file));
-        damage.tables.retain(|(file, _)| self.usage.contains_key(file));
-        let is_victim = |(file, (written, used)): &(&u64, &(Mono, u64))| {
-            let size = self.manifest.files.get(file).map_or(0, |summary| summary.bytes);
-            let is_old = now.since(*written) >= self.engine.idle_after * FILE_AGE;
-            let is_sparse = 100 * *used < size * USED_PERCENT[if is_full { 2 } else { usize::from(is_old) }];
-            // A file with an unreadable table stays until the replica is rebuilt.
-            (is_sparse || damage.files.contains(file)) && damage.tables.range((**file, 0)..(**file + 1, 0)).count() == 0
-        };
+        damage.tables.retain(|table| self.usage.contains_key(&table.file));
+
+        let mut files = BTreeSet::new();
         let mut bytes = 0;
-        let fits = |(_, (_, used)): &(&u64, &(Mono, u64))| {
-            bytes += used;
-            bytes - used < self.step_bytes()
+        for (&file, usage) in &self.usage {
+            let needs_rewrite = self.is_sparse(file, usage, is_full, now) || damage.files.contains(&file);
+            // A file with an unreadable table stays until the replica is rebuilt.
+            if !needs_rewrite || damage.has_unreadable_table(file) {
+                continue;
+            }
+
+            files.insert(file);
+            bytes += usage.used_bytes;
+            if bytes >= self.step_bytes() {
+                break;
+            }
+        }
+        files
+    }
+
+    /// Whether the trees use too little of a file.
+    fn is_sparse(&self, file: u64, usage: &FileUsage, is_full: bool, now: Mono) -> bool {
+        let is_old = now.since(usage.written_at) >= self.engine.idle_after * FILE_AGE;
+        let percent = if is_full {
+            USED_PERCENT.full_disk
+        } else if is_old {
+            USED_PERCENT.settled
+        } else {
+            USED_PERCENT.recent
         };
-        self.usage.iter().filter(is_victim).take_while(fits).map(|(file, _)| *file).collect()
+
+        let size = self.manifest.files.get(&file).map_or(0, |summary| summary.bytes);
+        100 * usage.used_bytes < size * percent
     }
 
     /// Returns a copy of a table, or the table itself if it is unreadable.
     fn rewrite(&self, old: Table, file: &mut FileWriter) -> Result<Option<Table>, StorageError> {
-        let (run, mut table) = (Run { tables: vec![old.clone()], inputs: 0 }, TableWriter::new(file, true));
-        match unless_damaged(self.copy(&[run], &mut table, true, u64::MAX))? {
+        let run = Run { tables: vec![old.clone()], inputs: 0 };
+        let mut table = TableWriter::new(file, Compression::Lz4);
+        match unless_damaged(self.copy(&[run], &mut table, Tombstones::Keep, u64::MAX))? {
             Some(_) => table.finish().map_err(|error| self.engine.directory().io_error(error)),
             None => Ok(Some(old)),
         }

@@ -6,9 +6,8 @@
 use super::{Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::health::Fullness;
-use crate::reader::BYTES_PER_WORK;
 use crate::space::Space;
-use crate::tables::{Access, FileWriter, Run, TableWriter, Tree, TreeId, merged};
+use crate::tables::{Access, Compression, FileWriter, Run, TableWriter, Tree, TreeId, merged};
 use bytes::Bytes;
 use fulcrum_types::range::successor;
 use fulcrum_types::{Direction, KeyRange};
@@ -26,11 +25,27 @@ const RUNS_URGENT: usize = 16;
 /// A checkpoint waits while a tree with this many runs needs a merge.
 const RUNS_MAX: usize = 24;
 
+/// What a copy does with the records of deleted keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tombstones {
+    Keep,
+    Drop,
+}
+
+/// How far a copy has come.
+pub(super) struct CopyProgress {
+    read_bytes: u64,
+    /// The key at which to continue. It is empty if no record is left.
+    next_key: Bytes,
+}
+
 impl Maintenance {
     /// Whether a tree has so many runs that merges must come before the next checkpoint.
     pub(super) fn merges_lag(&self) -> bool {
-        let lags = |(id, tree): (&TreeId, &Arc<Tree>)| tree.runs.len() >= RUNS_MAX && self.due(*id, tree).is_some();
-        self.manifest.trees.iter().any(lags)
+        self.manifest
+            .trees
+            .iter()
+            .any(|(id, tree)| tree.runs.len() >= RUNS_MAX && self.oldest_due_run(*id, tree).is_some())
     }
 
     /// Runs one step of the merges that are due, for the trees with the most runs first. Returns whether any was due.
@@ -38,106 +53,133 @@ impl Maintenance {
         if !self.may_merge {
             return Ok(false);
         }
-        let trees = self.manifest.trees.iter();
-        let is_due = |(id, tree): &(&TreeId, &Arc<Tree>)| tree.is_merging() || self.due(**id, tree).is_some();
-        let mut due: Vec<_> = trees.filter(is_due).map(|(id, tree)| (Reverse(tree.runs.len()), *id)).collect();
-        due.sort_unstable();
-        let Some((Reverse(most_runs), _)) = due.first() else {
+
+        let due = self.due_trees();
+        let Some(first) = due.first() else {
             self.may_merge = false;
             return Ok(false);
         };
-        if *most_runs >= RUNS_URGENT || self.engine.reserve.fullness() != Fullness::Normal {
+        let most_runs = self.manifest.trees[first].runs.len();
+        if most_runs >= RUNS_URGENT || self.engine.reserve.fullness() != Fullness::Normal {
             self.engine.merge_urgency.raise();
         }
-        let merged = self.edit(|this, edit| {
+
+        let result = self.edit(|this, edit| {
             let mut budget = this.step_bytes();
-            for (_, id) in due {
-                let Some(tree) = edit.manifest.trees.get_mut(&id).filter(|_| budget > 0) else { break };
+            for id in due {
+                let Some(tree) = edit.manifest.trees.get_mut(&id) else { break };
                 let tree = Arc::make_mut(tree);
-                if let Some(first) = this.due(id, tree) {
-                    begin(tree, first);
+                if let Some(first) = this.oldest_due_run(id, tree) {
+                    tree.begin_merge(first);
                 }
-                budget = budget.saturating_sub(this.step(tree, &mut edit.file)?);
+
+                let read_bytes = this.continue_merge(tree, &mut edit.file)?;
+                if read_bytes >= budget {
+                    break;
+                }
+                budget -= read_bytes;
             }
             Ok(())
         });
         self.engine.merge_urgency.clear();
-        merged.map(|()| true)
+        result.map(|()| true)
+    }
+
+    /// Returns the trees that have or need a merge, those with the most runs first.
+    fn due_trees(&self) -> Vec<TreeId> {
+        let mut due = Vec::new();
+        for (id, tree) in &self.manifest.trees {
+            if tree.is_merging() || self.oldest_due_run(*id, tree).is_some() {
+                due.push(*id);
+            }
+        }
+        due.sort_by_cached_key(|id| Reverse(self.manifest.trees[id].runs.len()));
+        due
     }
 
     /// Returns the position of the first run that is neither part of a merge, nor below a damaged table.
-    pub(super) fn first_free(&self, tree: &Tree) -> usize {
+    pub(super) fn first_free_run(&self, tree: &Tree) -> usize {
         let damage = self.engine.files.damage.lock();
-        let is_damaged = |run: &Run| run.tables.iter().any(|table| damage.tables.contains(&table.id()));
-        let taken = tree.runs.iter().enumerate().filter(|(_, run)| run.inputs > 0 || is_damaged(run));
-        taken.map(|(at, run)| at + run.inputs + 1).max().unwrap_or(0)
+        let mut first_free = 0;
+        for (position, run) in tree.runs.iter().enumerate() {
+            let is_damaged = run.tables.iter().any(|table| damage.tables.contains(&table.id()));
+            if run.inputs > 0 || is_damaged {
+                first_free = first_free.max(position + run.inputs + 1);
+            }
+        }
+        first_free
     }
 
     /// Returns the oldest run that is due to be merged with all newer runs.
-    fn due(&self, id: TreeId, tree: &Tree) -> Option<usize> {
+    fn oldest_due_run(&self, id: TreeId, tree: &Tree) -> Option<usize> {
         if id.space == Space::Log && tree.runs.len() <= LOG_RUNS {
             return None;
         }
-        let (mut newer, mut oldest) = (0, None);
-        for (at, run) in tree.runs.iter().enumerate().skip(self.first_free(tree)).rev() {
+
+        let mut newer_bytes = 0;
+        let mut oldest = None;
+        for (position, run) in tree.runs.iter().enumerate().skip(self.first_free_run(tree)).rev() {
             let bytes = run.bytes().max(RUN_BYTES_MIN);
-            if bytes * SIZE_RATIO <= newer {
-                oldest = Some(at);
+            if bytes * SIZE_RATIO <= newer_bytes {
+                oldest = Some(position);
             }
-            newer += bytes;
+            newer_bytes += bytes;
         }
         oldest
     }
 
     /// Continues the newest merge of a tree. Returns about how many bytes it has read.
-    fn step(&self, tree: &mut Tree, file: &mut FileWriter) -> Result<u64, StorageError> {
-        let Some(at) = tree.runs.iter().rposition(|run| run.inputs > 0) else {
+    fn continue_merge(&self, tree: &mut Tree, file: &mut FileWriter) -> Result<u64, StorageError> {
+        let Some(position) = tree.runs.iter().rposition(|run| run.inputs > 0) else {
             return Ok(0);
         };
-        let (older, newer) = tree.runs.split_at_mut(at + 1);
-        let (output, mut table) = (&mut older[at], TableWriter::new(file, true));
+        let (older, newer) = tree.runs.split_at_mut(position + 1);
+        let output = &mut older[position];
         let inputs = &mut newer[..output.inputs];
+
         // A tombstone is needed only while an older run can have its key.
-        let moved = unless_damaged(self.copy(inputs, &mut table, at > 0, self.step_bytes()))?;
-        let (bytes, end) = moved.clone().unwrap_or_default();
-        if moved.is_some() {
-            output.tables.extend(table.finish().map_err(|error| self.engine.directory().io_error(error))?);
-            inputs.iter_mut().for_each(|run| run.clear(&KeyRange::new(Bytes::new(), end.clone())));
+        let tombstones = if position > 0 { Tombstones::Keep } else { Tombstones::Drop };
+        let mut table = TableWriter::new(file, Compression::Lz4);
+        let Some(progress) = unless_damaged(self.copy(inputs, &mut table, tombstones, self.step_bytes()))? else {
+            tree.end_merge(position);
+            return Ok(0);
+        };
+
+        // The copied keys now belong to the output.
+        output.tables.extend(table.finish().map_err(|error| self.engine.directory().io_error(error))?);
+        let copied = KeyRange::new(Bytes::new(), progress.next_key.clone());
+        for run in inputs {
+            run.clear(&copied);
         }
-        if end.is_empty() {
-            // Damage ends the merge too. The runs that it has emptied must go, or they would count as inputs again.
-            let ended = at..at + 1 + std::mem::take(&mut output.inputs);
-            tree.runs.extract_if(ended, |run| run.tables.is_empty()).for_each(drop);
+
+        if progress.next_key.is_empty() {
+            tree.end_merge(position);
         }
-        Ok(bytes)
+        Ok(progress.read_bytes)
     }
 
-    /// Copies the newest records of `runs` to a table, until it has read `most` bytes. Returns the bytes that it has
-    /// read, and the key at which to continue. That key is empty if no record is left.
+    /// Copies the newest records of `runs` to a table, until it has read `limit_bytes`.
     pub(super) fn copy(
         &self,
         runs: &[Run],
         table: &mut TableWriter<'_>,
-        keeps_tombstones: bool,
-        most: u64,
-    ) -> Result<(u64, Bytes), StorageError> {
-        let (mut bytes, mut pacer) = (0, self.engine.merge_urgency.pacer());
+        tombstones: Tombstones,
+        limit_bytes: u64,
+    ) -> Result<CopyProgress, StorageError> {
+        let mut read_bytes = 0;
+        let mut pacer = self.engine.merge_urgency.pacer();
         for record in merged(runs, &self.engine.files, &KeyRange::default(), Direction::Forward, Access::Maintenance) {
             let record = record?;
             pacer.pace();
-            if record.value.is_some() || keeps_tombstones {
+            if record.value.is_some() || tombstones == Tombstones::Keep {
                 table.add(&record).map_err(|error| self.engine.directory().io_error(error))?;
             }
-            bytes += (record.bytes() + record.overhead * BYTES_PER_WORK) as u64;
-            if bytes >= most {
-                return Ok((bytes, successor(&record.key)));
+
+            read_bytes += record.read_bytes() as u64;
+            if read_bytes >= limit_bytes {
+                return Ok(CopyProgress { read_bytes, next_key: successor(&record.key) });
             }
         }
-        Ok((bytes, Bytes::new()))
+        Ok(CopyProgress { read_bytes, next_key: Bytes::new() })
     }
-}
-
-/// Begins to merge the run `first` with all newer runs.
-pub(super) fn begin(tree: &mut Tree, first: usize) {
-    tree.runs.insert(first, Run { tables: Vec::new(), inputs: tree.runs.len() - first });
 }

@@ -1,7 +1,9 @@
 //! The scrub reads all table files slowly, and compares their checksums with the manifest. It finds damage in data
 //! that no request reads, before a second fault in the same stripe makes it permanent.
 
-use super::Maintenance;
+use super::TICKS_UNTIL_IDLE;
+use crate::engine::Engine;
+use crate::tables::{Manifest, TableFiles};
 use fulcrum_types::Mono;
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,61 +16,68 @@ const PAUSE: u32 = 6;
 
 /// The progress of a pass.
 pub(super) struct Scrub {
-    due: Mono,
+    next_step: Mono,
     /// The lowest number of a file that the pass has not finished.
-    number: u64,
-    /// That file if the pass has begun it, with the checksum so far.
-    begun: Option<(File, crc32fast::Hasher)>,
+    next_file: u64,
+    /// That file, if the pass has begun it.
+    partial: Option<PartialFile>,
+}
+
+/// A file that the scrub has read up to its current offset.
+struct PartialFile {
+    file: File,
+    checksum: crc32fast::Hasher,
 }
 
 impl Scrub {
-    pub(super) fn new(due: Mono) -> Self {
-        Self { due, number: 0, begun: None }
+    /// Creates a pass that begins at `start`.
+    pub(super) fn new(start: Mono) -> Self {
+        Self { next_step: start, next_file: 0, partial: None }
     }
-}
 
-impl Maintenance {
-    /// Takes a step of the scrub, if one is due.
-    pub(super) fn scrub(&mut self, now: Mono) {
-        if now < self.scrub.due {
+    /// Takes a step, if one is due.
+    pub(super) fn step(&mut self, engine: &Engine, manifest: &Manifest, now: Mono) {
+        if now < self.next_step {
             return;
         }
-        self.scrub.due = now + self.engine.idle_after / super::TICKS_UNTIL_IDLE;
-        let (files, mut left) = (self.engine.files.clone(), STEP_BYTES);
-        while left > 0 {
-            let Some((&number, summary)) = self.manifest.files.range(self.scrub.number..).next() else {
-                self.scrub = Scrub::new(now + self.engine.idle_after * PAUSE);
-                // The next read tries these tables again, and reports those that a tree still uses.
-                return files.damage.lock().tables.clear();
-            };
-            let expected = summary.checksum;
-            match self.continue_file(number, &mut left) {
+        self.next_step = now + engine.idle_after / TICKS_UNTIL_IDLE;
+
+        let files = &engine.files;
+        let mut budget = STEP_BYTES;
+        for (&number, summary) in manifest.files.range(self.next_file..) {
+            match self.continue_file(files, number, &mut budget) {
                 Ok(None) => return,
-                Ok(Some(found)) if found == expected => {}
+                Ok(Some(checksum)) if checksum == summary.checksum => {}
                 Ok(Some(_)) => files.suspect(number, "the scrub has found a wrong checksum"),
                 Err(error) => files.suspect(number, &error.to_string()),
             }
-            self.scrub.number = number + 1;
+            self.next_file = number + 1;
         }
+
+        // The pass is complete. The next read tries the unreadable tables again, and reports those still in use.
+        *self = Self::new(now + engine.idle_after * PAUSE);
+        files.damage.lock().tables.clear();
     }
 
-    /// Reads up to `left` more bytes of a file. Returns its checksum at the end of the file.
-    fn continue_file(&mut self, number: u64, left: &mut u64) -> io::Result<Option<u32>> {
-        let (files, scrub) = (&self.engine.files, &mut self.scrub);
+    /// Reads more of a file. Returns its checksum at its end, or `None` if the budget of bytes is spent.
+    fn continue_file(&mut self, files: &TableFiles, number: u64, budget: &mut u64) -> io::Result<Option<u32>> {
         // The file of the last step may have left the manifest since.
-        let (file, mut checksum) = match scrub.begun.take().filter(|_| scrub.number == number) {
-            Some(begun) => begun,
-            None => (File::open(files.path(number))?, crc32fast::Hasher::new()),
+        let mut partial = match self.partial.take() {
+            Some(partial) if self.next_file == number => partial,
+            _ => PartialFile { file: File::open(files.path(number))?, checksum: crc32fast::Hasher::new() },
         };
-        let mut bytes = Vec::with_capacity(*left as usize);
-        let read = (&file).take(*left).read_to_end(&mut bytes)? as u64;
-        checksum.update(&bytes);
+
+        let mut bytes = Vec::with_capacity(*budget as usize);
+        let read = (&partial.file).take(*budget).read_to_end(&mut bytes)? as u64;
+        partial.checksum.update(&bytes);
         files.counters.scrubbed_bytes.fetch_add(read, Ordering::Relaxed);
-        *left -= read;
-        if *left > 0 {
-            return Ok(Some(checksum.finalize()));
+        *budget -= read;
+        if *budget > 0 {
+            return Ok(Some(partial.checksum.finalize()));
         }
-        (scrub.number, scrub.begun) = (number, Some((file, checksum)));
+
+        self.next_file = number;
+        self.partial = Some(partial);
         Ok(None)
     }
 }

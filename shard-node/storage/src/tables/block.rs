@@ -8,11 +8,22 @@ use serde::{Deserialize, Serialize};
 
 /// Size of a record without its key and value.
 const HEAD_BYTES: usize = 3;
+/// Size of the offset of a record, and of the number of records.
+const OFFSET_BYTES: usize = size_of::<u32>();
+/// The last byte of a stored block names its compression.
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 /// With these two numbers, a Bloom filter wrongly reports about 1 % of the absent keys.
 const FILTER_BITS_PER_KEY: usize = 10;
 const FILTER_PROBES: u64 = 6;
+
+/// How a writer stores blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compression {
+    None,
+    /// Applies only to blocks that become at least an eighth smaller.
+    Lz4,
+}
 
 /// The place of a block in its file. The reference holds the checksum, so a misplaced block is detected too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,19 +40,25 @@ impl Handle {
         value.put_u64(self.offset);
         value.put_u32(self.length);
         value.put_u32(self.checksum);
+
+        // The filter consists of whole words of 64 bits.
         let start = value.len();
         value.put_bytes(0, (hashes.len() * FILTER_BITS_PER_KEY).div_ceil(64) * 8);
         let filter = &mut value[start..];
         for hash in hashes {
-            filter_bits(*hash, filter.len()).for_each(|bit| filter[bit / 8] |= 1 << (bit % 8));
+            for bit in filter_bits(*hash, filter.len()) {
+                filter[bit / 8] |= 1 << (bit % 8);
+            }
         }
         value
     }
 
     /// Decodes the value of an index record into the handle and the filter.
     pub(super) fn decode(mut value: &[u8]) -> Option<(Self, &[u8])> {
-        let (offset, length) = (value.try_get_u64().ok()?, value.try_get_u32().ok()?);
-        Some((Self { offset, length, checksum: value.try_get_u32().ok()? }, value))
+        let offset = value.try_get_u64().ok()?;
+        let length = value.try_get_u32().ok()?;
+        let checksum = value.try_get_u32().ok()?;
+        Some((Self { offset, length, checksum }, value))
     }
 
     pub(super) fn end(self) -> u64 {
@@ -58,9 +75,15 @@ pub(super) fn may_hold(filter: &[u8], hash: u64) -> bool {
     filter.is_empty() || filter_bits(hash, filter.len()).all(|bit| filter[bit / 8] & (1 << (bit % 8)) != 0)
 }
 
+/// Returns the bits of a Bloom filter that stand for a key. They come from the two halves of its hash (double hashing).
 fn filter_bits(hash: u64, filter_bytes: usize) -> impl Iterator<Item = usize> {
-    let probe = move |number: u64| u64::from(hash.wrapping_add(number * (hash >> 32)) as u32);
-    (0..FILTER_PROBES).map(move |number| ((probe(number) * 8 * filter_bytes as u64) >> 32) as usize)
+    let bits = 8 * filter_bytes as u64;
+    let stride = hash >> 32;
+    (0..FILTER_PROBES).map(move |number| {
+        let probe = hash.wrapping_add(number * stride) as u32;
+        // Scales the probe to `0..bits` without a division.
+        ((u64::from(probe) * bits) >> 32) as usize
+    })
 }
 
 /// A block in memory.
@@ -79,40 +102,49 @@ impl Block {
             LZ4 => lz4_flex::decompress_size_prepended(&stored).ok()?,
             _ => return None,
         };
+
         let count = u32::from_le_bytes(*bytes.last_chunk()?) as usize;
-        let block = Self { offsets: bytes.len().checked_sub(4 + 4 * count)?, bytes: bytes.into() };
-        let is_whole = |at| {
-            let record = block.bytes.get(block.start(at)..block.start(at + 1));
-            record.is_some_and(|record| record.len() >= HEAD_BYTES && record.len() >= HEAD_BYTES + key_length(record))
+        let offsets = bytes.len().checked_sub(OFFSET_BYTES * (count + 1))?;
+        let block = Self { bytes: bytes.into(), offsets };
+        let is_valid = count > 0 && (0..count).all(|position| block.is_whole(position));
+        is_valid.then_some(block)
+    }
+
+    /// Whether a record lies within the block, and is long enough for its key.
+    fn is_whole(&self, position: usize) -> bool {
+        let Some(record) = self.bytes.get(self.start(position)..self.start(position + 1)) else {
+            return false;
         };
-        (count > 0 && (0..count).all(is_whole)).then_some(block)
+        record.len() >= HEAD_BYTES && record.len() >= HEAD_BYTES + key_length(record)
     }
 
     /// Number of records.
     pub(super) fn len(&self) -> usize {
-        (self.bytes.len() - self.offsets) / 4 - 1
+        (self.bytes.len() - self.offsets) / OFFSET_BYTES - 1
     }
 
     pub(super) fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    fn start(&self, at: usize) -> usize {
-        if at == self.len() {
+    /// Returns the offset of a record. The position after the last record gives its end.
+    fn start(&self, position: usize) -> usize {
+        if position == self.len() {
             return self.offsets;
         }
-        u32::from_le_bytes(self.bytes[self.offsets..].as_chunks().0[at]) as usize
+        u32::from_le_bytes(self.bytes[self.offsets..].as_chunks().0[position]) as usize
     }
 
-    pub(super) fn key(&self, at: usize) -> &[u8] {
-        let record = &self.bytes[self.start(at)..];
+    pub(super) fn key(&self, position: usize) -> &[u8] {
+        let record = &self.bytes[self.start(position)..];
         &record[HEAD_BYTES..][..key_length(record)]
     }
 
     /// Returns `None` for a tombstone.
-    pub(super) fn value(&self, at: usize) -> Option<&[u8]> {
-        let record = &self.bytes[self.start(at)..self.start(at + 1)];
-        (record[2] != 0).then(|| &record[HEAD_BYTES + key_length(record)..])
+    pub(super) fn value(&self, position: usize) -> Option<&[u8]> {
+        let record = &self.bytes[self.start(position)..self.start(position + 1)];
+        let has_value = record[HEAD_BYTES - 1] != 0;
+        if has_value { Some(&record[HEAD_BYTES + key_length(record)..]) } else { None }
     }
 
     /// Returns a key or a value of this block without copying it.
@@ -122,17 +154,22 @@ impl Block {
 
     /// Returns the position of the first record for which `is_before` is false.
     pub(super) fn partition_point(&self, is_before: impl Fn(usize) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
-            (low, high) = if is_before(middle) { (middle + 1, high) } else { (low, middle) };
+            if is_before(middle) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
         }
         low
     }
 
     /// Returns the position of the first record whose key is at least `key`.
     pub(super) fn seek(&self, key: &[u8]) -> usize {
-        self.partition_point(|at| self.key(at) < key)
+        self.partition_point(|position| self.key(position) < key)
     }
 }
 
@@ -167,24 +204,31 @@ impl BlockBuilder {
 
     /// Returns the last key, or an empty one if the block has no record.
     pub(super) fn last_key(&self) -> &[u8] {
-        let record = self.starts.last().map(|start| &self.bytes[*start as usize..]);
-        record.map_or(&[], |record| &record[HEAD_BYTES..][..key_length(record)])
+        let Some(start) = self.starts.last() else { return &[] };
+        let record = &self.bytes[*start as usize..];
+        &record[HEAD_BYTES..][..key_length(record)]
     }
 
-    /// Passes the block as it is stored to `write`, and empties the builder. With `compress`, it compresses the block
-    /// if that saves an eighth.
-    pub(super) fn finish<T>(&mut self, compress: bool, write: impl FnOnce(&[u8]) -> T) -> T {
+    /// Passes the block as it is stored to `write`, and empties the builder.
+    pub(super) fn finish<T>(&mut self, compression: Compression, write: impl FnOnce(&[u8]) -> T) -> T {
         let count = self.len() as u32;
-        self.starts.drain(..).chain([count]).for_each(|number| self.bytes.put_u32_le(number));
-        let compressed = compress.then(|| lz4_flex::compress_prepend_size(&self.bytes));
-        let written = match compressed.filter(|compressed| compressed.len() <= self.bytes.len() / 8 * 7) {
-            Some(compressed) => write(&[&compressed[..], &[LZ4]].concat()),
-            None => {
-                self.bytes.push(PLAIN);
-                write(&self.bytes)
+        for start in self.starts.drain(..) {
+            self.bytes.put_u32_le(start);
+        }
+        self.bytes.put_u32_le(count);
+
+        if compression == Compression::Lz4 {
+            let mut compressed = lz4_flex::compress_prepend_size(&self.bytes);
+            if compressed.len() <= self.bytes.len() / 8 * 7 {
+                compressed.push(LZ4);
+                self.bytes.clear();
+                return write(&compressed);
             }
-        };
+        }
+
+        self.bytes.push(PLAIN);
+        let result = write(&self.bytes);
         self.bytes.clear();
-        written
+        result
     }
 }

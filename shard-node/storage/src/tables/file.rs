@@ -18,6 +18,14 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// A writer syncs after this many bytes. An fsync of the journal would otherwise wait for a whole file.
 const SYNC_BYTES: u64 = 512 * 1024;
 
+/// A place in the table files. It identifies the block or the table that begins there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct FileOffset {
+    /// The number of the file.
+    pub(crate) file: u64,
+    pub(crate) offset: u64,
+}
+
 /// What the manifest records about a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FileSummary {
@@ -36,6 +44,7 @@ pub(crate) struct FileWriter {
     pub(super) users: Arc<()>,
     file: BufWriter<File>,
     length: u64,
+    /// One page for each stripe so far.
     parity: Vec<u8>,
     checksum: crc32fast::Hasher,
 }
@@ -52,23 +61,33 @@ impl FileWriter {
         self.length
     }
 
+    /// Writes a block, and returns its place.
     pub(super) fn append(&mut self, block: &[u8]) -> io::Result<Handle> {
         let handle = Handle { offset: self.length, length: block.len() as u32, checksum: crc32fast::hash(block) };
         self.write(block)?;
-        let mut rest = block;
-        while !rest.is_empty() {
-            let (page, within) = (self.length / PAGE_BYTES as u64, self.length as usize % PAGE_BYTES);
-            let start = (page / STRIPE_PAGES) as usize * PAGE_BYTES;
-            self.parity.resize(start + PAGE_BYTES, 0);
-            let (part, after) = rest.split_at(rest.len().min(PAGE_BYTES - within));
-            xor(&mut self.parity[start + within..], part);
-            (rest, self.length) = (after, self.length + part.len() as u64);
-        }
+        self.add_to_parity(handle.offset, block);
+        self.length = handle.end();
+
         if handle.offset / SYNC_BYTES != self.length / SYNC_BYTES {
             self.file.flush()?;
             self.file.get_ref().sync_data()?;
         }
         Ok(handle)
+    }
+
+    /// Adds the bytes at `offset` to the parity of their stripes, one page at a time.
+    fn add_to_parity(&mut self, mut offset: u64, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let stripe = offset / PAGE_BYTES as u64 / STRIPE_PAGES;
+            let parity_start = stripe as usize * PAGE_BYTES;
+            self.parity.resize(parity_start + PAGE_BYTES, 0);
+
+            let within_page = offset as usize % PAGE_BYTES;
+            let (part, rest) = bytes.split_at(bytes.len().min(PAGE_BYTES - within_page));
+            xor(&mut self.parity[parity_start + within_page..], part);
+            offset += part.len() as u64;
+            bytes = rest;
+        }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -82,6 +101,7 @@ impl FileWriter {
         self.write(&[0; PAGE_BYTES][..padding as usize])?;
         let parity = std::mem::take(&mut self.parity);
         self.write(&parity)?;
+
         let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
         Ok((file, FileSummary { bytes: self.length, checksum: self.checksum.finalize(), users: self.users }))
@@ -92,18 +112,23 @@ impl FileWriter {
 pub(super) fn repair(file: &File, handle: Handle) -> Option<Vec<u8>> {
     let pages = file.metadata().ok()?.len() / PAGE_BYTES as u64;
     let first_parity = pages - pages.div_ceil(STRIPE_PAGES + 1);
-    let read = |page: u64| {
-        let mut bytes = vec![0; PAGE_BYTES];
-        file.read_exact_at(&mut bytes, page * PAGE_BYTES as u64).map_or_else(|_| vec![0; PAGE_BYTES], |()| bytes)
-    };
-    let (first, end) = (handle.offset / PAGE_BYTES as u64, handle.end().div_ceil(PAGE_BYTES as u64));
-    let mut bytes: Vec<u8> = (first..end).flat_map(read).collect();
+
+    // Read all pages that the block touches.
+    let first = handle.offset / PAGE_BYTES as u64;
+    let end = handle.end().div_ceil(PAGE_BYTES as u64);
+    let mut bytes: Vec<u8> = (first..end).flat_map(|page| read_page(file, page)).collect();
     let skipped = handle.offset as usize % PAGE_BYTES;
     let block = skipped..skipped + handle.length as usize;
+
     for stripe in first / STRIPE_PAGES..end.div_ceil(STRIPE_PAGES) {
+        // The XOR of a stripe and its parity shows the wrong bits, but not their page.
         let members = stripe * STRIPE_PAGES..first_parity.min((stripe + 1) * STRIPE_PAGES);
-        let mut difference = read(first_parity + stripe);
-        members.clone().for_each(|page| xor(&mut difference, &read(page)));
+        let mut difference = read_page(file, first_parity + stripe);
+        for page in members.clone() {
+            xor(&mut difference, &read_page(file, page));
+        }
+
+        // Flip these bits in each page in turn, and undo a wrong guess.
         for page in members.filter(|page| (first..end).contains(page)) {
             let start = (page - first) as usize * PAGE_BYTES;
             xor(&mut bytes[start..], &difference);
@@ -116,6 +141,17 @@ pub(super) fn repair(file: &File, handle: Handle) -> Option<Vec<u8>> {
     None
 }
 
+/// Returns zeros if the page is unreadable. The parity then restores it like any other wrong page.
+fn read_page(file: &File, page: u64) -> Vec<u8> {
+    let mut bytes = vec![0; PAGE_BYTES];
+    match file.read_exact_at(&mut bytes, page * PAGE_BYTES as u64) {
+        Ok(()) => bytes,
+        Err(_) => vec![0; PAGE_BYTES],
+    }
+}
+
 fn xor(target: &mut [u8], other: &[u8]) {
-    target.iter_mut().zip(other).for_each(|(target, other)| *target ^= other);
+    for (target, other) in target.iter_mut().zip(other) {
+        *target ^= other;
+    }
 }

@@ -1,8 +1,8 @@
 //! Reads the blocks of table files, through one cache and one set of open files for all trees.
 
 use super::block::{Block, Handle};
-use super::file::repair;
-use super::table::Table;
+use super::file::{FileOffset, repair};
+use super::table::{BLOCK_BYTES, Table};
 use crate::directory::Directory;
 use crate::error::StorageError;
 use crate::fetch;
@@ -45,24 +45,37 @@ pub(crate) struct Damage {
     /// The files that maintenance must rewrite.
     pub(crate) files: BTreeSet<u64>,
     /// The tables that parity cannot restore, by [`Table::id`].
-    pub(crate) tables: BTreeSet<(u64, u64)>,
-    /// Those of them that the node has not been told about, with their first keys.
-    pub(crate) unreported: BTreeMap<(u64, u64), (Bytes, StorageError)>,
+    pub(crate) tables: BTreeSet<FileOffset>,
+    /// Those of them that the node has not been told about.
+    pub(crate) unreported: BTreeMap<FileOffset, DamageReport>,
+}
+
+/// An unreadable table.
+pub(crate) struct DamageReport {
+    pub(crate) first_key: Bytes,
+    pub(crate) error: StorageError,
+}
+
+impl Damage {
+    pub(crate) fn has_unreadable_table(&self, file: u64) -> bool {
+        let mut from_file = self.tables.range(FileOffset { file, offset: 0 }..);
+        from_file.next().is_some_and(|table| table.file == file)
+    }
 }
 
 #[derive(Clone)]
 struct BlockWeight;
 
-impl Weighter<(u64, u64), Block> for BlockWeight {
-    fn weight(&self, _: &(u64, u64), block: &Block) -> u64 {
+impl Weighter<FileOffset, Block> for BlockWeight {
+    fn weight(&self, _: &FileOffset, block: &Block) -> u64 {
         block.size() as u64 + OVERHEAD_BYTES
     }
 }
 
 /// The table files of a data directory. The directory stays locked while this value exists.
 pub(crate) struct TableFiles {
-    /// By file and offset.
-    blocks: Cache<(u64, u64), Block, BlockWeight, foldhash::fast::RandomState>,
+    blocks: Cache<FileOffset, Block, BlockWeight, foldhash::fast::RandomState>,
+    /// The open files, by number.
     open: Cache<u64, Arc<File>>,
     pub(crate) damage: Mutex<Damage>,
     pub(crate) counters: Counters,
@@ -71,9 +84,13 @@ pub(crate) struct TableFiles {
 
 impl TableFiles {
     pub(crate) fn new(directory: Directory, cache_bytes: u64) -> Self {
-        let mut options = quick_cache::OptionsBuilder::new();
-        options.weight_capacity(cache_bytes).estimated_items_capacity(cache_bytes as usize / 4096).shards(CACHE_SHARDS);
-        let options = options.hot_allocation(HOT_SHARE).build().expect("the options have both capacities");
+        let options = quick_cache::OptionsBuilder::new()
+            .weight_capacity(cache_bytes)
+            .estimated_items_capacity(cache_bytes as usize / BLOCK_BYTES)
+            .shards(CACHE_SHARDS)
+            .hot_allocation(HOT_SHARE)
+            .build()
+            .expect("the options have both capacities");
         Self {
             blocks: Cache::with_options(options, BlockWeight, Default::default(), DefaultLifecycle::default()),
             open: Cache::new(open_files::for_tables()),
@@ -106,35 +123,47 @@ impl TableFiles {
         }
     }
 
+    /// Returns a block from the cache, or reads it.
     pub(super) fn block(&self, table: &Table, handle: Handle, access: Access) -> Result<Block, StorageError> {
-        let id = (table.file, handle.offset);
+        let id = FileOffset { file: table.file, offset: handle.offset };
         if let Some(block) = self.blocks.get(&id) {
             return Ok(block);
         }
-        let cached = (access == Access::Request).then(|| self.read_page_cache(table.file, handle));
-        let stored = match cached {
-            Some(Some(stored)) => stored,
-            Some(None) if !fetch::must_wait(id) => return Err(StorageError::NotInMemory),
-            Some(None) => {
-                self.counters.blocking_reads.fetch_add(1, Ordering::Relaxed);
-                self.read(table, handle)?
-            }
-            None => self.read(table, handle)?,
+
+        let stored = match access {
+            Access::Request => self.read_for_request(table, handle)?,
+            Access::Fetch | Access::Maintenance => self.read(table, handle)?,
         };
         let block = Block::decode(stored).ok_or_else(|| self.unreadable(table, "a block is malformed"))?;
+
         if access != Access::Maintenance {
             self.blocks.insert(id, block.clone());
         }
         Ok(block)
     }
 
+    /// Reads a block on the event loop. It waits for the disk only if no attempt can be repeated instead.
+    fn read_for_request(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
+        if let Some(stored) = self.read_page_cache(table.file, handle) {
+            return Ok(stored);
+        }
+        if !fetch::must_wait(FileOffset { file: table.file, offset: handle.offset }) {
+            return Err(StorageError::NotInMemory);
+        }
+
+        self.counters.blocking_reads.fetch_add(1, Ordering::Relaxed);
+        self.read(table, handle)
+    }
+
     /// Reads a block if the operating system has it in memory.
     #[cfg(target_os = "linux")]
     fn read_page_cache(&self, file: u64, handle: Handle) -> Option<Vec<u8>> {
         use rustix::io::{ReadWriteFlags, preadv2};
-        let (file, mut stored) = (self.open.get(&file)?, vec![0; handle.length as usize]);
+        let file = self.open.get(&file)?;
+        let mut stored = vec![0; handle.length as usize];
         let read = preadv2(&*file, &mut [io::IoSliceMut::new(&mut stored)], handle.offset, ReadWriteFlags::NOWAIT);
-        (read == Ok(stored.len()) && handle.matches(&stored)).then_some(stored)
+        let is_intact = read == Ok(stored.len()) && handle.matches(&stored);
+        is_intact.then_some(stored)
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -142,11 +171,13 @@ impl TableFiles {
         None
     }
 
+    /// Reads a block from the disk. If it is damaged, restores it from the parity.
     fn read(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
         let file = self.open(table.file).map_err(|error| match error.kind() {
             ErrorKind::NotFound => self.unreadable(table, "the file is missing"),
             _ => self.directory.io_error(error),
         })?;
+
         let mut stored = vec![0; handle.length as usize];
         fetch::note_read(stored.len());
         let reason = match file.read_exact_at(&mut stored, handle.offset) {
@@ -158,6 +189,7 @@ impl TableFiles {
             }
             Err(error) => error.to_string(),
         };
+
         let reason = format!("block at byte {}: {reason}", handle.offset);
         self.suspect(table.file, &reason);
         repair(&file, handle).ok_or_else(|| self.unreadable(table, &reason))
@@ -176,9 +208,12 @@ impl TableFiles {
     pub(super) fn unreadable(&self, table: &Table, reason: &str) -> StorageError {
         let file = self.path(table.file).display().to_string();
         let error = StorageError::Unreadable { group: table.group(), file, reason: reason.to_owned() };
+
         let mut damage = self.damage.lock();
         if damage.tables.insert(table.id()) {
-            damage.unreported.insert(table.id(), (table.keys.start.clone(), error.clone()));
+            damage
+                .unreported
+                .insert(table.id(), DamageReport { first_key: table.keys.start.clone(), error: error.clone() });
         }
         error
     }

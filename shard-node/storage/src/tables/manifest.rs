@@ -39,28 +39,34 @@ impl Manifest {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(directory.io_error(error)),
             Err(_) if directory.tables().exists() => return Err(directory.corrupt(&path, "the file is missing".into())),
-            Err(_) => return Self::default().store(directory).map(|()| Self::default()),
+            Err(_) => {
+                let empty = Self::default();
+                empty.store(directory)?;
+                return Ok(empty);
+            }
         };
-        let mut copies = [bytes.slice(..bytes.len() / 2), bytes.slice(bytes.len() / 2..)].into_iter();
-        let found = copies.find_map(|copy| Self::decode(&copy));
-        found.ok_or_else(|| directory.corrupt(&path, "both copies of its content are invalid".into()))
+
+        let middle = bytes.len() / 2;
+        let copies = [bytes.slice(..middle), bytes.slice(middle..)];
+        copies
+            .iter()
+            .find_map(Self::decode)
+            .ok_or_else(|| directory.corrupt(&path, "both copies of its content are invalid".into()))
     }
 
+    /// Decodes one copy of the content. Returns `None` if it is damaged.
     fn decode(record: &Bytes) -> Option<Self> {
-        let mut content = Bytes::from(lz4_flex::decompress_size_prepended(&unseal_bytes(record).ok()?).ok()?);
-        let (through, files, trees): (u64, BTreeMap<u64, FileSummary>, Vec<(TreeId, Tree)>) =
-            codec::take(&mut content).ok()?;
-        let link = |(id, mut tree): (TreeId, Tree)| {
-            for table in tree.runs.iter_mut().flat_map(|run| &mut run.tables) {
-                table.users = files.get(&table.file)?.users.clone();
-            }
-            Some((id, Arc::new(tree)))
-        };
-        let trees = trees.into_iter().map(link).collect::<Option<_>>()?;
+        let compressed = unseal_bytes(record).ok()?;
+        let mut content = Bytes::from(lz4_flex::decompress_size_prepended(&compressed).ok()?);
+
+        let through = codec::take(&mut content).ok()?;
+        let files = codec::take(&mut content).ok()?;
+        let trees = take_trees(&mut content, &files)?;
+
         let mut pins = BTreeMap::new();
         while !content.is_empty() {
-            let (id, trees): (PinId, Vec<(TreeId, Tree)>) = codec::take(&mut content).ok()?;
-            pins.insert(id, trees.into_iter().map(link).collect::<Option<_>>()?);
+            let id: PinId = codec::take(&mut content).ok()?;
+            pins.insert(id, take_trees(&mut content, &files)?);
         }
         Some(Self { through, files, trees, pins })
     }
@@ -68,17 +74,32 @@ impl Manifest {
     /// Replaces the file durably. After [`StorageError::Full`], the file is unchanged.
     pub(crate) fn store(&self, directory: &Directory) -> Result<(), StorageError> {
         let mut content = Vec::new();
-        codec::put(&mut content, &(self.through, &self.files, listed(&self.trees)));
+        codec::put(&mut content, &(self.through, &self.files, as_list(&self.trees)));
         for (id, trees) in &self.pins {
-            codec::put(&mut content, &(id, listed(trees)));
+            codec::put(&mut content, &(id, as_list(trees)));
         }
         let record = seal_bytes(&lz4_flex::compress_prepend_size(&content));
-        let drafted = durable_file::write_draft(directory.path(), NAME, &[&record, &record]);
-        drafted.map_err(|error| directory.io_error(error))?;
+
+        // A failed draft changes nothing. After a failed rename, the content of the file is unknown.
+        durable_file::write_draft(directory.path(), NAME, &[&record, &record])
+            .map_err(|error| directory.io_error(error))?;
         durable_file::publish_draft(directory.path(), NAME).map_err(|error| directory.write_failed(error))
     }
 }
 
-fn listed(trees: &Trees) -> Vec<(&TreeId, &Tree)> {
+/// Decodes a list of trees, and registers each table as a user of its file.
+fn take_trees(content: &mut Bytes, files: &BTreeMap<u64, FileSummary>) -> Option<Trees> {
+    let list: Vec<(TreeId, Tree)> = codec::take(content).ok()?;
+    let mut trees = Trees::new();
+    for (id, mut tree) in list {
+        for table in tree.runs.iter_mut().flat_map(|run| &mut run.tables) {
+            table.users = files.get(&table.file)?.users.clone();
+        }
+        trees.insert(id, Arc::new(tree));
+    }
+    Some(trees)
+}
+
+fn as_list(trees: &Trees) -> Vec<(&TreeId, &Tree)> {
     trees.iter().map(|(id, tree)| (id, &**tree)).collect()
 }

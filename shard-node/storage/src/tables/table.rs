@@ -3,8 +3,8 @@
 //! An index block has one record per child, with the child's last key and its [`Handle`]. The record of a data block
 //! also has a Bloom filter. All blocks pass through the cache, so a table needs no memory in proportion to its size.
 
-use super::block::{Block, BlockBuilder, Handle, may_hold};
-use super::file::FileWriter;
+use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
+use super::file::{FileOffset, FileWriter};
 use super::files::{Access, TableFiles};
 use crate::changes::group_of;
 use crate::error::StorageError;
@@ -19,7 +19,9 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A block ends at this size. A value of this size has a block of its own.
-const BLOCK_BYTES: usize = 4096;
+pub(super) const BLOCK_BYTES: usize = 4096;
+/// An index block has at least this many children, even if their keys are long.
+const CHILDREN_MIN: usize = 8;
 
 /// A table in a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,8 +41,8 @@ pub(crate) struct Table {
 
 impl Table {
     /// The file and the offset of the table.
-    pub(crate) fn id(&self) -> (u64, u64) {
-        (self.file, self.start)
+    pub(crate) fn id(&self) -> FileOffset {
+        FileOffset { file: self.file, offset: self.start }
     }
 
     /// Size on disk, in bytes.
@@ -56,41 +58,59 @@ impl Table {
     pub(super) fn find(
         &self,
         files: &TableFiles,
-        (key, hash): (&[u8], u64),
+        key: &[u8],
+        hash: u64,
         access: Access,
     ) -> Result<Option<Option<Bytes>>, StorageError> {
-        let (mut handle, mut depth) = (self.root, self.depth);
-        loop {
-            let block = files.block(self, handle, access)?;
-            let at = block.seek(key);
-            if at == block.len() {
+        // Descend through the index to the only data block that can have the key.
+        let mut block = files.block(self, self.root, access)?;
+        for _ in 0..self.depth {
+            let position = block.seek(key);
+            if position == block.len() {
                 return Ok(None);
             }
-            if depth == 0 {
-                return Ok((block.key(at) == key).then(|| block.value(at).map(|value| block.share(value))));
-            }
-            let (child, filter) = self.child(files, &block, at)?;
+            let (child, filter) = self.child(files, &block, position)?;
             if !may_hold(filter, hash) {
                 return Ok(None);
             }
-            (handle, depth) = (child, depth - 1);
+            block = files.block(self, child, access)?;
         }
+
+        let position = block.seek(key);
+        if position == block.len() || block.key(position) != key {
+            return Ok(None);
+        }
+        Ok(Some(block.value(position).map(|value| block.share(value))))
     }
 
-    fn child<'a>(&self, files: &TableFiles, index: &'a Block, at: usize) -> Result<(Handle, &'a [u8]), StorageError> {
-        index.value(at).and_then(Handle::decode).ok_or_else(|| files.unreadable(self, "an index block is malformed"))
+    /// Returns the place and the filter of a child of an index block.
+    fn child<'a>(
+        &self,
+        files: &TableFiles,
+        index: &'a Block,
+        position: usize,
+    ) -> Result<(Handle, &'a [u8]), StorageError> {
+        index
+            .value(position)
+            .and_then(Handle::decode)
+            .ok_or_else(|| files.unreadable(self, "an index block is malformed"))
     }
 
     /// Returns a record of the block that lies `offset` bytes into the table.
     pub(crate) fn sample(&self, files: &TableFiles, offset: u64) -> Result<Record, StorageError> {
         let mut block = files.block(self, self.root, Access::Maintenance)?;
         for _ in 0..self.depth {
-            let ends_before =
-                |at| self.child(files, &block, at).is_ok_and(|(child, _)| child.end() <= self.start + offset);
-            let at = block.partition_point(ends_before).min(block.len() - 1);
-            block = files.block(self, self.child(files, &block, at)?.0, Access::Maintenance)?;
+            let ends_before = |position| {
+                self.child(files, &block, position).is_ok_and(|(child, _)| child.end() <= self.start + offset)
+            };
+            let position = block.partition_point(ends_before).min(block.len() - 1);
+            let (child, _) = self.child(files, &block, position)?;
+            block = files.block(self, child, Access::Maintenance)?;
         }
-        Ok(record(&block, xxh3_64(&offset.to_be_bytes()) as usize % block.len()))
+
+        // The hash spreads the samples over the records of a block.
+        let position = xxh3_64(&offset.to_be_bytes()) as usize % block.len();
+        Ok(record(&block, position))
     }
 
     /// Returns the records of a range, including tombstones.
@@ -102,41 +122,75 @@ impl Table {
         access: Access,
     ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
         let range = range.intersect(self.keys.clone());
-        let mut child = (!range.is_empty()).then_some(self.root);
-        // The blocks from the root down, each with the positions that are left.
-        let mut path: Vec<(Block, Range<usize>)> = Vec::new();
-        let mut next = move || loop {
-            if let Some(handle) = child.take() {
-                let block = files.block(self, handle, access)?;
-                // The first child that ends beyond the range can still begin within it.
-                let end = block.seek(&range.end) + usize::from(path.len() < self.depth);
-                let positions = block.seek(&range.start)..end.min(block.len());
-                path.push((block, positions));
-            }
-            let is_data = path.len() > self.depth;
-            let Some((block, positions)) = path.last_mut() else {
-                return Ok(None);
-            };
-            let position = direction.order(positions).next();
-            match position {
-                Some(at) if is_data => return Ok(Some(record(block, at))),
-                Some(at) => child = Some(self.child(files, block, at)?.0),
-                None => drop(path.pop()),
-            }
-        };
-        std::iter::from_fn(move || next().transpose())
+        let next_block = if range.is_empty() { None } else { Some(self.root) };
+        let mut cursor = Cursor { table: self, files, range, direction, access, next_block, path: Vec::new() };
+        std::iter::from_fn(move || cursor.next_record().transpose())
     }
 }
 
-fn record(block: &Block, at: usize) -> Record {
-    Record::new(block.share(block.key(at)), block.value(at).map(|value| block.share(value)))
+/// A depth-first walk over the blocks of a table.
+struct Cursor<'a> {
+    table: &'a Table,
+    files: &'a TableFiles,
+    range: KeyRange,
+    direction: Direction,
+    access: Access,
+    /// The block to enter before the next record.
+    next_block: Option<Handle>,
+    /// The blocks from the root down, each with the positions that are left.
+    path: Vec<(Block, Range<usize>)>,
+}
+
+impl Cursor<'_> {
+    fn next_record(&mut self) -> Result<Option<Record>, StorageError> {
+        loop {
+            if let Some(handle) = self.next_block.take() {
+                self.enter(handle)?;
+            }
+
+            let is_data = self.path.len() > self.table.depth;
+            let Some((block, positions)) = self.path.last_mut() else {
+                return Ok(None);
+            };
+            let Some(position) = self.direction.order(positions).next() else {
+                self.path.pop();
+                continue;
+            };
+
+            if is_data {
+                return Ok(Some(record(block, position)));
+            }
+            let (child, _) = self.table.child(self.files, block, position)?;
+            self.next_block = Some(child);
+        }
+    }
+
+    /// Reads a block, and adds it to the path.
+    fn enter(&mut self, handle: Handle) -> Result<(), StorageError> {
+        let block = self.files.block(self.table, handle, self.access)?;
+        let start = block.seek(&self.range.start);
+        let mut end = block.seek(&self.range.end);
+
+        // The first child that ends beyond the range can still begin within it.
+        let is_index = self.path.len() < self.table.depth;
+        if is_index && end < block.len() {
+            end += 1;
+        }
+
+        self.path.push((block, start..end));
+        Ok(())
+    }
+}
+
+fn record(block: &Block, position: usize) -> Record {
+    Record::new(block.share(block.key(position)), block.value(position).map(|value| block.share(value)))
 }
 
 /// Writes one table to the end of a file.
 pub(crate) struct TableWriter<'a> {
     file: &'a mut FileWriter,
     start: u64,
-    compress: bool,
+    compression: Compression,
     first_key: Option<Bytes>,
     /// The open block of each level, data first.
     levels: Vec<BlockBuilder>,
@@ -145,18 +199,21 @@ pub(crate) struct TableWriter<'a> {
 }
 
 impl<'a> TableWriter<'a> {
-    pub(crate) fn new(file: &'a mut FileWriter, compress: bool) -> Self {
-        let (start, levels) = (file.length(), vec![BlockBuilder::default()]);
-        Self { file, start, compress, first_key: None, levels, hashes: Vec::new() }
+    pub(crate) fn new(file: &'a mut FileWriter, compression: Compression) -> Self {
+        let start = file.length();
+        let levels = vec![BlockBuilder::default()];
+        Self { file, start, compression, first_key: None, levels, hashes: Vec::new() }
     }
 
     /// Adds a record. Its key must be above all earlier keys.
     pub(crate) fn add(&mut self, record: &Record) -> io::Result<()> {
         self.first_key.get_or_insert_with(|| Bytes::copy_from_slice(&record.key));
+
         let open = &self.levels[0];
         if open.size() >= BLOCK_BYTES || (open.len() > 0 && record.bytes() >= BLOCK_BYTES) {
             self.close(0)?;
         }
+
         self.hashes.push(xxh3_64(&record.key));
         self.levels[0].add(&record.key, record.value.as_deref());
         Ok(())
@@ -165,17 +222,24 @@ impl<'a> TableWriter<'a> {
     /// Writes the open block of a level, and adds it to the level above.
     fn close(&mut self, level: usize) -> io::Result<()> {
         let last_key = self.levels[level].last_key().to_vec();
-        let handle = self.levels[level].finish(self.compress && level == 0, |block| self.file.append(block))?;
+        let handle = self.write_block(level)?;
         let value = handle.encode(&self.hashes);
         self.hashes.clear();
+
+        // The parent must exist and have room.
         match self.levels.get(level + 1) {
             None => self.levels.push(BlockBuilder::default()),
-            // With long keys, an index block still needs several children.
-            Some(parent) if parent.size() >= BLOCK_BYTES && parent.len() >= 8 => self.close(level + 1)?,
+            Some(parent) if parent.size() >= BLOCK_BYTES && parent.len() >= CHILDREN_MIN => self.close(level + 1)?,
             Some(_) => {}
         }
         self.levels[level + 1].add(&last_key, Some(&value));
         Ok(())
+    }
+
+    /// Writes the open block of a level. Index blocks are never compressed.
+    fn write_block(&mut self, level: usize) -> io::Result<Handle> {
+        let compression = if level == 0 { self.compression } else { Compression::None };
+        self.levels[level].finish(compression, |block| self.file.append(block))
     }
 
     /// Writes the open blocks. Returns `None` if the table has no record.
@@ -184,12 +248,15 @@ impl<'a> TableWriter<'a> {
             return Ok(None);
         };
         let keys = KeyRange::new(first_key, successor(self.levels[0].last_key()));
+
+        // Closing a level can add another. The block of the top level is the root.
         let mut depth = 0;
         while depth + 1 < self.levels.len() {
             self.close(depth)?;
             depth += 1;
         }
-        let root = self.levels[depth].finish(self.compress && depth == 0, |block| self.file.append(block))?;
+        let root = self.write_block(depth)?;
+
         Ok(Some(Table { file: self.file.number, keys, start: self.start, root, depth, users: self.file.users.clone() }))
     }
 }

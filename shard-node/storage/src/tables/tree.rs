@@ -36,19 +36,30 @@ impl Run {
 
     /// Removes the records of a range.
     pub(crate) fn clear(&mut self, range: &KeyRange) {
-        let rest = |table: Table| {
-            without(&table.keys, range).map(move |keys| {
+        for table in std::mem::take(&mut self.tables) {
+            for keys in without(&table.keys, range) {
                 let mut part = table.clone();
                 part.keys = keys;
-                part
-            })
-        };
-        self.tables = std::mem::take(&mut self.tables).into_iter().flat_map(rest).collect();
+                self.tables.push(part);
+            }
+        }
     }
 
     /// Returns the tables from the first one that ends after `key`.
-    fn from(&self, key: &[u8]) -> &[Table] {
+    fn tables_from(&self, key: &[u8]) -> &[Table] {
         &self.tables[self.tables.partition_point(|table| &table.keys.end[..] <= key)..]
+    }
+
+    /// Returns the tables that can have keys of a range.
+    fn tables_within(&self, range: &KeyRange) -> &[Table] {
+        let tables = self.tables_from(&range.start);
+        let count = tables.partition_point(|table| range.end.is_empty() || table.keys.start < range.end);
+        &tables[..count]
+    }
+
+    /// Whether the run has tables, and all of them end before `table` begins.
+    fn precedes(&self, table: &Table) -> bool {
+        self.tables.last().is_some_and(|last| last.keys.end <= table.keys.start)
     }
 }
 
@@ -70,11 +81,29 @@ impl Tree {
     /// a snapshot needs no merge.
     pub(crate) fn add(&mut self, table: Table) {
         let may_extend = !self.is_merging() && table.bytes() >= EXTENSION_BYTES_MIN;
-        let precedes = |run: &&mut Run| run.tables.last().is_some_and(|last| last.keys.end <= table.keys.start);
-        match self.runs.last_mut().filter(precedes) {
-            Some(run) if may_extend => run.tables.push(table),
+        match self.runs.last_mut() {
+            Some(run) if may_extend && run.precedes(&table) => run.tables.push(table),
             _ => self.runs.push(Run { tables: vec![table], inputs: 0 }),
         }
+    }
+
+    /// Removes the records of a range.
+    pub(crate) fn clear(&mut self, range: &KeyRange) {
+        for run in &mut self.runs {
+            run.clear(range);
+        }
+        self.prune();
+    }
+
+    /// Begins to merge the run at `first` with all newer runs.
+    pub(crate) fn begin_merge(&mut self, first: usize) {
+        self.runs.insert(first, Run { tables: Vec::new(), inputs: self.runs.len() - first });
+    }
+
+    /// Ends the merge into the run at `output`. The runs that it has emptied go, or they would count as inputs again.
+    pub(crate) fn end_merge(&mut self, output: usize) {
+        let inputs = std::mem::take(&mut self.runs[output].inputs);
+        self.runs.extract_if(output..=output + inputs, |run| run.tables.is_empty()).for_each(drop);
     }
 
     /// Removes the empty runs. During a merge they stay, because [`Run::inputs`] counts them.
@@ -98,9 +127,16 @@ pub(super) fn find(
     access: Access,
 ) -> Result<Option<Option<Bytes>>, StorageError> {
     let hash = xxh3_64(key);
-    let tables = runs.iter().rev().filter_map(|run| run.from(key).first());
-    let mut tables = tables.filter(|table| &table.keys.start[..] <= key);
-    tables.find_map(|table| table.find(files, (key, hash), access).transpose()).transpose()
+    for run in runs.iter().rev() {
+        let Some(table) = run.tables_from(key).first() else { continue };
+        if key < &table.keys.start[..] {
+            continue;
+        }
+        if let Some(record) = table.find(files, key, hash, access)? {
+            return Ok(Some(record));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the newest record of each key in a range, including tombstones. It ends after an error.
@@ -111,16 +147,26 @@ pub(crate) fn merged<'a>(
     direction: Direction,
     access: Access,
 ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
-    let read = |(age, run): (usize, &'a Run)| {
-        let tables = run.from(&range.start);
-        let within = tables.partition_point(|table| range.end.is_empty() || table.keys.start < range.end);
+    let mut merge = Merge { unread: Vec::new(), heads: Vec::new(), direction };
+    for (age, run) in runs.iter().rev().enumerate() {
+        let tables = run.tables_within(range);
+        if tables.is_empty() {
+            continue;
+        }
+
         let range = range.clone();
-        let walk = move |table: &'a Table| table.walk(files, range.clone(), direction, access);
-        (within > 0).then(|| Source { age, records: Box::new(direction.order(tables[..within].iter()).flat_map(walk)) })
-    };
-    let used = runs.iter().rev().enumerate().filter_map(read).collect();
-    let mut merge = Merge { used, heads: Vec::new(), direction };
-    std::iter::from_fn(move || merge.next().inspect_err(|_| merge.end()).transpose())
+        let records =
+            direction.order(tables.iter()).flat_map(move |table| table.walk(files, range.clone(), direction, access));
+        merge.unread.push(Source { age, records: Box::new(records) });
+    }
+
+    std::iter::from_fn(move || {
+        let record = merge.next();
+        if record.is_err() {
+            merge.end();
+        }
+        record.transpose()
+    })
 }
 
 /// The records of one run.
@@ -130,9 +176,10 @@ struct Source<'a> {
     records: RecordIter<'a>,
 }
 
+/// Merges the records of several runs by key.
 struct Merge<'a> {
     /// The runs whose next record was not read yet. Reading it late saves a block at the end of a walk.
-    used: Vec<Source<'a>>,
+    unread: Vec<Source<'a>>,
     /// The next record of each other run. The last one is due first.
     heads: Vec<(Record, Source<'a>)>,
     direction: Direction,
@@ -140,27 +187,31 @@ struct Merge<'a> {
 
 impl Merge<'_> {
     fn next(&mut self) -> Result<Option<Record>, StorageError> {
-        while let Some(mut source) = self.used.pop() {
+        // Give every run a head. Among equal keys, the newest run is due first.
+        while let Some(mut source) = self.unread.pop() {
             let Some(record) = source.records.next().transpose()? else { continue };
-            let is_later = |(head, of): &(Record, Source<'_>)| {
-                self.direction.compare(&head.key, &record.key).then(of.age.cmp(&source.age)).is_gt()
+            let is_later = |(head, head_source): &(Record, Source<'_>)| {
+                self.direction.compare(&head.key, &record.key).then(head_source.age.cmp(&source.age)).is_gt()
             };
             let at = self.heads.partition_point(is_later);
             self.heads.insert(at, (record, source));
         }
+
         let Some((mut newest, source)) = self.heads.pop() else {
             return Ok(None);
         };
-        self.used.push(source);
+        self.unread.push(source);
+
+        // Skip the older versions of the key, and count the work of reading them.
         while let Some((older, source)) = self.heads.pop_if(|(head, _)| head.key == newest.key) {
             newest.overhead += older.value.map_or(0, |value| value.len() / BYTES_PER_WORK);
-            self.used.push(source);
+            self.unread.push(source);
         }
         Ok(Some(newest))
     }
 
     fn end(&mut self) {
-        self.used.clear();
+        self.unread.clear();
         self.heads.clear();
     }
 }

@@ -1,0 +1,112 @@
+//! Reads through layers: batches of changes in memory, above the records of a backend or of the tables.
+//!
+//! The newest layer that changes or clears a key decides its value. All functions take the batches newest first.
+
+use super::batch::{Batch, ChangeIter};
+use super::error::StorageError;
+use super::keys::without;
+use super::reader::{Reader, Record, RecordIter};
+use super::space::Space;
+use bytes::Bytes;
+use fulcrum_types::{Direction, KeyRange};
+use std::iter::Peekable;
+
+/// Reads a key from the newest batch that changes it, or from `below` if no batch does.
+pub(super) fn get_through<'a, R: Reader + ?Sized>(
+    mut batches: impl Iterator<Item = &'a Batch>,
+    below: &R,
+    space: Space,
+    key: &[u8],
+) -> Result<Option<Bytes>, StorageError> {
+    match batches.find_map(|batch| batch.change(space, key)) {
+        Some(change) => Ok(change),
+        None => below.get(space, key),
+    }
+}
+
+/// Returns the records of `below` with the changes of `batches` applied.
+pub(super) fn records_through<'a, R: Reader + ?Sized>(
+    batches: impl DoubleEndedIterator<Item = &'a Batch> + Clone,
+    below: &'a R,
+    space: Space,
+    start: &[u8],
+    end: &[u8],
+    direction: Direction,
+) -> RecordIter<'a> {
+    // Usually no range is cleared, and every layer shows the whole range.
+    let has_clears = batches.clone().any(|batch| batch.clears_within(space, start, end).next().is_some());
+    if !has_clears {
+        let mut records = below.walk(space, start, end, direction);
+        for batch in batches.rev() {
+            records = overlay(batch.range(space, start, end, direction), records, direction);
+        }
+        return records;
+    }
+
+    // Each layer shows only the parts of the range that no newer layer has cleared.
+    let mut visible = vec![KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end))];
+    let mut layers: Vec<ChangeIter<'a>> = Vec::new();
+    for batch in batches {
+        let parts = direction.order(visible.clone().into_iter());
+        layers.push(Box::new(parts.flat_map(move |part| batch.range(space, &part.start, &part.end, direction))));
+        for cleared in batch.clears_within(space, start, end) {
+            cut_out(&mut visible, cleared);
+        }
+    }
+
+    let parts = direction.order(visible.into_iter());
+    let mut records: RecordIter<'a> =
+        Box::new(parts.flat_map(move |part| below.walk(space, &part.start, &part.end, direction)));
+    for changes in layers.into_iter().rev() {
+        records = overlay(changes, records, direction);
+    }
+    records
+}
+
+/// Removes the keys of `hole` from sorted, disjoint ranges.
+fn cut_out(ranges: &mut Vec<KeyRange>, hole: &KeyRange) {
+    let first = ranges.partition_point(|range| !range.end.is_empty() && range.end <= hole.start);
+    let end = ranges.partition_point(|range| hole.end.is_empty() || range.start < hole.end).max(first);
+    let rest: Vec<_> = ranges[first..end].iter().flat_map(|range| without(range, hole)).collect();
+    ranges.splice(first..end, rest);
+}
+
+/// Returns the records of `below` with `changes` applied.
+fn overlay<'a>(changes: ChangeIter<'a>, below: RecordIter<'a>, direction: Direction) -> RecordIter<'a> {
+    let mut changes = changes.peekable();
+    if changes.peek().is_none() {
+        return below;
+    }
+    Box::new(Overlay { changes, below: below.peekable(), direction })
+}
+
+/// Merges the changes of one layer with the records below it.
+struct Overlay<'a> {
+    changes: Peekable<ChangeIter<'a>>,
+    below: Peekable<RecordIter<'a>>,
+    direction: Direction,
+}
+
+impl Iterator for Overlay<'_> {
+    type Item = Result<Record, StorageError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let Some((changed_key, _)) = self.changes.peek() else {
+            return self.below.next();
+        };
+
+        // Errors and earlier keys from below come first. A record with the same key is replaced, but its work counts.
+        let below = self.below.next_if(|below| match below {
+            Ok(record) => self.direction.compare(&record.key, changed_key).is_le(),
+            Err(_) => true,
+        });
+        let overhead = match below {
+            Some(Ok(replaced)) if replaced.key == changed_key => replaced.work() - 1,
+            Some(earlier) => return Some(earlier),
+            None => 0,
+        };
+
+        let (key, value) = self.changes.next()?;
+        Some(Ok(Record { overhead, ..Record::new(key, value) }))
+    }
+}
