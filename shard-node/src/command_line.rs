@@ -96,6 +96,7 @@ impl Validate for ShardNodeSettings {
             let reason = "missing; set a node number of 1 or more that is unique in the cluster (--node)";
             return Err(invalid("shard_node.node", reason));
         }
+
         self.auth.validate()?;
         self.tls.validate()?;
         in_section("shard_node", self.shard_node()?.validate())?;
@@ -112,9 +113,12 @@ impl ShardNodeSettings {
             let reason = format!("must be above the index of this node, which is {}", config.index);
             return Err(invalid("shard_node.nodes_per_machine", reason));
         }
+
+        // Placement must know which nodes share a machine.
         if config.nodes_per_machine > 1 && config.machine.is_none() {
             config.machine = Some(host_name()?);
         }
+
         let reason = "cannot be applied; use lower ports, a port in advertise, and a data_dir that ends with a name";
         with_index(config).ok_or_else(|| invalid("shard_node.index", reason))
     }

@@ -6,7 +6,6 @@
 pub(crate) mod memory;
 
 use crate::config::memory::{MEMORY_MIN, MemoryShares, default_memory};
-use crate::runtime::inbox::Bounds;
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use fulcrum_cluster::ClusterId;
 use fulcrum_cluster::limits::MAX_LOCATION_BYTES;
@@ -57,7 +56,7 @@ pub struct ShardNodeConfig {
     /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
     /// use it with data that matters.
     pub failpoints: Option<PathBuf>,
-    /// Limits of queues, slot moves and rebuilds.
+    /// Limits of queues.
     pub limits: LimitsConfig,
     /// Intervals, deadlines and timeouts.
     pub times: TimesConfig,
@@ -79,20 +78,12 @@ pub struct ShardNodeConfig {
     pub is_temporary: bool,
 }
 
-/// Limits of queues and of slot moves. Requests and messages above a limit are rejected or dropped, and counted.
+/// Limits of queues. The node rejects and counts the requests above a limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {
     /// Requests that wait for the event loop.
     pub queued_requests: usize,
-    /// Requests accepted and not yet answered.
-    pub outstanding_requests: usize,
-    /// Requests of one stream accepted and not yet answered.
-    pub outstanding_per_stream: usize,
-    /// Messages from peers that wait for the event loop.
-    pub queued_peer_messages: usize,
-    /// Bytes that wait to be sent to one peer. The limit is at most a sixth of `memory`, from 16 MiB to 64 MiB.
-    pub queued_bytes_per_peer: usize,
 }
 
 /// When a replica that delays commits leaves the in-sync set, and when it returns.
@@ -120,23 +111,14 @@ pub struct TimesConfig {
     /// Deadline for requests that do not specify one.
     #[serde(with = "duration")]
     pub default_deadline: Duration,
-    /// Interval between ticks. Use at most a quarter of the shortest heartbeat interval.
-    #[serde(with = "duration")]
-    pub tick: Duration,
     /// An fsync that takes longer than this marks the disk unhealthy. The node then renews no lease until the fsync
     /// returns.
     #[serde(with = "duration")]
     pub sync_overdue: Duration,
-    /// Deadline of one call to the metadata store.
-    #[serde(with = "duration")]
-    pub metadata_deadline: Duration,
     /// Duration of the node's lease in the metadata store. The node counts as dead if it does not renew the lease
     /// within this time.
     #[serde(with = "duration")]
     pub node_lease: Duration,
-    /// Interval between placement checks on the node where placement is active.
-    #[serde(with = "duration")]
-    pub placement_check: Duration,
     /// Minimum pause between two failovers of one group. The pause doubles if the next failover happens within twice
     /// the current pause. No pause applies if the primary's node has no lease in the metadata store.
     #[serde(with = "duration")]
@@ -179,13 +161,7 @@ impl Default for ShardNodeConfig {
 
 impl Default for LimitsConfig {
     fn default() -> Self {
-        Self {
-            queued_requests: 8_192,
-            outstanding_requests: 32_768,
-            outstanding_per_stream: 8_192,
-            queued_peer_messages: 16_384,
-            queued_bytes_per_peer: 32 * 1024 * 1024,
-        }
+        Self { queued_requests: 8_192 }
     }
 }
 
@@ -212,11 +188,8 @@ impl Default for TimesConfig {
     fn default() -> Self {
         Self {
             default_deadline: Duration::from_secs(5),
-            tick: Duration::from_millis(25),
             sync_overdue: Duration::from_millis(750),
-            metadata_deadline: Duration::from_secs(2),
             node_lease: Duration::from_secs(10),
-            placement_check: Duration::from_secs(1),
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
             hand_over: Duration::from_secs(3),
@@ -235,14 +208,6 @@ impl ShardNodeConfig {
         MemoryShares::of(self.memory.unwrap_or_else(|| default_memory(self.nodes_per_machine.into())))
     }
 
-    pub(crate) fn bounds(&self) -> Bounds {
-        Bounds {
-            requests: self.limits.queued_requests,
-            outstanding: self.limits.outstanding_requests,
-            peer_messages: self.limits.queued_peer_messages,
-        }
-    }
-
     /// Id of the cluster that the node belongs to.
     ///
     /// # Errors
@@ -258,6 +223,7 @@ impl Validate for ShardNodeConfig {
             return Err(invalid("node", "must be 1 or more"));
         }
         self.cluster()?;
+
         check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
             let reason = format!(
@@ -266,10 +232,12 @@ impl Validate for ShardNodeConfig {
             );
             return Err(invalid("listen", reason));
         }
+
         if self.machine.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_LOCATION_BYTES) {
             return Err(invalid("machine", format!("must have 1 to {MAX_LOCATION_BYTES} bytes")));
         }
         check_setting(self.memory, MEMORY_MIN)?;
+
         self.limits.validate()?;
         self.connections.validate()?;
         self.slow_replicas.validate()?;
@@ -279,17 +247,10 @@ impl Validate for ShardNodeConfig {
 
 impl Validate for LimitsConfig {
     fn validate(&self) -> Result<(), ConfigError> {
-        let counts = [
-            ("limits.queued_requests", self.queued_requests),
-            ("limits.outstanding_requests", self.outstanding_requests),
-            ("limits.outstanding_per_stream", self.outstanding_per_stream),
-            ("limits.queued_peer_messages", self.queued_peer_messages),
-            ("limits.queued_bytes_per_peer", self.queued_bytes_per_peer),
-        ];
-        match counts.into_iter().find(|(_, bound)| *bound == 0) {
-            Some((key, _)) => Err(invalid(key, "must be 1 or more")),
-            None => Ok(()),
+        if self.queued_requests == 0 {
+            return Err(invalid("limits.queued_requests", "must be 1 or more"));
         }
+        Ok(())
     }
 }
 
@@ -312,24 +273,16 @@ impl Validate for TimesConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         let times = [
             ("times.default_deadline", self.default_deadline),
-            ("times.tick", self.tick),
             ("times.sync_overdue", self.sync_overdue),
-            ("times.metadata_deadline", self.metadata_deadline),
             ("times.node_lease", self.node_lease),
-            ("times.placement_check", self.placement_check),
         ];
         if let Some((key, _)) = times.into_iter().find(|(_, time)| time.is_zero()) {
             return Err(invalid(key, "must be 1ms or more"));
         }
+
         if self.failover_pause_max < self.failover_pause {
             let reason = "must be at least times.failover_pause";
             return Err(invalid("times.failover_pause_max", reason));
-        }
-        if self.tick > Duration::from_secs(1) {
-            return Err(invalid(
-                "times.tick",
-                "must be at most 1s, because the node checks deadlines and heartbeats once per tick",
-            ));
         }
         Ok(())
     }
@@ -372,11 +325,9 @@ mod tests {
             &["listen", "advertise"],
         );
         rejects(|c| c.metrics_listen = Some("10.0.0.1:1".parse().unwrap()), &["metrics_listen"]);
-        rejects(|c| c.limits.outstanding_per_stream = 0, &["limits.outstanding_per_stream"]);
+        rejects(|c| c.limits.queued_requests = 0, &["limits.queued_requests"]);
         rejects(|c| c.memory = Some(ByteSize(1 << 20)), &["memory", "32MiB"]);
-        rejects(|c| c.times.tick = Duration::ZERO, &["times.tick"]);
-        rejects(|c| c.times.placement_check = Duration::ZERO, &["times.placement_check"]);
+        rejects(|c| c.times.node_lease = Duration::ZERO, &["times.node_lease"]);
         rejects(|c| c.times.failover_pause_max = Duration::ZERO, &["times.failover_pause_max"]);
-        rejects(|c| c.times.tick = Duration::from_secs(2), &["times.tick", "1s"]);
     }
 }

@@ -30,7 +30,11 @@ fn main() -> ExitCode {
 /// Returns the telemetry settings. Traces name a node by its number, unless the settings give another name.
 fn telemetry(settings: &ShardNodeSettings) -> TelemetryConfig {
     let mut telemetry = settings.telemetry.clone();
-    telemetry.instance = telemetry.instance.or_else(|| Some(settings.shard_node().ok()?.node().to_string()));
+    if telemetry.instance.is_none()
+        && let Ok(config) = settings.shard_node()
+    {
+        telemetry.instance = Some(config.node().to_string());
+    }
     telemetry
 }
 
@@ -41,13 +45,18 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     let etcd = settings.etcd;
     tracing::info!(cluster = %shard_node.cluster_id, etcd = %etcd.shown(), "using etcd as the metadata store");
     let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
+
+    // Two layers protect the node: from a store that was restored, and from the store of another cluster.
     let cluster = shard_node.cluster()?;
-    let (node, data_dir) = (shard_node.node(), &shard_node.data_dir);
+    let node = shard_node.node();
+    let data_dir = &shard_node.data_dir;
     let guarded = Arc::new(GuardedMetadata::of_node(etcd, &cluster, node, data_dir));
     let lease = shard_node.times.node_lease;
     let metadata = Arc::new(OwnCluster::new(guarded, cluster, node, data_dir, lease));
+
     let node = ShardNode::start(shard_node, metadata.clone(), Arc::new(SystemClock)).await?;
     announce(&node.node().to_string(), node.local_addr(), node.metrics_addr(), None)?;
+
     tokio::select! {
         ended = node.ended() => return Err(ExitReason::of_end(ended)),
         reason = metadata.refused() => {

@@ -20,7 +20,7 @@
 mod claim;
 
 use async_trait::async_trait;
-use claim::{Claim, Place, Taken};
+use claim::{Claim, ClaimOutcome, Location};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
     Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace,
@@ -43,12 +43,20 @@ type ClusterInstanceId = String;
 
 /// The file in the data directory that contains the instance id.
 const INSTANCE_FILE: &str = "founding";
+/// The file in the data directory that contains the directory's own id.
 const DIRECTORY: &str = "directory";
 const COPIED: &str = "another running process uses a copy of this data directory; stop one of the two";
 /// Margin for lease expiry, because a lease can expire slightly late.
 const LEASE_SLACK: Duration = Duration::from_secs(2);
 /// A longer time between two checks means that etcd was down. etcd renews all leases when it returns.
 const LEASE_GAP: Duration = Duration::from_secs(3);
+
+/// When this process first and last found a lease.
+#[derive(Clone, Copy)]
+struct LeaseSighting {
+    first: Instant,
+    last: Instant,
+}
 
 /// Access to cluster metadata for a node with a data directory. Every call fails until the data is known to belong to
 /// the cluster.
@@ -59,11 +67,13 @@ pub struct OwnCluster {
     data_dir: PathBuf,
     /// Duration of a node's lease. A dead process may still hold one for this long.
     lease: Duration,
-    /// When this process first and last found the lease of another process that has the same directory id.
-    lease_seen: Mutex<Option<(Instant, Instant)>>,
+    /// The lease of another process that has the same directory id.
+    other_lease: Mutex<Option<LeaseSighting>>,
+    /// The comparison that guards the node's transactions. It is set once the claim has succeeded.
     checked: OnceCell<Compare>,
     /// The instance that the data directory belongs to. It is set before `checked`.
     joined: OnceLock<ClusterInstanceId>,
+    /// The reason why the node must stop, if it must.
     refused: watch::Sender<Option<String>>,
 }
 
@@ -78,16 +88,19 @@ impl OwnCluster {
         lease: Duration,
     ) -> Self {
         // The first call to the store reports a file that cannot be read.
-        if let (Some(guarded), Ok(Some(instance))) = (metadata.guarded(), kept(&data_dir.join(INSTANCE_FILE))) {
+        if let Some(guarded) = metadata.guarded()
+            && let Ok(Some(instance)) = read_id(&data_dir.join(INSTANCE_FILE))
+        {
             guarded.bind_to_instance(&instance);
         }
+
         Self {
             metadata,
             claim: Claim::of(&cluster, node),
             cluster,
             data_dir: data_dir.to_owned(),
             lease,
-            lease_seen: Mutex::default(),
+            other_lease: Mutex::default(),
             checked: OnceCell::new(),
             joined: OnceLock::new(),
             refused: watch::Sender::new(None),
@@ -104,7 +117,7 @@ impl OwnCluster {
     }
 
     /// Returns the metadata store, once the node's data is known to belong to the cluster.
-    async fn own(&self) -> Result<&dyn Metadata, MetadataError> {
+    async fn checked_store(&self) -> Result<&dyn Metadata, MetadataError> {
         self.claimed().await?;
         Ok(&*self.metadata)
     }
@@ -120,16 +133,24 @@ impl OwnCluster {
         format!("{name}/{}", self.joined.get().map_or("", String::as_str))
     }
 
+    /// Tells the process to stop, and returns the error for the current call.
     fn refuse(&self, reason: String) -> MetadataError {
         self.refused.send_replace(Some(reason.clone()));
         MetadataError::Unavailable(reason)
     }
 
     async fn check(&self) -> Result<Compare, MetadataError> {
+        self.join_instance().await?;
+        self.claim_node_number().await
+    }
+
+    /// Checks that the directory belongs to the store's instance of the cluster. A new directory joins it.
+    async fn join_instance(&self) -> Result<(), MetadataError> {
         let path = self.data_dir.join(INSTANCE_FILE);
-        let joined = kept(&path).map_err(|error| self.refuse(format!("cannot read {}: {error}", path.display())))?;
+        let joined = read_id(&path).map_err(|error| self.refuse(format!("cannot read {}: {error}", path.display())))?;
         let instance = self.instance(joined.is_none()).await?;
-        let joined = self.kept_or(INSTANCE_FILE, || instance.clone())?;
+
+        let joined = self.read_or_create(INSTANCE_FILE, || instance.clone())?;
         if joined != instance {
             return Err(self.refuse(format!(
                 "{} belongs to another cluster named '{}': the data directory has instance id {joined}, but etcd has \
@@ -139,20 +160,27 @@ impl OwnCluster {
                 self.cluster
             )));
         }
+
         self.joined.get_or_init(|| joined);
-        let directory = self.kept_or(DIRECTORY, random_id)?;
-        let place = Place::of(&self.data_dir)
+        Ok(())
+    }
+
+    async fn claim_node_number(&self) -> Result<Compare, MetadataError> {
+        let directory = self.read_or_create(DIRECTORY, random_id)?;
+        let location = Location::of(&self.data_dir)
             .map_err(|error| self.refuse(format!("cannot read {}: {error}", self.data_dir.display())))?;
-        match self.claim.take(&*self.metadata, &directory, &place).await? {
-            Taken::Ours(compare) => Ok(compare),
-            Taken::Rejected(reason) => Err(self.refuse(reason)),
-            Taken::Alive => {
+
+        match self.claim.take(&*self.metadata, &directory, &location).await? {
+            ClaimOutcome::Granted(compare) => Ok(compare),
+            ClaimOutcome::Rejected(reason) => Err(self.refuse(reason)),
+            ClaimOutcome::StillLeased => {
                 // If the other process's lease outlasts a full lease period, that process is still running and renewing
                 // it.
-                if self.note_lease() > self.lease + LEASE_SLACK {
+                let leased_for = self.note_lease();
+                if leased_for > self.lease + LEASE_SLACK {
                     Err(self.refuse(COPIED.to_owned()))
                 } else {
-                    Err(MetadataError::Unavailable(self.claim.leased()))
+                    Err(MetadataError::Unavailable(self.claim.lease_message()))
                 }
             }
         }
@@ -161,18 +189,20 @@ impl OwnCluster {
     /// Records that another process has a lease. Returns for how long this process has seen that without a gap.
     fn note_lease(&self) -> Duration {
         let now = Instant::now();
-        let mut seen = self.lease_seen.lock();
-        let recent = seen.filter(|(_, last)| now - *last <= LEASE_GAP);
-        let first = recent.map_or(now, |(first, _)| first);
-        *seen = Some((first, now));
+        let mut sighting = self.other_lease.lock();
+        let first = match *sighting {
+            Some(earlier) if now - earlier.last <= LEASE_GAP => earlier.first,
+            _ => now,
+        };
+        *sighting = Some(LeaseSighting { first, last: now });
         now - first
     }
 
     /// Returns the content of a file in the data directory. Creates the file if it is missing.
-    fn kept_or(&self, file: &str, new: impl FnOnce() -> String) -> Result<String, MetadataError> {
+    fn read_or_create(&self, file: &str, new: impl FnOnce() -> String) -> Result<String, MetadataError> {
         let path = self.data_dir.join(file);
-        match kept(&path) {
-            Ok(Some(there)) => Ok(there),
+        match read_id(&path) {
+            Ok(Some(content)) => Ok(content),
             Ok(None) => {
                 let new = new();
                 match durable_file::replace(&self.data_dir, file, &[new.as_bytes(), b"\n"]) {
@@ -185,8 +215,8 @@ impl OwnCluster {
     }
 
     /// Fails if the directory no longer belongs to the node. The process must then stop.
-    async fn still_ours(&self, claimed: &Compare) -> Result<(), MetadataError> {
-        match self.claim.is_lost(&*self.metadata, claimed).await? {
+    async fn verify_claim(&self, claimed: &Compare) -> Result<(), MetadataError> {
+        match self.claim.reason_if_lost(&*self.metadata, claimed).await? {
             None => Ok(()),
             Some(reason) => Err(self.refuse(reason)),
         }
@@ -203,6 +233,7 @@ impl OwnCluster {
                 Err(error) => return Err(error),
             }
         }
+
         match self.metadata.get(&key).await? {
             Some(found) => Ok(String::from_utf8_lossy(&found.value).into_owned()),
             None if is_new => Err(MetadataError::Unavailable(format!("cannot find {key} in etcd yet"))),
@@ -221,7 +252,8 @@ fn random_id() -> String {
     format!("{:016x}{:016x}", random_u64(), random_u64())
 }
 
-fn kept(file: &Path) -> io::Result<Option<String>> {
+/// Reads a file with an id. Returns `None` if it does not exist.
+fn read_id(file: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(file) {
         Ok(text) => Ok(Some(text.trim_end().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -232,11 +264,11 @@ fn kept(file: &Path) -> io::Result<Option<String>> {
 #[async_trait]
 impl Metadata for OwnCluster {
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
-        self.own().await?.get(key).await
+        self.checked_store().await?.get(key).await
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
-        self.own().await?.list(prefix).await
+        self.checked_store().await?.list(prefix).await
     }
 
     async fn txn(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
@@ -244,19 +276,19 @@ impl Metadata for OwnCluster {
         compare.push(claimed.clone());
         let outcome = self.metadata.txn(compare, ops).await?;
         if let TxnOutcome::Failed { .. } = outcome {
-            self.still_ours(claimed).await.map_err(not_applied)?;
+            self.verify_claim(claimed).await.map_err(not_applied)?;
         }
         Ok(outcome)
     }
 
     async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
-        let store = self.own().await?;
+        let store = self.checked_store().await?;
         store.counter(&self.counter_name(name)).await
     }
 
     async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
         let claimed = self.claimed().await.map_err(not_applied)?;
-        self.still_ours(claimed).await.map_err(not_applied)?;
+        self.verify_claim(claimed).await.map_err(not_applied)?;
         self.metadata.raise_counter(&self.counter_name(name), value).await
     }
 
@@ -265,29 +297,29 @@ impl Metadata for OwnCluster {
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
-        self.own().await?.watch(prefix, from).await
+        self.checked_store().await?.watch(prefix, from).await
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
-        self.own().await.map_err(not_applied)?.grant_lease(ttl).await
+        self.checked_store().await.map_err(not_applied)?.grant_lease(ttl).await
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let claimed = self.claimed().await.map_err(not_applied)?;
-        let kept = self.metadata.keep_alive(lease).await;
-        match (self.still_ours(claimed).await, kept) {
+        let renewal = self.metadata.keep_alive(lease).await;
+        match (self.verify_claim(claimed).await, renewal) {
             // Check the claim on every lease renewal, so that a node that writes no metadata also notices that it was
             // replaced. If the check cannot run now, the next renewal repeats it.
             (Err(_), Ok(())) if self.refused.borrow().is_none() => Ok(()),
             // If etcd has lost its data, the lease is missing, too. Return the claim check's error instead of
             // `NoSuchLease`, so that the node does not register again.
             (Err(reason), Ok(()) | Err(MetadataError::NoSuchLease { .. })) => Err(not_applied(reason)),
-            (_, kept) => kept,
+            (_, renewal) => renewal,
         }
     }
 
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
-        self.own().await.map_err(not_applied)?.revoke_lease(lease).await
+        self.checked_store().await.map_err(not_applied)?.revoke_lease(lease).await
     }
 
     fn rollback(&self) -> Option<String> {
@@ -337,7 +369,7 @@ mod tests {
         for (number, folder) in [(1, &first), (2, &second), (1, &first)] {
             numbered(&metadata, number, folder.path()).list("/").await.unwrap();
         }
-        let joined = |folder: &Path| kept(&folder.join(INSTANCE_FILE)).unwrap().unwrap();
+        let joined = |folder: &Path| read_id(&folder.join(INSTANCE_FILE)).unwrap().unwrap();
         assert_eq!(joined(first.path()), joined(second.path()), "all nodes join the same cluster instance");
 
         // `other` simulates an etcd that lost its data. Before the second iteration, node 3 creates another cluster of

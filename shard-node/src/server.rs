@@ -10,7 +10,8 @@
 //! - A node stops by itself if its storage or gRPC server has failed, or if it does not support the cluster version.
 
 use crate::config::ShardNodeConfig;
-use crate::runtime::{self, Orders, Started};
+use crate::runtime::StopSignals;
+use crate::runtime::startup::{self, NodeEndpoints};
 use crate::transport::Network;
 use fulcrum_api::config::Validate;
 use fulcrum_metadata::{Metadata, StartError};
@@ -67,20 +68,20 @@ impl ShardNode {
     ) -> Result<RunningShardNode, StartError> {
         config.validate()?;
         let node = config.node();
-        let orders = Orders::default();
-        let received = orders.clone();
-        let open = move || runtime::start(config, metadata, clock, network, groups, received);
+        let signals = StopSignals::default();
+        let thread_signals = signals.clone();
+        let open = move || startup::start(config, metadata, clock, network, groups, thread_signals);
         // The thread does not wait for blocking tasks, because a disk probe may hang.
-        let (started, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
-        Ok(RunningShardNode { node, started, orders, thread })
+        let (endpoints, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
+        Ok(RunningShardNode { node, endpoints, signals, thread })
     }
 }
 
 /// A started shard-node. Dropping this handle crashes the node.
 pub struct RunningShardNode {
     node: NodeId,
-    started: Started,
-    orders: Orders,
+    endpoints: NodeEndpoints,
+    signals: StopSignals,
     thread: ServiceThread,
 }
 
@@ -94,19 +95,19 @@ impl RunningShardNode {
     /// Address of its services.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.started.address
+        self.endpoints.address
     }
 
     /// Address of its metrics, if they are served.
     #[must_use]
     pub fn metrics_addr(&self) -> Option<SocketAddr> {
-        self.started.metrics
+        self.endpoints.metrics
     }
 
     /// The node's metrics, for other components of the same process.
     #[must_use]
     pub fn registry(&self) -> &Registry {
-        &self.started.registry
+        &self.endpoints.registry
     }
 
     /// Waits until the node has ended.
@@ -123,7 +124,7 @@ impl RunningShardNode {
     /// # Errors
     /// The failure that prevented a clean shutdown.
     pub async fn shutdown(mut self) -> Result<(), String> {
-        self.orders.shutdown.cancel();
+        self.signals.shutdown.cancel();
         let end = self.ended().await;
         self.join().await;
         end
@@ -134,13 +135,13 @@ impl RunningShardNode {
     /// # Errors
     /// The failure that prevented a clean shutdown.
     pub async fn shutdown_with_all(self) -> Result<(), String> {
-        self.orders.keep_roles.cancel();
+        self.signals.keep_roles.cancel();
         self.shutdown().await
     }
 
     /// Stops the node at once. It sends, answers and writes nothing more.
     pub async fn crash(mut self) {
-        self.orders.crash.cancel();
+        self.signals.crash.cancel();
         self.join().await;
     }
 
@@ -154,6 +155,6 @@ impl RunningShardNode {
 
 impl Drop for RunningShardNode {
     fn drop(&mut self) {
-        self.orders.crash.cancel();
+        self.signals.crash.cancel();
     }
 }

@@ -1,16 +1,17 @@
 //! The gRPC services of a node. They decode requests, submit them to the event loop and encode the responses.
 //!
-//! [`kv`] serves clients that route their requests themselves, without a router. [`shard`] serves routers and
-//! operators. Requests on a stream need no task or channel of their own: [`duplex`] submits them and sends the
-//! responses in batches.
+//! [`shard`] serves routers and operators. The requests of a router arrive on one stream ([`exchange`]), and need no
+//! task or channel of their own. [`kv`] serves unary calls of tools and tests.
 
 mod certificates;
 mod convert;
 mod duplex;
+mod exchange;
 mod force;
 mod kv;
 pub(crate) mod listen;
 mod shard;
+mod status;
 mod submit;
 
 pub(crate) use kv::KvService;
@@ -39,7 +40,6 @@ pub(crate) struct ServiceContext {
     pub(crate) scales: Arc<ScaleReports>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,
-    pub(crate) outstanding_per_stream: usize,
     pub(crate) budgets: RequestBudgets,
 }
 
@@ -50,8 +50,10 @@ impl ServiceContext {
 
     /// Returns the deadline of a unary call, from its `grpc-timeout` header.
     fn deadline<T>(&self, request: &Request<T>) -> Duration {
-        let asked = timeout::asked(request);
-        asked.map_or(self.default_deadline, |asked| bounded(timeout::in_time(asked)))
+        match timeout::asked(request) {
+            Some(asked) => bounded(timeout::in_time(asked)),
+            None => self.default_deadline,
+        }
     }
 }
 
@@ -61,7 +63,7 @@ fn bounded(deadline: Duration) -> Duration {
 
 /// Returns the caller's span, if its trace is recorded. A node never starts a trace itself, because routers and clients
 /// decide what to sample.
-fn asked_by<T>(request: &Request<T>) -> Option<TraceContext> {
+fn caller_span<T>(request: &Request<T>) -> Option<TraceContext> {
     trace::from_metadata(request.metadata()).and_then(TraceContext::if_sampled)
 }
 

@@ -1,10 +1,12 @@
 //! What a node reports about its work. Nothing here influences a request.
 //!
 //! - [`metrics`] are for Prometheus, and [`traces`] are for OpenTelemetry.
+//! - [`observations`] writes the events of the replicas to the log.
 //! - [`failover_history`] is for `fulcrum status`.
 //! - [`tap`] is for the lab.
 
 pub(crate) mod failover_history;
 pub(crate) mod metrics;
+pub(crate) mod observations;
 pub(crate) mod tap;
 pub(crate) mod traces;

@@ -51,7 +51,7 @@ pub(crate) struct LocalPeer {
     pub(crate) node: NodeId,
     pub(crate) boot: BootId,
     /// Credentials that the node sends to its peers.
-    pub(crate) shows: Internal,
+    pub(crate) credentials: Internal,
 }
 
 struct Link {
@@ -67,6 +67,7 @@ pub(crate) struct Transport {
     map: watch::Receiver<Arc<ClusterMap>>,
     dialer: Dialer,
     inbox: Arc<Inbox>,
+    /// Size limit of each queue.
     bound_bytes: usize,
     links: BTreeMap<NodeId, Link>,
     late_votes: LateVotes,
@@ -98,29 +99,43 @@ impl Transport {
         if !self.network.connects(self.local.node, to) {
             return;
         }
+
         let message = if self.network.delays_votes() {
             self.late_votes.delay(to, group, message)
         } else {
             Some(Cow::Borrowed(message))
         };
         let Some(message) = message else { return };
-        let link = self.links.entry(to).or_insert_with(|| {
-            let queues = LinkQueues::new(self.bound_bytes);
-            let (from, network, inbox) = (self.local.node, self.network.clone(), self.inbox.clone());
-            let report = move || {
-                // A simulated partition also hides the closed connection.
-                if network.connects(to, from) {
-                    inbox.event(Event::Disconnected { node: to });
-                }
-            };
-            let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), report);
-            Link { queues, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
-        });
+
+        let link = match self.links.get(&to) {
+            Some(link) => link,
+            None => {
+                let link = self.open_link(to);
+                self.links.entry(to).or_insert(link)
+            }
+        };
         let queue = match message.body {
             Body::Snapshot { .. } => &link.queues.snapshots,
             _ => &link.queues.ordinary,
         };
         queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });
+    }
+
+    /// Starts the task that connects to a peer.
+    fn open_link(&self, to: NodeId) -> Link {
+        let from = self.local.node;
+        let network = self.network.clone();
+        let inbox = self.inbox.clone();
+        let report = move || {
+            // A simulated partition also hides the closed connection.
+            if network.connects(to, from) {
+                inbox.event(Event::Disconnected { node: to });
+            }
+        };
+
+        let queues = LinkQueues::new(self.bound_bytes);
+        let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), report);
+        Link { queues, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
     }
 
     /// Returns the state of the queue to each peer.

@@ -9,6 +9,7 @@
 //! The service requests transfers of the primary role in the same way as an operator. For balancing, it asks the nodes
 //! for the sizes and request rates of their replicas.
 
+use super::{DEADLINE, with_deadline};
 use crate::telemetry::metrics::PlacementMetrics;
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
@@ -18,16 +19,18 @@ use fulcrum_os::Clock;
 use fulcrum_server::routing::{Backends, RoutingTable};
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// Placement checks the cluster this many times per node lease, and at least once per [`CHECK_INTERVAL_MAX`].
+const CHECKS_PER_LEASE: u32 = 10;
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
 /// node has been without a lease.
-const LOOKS_MISSED: u32 = 5;
+const MISSED_CHECKS_MAX: u32 = 5;
 /// Number of times that the service asks the nodes for their status within `rebalance_after`.
 const SURVEYS_PER_PERIOD: u32 = 6;
 /// Timeout for a node to report its status.
@@ -36,7 +39,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The last status of each live node.
 #[derive(Default)]
 struct Survey {
-    last: Option<Mono>,
+    last_at: Option<Mono>,
     reports: BTreeMap<NodeId, NodeStatusResponse>,
 }
 
@@ -44,8 +47,9 @@ impl Survey {
     fn measurements(&self) -> Measurements {
         let mut measured = Measurements::default();
         for (node, report) in &self.reports {
-            let disk = report.node.as_ref().and_then(|node| node.disk);
-            measured.free_bytes.extend(disk.map(|disk| (*node, disk.free_bytes)));
+            if let Some(disk) = report.node.as_ref().and_then(|node| node.disk) {
+                measured.free_bytes.insert(*node, disk.free_bytes);
+            }
             for group in &report.groups {
                 let usage = measured.groups.entry(GroupId(group.id)).or_default();
                 usage.bytes = usage.bytes.max(group.data().bytes);
@@ -56,6 +60,12 @@ impl Survey {
     }
 }
 
+/// The state of placement while it is active on this node.
+struct ActivePlacement {
+    core: Placement,
+    survey: Survey,
+}
+
 /// Runs placement on this node.
 pub(crate) struct Placer {
     pub(crate) node: NodeId,
@@ -64,75 +74,81 @@ pub(crate) struct Placer {
     pub(crate) lease: watch::Receiver<Option<NodeLease>>,
     pub(crate) table: Arc<RoutingTable>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) every: Duration,
+    pub(crate) lease_duration: Duration,
     pub(crate) backends: Backends,
-    pub(crate) deadline: Duration,
     pub(crate) metrics: PlacementMetrics,
 }
 
 impl Placer {
     /// Runs a placement check at regular intervals until the future is dropped.
-    pub(crate) async fn run(mut self) {
-        let backends = self.backends.clone();
-        let gap_max = (self.every + self.deadline) * LOOKS_MISSED;
-        let mut acting: Option<(Placement, Survey)> = None;
+    pub(crate) async fn run(self) {
+        let interval = (self.lease_duration / CHECKS_PER_LEASE).min(CHECK_INTERVAL_MAX);
+        let gap_max = (interval + DEADLINE) * MISSED_CHECKS_MAX;
+        let mut active = None;
         loop {
-            tokio::time::sleep(self.every).await;
-            let (Some(store), Some(lease)) = (self.store.borrow().clone(), *self.lease.borrow_and_update()) else {
-                acting = self.rest();
-                continue;
-            };
-            match self.look(&store, lease).await {
-                Ok(Some((leader, mut view))) => {
-                    let (placement, survey) =
-                        acting.get_or_insert_with(|| (Placement::new(gap_max), Survey::default()));
-                    view.cluster_state.measured = survey.measurements();
-                    self.act(&store, &backends, placement, leader, &view).await;
-                    self.survey(survey, &view.cluster_state).await;
-                    if let Ok(Some(space)) = self.within(store.space()).await {
-                        self.metrics.measured_store(space);
-                    }
+            tokio::time::sleep(interval).await;
+            let Some(store) = self.store.borrow().clone() else { continue };
+
+            match self.view_as_leader(&store).await {
+                Ok(Some((leader, view))) => {
+                    let active = active.get_or_insert_with(|| ActivePlacement {
+                        core: Placement::new(gap_max),
+                        survey: Survey::default(),
+                    });
+                    self.check(&store, active, leader, view).await;
                 }
-                Ok(None) => acting = self.rest(),
-                // Skip this check, because placement cannot act without the cluster state. The placement core needs no
-                // reset: it detects a long gap between successful reads itself.
+                Ok(None) => {
+                    active = None;
+                    self.metrics.reset();
+                }
+                // The core needs no reset: it detects a long gap between successful reads itself.
                 Err(error) => {
-                    tracing::debug!(%error, "cannot read the cluster state; placement pauses until the next check")
+                    tracing::debug!(%error, "cannot read the cluster state; placement pauses until the next check");
                 }
             }
         }
     }
 
-    /// Deactivates placement on this node, because another node is active or this node has no lease.
-    fn rest(&self) -> Option<(Placement, Survey)> {
-        self.metrics.rest();
-        None
+    /// Makes the changes that the cluster needs, and collects the measurements for the next check.
+    async fn check(&self, store: &ClusterStore, active: &mut ActivePlacement, leader: Leader, mut view: PlacementView) {
+        view.cluster_state.measured = active.survey.measurements();
+        for effect in self.step(&mut active.core, &view.cluster_state) {
+            self.run_effect(store, leader, effect).await;
+        }
+
+        self.survey(&mut active.survey, &view.cluster_state).await;
+        if let Ok(Some(space)) = with_deadline(store.space()).await {
+            self.metrics.set_store_space(space);
+        }
     }
 
     /// Returns the cluster state if placement is active on this node. Tries to become the active node if there is none.
-    async fn look(
-        &self,
-        store: &ClusterStore,
-        lease: NodeLease,
-    ) -> Result<Option<(Leader, PlacementView)>, StoreError> {
-        match self.within(store.placement_leader()).await? {
+    async fn view_as_leader(&self, store: &ClusterStore) -> Result<Option<(Leader, PlacementView)>, StoreError> {
+        let Some(lease) = *self.lease.borrow() else { return Ok(None) };
+        match with_deadline(store.placement_leader()).await? {
             Some(leader) if leader.node != self.node => return Ok(None),
             Some(_) => {}
-            None => self.within(store.lead_placement(self.node, lease)).await?,
+            None => with_deadline(store.lead_placement(self.node, lease)).await?,
         }
-        let view = self.within(store.placement_view()).await?;
-        let leader = view.leader.filter(|leader| leader.node == self.node);
-        Ok(leader.map(|leader| (leader, view)))
+
+        // Another node may have won the race.
+        let view = with_deadline(store.placement_view()).await?;
+        match view.leader {
+            Some(leader) if leader.node == self.node => Ok(Some((leader, view))),
+            _ => Ok(None),
+        }
     }
 
     /// Asks the live nodes for their status, if that is due. Keeps the last report of a node that does not answer.
     async fn survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
-        let (now, settings) = (self.clock.now().mono, &cluster_state.settings);
+        let now = self.clock.now().mono;
+        let settings = &cluster_state.settings;
         let interval = settings.rebalance_after / SURVEYS_PER_PERIOD;
-        if !settings.relocates() || survey.last.is_some_and(|last| now.since(last) < interval) {
+        if !settings.relocates() || survey.last_at.is_some_and(|last_at| now.since(last_at) < interval) {
             return;
         }
-        survey.last = Some(now);
+        survey.last_at = Some(now);
+
         survey.reports.retain(|node, _| cluster_state.is_alive(*node));
         let alive = cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node));
         let reports = futures::future::join_all(alive.map(|node| self.status_of(*node))).await;
@@ -145,53 +161,43 @@ impl Placer {
         Some((node, response.ok()?.ok()?.into_inner()))
     }
 
-    async fn within<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
-        let answered = tokio::time::timeout(self.deadline, call).await;
-        answered
-            .unwrap_or_else(|_| Err(StoreError::Unknown(format!("no answer within {} ms", self.deadline.as_millis()))))
-    }
-
-    async fn act(
-        &self,
-        store: &ClusterStore,
-        backends: &Backends,
-        placement: &mut Placement,
-        leader: Leader,
-        view: &PlacementView,
-    ) {
-        let before = placement.rebuild_blocked().cloned();
+    /// Steps the core, reports its state, and returns the changes that it wants.
+    fn step(&self, core: &mut Placement, cluster_state: &ClusterState) -> Vec<Effect> {
+        let blocked_before = core.rebuild_blocked().cloned();
         let mut effects = Vec::new();
-        placement.step(self.clock.now().mono, &view.cluster_state, &mut effects);
-        self.metrics.looked(&assess(&view.cluster_state), placement);
-        for rebuild in placement.rebuilt() {
+        core.step(self.clock.now().mono, cluster_state, &mut effects);
+
+        self.metrics.record_check(&assess(cluster_state), core);
+        for rebuild in core.rebuilt() {
             tracing::info!(group = %rebuild.group, node = %rebuild.node, "a rebuilt replica joined the in-sync set");
         }
-        if let Some(blocked) = placement.rebuild_blocked().filter(|blocked| Some(*blocked) != before.as_ref()) {
+        if let Some(blocked) = core.rebuild_blocked()
+            && blocked_before.as_ref() != Some(blocked)
+        {
             log_blocked(blocked);
         }
-        for effect in effects {
-            self.run_effect(store, backends, leader, effect).await;
-        }
+        effects
     }
 
     /// Applies one change. A failure needs no retry here, because the next check finds that the change is still needed.
-    async fn run_effect(&self, store: &ClusterStore, backends: &Backends, leader: Leader, effect: Effect) {
+    async fn run_effect(&self, store: &ClusterStore, leader: Leader, effect: Effect) {
         match effect {
             Effect::Place { group, expected, placed, replicas, reason } => {
                 tracing::info!(%group, change = reason.name(), ?replicas, "changing the replicas of a group");
                 let change = Replacement { group, expected, placed, replicas };
-                match self.within(store.replace_replicas(leader, &change)).await {
-                    Ok(true) => self.metrics.changed(reason.name()),
+                match with_deadline(store.replace_replicas(leader, &change)).await {
+                    Ok(true) => self.metrics.count_change(reason.name()),
                     Ok(false) => tracing::debug!(%group, "skipped a replica change: the group changed concurrently"),
                     Err(error) => {
                         tracing::warn!(%group, %error, "cannot change the replicas of a group; the next check retries")
                     }
                 }
             }
+
             Effect::HandOver { group, from, to } => {
                 tracing::info!(%group, %from, %to, "requesting a transfer of the primary role");
-                match self.ask_for_hand_over(backends, group, from, to).await {
-                    Ok(()) => self.metrics.changed("hand_over"),
+                match self.ask_for_hand_over(group, from, to).await {
+                    Ok(()) => self.metrics.count_change("hand_over"),
                     Err(reason) => {
                         tracing::warn!(%group, %from, %reason, "primary transfer not confirmed; retrying at the next check")
                     }
@@ -200,19 +206,14 @@ impl Placer {
         }
     }
 
-    async fn ask_for_hand_over(
-        &self,
-        backends: &Backends,
-        group: GroupId,
-        from: NodeId,
-        to: NodeId,
-    ) -> Result<(), String> {
+    async fn ask_for_hand_over(&self, group: GroupId, from: NodeId, to: NodeId) -> Result<(), String> {
         let view = self.table.view();
         let address = view.map.address(from).ok_or("the primary's node is not in the cluster map")?;
-        let mut client = backends.client(from, address).map_err(|failure| format!("{failure:?}"))?;
-        let mut order = tonic::Request::new(HandOverRequest { group: group.0, to: to.0 });
-        order.set_timeout(HAND_OVER_TIMEOUT);
-        let response = tokio::time::timeout(HAND_OVER_TIMEOUT, client.hand_over(order)).await;
+        let mut client = self.backends.client(from, address).map_err(|failure| format!("{failure:?}"))?;
+
+        let mut request = tonic::Request::new(HandOverRequest { group: group.0, to: to.0 });
+        request.set_timeout(HAND_OVER_TIMEOUT);
+        let response = tokio::time::timeout(HAND_OVER_TIMEOUT, client.hand_over(request)).await;
         let response = response.map_err(|_| format!("no answer within {} s", HAND_OVER_TIMEOUT.as_secs()))?;
         response.map(drop).map_err(|status| status.message().to_owned())
     }
@@ -228,6 +229,7 @@ fn log_blocked(blocked: &RebuildBlocked) {
                  them up with `fulcrum node drain`"
             );
         }
+
         RebuildBlocked::NoRoom { groups } => {
             let groups: Vec<String> = groups.iter().map(GroupId::to_string).collect();
             tracing::warn!(
@@ -236,6 +238,7 @@ fn log_blocked(blocked: &RebuildBlocked) {
                  other machines"
             );
         }
+
         RebuildBlocked::OnlyCopies { nodes } => {
             let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
             tracing::warn!(

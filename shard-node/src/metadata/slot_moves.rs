@@ -5,13 +5,14 @@
 //! a driver stops at any point, so the node simply drops a driver that it no longer needs.
 //! [`RoutingView::driver_of`](fulcrum_server::routing::RoutingView::driver_of) names the node for a leaderless source.
 
+use super::when_open;
 use crate::telemetry::metrics::MoveMetrics;
 use fulcrum_cluster::Keyspace;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_replication::slot_move::{CALL_TIMEOUT, Driver, Effect, Input, Progress, Settings};
-use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
+use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable, RoutingView};
 use fulcrum_types::{
     Answer, KeyspaceId, MoveAssignment, MoveChange, MoveId, MoveOperation, NodeId, Operation, Participant,
     RequestError, SlotMove,
@@ -71,9 +72,10 @@ struct RunningDriver {
 impl MoveRunner {
     /// Waits until the metadata store is open, then follows the routing table until the node stops.
     pub(crate) async fn run(self, mut store: watch::Receiver<Option<ClusterStore>>) {
-        let Some(store) = store.wait_for(Option::is_some).await.ok().and_then(|open| open.clone()) else {
+        let Some(store) = when_open(&mut store).await else {
             return;
         };
+
         let runner = Arc::new(self);
         let mut changes = runner.table.changes();
         let mut drivers = BTreeMap::new();
@@ -88,36 +90,59 @@ impl MoveRunner {
     /// Makes `drivers` match the routing table.
     fn update(self: &Arc<Self>, store: &ClusterStore, drivers: &mut BTreeMap<KeyspaceId, RunningDriver>) {
         let view = self.table.view();
-        let leads = |id: KeyspaceId| view.map.keyspace(id).and_then(|found| view.driver_of(found)) == Some(self.node);
-        drivers.retain(|keyspace, driver| {
-            let assignment = view.map.keyspace(*keyspace).and_then(|found| found.assignment());
-            let reason = match assignment.filter(|found| found.record.id == driver.id) {
-                Some(_) if leads(*keyspace) && !driver.task.is_finished() => return true,
-                Some(_) => "the source has another primary",
-                None => "the move has ended",
-            };
-            let last = self.reports.lock().get_mut(keyspace).and_then(|at| at.driver.take());
-            let Progress { keys, bytes, .. } = last.unwrap_or_default().1;
-            let (keyspace, id) = (&driver.keyspace, driver.id);
-            tracing::info!(keyspace, %id, keys, bytes, reason, "stopped driving a slot move");
-            false
-        });
+
+        // Dropping a driver aborts its task.
+        for (id, driver) in std::mem::take(drivers) {
+            match self.reason_to_stop(&view, id, &driver) {
+                Some(reason) => self.report_stop(id, &driver, reason),
+                None => {
+                    drivers.insert(id, driver);
+                }
+            }
+        }
+
         for keyspace in view.map.keyspaces().values() {
             if !drivers.contains_key(&keyspace.id)
-                && let Some(assignment) = keyspace.assignment().filter(|_| leads(keyspace.id))
+                && let Some(assignment) = keyspace.assignment()
+                && view.driver_of(keyspace) == Some(self.node)
             {
                 drivers.insert(keyspace.id, self.start(store, keyspace, assignment));
             }
         }
+
         let mut reports = self.reports.lock();
         reports.retain(|keyspace, _| view.map.keyspace(*keyspace).is_some());
         self.show_drivers(&reports);
+    }
+
+    /// Returns why this node no longer needs a driver, or `None` if it still does.
+    fn reason_to_stop(&self, view: &RoutingView, keyspace: KeyspaceId, driver: &RunningDriver) -> Option<&'static str> {
+        let has_move =
+            |keyspace: &Keyspace| keyspace.assignment().is_some_and(|current| current.record.id == driver.id);
+        let Some(keyspace) = view.map.keyspace(keyspace).filter(|keyspace| has_move(keyspace)) else {
+            return Some("the move has ended");
+        };
+        if view.driver_of(keyspace) != Some(self.node) || driver.task.is_finished() {
+            return Some("the source has another primary");
+        }
+        None
+    }
+
+    fn report_stop(&self, keyspace: KeyspaceId, driver: &RunningDriver, reason: &str) {
+        let last_report = match self.reports.lock().get_mut(&keyspace) {
+            Some(scale) => scale.driver.take(),
+            None => None,
+        };
+        let (_, Progress { keys, bytes, .. }) = last_report.unwrap_or_default();
+        tracing::info!(keyspace = driver.keyspace, id = %driver.id, keys, bytes, reason, "stopped driving a slot move");
     }
 
     fn start(self: &Arc<Self>, store: &ClusterStore, keyspace: &Keyspace, assignment: MoveAssignment) -> RunningDriver {
         let SlotMove { id, from, to, .. } = assignment.record;
         let slots = assignment.record.remaining.len();
         tracing::info!(keyspace = keyspace.name, %id, %from, %to, slots, "started driving a slot move");
+
+        // The moves of one scale share a report.
         let first_move = keyspace.scaling.running().map_or(id, |scale| scale.first_move);
         let mut reports = self.reports.lock();
         let report = reports.entry(keyspace.id).or_default();
@@ -125,17 +150,20 @@ impl MoveRunner {
             *report = ScaleProgress { first_move, ..ScaleProgress::default() };
         }
         report.driver = Some((id, Progress::default()));
+
+        // A node with little memory has fewer pages in flight, of the same size.
         let mut settings = Settings::for_move(&assignment);
         let page_bytes = settings.burst_bytes / settings.burst_pages;
         settings.burst_bytes = settings.burst_bytes.min(self.burst_bytes);
         settings.burst_pages = settings.burst_bytes.div_ceil(page_bytes);
+
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),
             keyspace: keyspace.id,
             id,
             driver: Driver::new(random_u64().max(1), assignment, settings),
-            logged: Duration::ZERO,
+            logged_wait: Duration::ZERO,
         };
         RunningDriver { id, keyspace: keyspace.name.clone(), task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
     }
@@ -154,7 +182,7 @@ struct DriverTask {
     id: MoveId,
     driver: Driver,
     /// For how long the move had been waiting when that was last logged.
-    logged: Duration,
+    logged_wait: Duration,
 }
 
 impl DriverTask {
@@ -162,18 +190,17 @@ impl DriverTask {
         let mut input = Input::Wake;
         loop {
             let map = self.runner.table.view().map.clone();
-            if let Some(assignment) = map.keyspace(self.keyspace).and_then(|found| found.assignment()) {
+            if let Some(assignment) = map.keyspace(self.keyspace).and_then(|keyspace| keyspace.assignment()) {
                 self.driver.observe(&assignment);
             }
+
             let now = self.runner.clock.now().mono;
             let effect = self.driver.step(now, input);
             self.report();
             self.log_waiting();
+
             input = match effect {
-                Effect::Call { to: group, operation } => {
-                    let keyspace = self.keyspace;
-                    self.call(Participant { keyspace, group }, operation).await
-                }
+                Effect::Call { to, operation } => self.call(Participant::new(self.keyspace, to), operation).await,
                 Effect::Send { to, operation } => self.send(Participant::new(self.keyspace, to), operation),
                 Effect::Store { round, change } => self.store(round, &change).await,
                 Effect::Sleep(time) => {
@@ -185,6 +212,7 @@ impl DriverTask {
         }
     }
 
+    /// Sends a request whose response the driver does not need.
     fn send(&self, to: Participant, operation: MoveOperation) -> Input {
         let operation = Operation::Move(Box::new(operation));
         let call = GroupCall { to, operation, deadline: CALL_TIMEOUT, trace: None };
@@ -205,8 +233,8 @@ impl DriverTask {
 
     /// Changes the record of the move. Installs the resulting map at once, because the next call depends on it.
     async fn store(&self, round: u64, change: &MoveChange) -> Input {
-        let known = self.runner.table.view().map.clone();
-        let stored = self.store.change_move(&known, self.keyspace, self.id, round, change);
+        let known_map = self.runner.table.view().map.clone();
+        let stored = self.store.change_move(&known_map, self.keyspace, self.id, round, change);
         let map = match tokio::time::timeout(CALL_TIMEOUT, stored).await {
             Ok(Ok(map)) => map,
             Ok(Err(error)) => {
@@ -215,20 +243,23 @@ impl DriverTask {
             }
             Err(_) => return Input::StoreFailed,
         };
-        let assignment = map.keyspace(self.keyspace).and_then(|found| found.assignment());
-        let assignment = assignment.filter(|found| found.record.id == self.id);
-        if let (MoveChange::Decide(seal), Some(found)) = (change, &assignment)
-            && found.record.decided == Some(**seal)
+
+        let assignment = map.keyspace(self.keyspace).and_then(|keyspace| keyspace.assignment());
+        let assignment = assignment.filter(|current| current.record.id == self.id);
+        if let (MoveChange::Decide(seal), Some(current)) = (change, &assignment)
+            && current.record.decided == Some(**seal)
         {
-            self.runner.metrics.moved(seal.slots.len());
+            self.runner.metrics.count_slots(seal.slots.len());
         }
+
         self.runner.table.set_map(map);
         Input::Stored(assignment)
     }
 
     /// Adds the progress since the last step to the node's report and metrics.
     fn report(&mut self) {
-        let (pauses, progress) = (self.driver.take_pauses(), self.driver.progress());
+        let pauses = self.driver.take_pauses();
+        let progress = self.driver.progress();
         let mut reports = self.runner.reports.lock();
         let Some(report) = reports.get_mut(&self.keyspace) else {
             return;
@@ -236,10 +267,12 @@ impl DriverTask {
         let Some((_, reported)) = report.driver.as_mut().filter(|(id, _)| *id == self.id) else {
             return;
         };
+
         let keys = progress.keys.saturating_sub(reported.keys);
         let bytes = progress.bytes.saturating_sub(reported.bytes);
         reported.clone_from(progress);
         self.runner.metrics.count(keys, bytes, &pauses);
+
         report.keys += keys;
         report.bytes += bytes;
         report.pauses.extend(pauses);
@@ -249,12 +282,14 @@ impl DriverTask {
     fn log_waiting(&mut self) {
         let progress = self.driver.progress();
         let Some(reason) = &progress.waiting else {
-            self.logged = Duration::ZERO;
+            self.logged_wait = Duration::ZERO;
             return;
         };
-        if progress.waiting_for >= self.logged + LOG_WAITING_EVERY {
-            self.logged = progress.waiting_for;
-            let (keyspace, id, seconds) = (self.keyspace, self.id, self.logged.as_secs());
+        if progress.waiting_for >= self.logged_wait + LOG_WAITING_EVERY {
+            self.logged_wait = progress.waiting_for;
+            let keyspace = self.keyspace;
+            let id = self.id;
+            let seconds = self.logged_wait.as_secs();
             tracing::warn!(%keyspace, %id, reason, seconds, "a slot move is waiting; retrying (see `fulcrum move list`)");
         }
     }

@@ -21,19 +21,12 @@ pub(crate) struct VersionFile {
 impl VersionFile {
     /// Reads the file, and checks that this release supports its version.
     pub(crate) fn open(directory: &Path) -> Result<Self, StartError> {
-        let refused = |reason: String| StartError::Directory { path: directory.to_owned(), reason };
-        let recorded = match std::fs::read(directory.join(NAME)) {
-            Ok(bytes) => Some(parse(&bytes).ok_or_else(|| StartError::CorruptStore {
-                reason: format!(
-                    "{} is damaged; write the cluster version that `fulcrum status` shows into it",
-                    directory.join(NAME).display()
-                ),
-            })?),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(refused(error.to_string())),
-        };
-        let checked = recorded.map_or(Ok(()), |version| Release::current().check(version));
-        checked.map_err(|source| StartError::Unsupported { path: directory.to_owned(), source })?;
+        let recorded = load(directory)?;
+        if let Some(version) = recorded {
+            Release::current()
+                .check(version)
+                .map_err(|source| StartError::Unsupported { path: directory.to_owned(), source })?;
+        }
         Ok(Self { directory: directory.to_owned(), recorded })
     }
 
@@ -42,6 +35,7 @@ impl VersionFile {
         if self.recorded >= Some(version) {
             return Ok(());
         }
+
         let directory = self.directory.clone();
         let write = move || store(&directory, format!("{version}\n").as_bytes());
         let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
@@ -51,9 +45,27 @@ impl VersionFile {
                 self.directory.join(NAME).display()
             )
         })?;
+
         self.recorded = Some(version);
         Ok(())
     }
+}
+
+/// Returns the version in the file, or `None` if the file does not exist.
+fn load(directory: &Path) -> Result<Option<ClusterVersion>, StartError> {
+    let path = directory.join(NAME);
+    let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(StartError::Directory { path: directory.to_owned(), reason: error.to_string() }),
+    };
+
+    let Some(version) = parse(&bytes) else {
+        let reason =
+            format!("{} is damaged; write the cluster version that `fulcrum status` shows into it", path.display());
+        return Err(StartError::CorruptStore { reason });
+    };
+    Ok(Some(version))
 }
 
 /// Replaces the file. On a full disk, overwrites it in place, which needs no new block. That is atomic too, because the

@@ -1,14 +1,14 @@
 //! Claims a node's number for one data directory, by a record in the metadata store.
 //!
 //! If two processes have the same node number, at most one of them can change cluster metadata. Every data directory
-//! has a random id. The key `/fulcrum/<cluster>/directories/<N>` holds the id and the [`Place`] of the directory that
+//! has a random id. The key `/fulcrum/<cluster>/directories/<N>` holds the id and the [`Location`] of the directory that
 //! belongs to node N. Another directory can take over the claim only while no process with that number is alive, for
 //! example after a disk was replaced. The takeover transaction checks this condition. Every later transaction of a node
 //! checks that its own claim is still valid. The metadata store thus fences a process that was replaced while it was
 //! paused or disconnected.
 //!
-//! A copy of a directory has the same id but a different `Place`. A process that uses the copy must wait until the
-//! previous process's lease expires. A process that restarts with the same id and `Place` does not wait. It holds the
+//! A copy of a directory has the same id but a different `Location`. A process that uses the copy must wait until the
+//! previous process's lease expires. A process that restarts with the same id and `Location` does not wait. It holds the
 //! directory's lock, which proves that the previous process is dead.
 //!
 //! Out of scope: messages that a fenced process still sends to its peers before it ends. Replication checks the data
@@ -24,47 +24,48 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Maximum number of attempts to write the record. An attempt fails if another process changes the record concurrently.
-const TRIES: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// The claim record of one node in the metadata store.
 pub(crate) struct Claim {
     node: NodeId,
     key: String,
+    /// The key that exists while a process with this node number has a lease.
     alive_key: String,
 }
 
 /// Location of a data directory: the machine's boot id, the device and the inode. Copying the directory, moving its
-/// volume or rebooting the machine changes the `Place`.
+/// volume or rebooting the machine changes the `Location`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place(String);
+pub(crate) struct Location(String);
 
-impl Place {
-    /// Determines the place of a directory.
+impl Location {
+    /// Determines the location of a directory.
     ///
     /// # Errors
     /// The directory cannot be read.
     pub(crate) fn of(directory: &Path) -> io::Result<Self> {
-        let found = fs::metadata(directory)?;
+        let existing = fs::metadata(directory)?;
         // On a system without a boot id, device and inode must suffice.
         let machine = fulcrum_server::machine::boot_id().unwrap_or_default();
-        Ok(Self(format!("{machine}:{}:{}", found.dev(), found.ino())))
+        Ok(Self(format!("{machine}:{}:{}", existing.dev(), existing.ino())))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
 /// The result of a claim.
-pub(crate) enum Taken {
+pub(crate) enum ClaimOutcome {
     /// The claim succeeded. The directory belongs to the node as long as this revision comparison holds.
-    Ours(Compare),
+    Granted(Compare),
     /// The node's number belongs to another directory. Contains the error message.
     Rejected(String),
-    /// A process with the same directory id but another `Place` still has a lease. That process may be dead.
-    Alive,
+    /// A process with the same directory id but another `Location` still has a lease. That process may be dead.
+    StillLeased,
 }
 
 impl Claim {
@@ -76,7 +77,7 @@ impl Claim {
         }
     }
 
-    fn at(&self, mod_revision: Revision) -> Compare {
+    fn unchanged_since(&self, mod_revision: Revision) -> Compare {
         Compare::new(self.key.clone(), mod_revision)
     }
 
@@ -85,34 +86,46 @@ impl Claim {
         &self,
         metadata: &dyn Metadata,
         directory: &str,
-        place: &Place,
-    ) -> Result<Taken, MetadataError> {
-        let record = format!("{directory} {place}");
-        for _ in 0..TRIES {
-            let found = metadata.get(&self.key).await?;
-            let mut unchanged = vec![self.at(found.as_ref().map_or(Revision::ABSENT, |found| found.mod_revision))];
-            if let Some(found) = &found {
-                if found.value == record.as_bytes() {
-                    return Ok(Taken::Ours(self.at(found.mod_revision)));
+        location: &Location,
+    ) -> Result<ClaimOutcome, MetadataError> {
+        let record = format!("{directory} {location}");
+        for _ in 0..ATTEMPTS_MAX {
+            let existing = metadata.get(&self.key).await?;
+            let revision = existing.as_ref().map_or(Revision::ABSENT, |existing| existing.mod_revision);
+            let mut conditions = vec![self.unchanged_since(revision)];
+
+            if let Some(existing) = &existing {
+                if existing.value == record.as_bytes() {
+                    return Ok(ClaimOutcome::Granted(self.unchanged_since(existing.mod_revision)));
                 }
-                let same_id = found.value.split(|byte| *byte == b' ').next() == Some(directory.as_bytes());
+
+                // The record names another directory or location. Replace it only while its process has no lease.
+                let same_id = existing.value.split(|byte| *byte == b' ').next() == Some(directory.as_bytes());
                 if metadata.get(&self.alive_key).await?.is_some() {
-                    return Ok(if same_id { Taken::Alive } else { Taken::Rejected(self.taken()) });
+                    return Ok(if same_id {
+                        ClaimOutcome::StillLeased
+                    } else {
+                        ClaimOutcome::Rejected(self.rejection_message())
+                    });
                 }
-                unchanged.push(Compare::new(self.alive_key.clone(), Revision::ABSENT));
+                conditions.push(Compare::new(self.alive_key.clone(), Revision::ABSENT));
                 if !same_id {
                     tracing::warn!(node = %self.node, "this node was last registered with another data directory");
                 }
             }
+
             let put = Op::put(self.key.clone(), record.clone());
-            match metadata.txn(unchanged, vec![put]).await {
-                Ok(TxnOutcome::Succeeded { revision }) => return Ok(Taken::Ours(self.at(revision))),
+            match metadata.txn(conditions, vec![put]).await {
+                Ok(TxnOutcome::Succeeded { revision }) => {
+                    return Ok(ClaimOutcome::Granted(self.unchanged_since(revision)));
+                }
                 // The write failed or its outcome is unknown. The next iteration reads the record again to see whether
                 // the write was applied.
                 Ok(TxnOutcome::Failed { .. }) | Err(MetadataError::Unknown(_)) => {}
                 Err(error) => return Err(error),
             }
         }
+
         let reason = format!(
             "cannot register this process as {}: the etcd key {} keeps changing; stop other processes that use the \
              same node number",
@@ -121,13 +134,13 @@ impl Claim {
         Err(MetadataError::Unavailable(reason))
     }
 
-    /// Returns the error message for [`Taken::Alive`]. The message must not claim that the data directory was copied,
-    /// because a reboot also changes the directory's `Place`.
-    pub(crate) fn leased(&self) -> String {
+    /// Returns the error message for [`ClaimOutcome::StillLeased`]. The message must not claim that the data directory was copied,
+    /// because a reboot also changes the directory's `Location`.
+    pub(crate) fn lease_message(&self) -> String {
         format!("the previous process of {} still has a lease; waiting for it to expire", self.node)
     }
 
-    fn taken(&self) -> String {
+    fn rejection_message(&self) -> String {
         let node = self.node;
         format!(
             "{node} is alive with another data directory; nothing was changed; give this process a unique node \
@@ -141,14 +154,14 @@ impl Claim {
     ///
     /// A missing record means that etcd has lost its data, not that another directory replaced this one. The node keeps
     /// running, but cannot change metadata until etcd's data is restored.
-    pub(crate) async fn is_lost(
+    pub(crate) async fn reason_if_lost(
         &self,
         metadata: &dyn Metadata,
         claimed: &Compare,
     ) -> Result<Option<String>, MetadataError> {
         let node = self.node;
         match metadata.get(&self.key).await? {
-            Some(found) if found.mod_revision == claimed.mod_revision => Ok(None),
+            Some(existing) if existing.mod_revision == claimed.mod_revision => Ok(None),
             Some(_) => Ok(Some(format!(
                 "another data directory was registered as {node} while this process had no lease; this process can no \
                  longer change cluster metadata; stop the other process and restart this one, or give this one a \

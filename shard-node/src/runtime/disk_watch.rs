@@ -26,7 +26,7 @@ const PROBE_FILE: &str = "probe";
 #[derive(Default)]
 struct SpaceReading {
     /// The last measured disk space. `None` before the first measurement, and after a failed one.
-    found: Option<DiskSpace>,
+    latest: Option<DiskSpace>,
     measuring: bool,
     next: Mono,
 }
@@ -35,32 +35,36 @@ struct SpaceReading {
 struct DiskReadings {
     /// Start time of the write in flight.
     in_flight: Option<Mono>,
+    /// Start time of the probe in flight.
     probing: Option<Mono>,
+    /// When the last write or probe ended.
     last_done: Mono,
 }
 
 /// Measures how long disk writes take. The event loop and the storage writer share it.
 pub(crate) struct DiskWatch {
     clock: Arc<dyn Clock>,
+    /// A write or probe that takes longer makes the disk unhealthy.
     overdue: Duration,
     probe: PathBuf,
     data_dir: PathBuf,
     space: Mutex<SpaceReading>,
-    seen: Mutex<DiskReadings>,
+    readings: Mutex<DiskReadings>,
     probe_failed: AtomicBool,
+    /// Number of probes so far. Each probe writes its number, so that the content changes.
     probes: AtomicU64,
 }
 
 impl DiskWatch {
     pub(crate) fn new(clock: Arc<dyn Clock>, data_dir: &Path, overdue: Duration) -> Arc<Self> {
-        let seen = DiskReadings { last_done: clock.now().mono, ..DiskReadings::default() };
+        let readings = DiskReadings { last_done: clock.now().mono, ..DiskReadings::default() };
         Arc::new(Self {
             clock,
             overdue,
             probe: data_dir.join(PROBE_FILE),
             data_dir: data_dir.to_owned(),
             space: Mutex::default(),
-            seen: Mutex::new(seen),
+            readings: Mutex::new(readings),
             probe_failed: AtomicBool::new(false),
             probes: AtomicU64::new(0),
         })
@@ -68,33 +72,34 @@ impl DiskWatch {
 
     /// Records that the storage writer completed a batch.
     pub(crate) fn done(&self) {
-        let mut seen = self.seen.lock();
-        seen.in_flight = None;
-        seen.last_done = self.clock.now().mono;
+        let mut readings = self.readings.lock();
+        readings.in_flight = None;
+        readings.last_done = self.clock.now().mono;
     }
 
     /// Whether no write or probe is overdue and the last probe succeeded.
     pub(crate) fn is_healthy(&self, now: Mono) -> bool {
-        let seen = self.seen.lock();
+        let readings = self.readings.lock();
         let overdue = |since: Option<Mono>| since.is_some_and(|since| now.since(since) > self.overdue);
-        !overdue(seen.in_flight) && !overdue(seen.probing) && !self.probe_failed.load(Ordering::Relaxed)
+        !overdue(readings.in_flight) && !overdue(readings.probing) && !self.probe_failed.load(Ordering::Relaxed)
     }
 
     /// Probes the disk if it was idle. Call it regularly, within a tokio runtime.
     pub(crate) fn probe_if_idle(self: &Arc<Self>, now: Mono) {
-        let mut seen = self.seen.lock();
-        if seen.probing.is_some() || seen.in_flight.is_some() || now.since(seen.last_done) < PROBE_AFTER {
+        let mut readings = self.readings.lock();
+        if readings.probing.is_some() || readings.in_flight.is_some() || now.since(readings.last_done) < PROBE_AFTER {
             return;
         }
-        seen.probing = Some(now);
-        drop(seen);
+        readings.probing = Some(now);
+        drop(readings);
+
         let watch = self.clone();
         tokio::task::spawn_blocking(move || watch.run_probe());
     }
 
     /// Space as last measured, normally at most 5 s ago.
     pub(crate) fn space(&self) -> Option<DiskSpace> {
-        self.space.lock().found
+        self.space.lock().latest
     }
 
     /// Measures the free space every 5 s. The measurement runs on a blocking thread, so that a hanging file system
@@ -107,43 +112,50 @@ impl DiskWatch {
         space.measuring = true;
         space.next = now + MEASURE_EVERY;
         drop(space);
+
         let watch = self.clone();
         tokio::task::spawn_blocking(move || {
-            let found = DiskSpace::of(&watch.data_dir);
-            if let Err(error) = &found {
+            let latest = DiskSpace::of(&watch.data_dir);
+            if let Err(error) = &latest {
                 tracing::warn!(path = %watch.data_dir.display(), %error, "cannot measure the free disk space");
             }
             let mut space = watch.space.lock();
-            space.found = found.ok();
+            space.latest = latest.ok();
             space.measuring = false;
         });
     }
 
-    fn run_probe(&self) {
+    /// Overwrites the probe file in place, so that the probe also succeeds on a full disk.
+    fn write_probe(&self) -> std::io::Result<()> {
         let number = self.probes.fetch_add(1, Ordering::Relaxed);
-        // Overwrite the file in place, so that the probe also succeeds on a full disk.
-        let result = (std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe))
-            .and_then(|mut file| file.write_all(&number.to_be_bytes()).and_then(|()| file.sync_data()));
+        let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe)?;
+        file.write_all(&number.to_be_bytes())?;
+        file.sync_data()
+    }
+
+    fn run_probe(&self) {
+        let result = self.write_probe();
         if let Err(error) = &result {
             let file = self.probe.display();
             tracing::error!(%file, %error, "the disk probe failed; not renewing leases until a probe succeeds");
         }
+
         self.probe_failed.store(result.is_err(), Ordering::Relaxed);
-        let mut seen = self.seen.lock();
-        seen.probing = None;
-        seen.last_done = self.clock.now().mono;
+        let mut readings = self.readings.lock();
+        readings.probing = None;
+        readings.last_done = self.clock.now().mono;
     }
 }
 
 /// Storage backend that measures the duration of its writes.
-pub(crate) struct Watched<B> {
+pub(crate) struct WatchedBackend<B> {
     pub(crate) backend: B,
     pub(crate) watch: Arc<DiskWatch>,
 }
 
-impl<B: Backend> Backend for Watched<B> {
+impl<B: Backend> Backend for WatchedBackend<B> {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
-        self.watch.seen.lock().in_flight = Some(self.watch.clock.now().mono);
+        self.watch.readings.lock().in_flight = Some(self.watch.clock.now().mono);
         self.backend.submit(id, batch, sync);
     }
 
@@ -192,7 +204,7 @@ impl<B: Backend> Backend for Watched<B> {
     }
 }
 
-impl<B: Backend> Reader for Watched<B> {
+impl<B: Backend> Reader for WatchedBackend<B> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.backend.get(space, key)
     }
@@ -236,7 +248,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let report = notifier(watch.clone(), |_| {});
         let (backend, _) = disk.open(report.clone());
-        let mut backend = Watched { backend, watch: watch.clone() };
+        let mut backend = WatchedBackend { backend, watch: watch.clone() };
         backend.submit(BatchId(1), Arc::new(Batch::default()), true);
         clock.advance(Duration::from_millis(400));
         assert!(watch.is_healthy(clock.now().mono));

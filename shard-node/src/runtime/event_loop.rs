@@ -26,13 +26,14 @@ use tokio::sync::watch;
 /// Number of requests after which the event loop sends the responses of finished reads, without waiting for the end of
 /// the iteration.
 const REQUESTS_PER_RELEASE: usize = 64;
+/// Interval between updates of the gauges and of the readiness.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// Why the loop ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum LoopExit {
     /// A shutdown was requested.
-    Asked,
+    Shutdown,
     /// The node's storage failed and must not be used again.
     Fatal(String),
 }
@@ -48,6 +49,7 @@ pub(crate) struct EventLoop {
     /// Publishes once per second whether the node is ready, and the reason if it is not.
     ready: watch::Sender<Result<(), String>>,
     outputs: Vec<Output>,
+    /// Client writes since the last fsync, for a metric.
     writes_since_sync: u64,
     next_refresh: Mono,
     tap: Option<Arc<dyn Tap>>,
@@ -80,42 +82,46 @@ impl EventLoop {
     }
 
     /// Runs iterations until a shutdown is requested or the storage fails. Runs none while `network` pauses `node`.
-    pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, End) {
+    pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, LoopExit) {
         let mut inbox_batch = InboxBatch::default();
         self.tap = network.tap();
         loop {
             let clock = &self.clock;
             self.inbox.take(&mut inbox_batch, || clock.now().mono).await;
             network.resumed(node).await;
-            if let Some(end) = self.iterate(&mut inbox_batch) {
-                return (self.node, end);
+            if let Some(exit) = self.iterate(&mut inbox_batch) {
+                return (self.node, exit);
             }
         }
     }
 
-    fn iterate(&mut self, inbox_batch: &mut InboxBatch) -> Option<End> {
+    /// Runs one iteration. Returns why the loop must end, if it must.
+    fn iterate(&mut self, inbox_batch: &mut InboxBatch) -> Option<LoopExit> {
         self.metrics.event_loop_iterations_total.inc();
         self.effects.traces().iteration_begins();
         self.metrics.event_loop_events.observe(inbox_batch.len() as f64);
         let mut now = self.clock.now();
-        let mut end = None;
+        let mut exit = None;
+
         for notice in inbox_batch.notices.drain(..) {
             match notice {
-                Notice::Event(event) => self.event(now, *event),
+                Notice::Event(event) => self.handle_event(now, *event),
                 Notice::Inquiry(inquiry) => self.answer(now, inquiry),
-                Notice::Stop => end = Some(End::Asked),
+                Notice::Stop => exit = Some(LoopExit::Shutdown),
             }
         }
+
         for peer in inbox_batch.peers.drain(..) {
             let traces = self.effects.traces();
             traces.received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
             let event = Event::Peer { from: peer.from, group: peer.group, message: peer.message };
             self.handle(now, event);
         }
+
         let mut unreleased = 0;
         for submission in inbox_batch.requests.drain(..) {
             unreleased += submission.request.operation.requests();
-            self.request(now, submission);
+            self.handle_request(now, submission);
             // Send the finished responses now, while their data is still in the CPU caches. One iteration can evaluate
             // hundreds of reads.
             if unreleased >= REQUESTS_PER_RELEASE {
@@ -124,53 +130,65 @@ impl EventLoop {
                 // new reading, so that the node never sees time go backwards.
                 now = self.clock.now();
                 self.node.release(now, &mut self.outputs);
-                end = end.or(self.run_outputs());
+                exit = exit.or(self.run_outputs());
             }
         }
+
         for id in inbox_batch.cancelled.drain(..) {
-            if self.effects.forget(id) {
+            let was_unanswered = self.effects.forget(id);
+            if was_unanswered {
                 self.node.handle(now, Event::Cancel { id });
             }
         }
-        if std::mem::take(&mut inbox_batch.tick) {
+        if inbox_batch.tick {
+            inbox_batch.tick = false;
             self.tick(now);
         }
+
+        self.end_iteration().or(exit)
+    }
+
+    /// Lets the replicas propose and answer, and runs all outputs.
+    fn end_iteration(&mut self) -> Option<LoopExit> {
         // Read the clock again, because a read's response may be sent only if the lease is still valid after the read
         // was evaluated.
-        now = self.clock.now();
+        let now = self.clock.now();
         let batch = self.node.open_batch();
-        if self.node.end_iteration(now, &mut self.outputs) {
+        let has_more_work = self.node.end_iteration(now, &mut self.outputs);
+        if has_more_work {
             self.inbox.nudge();
         }
+
         if let Some(tap) = &self.tap {
             tap.iteration(&self.node, now);
         }
         self.effects.traces().iteration_ended(&self.node, batch, now.mono);
-        end = self.run_outputs().or(end);
+
+        let exit = self.run_outputs();
         self.inbox.done(now.mono, self.effects.take_completed());
-        end
+        exit
     }
 
     /// Runs the node's outputs. Returns why the loop must end, if it must.
-    fn run_outputs(&mut self) -> Option<End> {
+    fn run_outputs(&mut self) -> Option<LoopExit> {
         let now = self.clock.now().mono;
-        let mut end = None;
+        let mut exit = None;
         for output in self.outputs.drain(..) {
             if let Some(tap) = &self.tap {
                 tap.output(&output);
             }
             if let Some(reason) = self.effects.run(now, output) {
-                end = Some(End::Fatal(reason));
+                exit = Some(LoopExit::Fatal(reason));
             }
         }
-        end
+        exit
     }
 
-    fn event(&mut self, now: Now, event: Event) {
+    fn handle_event(&mut self, now: Now, event: Event) {
         match &event {
             Event::Map(map) => self.effects.follow(map),
             Event::BatchDone(done) => {
-                self.count(done);
+                self.record_batch(done);
                 self.effects.traces().batch_done(done, now.mono);
             }
             _ => {}
@@ -185,12 +203,13 @@ impl EventLoop {
         self.node.handle(now, event);
     }
 
-    fn request(&mut self, now: Now, mut submission: Submission) {
+    fn handle_request(&mut self, now: Now, mut submission: Submission) {
         submission.age(now.mono);
         let Submission { id, request, trace, reply, arrived, ticket } = submission;
         if let Operation::Write(_) = request.operation {
             self.writes_since_sync += request.operation.requests() as u64;
         }
+
         self.effects.expect(id, RequestLabels::of(&request), arrived, ticket, reply);
         if let Some(trace) = trace {
             self.effects.traces().taken(id, &request, trace, arrived, now.mono);
@@ -198,7 +217,7 @@ impl EventLoop {
         self.handle(now, Event::Request { id, request });
     }
 
-    fn count(&mut self, done: &BatchDone) {
+    fn record_batch(&mut self, done: &BatchDone) {
         self.metrics.storage_write_seconds.observe(done.write.as_secs_f64());
         let Some(sync) = done.sync else { return };
         self.metrics.fsync_seconds.observe(sync.as_secs_f64());
@@ -215,21 +234,25 @@ impl EventLoop {
         let disk_healthy = self.disk.is_healthy(now.mono);
         self.node.handle(now, Event::Tick { disk_healthy });
         self.effects.traces().tick(now.mono);
+
         if now.mono >= self.next_refresh {
             self.next_refresh = now.mono + REFRESH_EVERY;
             self.refresh(now, disk_healthy);
         }
     }
 
+    /// Updates the gauges and the readiness.
     fn refresh(&mut self, now: Now, disk_healthy: bool) {
         // Request rates keep decaying after all replicas have become quiescent.
-        if self.node.take_activity() || self.metrics.has_traffic() {
+        let was_active = self.node.take_activity();
+        if was_active || self.metrics.has_traffic() {
             let statuses: Vec<GroupStatus> = self.node.group_statuses(now).collect();
-            self.metrics.replicas(&statuses);
+            self.metrics.refresh_replicas(&statuses);
         }
+
         let _ = self.ready.send_replace(self.node.readiness(now, disk_healthy));
-        self.metrics.node(disk_healthy, &self.status());
-        self.metrics.queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
+        self.metrics.refresh_node(disk_healthy, &self.status());
+        self.metrics.refresh_queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
     }
 
     fn status(&self) -> NodeStatus {
@@ -239,12 +262,12 @@ impl EventLoop {
     /// Answers a query. The caller may be gone, so send errors are ignored.
     fn answer(&mut self, now: Now, inquiry: Inquiry) {
         match inquiry {
-            Inquiry::Status(to) => {
+            Inquiry::Status(reply) => {
                 self.node.update_quiescent(now);
-                let _ = to.send((self.status(), self.node.group_statuses(now).collect()));
+                let _ = reply.send((self.status(), self.node.group_statuses(now).collect()));
             }
-            Inquiry::Health(to) => {
-                let _ = to.send(NodeHealth {
+            Inquiry::Health(reply) => {
+                let _ = reply.send(NodeHealth {
                     now: now.mono,
                     disk_healthy: self.disk.is_healthy(now.mono),
                     failovers: self.effects.failovers().to_vec(),
@@ -252,20 +275,21 @@ impl EventLoop {
                     invalid_aborts: self.metrics.invalid_aborts(),
                 });
             }
-            Inquiry::GroupTimes(to) => {
-                let _ = to.send(self.node.group_times(now.mono));
+            Inquiry::GroupTimes(reply) => {
+                let _ = reply.send(self.node.group_times(now.mono));
             }
-            Inquiry::Certificates(group, to) => {
-                let _ = to.send(match group {
+
+            Inquiry::Certificates(group, reply) => {
+                let _ = reply.send(match group {
                     Some(group) => self.node.certificates_of(group),
                     None => self.node.certificates(),
                 });
             }
-            Inquiry::CertificatesVersion(to) => {
-                let _ = to.send(self.node.certificates_version());
+            Inquiry::CertificatesVersion(reply) => {
+                let _ = reply.send(self.node.certificates_version());
             }
-            Inquiry::VersionBases(to) => {
-                let _ = to.send(self.node.version_bases());
+            Inquiry::VersionBases(reply) => {
+                let _ = reply.send(self.node.version_bases());
             }
         }
     }

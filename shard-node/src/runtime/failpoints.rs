@@ -31,7 +31,7 @@ const READ_EVERY: Duration = Duration::from_millis(10);
 
 /// The fault to inject into fsyncs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Sync {
+enum SyncFault {
     #[default]
     Passes,
     Stalls,
@@ -41,7 +41,7 @@ enum Sync {
 /// The faults that the file lists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct FailpointConfig {
-    sync: Sync,
+    sync: SyncFault,
     clock_seconds: i64,
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct Failpoints {
     changed: Condvar,
     clock_seconds: AtomicI64,
     /// Number of invalid lines at the last read of the file. The node logs an error when this number changes.
-    refused: AtomicU64,
+    invalid_lines: AtomicU64,
 }
 
 /// Handle of the task that polls the failpoint file. Dropping it ends the fsync faults, but does not reset the wall
@@ -78,42 +78,56 @@ impl Failpoints {
             "failpoints are enabled: this node injects the faults listed in the file; never use it with \
              production data"
         );
+
         let failpoints = Arc::new(Self {
             file,
             state: Mutex::default(),
             changed: Condvar::new(),
             clock_seconds: AtomicI64::new(0),
-            refused: AtomicU64::new(0),
+            invalid_lines: AtomicU64::new(0),
         });
-        failpoints.read(true);
+        // The `.seen` file must exist even if no fault is active.
+        failpoints.activate(failpoints.load());
+
         let reader = failpoints.clone();
         let task = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(READ_EVERY).await;
-                reader.read(false);
+                reader.reload();
             }
         });
         let watcher = FailpointWatcher { failpoints: failpoints.clone(), _task: AbortOnDropHandle::new(task) };
         Some((failpoints, watcher))
     }
 
-    fn read(&self, first: bool) {
+    fn reload(&self) {
+        let config = self.load();
+        if self.state.lock().config != config {
+            self.activate(config);
+        }
+    }
+
+    /// Reads the faults from the file.
+    fn load(&self) -> FailpointConfig {
         let text = std::fs::read_to_string(&self.file).unwrap_or_default();
         let (config, invalid_lines) = parse(&text);
-        if self.refused.swap(invalid_lines, Ordering::Relaxed) != invalid_lines && invalid_lines > 0 {
+        let invalid_before = self.invalid_lines.swap(invalid_lines, Ordering::Relaxed);
+        if invalid_before != invalid_lines && invalid_lines > 0 {
             tracing::error!(
                 file = %self.file.display(),
                 lines = invalid_lines,
                 "ignored invalid lines in the failpoint file; use `sync stall`, `sync error` or `clock SECONDS`"
             );
         }
+        config
+    }
+
+    fn activate(&self, config: FailpointConfig) {
         let mut state = self.state.lock();
-        if state.config == config && !first {
-            return;
-        }
         if state.config != config {
             tracing::warn!(?config, "active failpoints changed");
         }
+
         *state = FailpointState { config, triggered: false };
         self.clock_seconds.store(config.clock_seconds, Ordering::Relaxed);
         self.report(&state);
@@ -124,9 +138,9 @@ impl Failpoints {
     fn report(&self, state: &FailpointState) {
         let mut text = String::new();
         let sync = match state.config.sync {
-            Sync::Passes => None,
-            Sync::Stalls => Some("sync stall"),
-            Sync::Fails => Some("sync error"),
+            SyncFault::Passes => None,
+            SyncFault::Stalls => Some("sync stall"),
+            SyncFault::Fails => Some("sync error"),
         };
         if let Some(sync) = sync {
             let _ = writeln!(text, "set {sync}");
@@ -137,7 +151,10 @@ impl Failpoints {
         if state.config.clock_seconds != 0 {
             let _ = writeln!(text, "set clock {}", state.config.clock_seconds);
         }
-        let (seen, draft) = (self.file.with_extension("seen"), self.file.with_extension("seen-new"));
+
+        // The rename keeps a test from reading half of the list.
+        let seen = self.file.with_extension("seen");
+        let draft = self.file.with_extension("seen-new");
         let written = std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, &seen));
         if let Err(error) = written {
             tracing::error!(file = %seen.display(), %error, "cannot write the list of active failpoints");
@@ -145,7 +162,7 @@ impl Failpoints {
     }
 
     /// Wraps the callback of the storage writer, to delay or fail its fsyncs. The wrapper runs on the writer's thread.
-    pub(crate) fn before(self: &Arc<Self>, notify: Notifier) -> Notifier {
+    pub(crate) fn wrap_notifier(self: &Arc<Self>, notify: Notifier) -> Notifier {
         let failpoints = self.clone();
         Arc::new(move |done: BatchDone| notify(failpoints.inject(done)))
     }
@@ -154,15 +171,17 @@ impl Failpoints {
         if done.sync.is_none() || done.result.is_err() {
             return done;
         }
+
         let mut state = self.state.lock();
-        if state.config.sync != Sync::Passes && !state.triggered {
+        if state.config.sync != SyncFault::Passes && !state.triggered {
             state.triggered = true;
             self.report(&state);
         }
-        while state.config.sync == Sync::Stalls {
+
+        while state.config.sync == SyncFault::Stalls {
             self.changed.wait(&mut state);
         }
-        if state.config.sync == Sync::Fails {
+        if state.config.sync == SyncFault::Fails {
             done.result = Err(StorageError::WriteFailed {
                 path: self.file.display().to_string(),
                 reason: "fsync error injected by a failpoint".to_owned(),
@@ -172,7 +191,7 @@ impl Failpoints {
     }
 
     /// Wraps the node's clock, to shift its wall time.
-    pub(crate) fn clock(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<dyn Clock> {
+    pub(crate) fn wrap_clock(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<dyn Clock> {
         Arc::new(JumpingClock { clock, failpoints: self.clone() })
     }
 }
@@ -191,8 +210,8 @@ fn parse(text: &str) -> (FailpointConfig, u64) {
     let mut invalid_lines = 0;
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
         match (line, line.strip_prefix("clock ").map(str::parse)) {
-            ("sync stall", _) => config.sync = Sync::Stalls,
-            ("sync error", _) => config.sync = Sync::Fails,
+            ("sync stall", _) => config.sync = SyncFault::Stalls,
+            ("sync error", _) => config.sync = SyncFault::Fails,
             (_, Some(Ok(seconds))) => config.clock_seconds = seconds,
             _ => invalid_lines += 1,
         }
@@ -209,8 +228,8 @@ struct JumpingClock {
 impl Clock for JumpingClock {
     fn now(&self) -> Now {
         let now = self.clock.now();
-        let off = self.failpoints.clock_seconds.load(Ordering::Relaxed).saturating_mul(1_000);
-        Now { wall_ms: now.wall_ms.saturating_add_signed(off), ..now }
+        let offset_ms = self.failpoints.clock_seconds.load(Ordering::Relaxed).saturating_mul(1_000);
+        Now { wall_ms: now.wall_ms.saturating_add_signed(offset_ms), ..now }
     }
 }
 
@@ -241,7 +260,7 @@ mod tests {
     /// Writes the failpoint file and reloads it immediately.
     fn set(failpoints: &Failpoints, lines: &str) {
         std::fs::write(&failpoints.file, lines).unwrap();
-        failpoints.read(false);
+        failpoints.reload();
     }
 
     #[tokio::test]
@@ -256,7 +275,7 @@ mod tests {
         set(&failpoints, "sync stall\n");
         assert_eq!(seen(&file), "set sync stall\n");
         let (notify_done, completed) = channel();
-        let notify = failpoints.before(Arc::new(move |done| notify_done.send(done).unwrap()));
+        let notify = failpoints.wrap_notifier(Arc::new(move |done| notify_done.send(done).unwrap()));
         let writer = std::thread::spawn(move || notify(done()));
         while !seen(&file).contains("met sync stall") {
             std::thread::yield_now();
@@ -272,7 +291,7 @@ mod tests {
     async fn a_stopping_node_does_not_wait_for_a_stalled_fsync() {
         let (_folder, file, failpoints, watcher) = made();
         set(&failpoints, "sync stall");
-        let notify = failpoints.before(Arc::new(|_| {}));
+        let notify = failpoints.wrap_notifier(Arc::new(|_| {}));
         let writer = std::thread::spawn(move || notify(done()));
         while !seen(&file).contains("met") {
             std::thread::yield_now();
@@ -296,12 +315,12 @@ mod tests {
     async fn the_clock_failpoint_shifts_only_wall_time() {
         let (_folder, file, failpoints, _watcher) = made();
         let machine = Arc::new(ManualClock::new(Now { mono: Mono(7), wall_ms: 10_000_000 }));
-        let clock = failpoints.clock(machine);
+        let clock = failpoints.wrap_clock(machine);
         set(&failpoints, "clock -3600\nunknown");
         assert_eq!(seen(&file), "set clock -3600\n");
         assert_eq!((clock.now().wall_ms, clock.now().mono), (6_400_000, Mono(7)));
         set(&failpoints, "clock 60");
         assert_eq!(clock.now().wall_ms, 10_060_000);
-        assert_eq!(failpoints.refused.load(Ordering::Relaxed), 0);
+        assert_eq!(failpoints.invalid_lines.load(Ordering::Relaxed), 0);
     }
 }

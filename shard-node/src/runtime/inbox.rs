@@ -10,7 +10,7 @@
 //! The inbox never drops completion events or operator commands. Their number is bounded by the operations in flight.
 
 use crate::runtime::inquiry::Inquiry;
-use crate::telemetry::traces::Traced;
+use crate::telemetry::traces::EntryContext;
 use fulcrum_node::event::{Event, RequestId};
 use fulcrum_replication::Message;
 use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
@@ -25,12 +25,18 @@ use tokio::sync::Notify;
 const REQUESTS_PER_ITERATION: usize = 512;
 /// An iteration takes no more requests after this much estimated work. It equals about 800 writes, or 2 MiB of values.
 const COST_PER_ITERATION: u64 = 4_096;
+const OUTSTANDING_MAX: usize = 32_768;
+const PEER_MESSAGES_MAX: usize = 16_384;
 
 /// Callback for the response to a request.
 pub(crate) type Reply = Box<dyn FnOnce(Result<Answered, RequestError>) + Send>;
 
-/// A request that has ended, with the work of its response if it succeeded.
-pub(crate) type Completed = (Ticket, Option<u64>);
+/// A request that has ended.
+pub(crate) struct Completion {
+    pub(crate) ticket: Ticket,
+    /// The work of its response. `None` if it has failed or was cancelled.
+    pub(crate) response_cost: Option<u64>,
+}
 
 /// An accepted request.
 pub(crate) struct Submission {
@@ -57,7 +63,7 @@ pub(crate) struct FromPeer {
     pub(crate) group: GroupId,
     pub(crate) message: Message,
     /// The traced entries in the message.
-    pub(crate) traced: Vec<Traced>,
+    pub(crate) traced: Vec<EntryContext>,
 }
 
 /// An inbox item that is neither a request nor a peer message.
@@ -81,6 +87,12 @@ pub(crate) struct Bounds {
     pub(crate) peer_messages: usize,
 }
 
+impl Bounds {
+    pub(crate) fn new(requests: usize) -> Self {
+        Self { requests, outstanding: OUTSTANDING_MAX, peer_messages: PEER_MESSAGES_MAX }
+    }
+}
+
 /// The queued input for one iteration of the event loop. The loop reuses the batch to avoid allocations.
 #[derive(Default)]
 pub(crate) struct InboxBatch {
@@ -102,7 +114,7 @@ impl InboxBatch {
 
 /// Counts of the requests rejected and the messages dropped because a queue was full, since the node started.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Shed {
+pub(crate) struct ShedCounts {
     pub(crate) requests: u64,
     pub(crate) peer_messages: u64,
 }
@@ -114,7 +126,7 @@ struct Queues {
     requests: FairQueue<Submission>,
     last_id: u64,
     outstanding: usize,
-    shed: Shed,
+    shed: ShedCounts,
     /// Whether the event loop has already been woken to process the queued events.
     woken: bool,
     /// Reason why the event loop ended. `None` while it runs.
@@ -124,11 +136,10 @@ struct Queues {
 impl Queues {
     /// Moves the requests of one iteration into `into`.
     fn take_requests(&mut self, now: Mono, into: &mut VecDeque<Submission>) {
-        let (mut requests, mut cost) = (0, 0);
-        while requests < REQUESTS_PER_ITERATION
-            && cost < COST_PER_ITERATION
-            && let Some((ticket, submission)) = self.requests.pop(now)
-        {
+        let mut requests = 0;
+        let mut cost = 0;
+        while requests < REQUESTS_PER_ITERATION && cost < COST_PER_ITERATION {
+            let Some((ticket, submission)) = self.requests.pop(now) else { break };
             requests += submission.request.operation.requests();
             cost += ticket.cost();
             into.push_back(Submission { ticket, ..submission });
@@ -141,17 +152,23 @@ impl Queues {
         if cancelled.is_empty() {
             return;
         }
+
         cancelled.sort_unstable();
         let mut tickets = Vec::new();
         self.requests.retain(|request| {
             let is_cancelled = cancelled.binary_search(&request.id).is_ok();
-            tickets.extend(is_cancelled.then_some(request.ticket));
+            if is_cancelled {
+                tickets.push(request.ticket);
+            }
             !is_cancelled
         });
-        tickets.into_iter().for_each(|ticket| self.complete(now, (ticket, None)));
+
+        for ticket in tickets {
+            self.complete(now, Completion { ticket, response_cost: None });
+        }
     }
 
-    fn complete(&mut self, now: Mono, (ticket, response_cost): Completed) {
+    fn complete(&mut self, now: Mono, Completion { ticket, response_cost }: Completion) {
         self.outstanding -= 1;
         self.requests.complete(now, &ticket, response_cost.map(|cost| Response { cost, node: None }));
     }
@@ -170,11 +187,11 @@ impl Inbox {
         Self { queues: Mutex::new(queues), wake: Notify::new(), bounds }
     }
 
-    /// Locks the queues. They stay consistent if another thread panics, so a poisoned lock is ignored.
     fn queues(&self) -> MutexGuard<'_, Queues> {
         self.queues.lock()
     }
 
+    /// Unlocks the queues, and wakes the event loop unless it is woken already.
     fn wake(&self, mut queues: MutexGuard<'_, Queues>) {
         let was_woken = std::mem::replace(&mut queues.woken, true);
         drop(queues);
@@ -195,6 +212,7 @@ impl Inbox {
         if let Some(reason) = &queues.closed {
             return Err(RequestError::Stopped { reason: reason.clone() });
         }
+
         let is_full = |held, limit| queues.requests.is_full(request.keyspace, held, limit);
         if is_full(queues.outstanding, self.bounds.outstanding)
             || is_full(queues.requests.queued(), self.bounds.requests)
@@ -202,11 +220,12 @@ impl Inbox {
             queues.shed.requests += 1;
             return Err(RequestError::Overloaded);
         }
+
         queues.outstanding += 1;
         queues.last_id += 1;
         let id = RequestId(queues.last_id);
-        let (ticket, deadline) =
-            (queues.requests.arrive(arrived, request.keyspace, &request.operation), request.deadline);
+        let ticket = queues.requests.arrive(arrived, request.keyspace, &request.operation);
+        let deadline = request.deadline;
         let submission = Submission { id, request, trace, reply, arrived, ticket };
         queues.requests.push(&ticket, deadline, submission);
         self.wake(queues);
@@ -228,10 +247,11 @@ impl Inbox {
         if queues.closed.is_some() {
             return;
         }
+
         queues.waiting.peers.extend(messages);
-        let over = queues.waiting.peers.len().saturating_sub(self.bounds.peer_messages);
-        queues.waiting.peers.drain(..over);
-        queues.shed.peer_messages += over as u64;
+        let surplus = queues.waiting.peers.len().saturating_sub(self.bounds.peer_messages);
+        queues.waiting.peers.drain(..surplus);
+        queues.shed.peer_messages += surplus as u64;
         self.wake(queues);
     }
 
@@ -272,7 +292,9 @@ impl Inbox {
             Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(pause) => drop(tokio::time::timeout(pause, self.wake.notified()).await),
         }
-        let (now, mut queues) = (clock(), self.queues());
+
+        let now = clock();
+        let mut queues = self.queues();
         queues.woken = false;
         std::mem::swap(&mut queues.waiting, into);
         queues.take_requests(now, &mut into.requests);
@@ -281,9 +303,11 @@ impl Inbox {
     }
 
     /// Reports requests that were answered or cancelled.
-    pub(crate) fn done(&self, now: Mono, requests: impl Iterator<Item = Completed>) {
+    pub(crate) fn done(&self, now: Mono, requests: impl Iterator<Item = Completion>) {
         let mut queues = self.queues();
-        requests.for_each(|request| queues.complete(now, request));
+        for request in requests {
+            queues.complete(now, request);
+        }
     }
 
     /// Closes the inbox when the event loop has ended. Drops all queued events. Later submissions are rejected or
@@ -291,9 +315,13 @@ impl Inbox {
     pub(crate) fn close(&self, reason: String) {
         let mut queues = self.queues();
         queues.closed.get_or_insert(reason);
-        let dropped = (std::mem::take(&mut queues.waiting), std::mem::take(&mut queues.requests));
+        let waiting = std::mem::take(&mut queues.waiting);
+        let requests = std::mem::take(&mut queues.requests);
+
+        // Dropping a request drops its callback, which must not run under the lock.
         drop(queues);
-        drop(dropped);
+        drop(waiting);
+        drop(requests);
     }
 
     /// Number of requests accepted and not yet answered.
@@ -302,7 +330,7 @@ impl Inbox {
     }
 
     /// Number of requests rejected and messages dropped since the start.
-    pub(crate) fn shed(&self) -> Shed {
+    pub(crate) fn shed(&self) -> ShedCounts {
         self.queues().shed
     }
 }
@@ -356,7 +384,10 @@ mod tests {
         // next.
         assert!(submit(&inbox).is_ok());
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
-        inbox.done(Mono(0), batch.requests.drain(..2).map(|request| (request.ticket, None)));
+        inbox.done(
+            Mono(0),
+            batch.requests.drain(..2).map(|request| Completion { ticket: request.ticket, response_cost: None }),
+        );
         assert!(submit(&inbox).is_ok());
         assert_eq!((inbox.outstanding(), inbox.shed().requests), (3, 2));
     }

@@ -1,9 +1,10 @@
 //! Converts this node's loss certificates to wire types. A router combines the certificates of all nodes.
 
 use fulcrum_api::wire::internal;
+use fulcrum_api::wire::internal::epoch_note::{EpochNeverLed, Note};
 use fulcrum_api::wire::v1::failover_report_response as report;
 use fulcrum_node::state_machine::{Command, VersionBases};
-use fulcrum_storage::{Certificate, EpochNeverLed, Opening};
+use fulcrum_storage::{Certificate, Opening};
 use fulcrum_types::{Entry, Epoch, LogPosition, Member, NodeId, Payload};
 
 /// Converts one certificate into several parts: one for its `Opening`, then one for each record of diverged entries.
@@ -14,43 +15,50 @@ pub(super) fn certificate_to_wire(
     certificate: Certificate,
     with_entries: bool,
 ) -> impl Iterator<Item = report::Certificate> {
-    let Certificate { group, new_epoch, .. } = certificate;
-    let part = move |old_epoch: Epoch| report::Certificate {
-        group: group.0,
+    let empty_part = |old_epoch: Epoch| report::Certificate {
+        group: certificate.group.0,
         keyspace: keyspace.to_owned(),
         old_epoch: old_epoch.0,
-        new_epoch: new_epoch.0,
+        new_epoch: certificate.new_epoch.0,
         ..Default::default()
     };
-    let base_at = move |at: LogPosition| bases.version_at(at.index).0 - at.index.0;
-    let opening = certificate.opening.map(|opening| report::Certificate {
-        promotion: Some(opening.promotion.into()),
-        version_base: base_at(opening.promotion),
-        ..part(opening.old_epoch)
-    });
-    let records = certificate.diverged.into_iter().map(move |divergence| {
-        let shown = divergence.entries.iter();
-        let never = shown.filter(|entry| !divergence.may_be_acknowledged(entry)).count() as u64;
-        report::Certificate {
+    let mut parts = Vec::new();
+
+    if let Some(opening) = certificate.opening {
+        parts.push(report::Certificate {
+            promotion: Some(opening.promotion.into()),
+            version_base: version_base(bases, opening.promotion),
+            ..empty_part(opening.old_epoch)
+        });
+    }
+
+    for divergence in &certificate.diverged {
+        let mut part = report::Certificate {
             extent_known: divergence.complete,
             acknowledged_lost: divergence.acknowledged_lost(),
-            never_acknowledged: never,
             seen_on: node.0,
             common: Some(divergence.common.into()),
-            version_base: base_at(divergence.common),
-            entries: if with_entries {
-                divergence
-                    .entries
-                    .iter()
-                    .map(|entry| lost_to_wire(divergence.may_be_acknowledged(entry), entry.clone()))
-                    .collect()
-            } else {
-                Vec::new()
-            },
-            ..part(divergence.old_epoch)
+            version_base: version_base(bases, divergence.common),
+            ..empty_part(divergence.old_epoch)
+        };
+        for entry in &divergence.entries {
+            let acknowledged = divergence.may_be_acknowledged(entry);
+            if !acknowledged {
+                part.never_acknowledged += 1;
+            }
+            if with_entries {
+                part.entries.push(lost_to_wire(acknowledged, entry.clone()));
+            }
         }
-    });
-    opening.into_iter().chain(records).map(with_id)
+        parts.push(part);
+    }
+
+    parts.into_iter().map(with_id)
+}
+
+/// The number that turns the log indexes at `position` into versions.
+fn version_base(bases: &VersionBases, position: LogPosition) -> u64 {
+    bases.version_at(position.index).0 - position.index.0
 }
 
 /// Gives a part an id that depends only on its stored record, so that every report names the part alike.
@@ -67,24 +75,26 @@ fn with_id(part: report::Certificate) -> report::Certificate {
 
 /// Converts a certificate's notes about epochs: empty epochs, epochs that this node never led, and the winners of
 /// earlier epochs.
-pub(super) fn notes_to_wire(certificate: &Certificate) -> impl Iterator<Item = internal::EpochNote> + use<> {
-    use internal::epoch_note::Note;
-    let group = certificate.group.0;
-    let note = move |epoch: Epoch, note: Note| internal::EpochNote { group, epoch: epoch.0, note: Some(note) };
-    let named = certificate.new_epoch;
-    let empty = certificate.empty.then(|| note(named, Note::Empty(true)));
-    let deposed = |opening: Opening| Some(note(opening.old_epoch, Note::Won(member_to_wire(opening.deposed?))));
-    let before =
-        |never_led: EpochNeverLed| Some(note(never_led.first.prev(), Note::Won(member_to_wire(never_led.before?))));
-    let never_led = certificate.never_led.map(|never_led| {
-        let words = internal::epoch_note::EpochNeverLed {
-            first: never_led.first.0,
-            member: Some(member_to_wire(never_led.member)),
-        };
-        note(named, Note::NeverLed(words))
-    });
-    let won = [certificate.opening.and_then(deposed), certificate.never_led.and_then(before)];
-    empty.into_iter().chain(won.into_iter().flatten()).chain(never_led)
+pub(super) fn notes_to_wire(certificate: &Certificate) -> Vec<internal::EpochNote> {
+    let note =
+        |epoch: Epoch, note| internal::EpochNote { group: certificate.group.0, epoch: epoch.0, note: Some(note) };
+    let mut notes = Vec::new();
+
+    if certificate.empty {
+        notes.push(note(certificate.new_epoch, Note::Empty(true)));
+    }
+    if let Some(Opening { old_epoch, deposed: Some(deposed), .. }) = certificate.opening {
+        notes.push(note(old_epoch, Note::Won(member_to_wire(deposed))));
+    }
+
+    if let Some(never_led) = certificate.never_led {
+        if let Some(primary) = never_led.before {
+            notes.push(note(never_led.first.prev(), Note::Won(member_to_wire(primary))));
+        }
+        let epochs = EpochNeverLed { first: never_led.first.0, member: Some(member_to_wire(never_led.member)) };
+        notes.push(note(certificate.new_epoch, Note::NeverLed(epochs)));
+    }
+    notes
 }
 
 fn member_to_wire(member: Member) -> internal::GroupMember {
@@ -100,6 +110,7 @@ fn lost_to_wire(acknowledged: bool, entry: Entry) -> report::LostEntry {
             Err(_) => Vec::new(),
         },
     };
+
     let (idempotency, writes): (Vec<_>, Vec<_>) = lost.into_iter().unzip();
     report::LostEntry {
         position: Some(entry.position.into()),

@@ -11,19 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The cluster map and deadline needed to convert a public API request into a group request.
-pub(super) struct Frame {
+pub(super) struct RequestConverter {
     pub(super) map: Arc<ClusterMap>,
     pub(super) deadline: Duration,
 }
 
-impl Frame {
+impl RequestConverter {
     fn keyspace(&self, name: &str) -> Result<&Keyspace, RequestError> {
-        let unknown = || match self.map.version() {
+        match self.map.keyspace_by_name(name) {
+            Some(keyspace) => Ok(keyspace),
             // The node has no map yet, so the keyspace may exist.
-            MapVersion::ZERO => RequestError::NotReady,
-            _ => RequestError::UnknownKeyspace { keyspace: name.to_owned() },
-        };
-        self.map.keyspace_by_name(name).map(|keyspace| &**keyspace).ok_or_else(unknown)
+            None if self.map.version() == MapVersion::ZERO => Err(RequestError::NotReady),
+            None => Err(RequestError::UnknownKeyspace { keyspace: name.to_owned() }),
+        }
     }
 
     /// Rejects a session token that names a cluster map newer than this node's. With the node's older map, the request
@@ -104,6 +104,7 @@ pub(super) fn outcome_response(answered: Answered) -> Result<v1::GetOutcomeRespo
     let Answer::Outcome(recorded) = answered.answer else {
         return Err(mismatch());
     };
+
     let (state, outcomes) = match recorded {
         RecordedOutcome::Known(outcomes) => (State::Known, outcomes),
         RecordedOutcome::NotSeen => (State::NotSeen, Vec::new()),
@@ -129,13 +130,13 @@ mod tests {
         map.with_version(MapVersion(5))
     }
 
-    fn frame(map: &ClusterMap) -> Frame {
-        Frame { map: Arc::new(map.clone()), deadline: Duration::from_secs(1) }
+    fn frame(map: &ClusterMap) -> RequestConverter {
+        RequestConverter { map: Arc::new(map.clone()), deadline: Duration::from_secs(1) }
     }
 
     #[test]
     fn a_node_without_a_map_does_not_deny_that_a_keyspace_exists() {
-        let frame = Frame {
+        let frame = RequestConverter {
             map: Arc::new(ClusterMap::new(fulcrum_cluster::ClusterId::new("test").unwrap())),
             deadline: Duration::from_secs(1),
         };

@@ -17,12 +17,14 @@ use std::task::{Context, Poll, Waker};
 use tonic::Status;
 
 /// Maximum number of messages that one poll accepts, so that one stream cannot delay the others.
-const MESSAGES_A_POLL: usize = 16;
+const MESSAGES_PER_POLL: usize = 16;
 /// The stream accepts no requests while so many bytes of responses wait to be sent.
 const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 struct ResponseQueue<A> {
+    /// The encoded responses that the next poll sends.
     ready: BatchBuilder<A>,
+    /// Number of accepted requests without a response.
     outstanding: usize,
     waker: Option<Waker>,
 }
@@ -74,6 +76,7 @@ impl<A: StreamResponse> Outbox<A> {
             let reason = format!("cannot send the response: {}", oversized.0);
             state.ready.push(&A::failure(id, RequestError::Unknown { reason }));
         }
+
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -87,12 +90,12 @@ impl<A: StreamResponse> Outbox<A> {
     }
 
     /// Takes all finished responses. If none is ready, waits, or returns `None` if no more will come.
-    fn poll_take(&self, context: &mut Context<'_>, no_more: bool) -> Poll<Option<Batch<A>>> {
+    fn poll_take(&self, context: &mut Context<'_>, has_input_ended: bool) -> Poll<Option<Batch<A>>> {
         let mut state = self.state.lock();
         if !state.ready.is_empty() {
             return Poll::Ready(Some(state.ready.take()));
         }
-        if no_more && state.outstanding == 0 {
+        if has_input_ended && state.outstanding == 0 {
             return Poll::Ready(None);
         }
         state.waker = Some(context.waker().clone());
@@ -101,26 +104,33 @@ impl<A: StreamResponse> Outbox<A> {
 }
 
 /// Submits the requests of a batch. Their responses go to the outbox. Returns an error if a request is malformed.
-pub(super) type TakeIn<In, A> = Box<dyn FnMut(Batch<In>, &Arc<Outbox<A>>) -> Result<(), Malformed> + Send>;
+pub(super) type SubmitBatch<In, A> = Box<dyn FnMut(Batch<In>, &Arc<Outbox<A>>) -> Result<(), Malformed> + Send>;
 
 /// Accepts batches of requests and sends batches of responses.
 pub(crate) struct Duplex<In, A> {
-    pub(super) input: Batches<In>,
-    pub(super) outbox: Arc<Outbox<A>>,
-    pub(super) take_in: TakeIn<In, A>,
-    pub(super) ended: bool,
+    input: Batches<In>,
+    outbox: Arc<Outbox<A>>,
+    submit: SubmitBatch<In, A>,
+    /// Whether the stream accepts no more requests.
+    ended: bool,
 }
 
 impl<In: Message + Default, A: StreamResponse> Duplex<In, A> {
+    pub(super) fn new(input: Batches<In>, submit: SubmitBatch<In, A>) -> Self {
+        Self { input, outbox: Outbox::new(), submit, ended: false }
+    }
+
     fn accept_messages(&mut self, context: &mut Context<'_>) {
-        for _ in 0..MESSAGES_A_POLL {
+        for _ in 0..MESSAGES_PER_POLL {
             if self.ended || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX {
                 return;
             }
+
             match self.input.poll_next_unpin(context) {
                 // After a malformed request, accept nothing more from this client.
                 Poll::Ready(Some(Ok((batch, account)))) => {
-                    self.ended = account.enter(|| (self.take_in)(batch, &self.outbox)).is_err()
+                    let result = account.enter(|| (self.submit)(batch, &self.outbox));
+                    self.ended = result.is_err();
                 }
                 // The input has failed or ended. Earlier requests still get their responses, if the client can be
                 // reached.
@@ -128,6 +138,7 @@ impl<In: Message + Default, A: StreamResponse> Duplex<In, A> {
                 Poll::Pending => return,
             }
         }
+
         // More messages may be waiting. Poll again after the other tasks had a chance to run.
         context.waker().wake_by_ref();
     }

@@ -20,26 +20,13 @@ pub(super) fn may_force(
     if replica.role == Role::Primary {
         return Err(format!("this node leads {group} already"));
     }
-    let lost = |member: &&Member| {
-        let mut probed = replica.probed.iter();
-        if member.node == node {
-            replica.role == Role::Learner
-        } else {
-            dead.contains(&member.node) || probed.any(|p| p.member.node == member.node && p.member.data != member.data)
-        }
-    };
+
     let in_sync = &replica.configuration.in_sync;
-    // A restarted member that waits for a dead one never takes part in an election.
-    let is_one_dead = in_sync.iter().any(|member| dead.contains(&member.node));
-    let waits = |member: &Member| {
-        if member.node == node {
-            !replica.waits_for.is_empty()
-        } else {
-            replica.probed.iter().any(|p| p.member == *member && p.waits)
-        }
-    };
-    let alive: Vec<String> =
-        in_sync.iter().filter(|m| !(lost(m) || is_one_dead && waits(m))).map(|m| m.node.to_string()).collect();
+    let alive: Vec<String> = in_sync
+        .iter()
+        .filter(|member| can_vote(member, node, replica, dead))
+        .map(|member| member.node.to_string())
+        .collect();
     let can_elect = if mode.is_voting() { alive.len() * 2 > in_sync.len() } else { !alive.is_empty() };
     if can_elect && !replica.needs_forced_start {
         return Err(format!(
@@ -49,10 +36,11 @@ pub(super) fn may_force(
             alive.join(" ")
         ));
     }
+
     // After a restart, this replica does not know how long the other replicas' logs are. Reject the forced start until
     // every live replica has reported, because one may have a longer log.
     let is_silent = |other: &NodeId| {
-        *other != node && !dead.contains(other) && replica.probed.iter().all(|p| p.member.node != *other)
+        *other != node && !dead.contains(other) && replica.probed.iter().all(|peer| peer.member.node != *other)
     };
     if let Some(silent) = replica.configuration.replicas.iter().copied().find(is_silent) {
         return Err(format!(
@@ -62,18 +50,36 @@ pub(super) fn may_force(
              (`times.node_lease`, default 10 s)"
         ));
     }
+
     let reach = |last: LogPosition| (last.epoch, last.index);
-    let others = replica.probed.iter().filter(|p| !dead.contains(&p.member.node));
-    match others.max_by_key(|p| reach(p.last)).filter(|p| reach(p.last) > reach(replica.last)) {
-        Some(ahead) => Err(format!(
+    let live_peers = replica.probed.iter().filter(|peer| !dead.contains(&peer.member.node));
+    match live_peers.max_by_key(|peer| reach(peer.last)) {
+        Some(ahead) if reach(ahead.last) > reach(replica.last) => Err(format!(
             "{group} was not started: {node} has a longer log (it ends at {}, the requested node's log at {}); run \
              `fulcrum failover force {group} {node} --accept-loss`",
             ahead.last,
             replica.last,
             node = ahead.member.node
         )),
-        None => Ok(()),
+        _ => Ok(()),
     }
+}
+
+/// Whether an in-sync member can take part in an election, as far as the `replica` on `node` knows.
+fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<NodeId>) -> bool {
+    // A restarted member that waits for a dead one never takes part in an election.
+    let is_any_dead = replica.configuration.in_sync.iter().any(|other| dead.contains(&other.node));
+
+    if member.node == node {
+        let has_lost_data = replica.role == Role::Learner;
+        let is_stuck = is_any_dead && !replica.waits_for.is_empty();
+        return !has_lost_data && !is_stuck;
+    }
+
+    let has_lost_data =
+        replica.probed.iter().any(|peer| peer.member.node == member.node && peer.member.data != member.data);
+    let is_stuck = is_any_dead && replica.probed.iter().any(|peer| peer.member == *member && peer.waits);
+    !dead.contains(&member.node) && !has_lost_data && !is_stuck
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The public API for the groups on this node. It serves unary calls on one key, with which tools and tests examine
 //! one replica. Applications use a router.
 
-use super::convert::{self, Frame};
-use super::{ServiceContext, asked_by, respond};
+use super::convert::{self, RequestConverter};
+use super::{ServiceContext, caller_span, respond};
 use crate::runtime::inquiry::Inquiry;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::status::error_to_status;
@@ -24,12 +24,14 @@ impl KvService {
     async fn call<In: Needs, Out>(
         &self,
         request: Request<In>,
-        ask: impl FnOnce(&Frame, In) -> Result<GroupRequest, RequestError>,
+        ask: impl FnOnce(&RequestConverter, In) -> Result<GroupRequest, RequestError>,
         answer: fn(Answered) -> Result<Out, RequestError>,
     ) -> Result<Response<Out>, Status> {
-        let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
-        let frame = Frame { map: self.context.map(), deadline };
-        let request = ask(&frame, permitted(request)?).map_err(|error| error_to_status(&error))?;
+        let deadline = self.context.deadline(&request);
+        let trace = caller_span(&request);
+        let converter = RequestConverter { map: self.context.map(), deadline };
+        let request = ask(&converter, permitted(request)?).map_err(|error| error_to_status(&error))?;
+
         let (answered, charge) = self.context.ask(request, trace).await;
         Account::current().keep(charge);
         respond(answered.and_then(answer))
@@ -52,31 +54,34 @@ impl v1::kv_server::Kv for KvService {
         // the age of a client id in replicated time. After a clock correction, the wall clock can be far behind
         // replicated time.
         let times = self.context.inquire(Inquiry::GroupTimes).await?;
-        let issued_at_ms = times.map_or_else(|| self.context.clock.now().wall_ms, |(_, newest_ms)| newest_ms);
+        let issued_at_ms = match times {
+            Some((_, newest_ms)) => newest_ms,
+            None => self.context.clock.now().wall_ms,
+        };
         Ok(Response::new(v1::OpenSessionResponse { client: random_u64(), issued_at_ms }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        self.call(request, Frame::get, convert::get_response).await
+        self.call(request, RequestConverter::get, convert::get_response).await
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, Frame::write, convert::write_response).await
+        self.call(request, RequestConverter::write, convert::write_response).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, Frame::write, convert::write_response).await
+        self.call(request, RequestConverter::write, convert::write_response).await
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, Frame::write, convert::write_response).await
+        self.call(request, RequestConverter::write, convert::write_response).await
     }
 
     async fn get_outcome(
         &self,
         request: Request<v1::GetOutcomeRequest>,
     ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
-        self.call(request, Frame::outcome, convert::outcome_response).await
+        self.call(request, RequestConverter::outcome, convert::outcome_response).await
     }
 
     async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {

@@ -33,21 +33,24 @@ pub(crate) async fn serve(
     peers: PeerService,
     closing: CancellationToken,
 ) -> Result<(), String> {
-    // Internal services first check the caller's certificate (only if connections are encrypted) and then the internal
-    // secret.
-    let role = OnlyServices::new(port.acceptor.is_some());
     let kv = KvServer::new(KvService { context: context.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_PEER_MESSAGE_BYTES);
+
+    // Internal services check the caller's certificate, if connections are encrypted, and then the internal secret.
+    let role = OnlyServices::new(port.acceptor.is_some());
     let mut services = Routes::new(AuthenticationCheck::for_clients(&guard, kv))
         .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, shard), role.clone()))
         .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, peers), role.clone()));
+
+    // Processes that cannot reach the metadata store get the metadata from their peers.
     if let Some(metadata) = metadata {
-        let shared = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
-        let shared = AuthenticationCheck::for_services(&guard, shared.max_decoding_message_size(MAX_MESSAGE_BYTES));
-        services = services.add_service(InterceptedService::new(shared, role));
+        let relay = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
+        let relay = AuthenticationCheck::for_services(&guard, relay.max_decoding_message_size(MAX_MESSAGE_BYTES));
+        services = services.add_service(InterceptedService::new(relay, role));
     }
+
     let served = port.serve(services, SERVICES, closing.cancelled()).await;
     served.map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
 }

@@ -5,6 +5,7 @@
 
 use super::ServiceContext;
 use crate::runtime::inbox::Inbox;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_VALUE_BYTES};
 use fulcrum_node::event::RequestId;
 use fulcrum_server::pools::{Account, Charge, UNRESERVED_BYTES};
@@ -16,29 +17,40 @@ use tokio::sync::oneshot;
 
 /// The limit on the number of requests bounds the memory of requests below this size.
 const COUNTED_BYTES: usize = 1024;
+/// Number and size of the reserves of one size class.
+const RESERVES: usize = 16;
 const RESERVE_BYTES: usize = 512 * 1024;
 const PAUSE_MIN: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The pauses between the attempts of a throttled request. The first retry has no pause.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(PAUSE_MIN).with_max_delay(PAUSE_MAX).without_max_times();
 
 type Outcome = Result<Answered, RequestError>;
 
 /// Limits for the requests that are not answered yet. Large requests have their own, so that they cannot block others.
 #[derive(Clone)]
-pub(crate) struct RequestBudgets(Arc<[SizeClass; 2]>);
+pub(crate) struct RequestBudgets {
+    small: Arc<SizeClass>,
+    large: Arc<SizeClass>,
+}
 
 struct SizeClass {
     all: Budget,
     /// What each keyspace may hold while others have spent `all`. Keyspaces share these by their ids.
-    reserves: [Budget; 16],
+    reserves: [Budget; RESERVES],
+}
+
+impl SizeClass {
+    fn new(bytes: usize) -> Self {
+        Self { all: Budget::new(bytes), reserves: std::array::from_fn(|_| Budget::new(RESERVE_BYTES)) }
+    }
 }
 
 impl RequestBudgets {
     /// Creates the budgets with `bytes` for each of the two sizes.
     pub(crate) fn new(bytes: usize) -> Self {
-        Self(Arc::new([(); 2].map(|()| SizeClass {
-            all: Budget::new(bytes),
-            reserves: std::array::from_fn(|_| Budget::new(RESERVE_BYTES)),
-        })))
+        Self { small: Arc::new(SizeClass::new(bytes)), large: Arc::new(SizeClass::new(bytes)) }
     }
 
     /// Counts a request until the shares are dropped, or throttles it.
@@ -46,17 +58,19 @@ impl RequestBudgets {
         if bytes < COUNTED_BYTES {
             return Ok(None);
         }
-        let SizeClass { all, reserves } = &self.0[usize::from(bytes >= LARGE_BYTES)];
-        let reserve = &reserves[keyspace.0 as usize % reserves.len()];
-        if all.is_spent() && (reserve.is_spent() || bytes > 2 * MAX_VALUE_BYTES) {
+
+        let class = if bytes >= LARGE_BYTES { &self.large } else { &self.small };
+        let reserve = &class.reserves[keyspace.0 as usize % RESERVES];
+        let fits_reserve = !reserve.is_spent() && bytes <= 2 * MAX_VALUE_BYTES;
+        if class.all.is_spent() && !fits_reserve {
             return Err(RequestError::throttled(bytes));
         }
-        Ok(Some([all.take(bytes), reserve.take(bytes)]))
+        Ok(Some([class.all.take(bytes), reserve.take(bytes)]))
     }
 }
 
 /// Returns a result with the charge for its values. Drops the result if neither `reserved` nor `account` has room.
-fn charged(outcome: Outcome, reserved: Charge, account: &Account) -> (Outcome, Charge) {
+fn charge_for(outcome: Outcome, reserved: Charge, account: &Account) -> (Outcome, Charge) {
     let bytes = outcome.as_ref().map_or(0, |answered| answered.answer.read_bytes());
     if bytes <= reserved.bytes().max(UNRESERVED_BYTES) {
         return (outcome, reserved);
@@ -78,6 +92,7 @@ impl ServiceContext {
     ) -> Result<RequestId, RequestError> {
         let bytes = request.operation.bytes();
         let share = self.budgets.admit(request.keyspace, bytes)?;
+
         let reply = move |outcome| {
             drop(share);
             reply(match outcome {
@@ -93,45 +108,53 @@ impl ServiceContext {
     /// result. Dropping the future cancels the request.
     pub(super) async fn ask(&self, mut request: GroupRequest, trace: Option<TraceContext>) -> (Outcome, Charge) {
         let until = self.clock.now().mono + request.deadline;
-        let (mut reserved, mut pause) = (Charge::default(), Duration::ZERO);
-        loop {
+        let mut reserved = Charge::default();
+        for pause in std::iter::once(Duration::ZERO).chain(BACKOFF.build()) {
             let bytes = match self.attempt(request.clone(), trace, reserved).await {
                 (Err(RequestError::Throttled { bytes }), _) => bytes as usize,
                 result => return result,
             };
+
+            // A read waits for the memory of its result before the next attempt.
             let is_read = matches!(request.operation, Operation::Read(_));
             let ready = async {
                 tokio::time::sleep(pause).await;
                 if is_read { Account::current().reserve_response(bytes).await } else { Ok(Charge::default()) }
             };
             let ready = tokio::time::timeout(until.since(self.clock.now().mono), ready).await;
+
             request.deadline = until.since(self.clock.now().mono);
             reserved = match ready {
                 Ok(Ok(reserved)) if !request.deadline.is_zero() => reserved,
-                _ => return (Err(RequestError::Overloaded), Charge::default()),
+                _ => break,
             };
-            pause = (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         }
+        (Err(RequestError::Overloaded), Charge::default())
     }
 
+    /// Submits a request once, and waits for its result.
     async fn attempt(&self, request: GroupRequest, trace: Option<TraceContext>, reserved: Charge) -> (Outcome, Charge) {
-        let writes = matches!(request.operation, Operation::Write(_));
-        let ((reply, answer), account) = (oneshot::channel(), Account::current());
+        let is_write = matches!(request.operation, Operation::Write(_));
+        let (reply, answer) = oneshot::channel();
+        let account = Account::current();
         let deliver = move |outcome| {
             // The send fails if the caller is gone.
-            let _ = reply.send(charged(outcome, reserved, &account));
+            let _ = reply.send(charge_for(outcome, reserved, &account));
         };
         let id = match self.submit(request, trace, self.clock.now().mono, deliver) {
             Ok(id) => Some(id),
             Err(error) => return (Err(error), Charge::default()),
         };
+
+        // The guard acts only if the caller drops this future while it waits.
         let inbox = &self.inbox;
         let mut cancel = CancelGuard { inbox, id };
         let result = answer.await;
         cancel.id = None;
+
         result.unwrap_or_else(|_| {
             let reason = "the node stopped before it answered".to_owned();
-            let error = if writes { RequestError::Unknown { reason } } else { RequestError::Stopped { reason } };
+            let error = if is_write { RequestError::Unknown { reason } } else { RequestError::Stopped { reason } };
             (Err(error), Charge::default())
         })
     }

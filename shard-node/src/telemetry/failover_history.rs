@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Number of failovers that a node keeps.
-const KEPT: usize = 64;
+const FAILOVERS_MAX: usize = 64;
 
 /// A failover after which this node led a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,13 +31,13 @@ impl FailoverHistory {
     pub(crate) fn observe(&mut self, now: Mono, observation: &Observation) {
         match *observation {
             Observation::TookOver { group, epoch, from, phases } if is_failover(epoch, &phases) => {
-                if self.0.len() == KEPT {
+                if self.0.len() == FAILOVERS_MAX {
                     self.0.pop_front();
                 }
                 self.0.push_back(PastFailover { group, epoch, from, at: now, phases, first_acknowledgement: None });
             }
             Observation::FirstAcknowledgement { group, epoch, phases } => {
-                if let Some(failover) = self.0.iter_mut().find(|one| (one.group, one.epoch) == (group, epoch)) {
+                if let Some(failover) = self.0.iter_mut().find(|past| past.group == group && past.epoch == epoch) {
                     failover.first_acknowledgement = Some(phases.first_acknowledgement);
                 }
             }

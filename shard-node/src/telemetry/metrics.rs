@@ -1,7 +1,7 @@
 //! Prometheus metrics of a node. Each node has its own registry. The effect runner and [`refresh`] update it.
 //!
-//! Labels are keyspaces, groups on this node, peers and hot slots. The number of label values grows with the cluster, but not
-//! with the number of clients or keys.
+//! Labels are keyspaces, groups on this node, peers and hot slots. The number of label values grows with the cluster,
+//! but not with the number of clients or keys.
 
 mod leaderless;
 mod placement;
@@ -35,6 +35,7 @@ fulcrum_server::declare_metrics! {
         pub(crate) served_staleness_seconds: HistogramVec[keyspace, level] =
             "Staleness bound of reads, as proved by their receipts.",
         pub(crate) errors_total: IntCounterVec[keyspace, cause] = "Requests that failed, by error code.",
+
         role_changes_total: IntCounterVec[keyspace, role] = "Role changes of the replicas on this node, by new role.",
         elections_total: IntCounterVec[keyspace, outcome] =
             "Elections in which a replica on this node was a candidate. outcome: started or won.",
@@ -52,6 +53,7 @@ fulcrum_server::declare_metrics! {
         rebuilds_total: IntCounterVec[keyspace] =
             "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
         applied_entries_total: IntCounterVec[keyspace] = "Log entries applied.",
+
         lock_wait_seconds: HistogramVec[keyspace, outcome] =
             "Time that requests waited for locks, until the node retried or rejected them.",
         transactions_committed_total: IntCounterVec[keyspace] =
@@ -72,11 +74,13 @@ fulcrum_server::declare_metrics! {
             "Transactions committed in groups led by this node and not yet resolved by all participants.",
         locked_keys: IntGaugeVec[keyspace] = "Locked keys in groups led by this node.",
         lock_waiters: IntGaugeVec[keyspace] = "Requests that wait for locks in groups led by this node.",
+
         pub(crate) event_loop_iterations_total: IntCounter = "Iterations of the event loop.",
         pub(crate) event_loop_events: Histogram(COUNT_BUCKETS) = "Events handled in one iteration of the event loop.",
         pub(crate) storage_write_seconds: Histogram = "Time to write a batch to the operating system, without fsync.",
         pub(crate) fsync_seconds: Histogram = "Duration of an fsync of the journal.",
         pub(crate) fsync_operations: Histogram(COUNT_BUCKETS) = "Writes accepted between two fsyncs.",
+
         metadata_calls_total: IntCounterVec[operation, outcome] =
             "Calls to the metadata store, including lease renewals. outcome: answered, failed or unknown.",
         shed_total: IntCounterVec[queue] = "Requests rejected and peer messages dropped because a queue was full.",
@@ -86,6 +90,7 @@ fulcrum_server::declare_metrics! {
         peer_messages_sent_total: IntCounterVec[peer] = "Messages sent to a peer.",
         queue_depth: IntGaugeVec[queue] = "Requests in flight, and messages waiting to be sent to peers.",
         link_up: IntGaugeVec[peer] = "1 while the connection to a peer is open.",
+
         replicas: IntGaugeVec[keyspace, role] = "Replicas on this node, by role.",
         epoch: IntGaugeVec[keyspace, group] = "Epoch of each ordered group with a replica on this node.",
         in_sync_replicas: IntGaugeVec[keyspace, group] = "Size of the in-sync set of each group led by this node.",
@@ -101,6 +106,7 @@ fulcrum_server::declare_metrics! {
             "Current replication lag in seconds: the maximum over the peer's replicas in the keyspace.",
         commit_waits_total: IntCounterVec[peer] =
             "Samples in which this peer alone was delaying a commit. Each group is sampled once per second.",
+
         disk_healthy: IntGauge = "0 while an fsync is overdue or the last disk probe failed, otherwise 1.",
         keys: IntGaugeVec[keyspace, group] =
             "Number of keys, per replica on this node. Expired keys count until they are removed.",
@@ -114,6 +120,7 @@ fulcrum_server::declare_metrics! {
         scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
         blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
+
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
         watch_steps_waiting: IntGauge = "Polls of watches that wait for a change.",
         backup_snapshots: IntGauge = "Snapshots pinned for backups, over all replicas on this node.",
@@ -141,6 +148,7 @@ impl NodeMetrics {
     pub(crate) fn observe(&self, keyspace: &str, observation: &Observation) {
         let count = |counter: &IntCounterVec, by: usize| counter.with_label_values(&[keyspace]).inc_by(by as u64);
         match observation {
+            // Elections and failovers.
             Observation::RoleChanged { role, .. } => {
                 self.role_changes_total.with_label_values(&[keyspace, role.name()]).inc();
                 if *role == Role::Primary {
@@ -149,12 +157,17 @@ impl NodeMetrics {
             }
             Observation::ElectionStarted { .. } => self.elections_total.with_label_values(&[keyspace, "started"]).inc(),
             Observation::TookOver { epoch, phases, .. } => {
-                count(&self.failovers_total, usize::from(is_failover(*epoch, phases)));
+                let failovers = self.failovers_total.with_label_values(&[keyspace]);
+                if is_failover(*epoch, phases) {
+                    failovers.inc();
+                }
                 self.took_over(keyspace, phases);
             }
             Observation::FirstAcknowledgement { phases, .. } => {
                 self.phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
             }
+
+            // Replication.
             Observation::Evicted { .. } => count(&self.evictions_total, 1),
             Observation::Admitted { .. } => count(&self.admissions_total, 1),
             Observation::CertificateOpened { .. } => count(&self.loss_certificates_total, 1),
@@ -165,6 +178,8 @@ impl NodeMetrics {
             }
             Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds_total, 1),
             Observation::Applied { entries, .. } => count(&self.applied_entries_total, *entries),
+
+            // Transactions.
             Observation::LockWaited { took, timed_out, .. } => {
                 let outcome = if *timed_out { "refused" } else { "tried_again" };
                 let labels = &[keyspace, outcome];
@@ -180,11 +195,14 @@ impl NodeMetrics {
                 self.transaction_in_doubt_seconds.with_label_values(labels).observe(took.as_secs_f64());
             }
             Observation::InvalidAbort { .. } => count(&self.invalid_aborts_total, 1),
+
             Observation::SiblingsRead { .. }
             | Observation::LeaderlessCounts { .. }
             | Observation::TimelineBegun { .. } => {
                 self.leaderless.observe(keyspace, observation);
             }
+
+            // These are only logged.
             Observation::SnapshotEnded { .. }
             | Observation::Damaged { .. }
             | Observation::NewData { .. }
@@ -283,7 +301,7 @@ mod tests {
             missing_voters: missing.iter().copied().map(NodeId).collect(),
             ..status(group, Role::Backup, 2)
         };
-        metrics.replicas(&[voting(7, &[1, 2]), voting(8, &[]), status(9, Role::Backup, 2)]);
+        metrics.refresh_replicas(&[voting(7, &[1, 2]), voting(8, &[]), status(9, Role::Backup, 2)]);
         let encoder = prometheus::TextEncoder::new();
         let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
         let line = |group: u64, value: &str| {
@@ -308,11 +326,11 @@ mod tests {
             traffic: Traffic::new(rate(100), [(Slot(group), rate(group.into()))]),
             ..status(group.into(), Role::Primary, 2)
         };
-        metrics.replicas(&[1, 2, 3, 4].map(busy));
+        metrics.refresh_replicas(&[1, 2, 3, 4].map(busy));
         let hot = |n| format!("hot_slot_requests_per_second{{keyspace=\"users\",slot=\"{n}\"}} {n}");
         let total = "key_requests_per_second{keyspace=\"users\"} 400".to_owned();
         assert_eq!(series(), [hot(2), hot(3), hot(4), total]);
-        metrics.replicas(&[status(1, Role::Primary, 2)]);
+        metrics.refresh_replicas(&[status(1, Role::Primary, 2)]);
         assert!(series().is_empty());
     }
 
@@ -346,7 +364,7 @@ mod tests {
             ..status(group, Role::Peer, 2)
         };
         let metrics = NodeMetrics::new(&Metrics::new());
-        metrics.replicas(&[replica(3), replica(4)]);
+        metrics.refresh_replicas(&[replica(3), replica(4)]);
         let encoder = prometheus::TextEncoder::new();
         let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
         let has = |series: &str| text.contains(&format!("fulcrum_shard_node_{series}"));
@@ -366,7 +384,11 @@ mod tests {
         let line = |group: u64, value: u32| {
             format!("fulcrum_shard_node_min_in_sync{{group=\"{group}\",keyspace=\"users\"}} {value}\n")
         };
-        metrics.replicas(&[status(7, Role::Primary, 2), status(8, Role::Primary, 3), status(9, Role::Backup, 2)]);
+        metrics.refresh_replicas(&[
+            status(7, Role::Primary, 2),
+            status(8, Role::Primary, 3),
+            status(9, Role::Backup, 2),
+        ]);
         assert!(text().contains(&line(7, 2)) && text().contains(&line(8, 3)));
         assert!(!text().contains(&line(9, 2)));
         for line in [
@@ -375,7 +397,7 @@ mod tests {
         ] {
             assert!(text().contains(line), "backups must export their data size, too: {line}");
         }
-        metrics.replicas(&[status(7, Role::Backup, 2), status(8, Role::Primary, 3)]);
+        metrics.refresh_replicas(&[status(7, Role::Backup, 2), status(8, Role::Primary, 3)]);
         assert!(!text().contains(&line(7, 2)) && text().contains(&line(8, 3)));
     }
 }

@@ -11,7 +11,7 @@
 mod entries;
 mod requests;
 
-use entries::Entries;
+use entries::EntrySpans;
 use fulcrum_api::trace::{self, FinishedSpan, SpanSide, Value};
 use fulcrum_api::wire::internal::TracedEntry;
 use fulcrum_node::Node;
@@ -25,18 +25,18 @@ use std::time::Duration;
 
 /// Maximum number of requests traced at the same time. The same limit applies to entries from primaries. Requests and
 /// entries above the limit are processed without a trace.
-const FOLLOWED: usize = 1024;
+const TRACES_MAX: usize = 1024;
 /// How long a trace waits for an acknowledgement.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Index of a log entry from a primary, and the span that sent it.
-pub(crate) type Traced = (Index, TraceContext);
+pub(crate) type EntryContext = (Index, TraceContext);
 
 /// All traced requests and entries.
 #[derive(Default)]
 pub(crate) struct Traces {
     requests: RequestSpans,
-    entries: Entries,
+    entries: EntrySpans,
 }
 
 impl Traces {
@@ -76,7 +76,14 @@ impl Traces {
     }
 
     /// Called when the event loop takes a message of a peer from the inbox.
-    pub(crate) fn received(&mut self, from: NodeId, group: GroupId, message: &Message, traced: &[Traced], now: Mono) {
+    pub(crate) fn received(
+        &mut self,
+        from: NodeId,
+        group: GroupId,
+        message: &Message,
+        traced: &[EntryContext],
+        now: Mono,
+    ) {
         if !traced.is_empty() {
             self.entries.received(group, message.header.epoch, traced, now);
         }
@@ -92,6 +99,7 @@ impl Traces {
         if self.is_empty() {
             return Vec::new();
         }
+
         match &message.body {
             Body::Append { entries, .. } => match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) => {
@@ -138,7 +146,7 @@ impl Traces {
 }
 
 /// A child span. Its start and end are readings of the node's monotonic clock.
-struct Piece {
+struct ChildSpan {
     context: TraceContext,
     parent: u64,
     name: &'static str,
@@ -148,9 +156,9 @@ struct Piece {
     attributes: Vec<(&'static str, Value)>,
 }
 
-impl Piece {
+impl ChildSpan {
     /// Creates a child span for one phase of a request on this node.
-    fn part_of(parent: TraceContext, name: &'static str, start: Mono, end: Mono) -> Self {
+    fn new(parent: TraceContext, name: &'static str, start: Mono, end: Mono) -> Self {
         Self {
             context: trace::reserve(parent).unwrap_or(parent),
             parent: parent.span,

@@ -11,7 +11,7 @@ use crate::runtime::inbox::{FromPeer, Inbox};
 use crate::telemetry::metrics::NodeMetrics;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_server::Peer;
-use fulcrum_api::wire::internal::{LinkClosed, PeerBatch};
+use fulcrum_api::wire::internal::{LinkClosed, PeerBatch, PeerMessage};
 use fulcrum_api::wire::trace;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::codec::{self, Malformed};
@@ -43,7 +43,7 @@ pub(crate) struct PeerIncarnations {
 }
 
 impl PeerIncarnations {
-    fn begins(&self, node: NodeId, boot: BootId) {
+    fn record(&self, node: NodeId, boot: BootId) {
         self.last.lock().insert(node, boot);
     }
 
@@ -60,32 +60,37 @@ impl PeerIncarnations {
 impl PeerService {
     /// Validates a peer's `Hello`. Returns the peer's node id and boot id if the `Hello` is addressed to this node and
     /// cluster.
-    fn introduced(&self, hello: Option<Hello>) -> Result<(NodeId, BootId), Status> {
+    fn accept_hello(&self, hello: Option<Hello>) -> Result<(NodeId, BootId), Status> {
         let hello = hello.ok_or_else(|| Status::invalid_argument("the first batch of a link must contain `hello`"))?;
-        let me = &self.local;
-        if hello.cluster_id != me.cluster.as_str() {
+
+        let local = &self.local;
+        if hello.cluster_id != local.cluster.as_str() {
             return Err(Status::failed_precondition(format!(
                 "this node belongs to cluster '{}', the sender to '{}'; correct the sender's cluster map",
-                me.cluster, hello.cluster_id
+                local.cluster, hello.cluster_id
             )));
         }
-        if hello.to != me.node.0 {
+        if hello.to != local.node.0 {
             return Err(Status::failed_precondition(format!(
                 "this node is {}, not {}; the sender's cluster map is out of date",
-                me.node,
+                local.node,
                 NodeId(hello.to)
             )));
         }
-        if hello.from == me.node.0 {
-            return Err(Status::failed_precondition(format!("two processes run as {}; stop one of them", me.node)));
+        if hello.from == local.node.0 {
+            return Err(Status::failed_precondition(format!("two processes run as {}; stop one of them", local.node)));
         }
-        let (from, boot) = (NodeId(hello.from), BootId(hello.boot));
+
+        let from = NodeId(hello.from);
+        let boot = BootId(hello.boot);
+
         // A peer with an old cluster map may not know that it must stop. A version that is too old proves nothing,
         // because this node's own map may be old.
         let release = Release::from(&hello.release.unwrap_or_default());
         let checked = release.check(self.map.borrow().cluster_version.max(release.oldest));
         checked.map_err(|error| Status::failed_precondition(format!("{from} cannot take part: {error}")))?;
-        self.incarnations.begins(from, boot);
+
+        self.incarnations.record(from, boot);
         Ok((from, boot))
     }
 
@@ -107,6 +112,8 @@ impl PeerService {
                 },
             };
             let Some(batch) = received else { return Ok(None) };
+
+            // A batch never overtakes a delayed one.
             match self.network.delay(from, self.local.node) {
                 None if delayed.is_empty() => return Ok(Some(batch)),
                 delay => delayed.push_back((Instant::now() + delay.unwrap_or_default(), batch)),
@@ -114,17 +121,16 @@ impl PeerService {
         }
     }
 
-    fn take_in(&self, from: NodeId, batch: PeerBatch) {
-        let decoded = batch.messages.into_iter().filter_map(|wire| {
-            let traced = wire.traced.into_iter().filter_map(|entry| {
-                let context = trace::from_wire(&entry.trace)?;
-                Some((Index(entry.index), context))
-            });
-            let message = codec::sharing(&wire.body, codec::decode_versioned);
-            let message = message.inspect_err(|error| self.count_unknown(from, *error)).ok()?;
-            Some(FromPeer { from, group: GroupId(wire.group), message, traced: traced.collect() })
-        });
-        let messages: Vec<FromPeer> = decoded.collect();
+    /// Decodes the messages of a batch, and passes them to the event loop.
+    fn deliver(&self, from: NodeId, batch: PeerBatch) {
+        let mut messages = Vec::with_capacity(batch.messages.len());
+        for wire in batch.messages {
+            match decode(from, &wire) {
+                Ok(message) => messages.push(message),
+                Err(error) => self.count_unknown(from, error),
+            }
+        }
+
         if self.network.connects(from, self.local.node) {
             self.inbox.receive(messages.into_iter());
         }
@@ -140,6 +146,17 @@ impl PeerService {
     }
 }
 
+fn decode(from: NodeId, wire: &PeerMessage) -> Result<FromPeer, Malformed> {
+    let message = codec::sharing(&wire.body, codec::decode_versioned)?;
+    let mut traced = Vec::new();
+    for entry in &wire.traced {
+        if let Some(context) = trace::from_wire(&entry.trace) {
+            traced.push((Index(entry.index), context));
+        }
+    }
+    Ok(FromPeer { from, group: GroupId(wire.group), message, traced })
+}
+
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn link(&self, request: Request<Streaming<PeerBatch>>) -> Result<Response<LinkClosed>, Status> {
@@ -147,16 +164,17 @@ impl Peer for PeerService {
         let Some(mut first) = batches.message().await? else {
             return Ok(Response::new(LinkClosed { reason: "the sender closed the link without a message".to_owned() }));
         };
-        let (from, boot) = self.introduced(first.hello.take()).inspect_err(|status| {
+        let (from, boot) = self.accept_hello(first.hello.take()).inspect_err(|status| {
             tracing::warn!(%status, "rejected a link from a peer");
         })?;
-        self.take_in(from, first);
+        self.deliver(from, first);
+
         let mut delayed = VecDeque::new();
         while let Some(batch) = self.next_batch(from, &mut batches, &mut delayed).await? {
             self.incarnations.check(from, boot).inspect_err(|status| {
                 tracing::warn!(%from, %status, "closing a link from a peer");
             })?;
-            self.take_in(from, batch);
+            self.deliver(from, batch);
         }
         Ok(Response::new(LinkClosed { reason: "the sender closed the link".to_owned() }))
     }

@@ -1,7 +1,8 @@
 //! The task that keeps a link to one peer open.
 
-use super::queue::{LinkQueues, Outgoing};
+use super::queue::{LinkQueues, StreamQueue};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
+use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::PeerBatch;
 use fulcrum_api::wire::internal::peer_batch::Hello;
@@ -24,6 +25,9 @@ const PONG_WITHIN: Duration = Duration::from_secs(2);
 /// A connection that ends sooner counts as a failed attempt. The peer has rejected the stream, or a proxy has accepted
 /// the connection for a peer that is dead.
 const ESTABLISHED_AFTER: Duration = Duration::from_millis(500);
+/// The pauses after failed attempts to connect.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(LONGEST_PAUSE).without_max_times();
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -37,24 +41,26 @@ pub(super) async fn run(
     queues: LinkQueues,
     report: impl Fn() + Send,
 ) {
-    let mut pause = FIRST_PAUSE;
+    let mut pauses = BACKOFF.build();
     while let Some(address) = address_of(peer, &mut map).await {
         let has_failed = tokio::select! {
             lasted = connection(&local, peer, &address, &dialer, &queues) => lasted < ESTABLISHED_AFTER,
-            () = moved(peer, &address, &mut map) => {
+            () = address_changed(peer, &address, &mut map) => {
                 tracing::debug!(%peer, %address, "the address of a peer changed; reconnecting");
                 false
             }
         };
         queues.set_online(false);
         if !has_failed {
-            pause = FIRST_PAUSE;
+            pauses = BACKOFF.build();
             continue;
         }
+
+        // A new address ends the pause.
         report();
         tokio::select! {
-            () = tokio::time::sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
-            () = moved(peer, &address, &mut map) => pause = FIRST_PAUSE,
+            () = tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)) => {}
+            () = address_changed(peer, &address, &mut map) => pauses = BACKOFF.build(),
         }
     }
 }
@@ -70,8 +76,10 @@ async fn connection(local: &LocalPeer, peer: NodeId, address: &str, dialer: &Dia
     };
     tracing::debug!(%peer, %address, "connected to a peer");
     queues.set_online(true);
+
+    // The end of either stream ends the connection.
     let opened = Instant::now();
-    let send = |queue| stream(channel.clone(), local.shows.clone(), hello(local, peer), queue);
+    let send = |queue| stream(channel.clone(), local.credentials.clone(), hello(local, peer), queue);
     let reason = tokio::select! {
         reason = send(&queues.ordinary) => reason,
         reason = send(&queues.snapshots) => reason,
@@ -92,12 +100,13 @@ async fn address_of(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) ->
              until the replica is rebuilt elsewhere (see rebuild_after in `fulcrum placement show`)"
         );
     }
+
     let map = map.wait_for(is_known).await.ok()?;
     map.address(peer).map(str::to_owned)
 }
 
 /// Waits until the cluster map has a different address for the peer.
-async fn moved(peer: NodeId, address: &str, map: &mut watch::Receiver<Arc<ClusterMap>>) {
+async fn address_changed(peer: NodeId, address: &str, map: &mut watch::Receiver<Arc<ClusterMap>>) {
     if map.wait_for(|map| map.address(peer).is_some_and(|now| now != address)).await.is_err() {
         std::future::pending::<()>().await;
     }
@@ -122,9 +131,10 @@ fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
 }
 
 /// Sends messages until the stream ends. Returns the reason.
-async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> String {
+async fn stream(channel: Channel, credentials: Internal, hello: PeerBatch, queue: &Arc<StreamQueue>) -> String {
     let batches = queue.batches(Some(hello));
-    let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
+    let mut client =
+        PeerClient::with_interceptor(channel, credentials).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     match client.link(batches).await {
         Ok(closed) => closed.into_inner().reason,
         Err(status) => status.to_string(),

@@ -28,6 +28,7 @@ struct Inner {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct NetworkFaults {
+    /// The links that drop all messages, as sender and receiver.
     partitioned: BTreeSet<(NodeId, NodeId)>,
     delays: BTreeMap<(NodeId, NodeId), Duration>,
     paused: BTreeSet<NodeId>,
@@ -59,7 +60,7 @@ impl Network {
     }
 
     fn faults_if_any(&self) -> Option<MutexGuard<'_, NetworkFaults>> {
-        self.inner.any_fault.load(Ordering::Acquire).then(|| self.inner.faults.lock())
+        if self.inner.any_fault.load(Ordering::Acquire) { Some(self.inner.faults.lock()) } else { None }
     }
 
     /// Drops all messages from `from` to `to`.

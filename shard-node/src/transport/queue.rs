@@ -34,10 +34,16 @@ struct PeerQueue {
     waker: Option<Waker>,
     dropped: u64,
     sent: u64,
-    has_met_oversized: bool,
+    has_logged_oversized: bool,
 }
 
 impl PeerQueue {
+    fn shrink_for_offline(&mut self) {
+        while self.messages.len() > KEPT_OFFLINE {
+            self.drop_oldest();
+        }
+    }
+
     fn drop_oldest(&mut self) {
         if let Some(oldest) = self.messages.pop_front() {
             self.bytes -= size(&oldest.body);
@@ -53,13 +59,13 @@ fn size(body: &Bytes) -> usize {
 /// The queues of the two streams to one peer. Clones share them.
 #[derive(Clone)]
 pub(crate) struct LinkQueues {
-    pub(crate) ordinary: Arc<Outgoing>,
-    pub(crate) snapshots: Arc<Outgoing>,
+    pub(crate) ordinary: Arc<StreamQueue>,
+    pub(crate) snapshots: Arc<StreamQueue>,
 }
 
 impl LinkQueues {
     pub(crate) fn new(bound_bytes: usize) -> Self {
-        Self { ordinary: Outgoing::new(bound_bytes), snapshots: Outgoing::new(bound_bytes) }
+        Self { ordinary: StreamQueue::new(bound_bytes), snapshots: StreamQueue::new(bound_bytes) }
     }
 
     pub(crate) fn set_online(&self, online: bool) {
@@ -82,7 +88,7 @@ impl LinkQueues {
 }
 
 /// The queue of one stream.
-pub(crate) struct Outgoing {
+pub(crate) struct StreamQueue {
     state: Mutex<PeerQueue>,
     bound_bytes: usize,
 }
@@ -97,7 +103,7 @@ pub(crate) struct Depth {
     pub(crate) sent: u64,
 }
 
-impl Outgoing {
+impl StreamQueue {
     pub(crate) fn new(bound_bytes: usize) -> Arc<Self> {
         Arc::new(Self { state: Mutex::default(), bound_bytes })
     }
@@ -107,20 +113,24 @@ impl Outgoing {
         // Such a message would break the link that all groups share, and again with each retransmission.
         if message.encoded_len() + MESSAGE_BYTES > MAX_PEER_MESSAGE_BYTES {
             state.dropped += 1;
-            if !std::mem::replace(&mut state.has_met_oversized, true) {
-                let (group, bytes) = (message.group, message.body.len());
+            if !state.has_logged_oversized {
+                state.has_logged_oversized = true;
+                let group = message.group;
+                let bytes = message.body.len();
                 tracing::error!(group, bytes, "dropped a message to a peer that exceeds the size limit; this is a bug");
             }
             return;
         }
+
         state.bytes += size(&message.body);
         state.messages.push_back(message);
         while state.messages.len() > 1 && state.bytes > self.bound_bytes {
             state.drop_oldest();
         }
-        while state.online == Some(false) && state.messages.len() > KEPT_OFFLINE {
-            state.drop_oldest();
+        if state.online == Some(false) {
+            state.shrink_for_offline();
         }
+
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -131,12 +141,12 @@ impl Outgoing {
     pub(crate) fn set_online(&self, online: bool) {
         let mut state = self.state.lock();
         state.online = Some(online);
-        state.connection += u64::from(!online);
+        if !online {
+            state.connection += 1;
+            state.shrink_for_offline();
+        }
         if let Some(waker) = state.waker.take() {
             waker.wake();
-        }
-        while !online && state.messages.len() > KEPT_OFFLINE {
-            state.drop_oldest();
         }
     }
 
@@ -165,16 +175,18 @@ impl Outgoing {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         let mut batch = PeerBatch::default();
         let mut bytes = 0;
         while let Some(next) = state.messages.front() {
-            let more = size(&next.body);
-            if bytes > 0 && bytes + more > BATCH_BYTES {
+            let next_bytes = size(&next.body);
+            if bytes > 0 && bytes + next_bytes > BATCH_BYTES {
                 break;
             }
-            bytes += more;
+            bytes += next_bytes;
             batch.messages.extend(state.messages.pop_front());
         }
+
         state.bytes -= bytes;
         state.sent += batch.messages.len() as u64;
         Poll::Ready(Some(batch))
@@ -184,7 +196,7 @@ impl Outgoing {
 /// Stream of the queued messages in batches. It ends when the link goes offline, because the HTTP/2 library can keep
 /// an abandoned stream, which would then take the messages of the next connection.
 pub(crate) struct Batches {
-    queue: Arc<Outgoing>,
+    queue: Arc<StreamQueue>,
     connection: u64,
     introduction: Option<PeerBatch>,
 }
@@ -215,7 +227,7 @@ mod tests {
 
     #[tokio::test]
     async fn messages_queued_together_share_a_batch() {
-        let queue = Outgoing::new(1 << 20);
+        let queue = StreamQueue::new(1 << 20);
         queue.set_online(true);
         let mut batches = queue.batches(None);
         for group in 1..=3 {
@@ -227,7 +239,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_messages_are_split_and_a_huge_one_goes_alone() {
-        let queue = Outgoing::new(usize::MAX);
+        let queue = StreamQueue::new(usize::MAX);
         queue.set_online(true);
         for len in [600 << 10, 600 << 10, 3 << 20, 10] {
             queue.push(message(1, len));
@@ -239,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_stream_of_an_earlier_connection_takes_no_messages() {
-        let queue = Outgoing::new(1 << 20);
+        let queue = StreamQueue::new(1 << 20);
         let mut earlier = queue.batches(None);
         queue.set_online(false);
         queue.set_online(true);
@@ -250,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_drops_and_counts_its_oldest_messages() {
-        let queue = Outgoing::new(250);
+        let queue = StreamQueue::new(250);
         queue.set_online(true);
         for group in 1..=4 {
             queue.push(message(group, 100));
@@ -266,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_message_that_would_break_the_link_is_dropped() {
-        let queue = Outgoing::new(usize::MAX);
+        let queue = StreamQueue::new(usize::MAX);
         queue.push(message(1, MAX_PEER_MESSAGE_BYTES));
         queue.push(message(2, 10));
         assert_eq!((queue.depth().messages, queue.depth().dropped), (1, 1));
@@ -274,7 +286,7 @@ mod tests {
 
     #[test]
     fn the_restored_siblings_of_all_replicas_fit_into_a_message() {
-        let queue = Outgoing::new(1 << 20);
+        let queue = StreamQueue::new(1 << 20);
         let writers = fulcrum_cluster::keyspace::MAX_REPLICATION_FACTOR as usize + 1;
         queue.push(message(1, writers * (15 << 20)));
         assert_eq!((queue.depth().messages, queue.depth().dropped), (1, 0));
@@ -282,7 +294,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_messages_are_kept_for_an_unreachable_peer() {
-        let queue = Outgoing::new(usize::MAX);
+        let queue = StreamQueue::new(usize::MAX);
         for group in 0..500 {
             queue.push(message(group, 10));
         }

@@ -45,6 +45,7 @@ impl LeaderlessMetrics {
         let count = |counter: &IntCounterVec, by: &u64| counter.with_label_values(&[keyspace]).inc_by(*by);
         // Each report creates the series, so that rates include the first conflict.
         let histogram = self.sibling_entries.with_label_values(&[keyspace]);
+
         match observation {
             Observation::SiblingsRead { siblings, .. } => histogram.observe(*siblings as f64),
             Observation::TimelineBegun { .. } => count(&self.timelines_total, &1),
@@ -68,8 +69,11 @@ impl LeaderlessMetrics {
             &self.dot_index_entries,
             &self.repair_backlog,
         ];
-        gauges.into_iter().for_each(IntGaugeVec::reset);
+        for series in gauges {
+            series.reset();
+        }
         self.garbage_collection_blocked_seconds.reset();
+
         for replica in statuses {
             let Some(status) = &replica.leaderless else { continue };
             let labels = [replica.name.as_str(), &replica.group.number().to_string()];
@@ -78,6 +82,8 @@ impl LeaderlessMetrics {
             set(&self.leaderless_accepts_writes, u64::from(status.accepts_writes));
             set(&self.keys_with_siblings, status.totals.keys_with_siblings);
             set(&self.dot_index_entries, status.indexed);
+
+            // The groups of a keyspace share the series of a peer.
             for peer in &status.peers {
                 let labels = [replica.name.as_str(), &peer.node.to_string()];
                 self.repair_backlog.with_label_values(&labels).add(gauge(peer.backlog));

@@ -30,7 +30,7 @@ fulcrum_server::declare_metrics! {
 
 impl PlacementMetrics {
     /// Resets the gauges, because placement is not active on this node.
-    pub(crate) fn rest(&self) {
+    pub(crate) fn reset(&self) {
         let gauges = [
             &self.active,
             &self.under_replicated_groups,
@@ -43,10 +43,13 @@ impl PlacementMetrics {
             &self.metadata_used_bytes,
             &self.metadata_quota_bytes,
         ];
-        gauges.into_iter().for_each(|gauge| gauge.set(0));
+        for gauge in gauges {
+            gauge.set(0);
+        }
     }
 
-    pub(crate) fn looked(&self, assessment: &Assessment, placement: &Placement) {
+    /// Exports what a placement check has found.
+    pub(crate) fn record_check(&self, assessment: &Assessment, placement: &Placement) {
         self.active.set(1);
         self.under_replicated_groups.set(gauge(assessment.under_replicated.len()));
         self.concentrated_groups.set(gauge(assessment.concentrated.len()));
@@ -54,18 +57,19 @@ impl PlacementMetrics {
         self.rebuilds_running.set(gauge(assessment.rebuilds.len()));
         let draining = assessment.draining.values().filter(|left| left.replicas > 0);
         self.draining_nodes.set(gauge(draining.count()));
+
         self.rebuild_blocked.set(i64::from(placement.rebuild_blocked().is_some()));
         self.unbalanced.set(i64::from(placement.is_unbalanced()));
         let rebuilt = self.rebuilds_done_total.with_label_values(NO_LABELS);
         rebuilt.inc_by(placement.rebuilt().len() as u64);
     }
 
-    pub(crate) fn measured_store(&self, space: StoreSpace) {
+    pub(crate) fn set_store_space(&self, space: StoreSpace) {
         self.metadata_used_bytes.set(gauge(space.used_bytes));
         self.metadata_quota_bytes.set(gauge(space.quota_bytes));
     }
 
-    pub(crate) fn changed(&self, change: &str) {
+    pub(crate) fn count_change(&self, change: &str) {
         self.changes_total.with_label_values(&[change]).inc();
     }
 }

@@ -1,27 +1,19 @@
 //! Gauges that are updated once per second from the status of the replicas.
 
 use super::NodeMetrics;
-use crate::runtime::inbox::Shed;
+use crate::runtime::inbox::ShedCounts;
 use crate::transport::Depth;
 use fulcrum_node::{GroupStatus, NodeStatus, TransactionsStatus};
 use fulcrum_replication::Status;
 use fulcrum_server::metrics::{NO_LABELS, gauge};
 use fulcrum_types::{NodeId, Role};
+use prometheus::IntCounterVec;
 use prometheus::core::Collector;
-use prometheus::{IntCounterVec, IntGaugeVec};
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// The largest lag among the replicas on one peer.
-#[derive(Default)]
-struct Lag {
-    entries: u64,
-    time: Duration,
-}
 
 impl NodeMetrics {
     /// Adds the transaction counts of a group that this node leads to its keyspace's gauges.
-    fn transactions(&self, keyspace: &str, status: &TransactionsStatus) {
+    fn add_transactions(&self, keyspace: &str, status: &TransactionsStatus) {
         for (sum, more) in [
             (&self.transactions_in_doubt, status.in_doubt),
             (&self.transactions_unresolved, status.unresolved),
@@ -35,7 +27,23 @@ impl NodeMetrics {
     }
 
     /// Updates the gauges of all replicas.
-    pub(crate) fn replicas(&self, statuses: &[GroupStatus]) {
+    pub(crate) fn refresh_replicas(&self, statuses: &[GroupStatus]) {
+        self.reset_replicas();
+        self.traffic.set(statuses);
+        self.leaderless.set(statuses);
+
+        for status in statuses {
+            let group = status.group.number().to_string();
+            let labels = [status.name.as_str(), &group];
+            self.add_replica(status, &labels);
+            if status.core.role == Role::Primary {
+                self.add_primary(status, &labels);
+            }
+        }
+    }
+
+    /// Removes all series of replicas, so that those of removed replicas and former primaries disappear.
+    fn reset_replicas(&self) {
         for gauge in [
             &self.replicas,
             &self.epoch,
@@ -53,58 +61,44 @@ impl NodeMetrics {
         ] {
             gauge.reset();
         }
-        self.traffic.set(statuses);
-        self.leaderless.set(statuses);
         self.replication_lag_seconds.reset();
         self.transactions_in_doubt_oldest_seconds.reset();
-        let mut lags: BTreeMap<(&str, NodeId), Lag> = BTreeMap::new();
-        for GroupStatus {
-            group,
-            name: keyspace,
-            mode,
-            min_in_sync,
-            missing_voters,
-            core: status,
-            size,
-            transactions,
-            ..
-        } in statuses
-        {
-            let group = group.number().to_string();
-            let labels = [keyspace.as_str(), &group];
-            self.replicas.with_label_values(&[keyspace.as_str(), status.role.name()]).inc();
-            // Alerts expect a primary for each group that has an epoch.
-            if mode.is_ordered() {
-                self.epoch.with_label_values(&labels).set(gauge(status.epoch.0));
-                // The first failover is visible as an increase only if the series starts at 0.
-                self.failovers_total.with_label_values(&[keyspace]);
-            }
-            self.keys.with_label_values(&labels).set(gauge(size.keys));
-            self.data_bytes.with_label_values(&labels).set(gauge(size.bytes));
-            if mode.is_voting() {
-                let is_lost = i64::from(!missing_voters.is_empty());
-                self.majority_lost.with_label_values(&labels).set(is_lost);
-            }
-            if status.role != Role::Primary {
-                continue;
-            }
-            self.in_sync_replicas.with_label_values(&labels).set(gauge(status.configuration.in_sync.len()));
-            self.min_in_sync.with_label_values(&labels).set(i64::from(*min_in_sync));
-            self.transactions(keyspace, transactions);
-            self.group_ready.with_label_values(&labels).set(i64::from(status.ready));
-            for peer in &status.peers {
-                let lag = lags.entry((keyspace, peer.node)).or_default();
-                lag.entries = lag.entries.max(peer.lag_entries);
-                lag.time = lag.time.max(peer.lag);
-            }
-            if let Some(peer) = waited_for(status) {
-                self.commit_waits_total.with_label_values(&[peer.to_string()]).inc();
-            }
+    }
+
+    fn add_replica(&self, status: &GroupStatus, labels: &[&str]) {
+        let keyspace = status.name.as_str();
+        self.replicas.with_label_values(&[keyspace, status.core.role.name()]).inc();
+        self.keys.with_label_values(labels).set(gauge(status.size.keys));
+        self.data_bytes.with_label_values(labels).set(gauge(status.size.bytes));
+
+        // Alerts expect a primary for each group that has an epoch.
+        if status.mode.is_ordered() {
+            self.epoch.with_label_values(labels).set(gauge(status.core.epoch.0));
+            // The first failover is visible as an increase only if the series starts at 0.
+            self.failovers_total.with_label_values(&[keyspace]);
         }
-        for ((keyspace, peer), lag) in lags {
-            let peer = peer.to_string();
-            self.replication_lag_entries.with_label_values(&[keyspace, &peer]).set(gauge(lag.entries));
-            self.replication_lag_seconds.with_label_values(&[keyspace, &peer]).set(lag.time.as_secs_f64());
+        if status.mode.is_voting() {
+            self.majority_lost.with_label_values(labels).set(i64::from(!status.missing_voters.is_empty()));
+        }
+    }
+
+    fn add_primary(&self, status: &GroupStatus, labels: &[&str]) {
+        self.in_sync_replicas.with_label_values(labels).set(gauge(status.core.configuration.in_sync.len()));
+        self.min_in_sync.with_label_values(labels).set(i64::from(status.min_in_sync));
+        self.group_ready.with_label_values(labels).set(i64::from(status.core.ready));
+        self.add_transactions(&status.name, &status.transactions);
+
+        // The series of a peer has its largest lag in the keyspace.
+        for peer in &status.core.peers {
+            let labels = [status.name.as_str(), &peer.node.to_string()];
+            let entries = self.replication_lag_entries.with_label_values(&labels);
+            entries.set(entries.get().max(gauge(peer.lag_entries)));
+            let seconds = self.replication_lag_seconds.with_label_values(&labels);
+            seconds.set(seconds.get().max(peer.lag.as_secs_f64()));
+        }
+
+        if let Some(peer) = waited_for(&status.core) {
+            self.commit_waits_total.with_label_values(&[peer.to_string()]).inc();
         }
     }
 
@@ -115,8 +109,15 @@ impl NodeMetrics {
 
     /// How often a commit waited only for one peer, by peer.
     pub(crate) fn commit_waits(&self) -> BTreeMap<NodeId, u64> {
-        let by_peer = totals(&self.commit_waits_total).into_iter();
-        by_peer.filter_map(|(peer, total)| Some((NodeId(peer.strip_prefix('n')?.parse().ok()?), total))).collect()
+        let mut waits = BTreeMap::new();
+        for (label, total) in totals(&self.commit_waits_total) {
+            if let Some(number) = label.strip_prefix('n')
+                && let Ok(number) = number.parse()
+            {
+                waits.insert(NodeId(number), total);
+            }
+        }
+        waits
     }
 
     /// Abort requests received for committed transactions, in all keyspaces.
@@ -125,10 +126,16 @@ impl NodeMetrics {
     }
 
     /// Updates the metrics of all queues.
-    pub(crate) fn queues(&self, outstanding: usize, shed: Shed, links: impl Iterator<Item = (NodeId, Depth)>) {
+    pub(crate) fn refresh_queues(
+        &self,
+        outstanding: usize,
+        shed: ShedCounts,
+        links: impl Iterator<Item = (NodeId, Depth)>,
+    ) {
         self.queue_depth.with_label_values(&["requests"]).set(gauge(outstanding));
         raise(&self.shed_total, "requests", shed.requests);
         raise(&self.shed_total, "peer_messages", shed.peer_messages);
+
         let mut waiting = 0;
         for (peer, link) in links {
             let peer = peer.to_string();
@@ -141,13 +148,14 @@ impl NodeMetrics {
     }
 
     /// Updates the gauges of the node itself.
-    pub(crate) fn node(&self, disk_healthy: bool, status: &NodeStatus) {
+    pub(crate) fn refresh_node(&self, disk_healthy: bool, status: &NodeStatus) {
         self.quiescent_replicas.set(gauge(status.quiescent));
         self.watch_steps_waiting.set(gauge(status.watching));
         self.backup_snapshots.set(gauge(status.pinned));
         self.disk_healthy.set(i64::from(disk_healthy));
         self.disk_full.set(i64::from(status.is_disk_full));
         self.damaged_replicas.set(gauge(status.damaged.len()));
+
         for (counter, total) in [
             (&self.damaged_files_total, status.storage.damaged_files),
             (&self.scrubbed_bytes_total, status.storage.scrubbed_bytes),
@@ -157,13 +165,17 @@ impl NodeMetrics {
         }
         self.staged_bytes.set(gauge(status.staged_bytes));
         self.map_version.set(gauge(status.map_version.0));
+
         match status.disk {
             Some(disk) => {
                 self.disk_free_bytes.with_label_values(NO_LABELS).set(gauge(disk.free));
                 self.disk_size_bytes.with_label_values(NO_LABELS).set(gauge(disk.size));
             }
             // Remove the series. A value of 0 would look like a full disk.
-            None => [&self.disk_free_bytes, &self.disk_size_bytes].into_iter().for_each(IntGaugeVec::reset),
+            None => {
+                self.disk_free_bytes.reset();
+                self.disk_size_bytes.reset();
+            }
         }
     }
 }
@@ -183,9 +195,9 @@ fn totals(counter: &IntCounterVec) -> Vec<(String, u64)> {
     let families = counter.collect();
     let series = families.iter().flat_map(|family| family.get_metric());
     series
-        .filter_map(|one| {
-            let label = one.get_label().first()?.value().to_owned();
-            Some((label, one.get_counter().get_value() as u64))
+        .filter_map(|metric| {
+            let label = metric.get_label().first()?.value().to_owned();
+            Some((label, metric.get_counter().get_value() as u64))
         })
         .collect()
 }

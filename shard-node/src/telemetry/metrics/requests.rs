@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The label `level` of all requests except reads.
+const NO_LEVEL: &str = "none";
+
 /// Metric labels of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RequestLabels {
@@ -25,20 +28,23 @@ impl RequestLabels {
                 Query::Scan(_) | Query::Current(_) => (read.level.name(), "scan"),
                 Query::Changes(_) => (read.level.name(), "changes"),
             },
-            Operation::Write(_) => ("none", "write"),
-            Operation::Outcome { .. } => ("none", "outcome"),
-            Operation::Move(operation) => ("none", operation.name()),
-            Operation::Transaction(step) => ("none", step.name()),
-            Operation::Cut(cut) => ("none", cut.name()),
+            Operation::Write(_) => (NO_LEVEL, "write"),
+            Operation::Outcome { .. } => (NO_LEVEL, "outcome"),
+            Operation::Move(operation) => (NO_LEVEL, operation.name()),
+            Operation::Transaction(step) => (NO_LEVEL, step.name()),
+            Operation::Cut(cut) => (NO_LEVEL, cut.name()),
         };
         Self { keyspace: request.keyspace, level, operation }
     }
 }
 
+/// The cached histograms of one keyspace.
 struct KeyspaceMetrics {
     name: String,
     mode: Mode,
+    /// By level and operation.
     latency: BTreeMap<(&'static str, &'static str), Histogram>,
+    /// By achieved level.
     staleness: BTreeMap<&'static str, Histogram>,
 }
 
@@ -64,11 +70,14 @@ impl RequestMetrics {
     pub(crate) fn follow(&mut self, map: &ClusterMap) {
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.metrics.served().keep_keyspaces(names);
-        self.keyspaces.retain(|id, known| map.keyspace(*id).is_some_and(|now| now.options.mode == known.mode));
+
+        // The mode is a label, so a mode change needs new histograms.
+        self.keyspaces
+            .retain(|id, cached| map.keyspace(*id).is_some_and(|current| current.options.mode == cached.mode));
         for (id, keyspace) in map.keyspaces() {
             self.keyspaces.entry(*id).or_insert_with(|| KeyspaceMetrics::new(&keyspace.name, keyspace.options.mode));
         }
-        self.groups = map.groups().iter().map(|(group, held)| (*group, held.keyspace)).collect();
+        self.groups = map.groups().iter().map(|(group, placement)| (*group, placement.keyspace)).collect();
     }
 
     /// Returns the keyspace name of a group, for labels.
@@ -85,6 +94,7 @@ impl RequestMetrics {
             }
             return;
         };
+
         let metrics = &self.metrics;
         let KeyspaceMetrics { name, mode, latency, staleness } = keyspace;
         latency
@@ -93,9 +103,10 @@ impl RequestMetrics {
                 metrics.request_seconds.with_label_values(&[name, mode.name(), labels.level, labels.operation])
             })
             .observe(took.as_secs_f64());
+
         match result {
             Err(error) => metrics.errors_total.with_label_values(&[name, error.code()]).inc(),
-            Ok(answered) if labels.level != "none" => {
+            Ok(answered) if labels.level != NO_LEVEL => {
                 if let Some(bound) = answered.receipt.staleness {
                     let level = answered.receipt.achieved.name();
                     staleness

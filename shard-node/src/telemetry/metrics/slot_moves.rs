@@ -21,7 +21,9 @@ impl MoveMetrics {
         let mut waiting = 0;
         for progress in drivers {
             active += 1;
-            waiting += i64::from(progress.waiting.is_some());
+            if progress.waiting.is_some() {
+                waiting += 1;
+            }
         }
         self.active.set(active);
         self.waiting.set(waiting);
@@ -30,10 +32,12 @@ impl MoveMetrics {
     pub(crate) fn count(&self, keys: u64, bytes: u64, pauses: &[Duration]) {
         self.keys_total.inc_by(keys);
         self.bytes_total.inc_by(bytes);
-        pauses.iter().for_each(|pause| self.pause_seconds.observe(pause.as_secs_f64()));
+        for pause in pauses {
+            self.pause_seconds.observe(pause.as_secs_f64());
+        }
     }
 
-    pub(crate) fn moved(&self, slots: usize) {
+    pub(crate) fn count_slots(&self, slots: usize) {
         self.slots_total.inc_by(slots as u64);
     }
 }

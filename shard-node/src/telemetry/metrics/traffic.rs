@@ -35,8 +35,8 @@ impl TrafficMetrics {
         for status in statuses.iter().filter(|status| status.traffic != Traffic::default()) {
             keyspaces.entry(&status.name).or_default().push(&status.traffic);
         }
-        let sums = keyspaces.into_iter().map(|(name, parts)| (name, Traffic::sum(parts)));
-        let sums: Vec<_> = sums.collect();
+        let sums: Vec<_> = keyspaces.into_iter().map(|(name, parts)| (name, Traffic::sum(parts))).collect();
+
         export(&sums, |rate| rate.requests, &self.key_requests_per_second, &self.hot_slot_requests_per_second);
         export(&sums, |rate| rate.bytes, &self.key_bytes_per_second, &self.hot_slot_bytes_per_second);
     }

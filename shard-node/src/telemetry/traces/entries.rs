@@ -1,7 +1,7 @@
 //! Traces log entries received from a primary. Each entry gets one span, from its arrival until this replica
 //! acknowledges it as durable.
 
-use super::{ACK_TIMEOUT, FOLLOWED, Piece, Traced};
+use super::{ACK_TIMEOUT, ChildSpan, EntryContext, TRACES_MAX};
 use fulcrum_api::trace::{self, SpanSide};
 use fulcrum_os::clock::Anchor;
 use fulcrum_types::{Epoch, GroupId, Index, Mono, TraceContext};
@@ -14,11 +14,11 @@ struct EntryTrace {
 }
 
 #[derive(Default)]
-pub(super) struct Entries {
+pub(super) struct EntrySpans {
     entries: BTreeMap<(GroupId, Index), EntryTrace>,
 }
 
-impl Entries {
+impl EntrySpans {
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -28,12 +28,12 @@ impl Entries {
         self.entries.len()
     }
 
-    pub(super) fn received(&mut self, group: GroupId, epoch: Epoch, traced: &[Traced], now: Mono) {
+    pub(super) fn received(&mut self, group: GroupId, epoch: Epoch, traced: &[EntryContext], now: Mono) {
         for (index, sent_by) in traced {
-            let known = self.entries.get(&(group, *index));
+            let existing = self.entries.get(&(group, *index));
             // Skip entries that are already traced or exceed the limit. An entry from a newer epoch at a traced index
             // is a different entry, so it gets a new trace.
-            if known.is_some_and(|entry| entry.epoch >= epoch) || self.entries.len() >= FOLLOWED {
+            if existing.is_some_and(|entry| entry.epoch >= epoch) || self.entries.len() >= TRACES_MAX {
                 continue;
             }
             let entry = EntryTrace { sent_by: *sent_by, epoch, received: now };
@@ -41,24 +41,24 @@ impl Entries {
         }
     }
 
+    /// Records the spans of a group's entries up to `through`.
     pub(super) fn persisted(&mut self, group: GroupId, through: Index, now: Mono) {
         if self.entries.is_empty() {
             return;
         }
-        let mut later = self.entries.split_off(&(group, Index(through.0.saturating_add(1))));
-        let done = self.entries.split_off(&(group, Index::ZERO));
-        self.entries.append(&mut later);
+
+        let durable = (group, Index::ZERO)..=(group, through);
         let anchor = Anchor::now();
-        for ((group, index), entry) in done {
-            let mut piece = Piece::part_of(entry.sent_by, "append", entry.received, now);
-            piece.kind = SpanSide::Server;
-            piece.attributes = vec![
+        for ((group, index), entry) in self.entries.extract_if(durable, |_, _| true) {
+            let mut span = ChildSpan::new(entry.sent_by, "append", entry.received, now);
+            span.kind = SpanSide::Server;
+            span.attributes = vec![
                 ("fulcrum.group", group.number().into()),
                 ("fulcrum.epoch", entry.epoch.0.into()),
                 ("fulcrum.index", index.0.into()),
                 ("fulcrum.role", "backup".into()),
             ];
-            trace::record(piece.into_record(&anchor));
+            trace::record(span.into_record(&anchor));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Traces of client requests. Each gets a span from arrival to response, with child spans that show where the time
 //! went.
 
-use super::{ACK_TIMEOUT, FOLLOWED, Piece};
+use super::{ACK_TIMEOUT, ChildSpan, TRACES_MAX};
 use fulcrum_api::trace::{self, Failed, FinishedSpan, SpanSide, Value};
 use fulcrum_api::wire::internal::TracedEntry;
 use fulcrum_api::wire::trace::to_wire;
@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 /// A traced request that the event loop has taken from the inbox.
-struct Followed {
-    asked_by: TraceContext,
+struct RequestTrace {
+    parent: TraceContext,
     context: TraceContext,
     name: &'static str,
     group: GroupId,
@@ -26,19 +26,20 @@ struct Followed {
     taken: Mono,
     /// Number of the event loop iteration that dequeued the request.
     iteration: u64,
-    entry: Option<Entry>,
+    entry: Option<EntryTrace>,
     /// Whether the request can cause a log entry.
-    writes: bool,
+    is_write: bool,
     /// How many times the request was proposed again after it had waited for a lock.
-    again: u64,
+    lock_waits: u64,
 }
 
 /// The log entry of a request, and its progress.
-struct Entry {
+struct EntryTrace {
     position: LogPosition,
-    ordered: Mono,
+    proposed: Mono,
+    /// The storage batch that has the entry.
     batch: BatchId,
-    durable: Option<(Mono, u64)>,
+    durable: Option<Fsync>,
     /// Parent span of the backups' spans.
     replicate: TraceContext,
     sent: Option<Mono>,
@@ -46,24 +47,44 @@ struct Entry {
     acknowledged: Vec<(NodeId, Mono)>,
 }
 
+/// The write that has made an entry durable on this node.
+#[derive(Clone, Copy)]
+struct Fsync {
+    ended: Mono,
+    sync_us: u64,
+}
+
 #[derive(Default)]
 pub(super) struct RequestSpans {
-    followed: HashMap<RequestId, Followed>,
+    /// The requests that are not answered yet.
+    requests: HashMap<RequestId, RequestTrace>,
     /// Traced log entries by group and index. An entry stays in this map until all backups have acknowledged it, even
     /// if the response was sent earlier.
-    places: BTreeMap<(GroupId, Index), TracedWrite>,
+    by_index: BTreeMap<(GroupId, Index), TracedWrite>,
     /// Number of event loop iterations so far.
     iteration: u64,
 }
 
+/// The owner of the trace of a log entry.
 enum TracedWrite {
-    Asked(RequestId),
-    Answered(Box<(TraceContext, Entry)>),
+    /// The trace is part of this unanswered request.
+    Pending(RequestId),
+    /// The request is answered, and the trace waits for the remaining backups.
+    Answered { parent: TraceContext, entry: Box<EntryTrace> },
+}
+
+impl TracedWrite {
+    fn entry_mut<'a>(&'a mut self, requests: &'a mut HashMap<RequestId, RequestTrace>) -> Option<&'a mut EntryTrace> {
+        match self {
+            Self::Pending(id) => requests.get_mut(id)?.entry.as_mut(),
+            Self::Answered { entry, .. } => Some(entry),
+        }
+    }
 }
 
 impl RequestSpans {
     pub(super) fn is_empty(&self) -> bool {
-        self.followed.is_empty() && self.places.is_empty()
+        self.requests.is_empty() && self.by_index.is_empty()
     }
 
     pub(super) fn iteration_begins(&mut self) {
@@ -74,79 +95,73 @@ impl RequestSpans {
         &mut self,
         id: RequestId,
         request: &GroupRequest,
-        asked_by: TraceContext,
+        parent: TraceContext,
         arrived: Mono,
         now: Mono,
     ) {
-        if self.followed.len() >= FOLLOWED {
+        if self.requests.len() >= TRACES_MAX {
             return;
         }
-        let followed = Followed {
-            asked_by,
-            context: trace::reserve(asked_by).unwrap_or(asked_by),
+
+        let traced = RequestTrace {
+            parent,
+            context: trace::reserve(parent).unwrap_or(parent),
             name: name(&request.operation),
             group: request.group,
             arrived,
             taken: now,
             iteration: self.iteration,
             entry: None,
-            writes: match &request.operation {
+            is_write: match &request.operation {
                 Operation::Write(_) => true,
                 Operation::Transaction(step) => !step.is_read(),
                 // Cuts and slot moves are not traced as writes, because they belong to no client request.
                 Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => false,
             },
-            again: 0,
+            lock_waits: 0,
         };
-        self.followed.insert(id, followed);
+        self.requests.insert(id, traced);
     }
 
+    /// Finds the log entries of the traced writes that the iteration has proposed.
     pub(super) fn iteration_ended(&mut self, node: &Node, batch: BatchId, now: Mono) {
-        for (id, followed) in &mut self.followed {
-            if !followed.writes {
+        for (id, traced) in &mut self.requests {
+            if !traced.is_write {
                 continue;
             }
-            let Some(position) = node.ordered_at(followed.group, *id) else {
+            let Some(position) = node.ordered_at(traced.group, *id) else {
                 continue;
             };
-            if followed.entry.as_ref().is_some_and(|entry| entry.position == position) {
+            if traced.entry.as_ref().is_some_and(|entry| entry.position == position) {
                 continue;
             }
-            if let Some(before) = followed.entry.take() {
-                followed.again += 1;
-                self.places.remove(&(followed.group, before.position.index));
+
+            // A request that has waited for a lock gets a new entry.
+            if let Some(before) = traced.entry.take() {
+                traced.lock_waits += 1;
+                self.by_index.remove(&(traced.group, before.position.index));
             }
-            followed.entry = Some(Entry {
+            traced.entry = Some(EntryTrace {
                 position,
-                ordered: now,
+                proposed: now,
                 batch,
                 durable: None,
-                replicate: trace::reserve(followed.context).unwrap_or(followed.context),
+                replicate: trace::reserve(traced.context).unwrap_or(traced.context),
                 sent: None,
                 sent_to: Vec::new(),
                 acknowledged: Vec::new(),
             });
-            self.places.insert((followed.group, position.index), TracedWrite::Asked(*id));
+            self.by_index.insert((traced.group, position.index), TracedWrite::Pending(*id));
         }
     }
 
     pub(super) fn durable(&mut self, done: &BatchDone, now: Mono) {
         let sync = done.sync.unwrap_or_default();
         let sync_us = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
-        for entry in self.followed.values_mut().filter_map(|followed| followed.entry.as_mut()) {
+        for entry in self.requests.values_mut().filter_map(|traced| traced.entry.as_mut()) {
             if done.id >= entry.batch {
-                entry.durable.get_or_insert((now, sync_us));
+                entry.durable.get_or_insert(Fsync { ended: now, sync_us });
             }
-        }
-    }
-
-    fn entry_mut<'a>(
-        followed: &'a mut HashMap<RequestId, Followed>,
-        place: &'a mut TracedWrite,
-    ) -> Option<&'a mut Entry> {
-        match place {
-            TracedWrite::Asked(id) => followed.get_mut(id)?.entry.as_mut(),
-            TracedWrite::Answered(rest) => Some(&mut rest.1),
         }
     }
 
@@ -159,14 +174,15 @@ impl RequestSpans {
     ) -> Vec<TracedEntry> {
         let mut traced = Vec::new();
         let range = (group, *indexes.start())..=(group, *indexes.end());
-        for ((_, index), place) in self.places.range_mut(range) {
-            let Some(entry) = Self::entry_mut(&mut self.followed, place) else {
+        for ((_, index), write) in self.by_index.range_mut(range) {
+            let Some(entry) = write.entry_mut(&mut self.requests) else {
                 continue;
             };
             // A resent entry is not traced again.
             if entry.sent_to.contains(&to) {
                 continue;
             }
+
             entry.sent_to.push(to);
             entry.sent.get_or_insert(now);
             traced.push(TracedEntry { index: index.0, trace: to_wire(Some(entry.replicate)) });
@@ -176,22 +192,23 @@ impl RequestSpans {
 
     pub(super) fn acknowledged(&mut self, from: NodeId, group: GroupId, through: Index, now: Mono) {
         let mut complete = Vec::new();
-        for (at, place) in self.places.range_mut((group, Index::ZERO)..=(group, through)) {
-            let answered = matches!(place, TracedWrite::Answered(_));
-            let Some(entry) = Self::entry_mut(&mut self.followed, place) else {
+        for (at, write) in self.by_index.range_mut((group, Index::ZERO)..=(group, through)) {
+            let answered = matches!(write, TracedWrite::Answered { .. });
+            let Some(entry) = write.entry_mut(&mut self.requests) else {
                 continue;
             };
-            let known = entry.acknowledged.iter().any(|(node, _)| *node == from);
-            if !known && entry.sent_to.contains(&from) {
+
+            let is_repeated = entry.acknowledged.iter().any(|(node, _)| *node == from);
+            if !is_repeated && entry.sent_to.contains(&from) {
                 entry.acknowledged.push((from, now));
             }
             if answered && entry.acknowledged.len() == entry.sent_to.len() {
                 complete.push(*at);
             }
         }
+
         for at in complete {
-            if let Some(TracedWrite::Answered(rest)) = self.places.remove(&at) {
-                let (parent, entry) = *rest;
+            if let Some(TracedWrite::Answered { parent, entry }) = self.by_index.remove(&at) {
                 record_replication(&Anchor::now(), parent, &entry, now);
             }
         }
@@ -204,48 +221,51 @@ impl RequestSpans {
         result: &Result<Answered, RequestError>,
         now: Mono,
     ) {
-        let Some(followed) = self.followed.remove(&id) else {
+        let Some(traced) = self.requests.remove(&id) else {
             return;
         };
+
         let anchor = Anchor::now();
-        followed.record(&anchor, keyspace_of(followed.group), result, now);
-        if followed.has_waited(self.iteration) {
-            let wait = Piece::part_of(followed.context, "wait", followed.taken, now);
+        traced.record(&anchor, keyspace_of(traced.group), result, now);
+        if traced.has_waited(self.iteration) {
+            let wait = ChildSpan::new(traced.context, "wait", traced.taken, now);
             trace::record(wait.into_record(&anchor));
         }
-        let Followed { context, group, entry, .. } = followed;
+
+        // If the response has waited for no backup, the span of the replication ends after it.
+        let RequestTrace { context, group, entry, .. } = traced;
         let Some(entry) = entry else { return };
-        let place = (group, entry.position.index);
-        self.places.remove(&place);
+        let key = (group, entry.position.index);
+        self.by_index.remove(&key);
         let Ok(Answered { receipt, .. }) = result else { return };
         if let Some(done) = entry.replicated(receipt) {
             record_replication(&anchor, context, &entry, done);
         } else if !entry.sent_to.is_empty() {
-            self.places.insert(place, TracedWrite::Answered(Box::new((context, entry))));
+            self.by_index.insert(key, TracedWrite::Answered { parent: context, entry: Box::new(entry) });
         }
     }
 
     pub(super) fn forget(&mut self, id: RequestId) {
-        let entry = self.followed.remove(&id).and_then(|followed| Some((followed.group, followed.entry?)));
-        if let Some((group, entry)) = entry {
-            self.places.remove(&(group, entry.position.index));
+        if let Some(RequestTrace { group, entry: Some(entry), .. }) = self.requests.remove(&id) {
+            self.by_index.remove(&(group, entry.position.index));
         }
     }
 
     pub(super) fn expire(&mut self, now: Mono) {
-        self.places.retain(|_, place| match place {
-            TracedWrite::Asked(_) => true,
-            TracedWrite::Answered(rest) => now.since(rest.1.ordered) < ACK_TIMEOUT,
+        self.by_index.retain(|_, write| match write {
+            TracedWrite::Pending(_) => true,
+            TracedWrite::Answered { entry, .. } => now.since(entry.proposed) < ACK_TIMEOUT,
         });
     }
 }
 
-impl Followed {
+impl RequestTrace {
     /// Whether this is a read that was not answered in the event loop iteration that dequeued it.
     fn has_waited(&self, iteration: u64) -> bool {
-        !self.writes && self.iteration != iteration
+        !self.is_write && self.iteration != iteration
     }
 
+    /// Records the span of the request, and a child span for each phase that it has reached.
     fn record(&self, anchor: &Anchor, keyspace: &str, result: &Result<Answered, RequestError>, now: Mono) {
         let mut attributes: Vec<(&'static str, Value)> = vec![
             ("db.system.name", "fulcrum".into()),
@@ -253,16 +273,17 @@ impl Followed {
             ("fulcrum.keyspace", keyspace.to_owned().into()),
             ("fulcrum.group", self.group.number().into()),
         ];
-        if self.again > 0 {
-            attributes.push(("fulcrum.lock_waits", self.again.into()));
+        if self.lock_waits > 0 {
+            attributes.push(("fulcrum.lock_waits", self.lock_waits.into()));
         }
         match result {
-            Ok(answered) => attributes.extend(of_receipt(&answered.receipt)),
+            Ok(answered) => attributes.extend(receipt_attributes(&answered.receipt)),
             Err(error) => attributes.push(("fulcrum.outcome", error.code().into())),
         }
+
         trace::record(FinishedSpan {
             context: self.context,
-            parent: Some(self.asked_by.span),
+            parent: Some(self.parent.span),
             name: self.name,
             kind: SpanSide::Server,
             start: anchor.at(self.arrived),
@@ -271,16 +292,20 @@ impl Followed {
             events: Vec::new(),
             failed: result.as_ref().err().map(Failed::from),
         });
-        let part = |name, start, end| Piece::part_of(self.context, name, start, end);
+
+        let part = |name, start, end| ChildSpan::new(self.context, name, start, end);
         trace::record(part("queue", self.arrived, self.taken).into_record(anchor));
+
         let Some(entry) = &self.entry else { return };
-        trace::record(part("propose", self.taken, entry.ordered).into_record(anchor));
-        let Some((durable, sync_us)) = entry.durable else {
+        trace::record(part("propose", self.taken, entry.proposed).into_record(anchor));
+
+        let Some(Fsync { ended: durable, sync_us }) = entry.durable else {
             return;
         };
-        let mut fsync = part("fsync", entry.ordered, durable);
+        let mut fsync = part("fsync", entry.proposed, durable);
         fsync.attributes.push(("fulcrum.fsync_us", sync_us.into()));
         trace::record(fsync.into_record(anchor));
+
         if let Ok(answered) = result {
             let committed = entry.replicated(&answered.receipt).unwrap_or(durable).max(durable);
             trace::record(part("apply", committed, now).into_record(anchor));
@@ -288,7 +313,7 @@ impl Followed {
     }
 }
 
-impl Entry {
+impl EntryTrace {
     /// Returns when the last backup named in the receipt acknowledged the entry. `None` if the response waited for no
     /// backup.
     fn replicated(&self, receipt: &Receipt) -> Option<Mono> {
@@ -298,18 +323,20 @@ impl Entry {
     }
 }
 
-fn record_replication(anchor: &Anchor, parent: TraceContext, entry: &Entry, done: Mono) {
-    let mut piece = Piece::part_of(parent, "replicate", entry.sent.unwrap_or(entry.ordered), done);
-    piece.context = entry.replicate;
-    piece.kind = SpanSide::Client;
-    piece.attributes = vec![("fulcrum.index", entry.position.index.0.into())];
-    let mut record = piece.into_record(anchor);
-    let seen = entry.acknowledged.iter().filter(|(_, at)| *at <= done);
-    record.events = seen.map(|(node, at)| (anchor.at(*at), format!("acknowledged by {node}").into())).collect();
+fn record_replication(anchor: &Anchor, parent: TraceContext, entry: &EntryTrace, done: Mono) {
+    let mut span = ChildSpan::new(parent, "replicate", entry.sent.unwrap_or(entry.proposed), done);
+    span.context = entry.replicate;
+    span.kind = SpanSide::Client;
+    span.attributes = vec![("fulcrum.index", entry.position.index.0.into())];
+
+    let mut record = span.into_record(anchor);
+    let acknowledgements = entry.acknowledged.iter().filter(|(_, at)| *at <= done);
+    record.events =
+        acknowledgements.map(|(node, at)| (anchor.at(*at), format!("acknowledged by {node}").into())).collect();
     trace::record(record);
 }
 
-fn of_receipt(receipt: &Receipt) -> [(&'static str, Value); 6] {
+fn receipt_attributes(receipt: &Receipt) -> [(&'static str, Value); 6] {
     [
         ("fulcrum.role", receipt.role.name().into()),
         ("fulcrum.epoch", receipt.epoch.0.into()),

@@ -77,9 +77,9 @@ fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
 #[test]
 fn unacknowledged_entries_expire_and_their_number_is_limited() {
     let mut traces = Traces::default();
-    let many: Vec<Traced> = (1..=2 * FOLLOWED as u64).map(|index| (Index(index), context(index))).collect();
+    let many: Vec<EntryContext> = (1..=2 * TRACES_MAX as u64).map(|index| (Index(index), context(index))).collect();
     traces.received(NodeId(1), GROUP, &append(1, 1..=1), &many, Mono(0));
-    assert_eq!(traces.entries.len(), FOLLOWED);
+    assert_eq!(traces.entries.len(), TRACES_MAX);
     traces.tick(Mono(0) + ACK_TIMEOUT);
     assert!(traces.is_empty());
 }

@@ -23,7 +23,7 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const GROUPS: u32 = 8;
 const STEP_NS: u64 = 100_000;
-/// 25 ms, the default of `times.tick`.
+/// 25 ms, as in a shard-node.
 const STEPS_PER_TICK: u64 = 250;
 const START_MS: u64 = 1_800_000_000_000;
 

@@ -16,11 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const KEYS: u32 = 400;
 
 async fn start(nodes: u64, zones: u64, rebalance_after: Duration) -> LocalCluster {
-    let times = TimesConfig {
-        node_lease: Duration::from_millis(1500),
-        placement_check: Duration::from_millis(100),
-        ..TimesConfig::default()
-    };
+    let times = TimesConfig { node_lease: Duration::from_millis(1500), ..TimesConfig::default() };
     let options = LocalClusterOptions { nodes, zones, times, ..LocalClusterOptions::default() };
     let cluster = LocalCluster::start(options).await.unwrap();
     let hasty = PlacementTimeouts {

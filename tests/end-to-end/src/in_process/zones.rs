@@ -5,7 +5,6 @@ use crate::in_process::support::{TIMEOUT, connect, create, scrape, start};
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Session};
 use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts, Topology, Zone};
-use fulcrum_shard_node::config::TimesConfig;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{NodeId, Receipt};
 use std::net::SocketAddr;
@@ -34,9 +33,8 @@ async fn zone_of_read(keyspace: &Keyspace, level: Level) -> String {
 }
 
 pub(super) async fn start_in_regions() -> LocalCluster {
-    let times = TimesConfig { placement_check: Duration::from_millis(100), ..TimesConfig::default() };
     let (topology, metrics) = (Some(Topology::ThreeRegions), MetricsPorts::Any);
-    let options = LocalClusterOptions { topology, metrics, times, ..LocalClusterOptions::default() };
+    let options = LocalClusterOptions { topology, metrics, ..LocalClusterOptions::default() };
     let cluster = LocalCluster::start(options).await.unwrap();
     let hasty = PlacementTimeouts { failover_cooldown: Duration::from_millis(300), ..PlacementTimeouts::default() };
     cluster.store().set_placement_settings(&hasty).await.unwrap();

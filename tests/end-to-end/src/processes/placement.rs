@@ -10,10 +10,7 @@ const KEYS: u32 = 60;
 async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
     let Some(mut world) = World::new() else { return };
     world.zones = 3;
-    world.settings = vec![
-        ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s"),
-        ("FULCRUM__SHARD_NODE__TIMES__PLACEMENT_CHECK", "200ms"),
-    ];
+    world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s")];
     start(&mut world).await;
     let victim = 1;
     world.kill_node(victim);

@@ -96,10 +96,7 @@ fn a_process_with_an_expired_certificate_does_not_start() {
 #[tokio::test]
 async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
     let Some(mut world) = World::new() else { return };
-    world.settings = vec![
-        ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s"),
-        ("FULCRUM__SHARD_NODE__TIMES__PLACEMENT_CHECK", "200ms"),
-    ];
+    world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s")];
     world.start(4);
     world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);

@@ -1,0 +1,69 @@
+//! Opens the metadata store at the start of a node. If the store is down, the node may start from its last copy.
+
+use super::{BACKOFF, LONGEST_PAUSE, with_deadline};
+use crate::runtime::StopSignals;
+use crate::runtime::inbox::Inbox;
+use backon::BackoffBuilder;
+use fulcrum_cluster::ClusterId;
+use fulcrum_metadata::GuardedMetadata;
+use fulcrum_metadata::{ClusterStore, Metadata, StoreError};
+use fulcrum_node::event::Event;
+use fulcrum_types::NodeId;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Opens the metadata store, and decides when the node may start its replicas.
+pub(super) struct Opener {
+    pub(super) metadata: Arc<dyn Metadata>,
+    pub(super) cluster: ClusterId,
+    pub(super) node: NodeId,
+    pub(super) address: String,
+    pub(super) inbox: Arc<Inbox>,
+    pub(super) signals: StopSignals,
+}
+
+impl Opener {
+    /// Retries until the store is open. Before the first map, the event loop learns either the recorded disk version or
+    /// that it is unknown.
+    pub(super) async fn run(self, opened: watch::Sender<Option<ClusterStore>>, may_start: watch::Sender<bool>) {
+        let mut pauses = BACKOFF.build();
+        let (store, recorded) = loop {
+            match self.open().await {
+                Ok(open) => break open,
+                Err(StoreError::Unsupported(error)) => return self.signals.fail(error.to_string()),
+                Err(error) if *may_start.borrow() => tracing::warn!(%error, "cannot open the metadata store; retrying"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "cannot open the metadata store; retrying; a start without it needs a majority of the shard-nodes, \
+                     and no other process at this node's last address"
+                ),
+            }
+
+            if !*may_start.borrow() && self.may_start_from_copy() {
+                tracing::warn!("starting from the last copy of the metadata; restarted voters wait for each other");
+                self.inbox.event(Event::DiskVersionUnknown);
+                may_start.send_replace(true);
+            }
+            tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
+        };
+
+        self.inbox.event(Event::DiskVersion { recorded });
+        opened.send_replace(Some(store));
+        may_start.send_replace(true);
+    }
+
+    /// Returns the store, and the disk version that it has recorded for this node.
+    async fn open(&self) -> Result<(ClusterStore, u64), StoreError> {
+        let opening = ClusterStore::open(self.metadata.clone(), self.cluster.clone());
+        let store = with_deadline(opening).await?;
+        let recorded = with_deadline(store.disk_version(self.node)).await?;
+        Ok((store, recorded))
+    }
+
+    /// Whether the store is unreachable, and a confirmed copy lists this process's address for the node. A process with
+    /// another address would receive no messages. It may also be a second process on a copy of the data directory.
+    fn may_start_from_copy(&self) -> bool {
+        let guarded = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy);
+        guarded.is_some_and(|guarded| guarded.node_addresses().0.as_ref() == Some(&self.address))
+    }
+}

@@ -1,0 +1,357 @@
+//! Starts a node: opens its data directory and its port, and connects its tasks to each other.
+
+use super::{NodeTasks, StopSignals, run_until_stopped};
+use crate::config::ShardNodeConfig;
+use crate::config::memory::MemoryShares;
+use crate::metadata::slot_moves::{MoveRunner, ScaleReports};
+use crate::metadata::version_file::VersionFile;
+use crate::metadata::{Followers, Membership, MetadataConnection, PlacementContext};
+use crate::runtime::disk_watch::{DiskWatch, WatchedBackend, notifier};
+use crate::runtime::effects::{Effects, GroupCaller};
+use crate::runtime::event_loop::EventLoop;
+use crate::runtime::failpoints::Failpoints;
+use crate::runtime::inbox::{Bounds, Inbox};
+use crate::service::listen::serve;
+use crate::service::{RequestBudgets, ServiceContext};
+use crate::telemetry::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
+use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
+use fulcrum_api::sockets::ReservedPort;
+use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
+use fulcrum_metadata::{GuardedMetadata, Metadata, StartError};
+use fulcrum_node::event::Event;
+use fulcrum_node::{Boot, Node, NodeSettings};
+use fulcrum_os::Clock;
+use fulcrum_os::entropy::random_u64;
+use fulcrum_server::auth::Guard;
+use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
+use fulcrum_server::metrics::{Metrics, register_metadata, register_release};
+use fulcrum_server::metrics_server::{MetricsServer, Readiness};
+use fulcrum_server::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient};
+use fulcrum_server::tls::{Dialer, Port, Tls};
+use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store};
+use fulcrum_types::BootId;
+use prometheus::Registry;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The longest interval between two ticks. The node checks deadlines and heartbeats once per tick.
+const TICK_MAX: Duration = Duration::from_millis(25);
+const TICKS_PER_HEARTBEAT: u32 = 4;
+/// Bytes that may wait to be sent to one peer, unless the node has little memory.
+const QUEUED_BYTES_PER_PEER: usize = 32 * 1024 * 1024;
+
+/// Addresses and metrics of a started node.
+pub(crate) struct NodeEndpoints {
+    pub(crate) address: SocketAddr,
+    pub(crate) metrics: Option<SocketAddr>,
+    pub(crate) registry: Registry,
+}
+
+/// Starts a node. Also returns the future that runs the node until it stops, and that returns its failure, if any.
+pub(crate) async fn start(
+    config: ShardNodeConfig,
+    metadata: Arc<dyn Metadata>,
+    clock: Arc<dyn Clock>,
+    network: Network,
+    groups: Option<Arc<dyn GroupClient>>,
+    signals: StopSignals,
+) -> Result<(NodeEndpoints, impl Future<Output = Result<(), String>>), StartError> {
+    let cluster_id = config.cluster()?;
+    let listen = config.listen;
+    let bind = |error| StartError::bind("the shard-node", listen, error);
+    let port = ReservedPort::at(config.listen).map_err(bind)?;
+    let address = port.address().map_err(bind)?;
+
+    let (failpoints, watcher) = Failpoints::of(config.failpoints.as_deref()).unzip();
+    let (map_sender, map) = watch::channel(Arc::new(ClusterMap::new(cluster_id.clone())));
+    let parts = SharedParts::new(config, cluster_id, map, clock, network, failpoints)?;
+
+    // An old release must not open data of a newer cluster version.
+    let version_file = VersionFile::open(&parts.config.data_dir)?;
+    let disk = DiskWatch::new(parts.clock.clone(), &parts.config.data_dir, parts.config.times.sync_overdue);
+    let node = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+
+    let (ready_sender, ready) = watch::channel(Err("the node is starting".to_owned()));
+    let ready = readiness(ready, signals.shutdown.clone());
+    let registry = parts.metrics.served().registry().clone();
+    let metrics_server =
+        MetricsServer::start_if(parts.config.metrics_listen, parts.tls.as_ref(), registry.clone(), ready).await?;
+    let endpoints = NodeEndpoints { address, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
+
+    // Outgoing connections: to the metadata store, to other groups and to peers.
+    let guarded = metadata.guarded();
+    let followers = Followers {
+        map: map_sender,
+        table: parts.table.clone(),
+        guard: parts.guard.clone(),
+        version_file,
+        signals: signals.clone(),
+    };
+    let cluster = Arc::new(parts.connect_metadata(metadata, address, followers));
+    let groups = groups.unwrap_or_else(|| parts.group_client());
+    let slot_moves = tokio::spawn(parts.move_runner(groups.clone()).run(cluster.store.clone()));
+    let effects = parts.effects(cluster.clone(), groups);
+
+    // Incoming connections.
+    let closing = CancellationToken::new();
+    let port = parts.grpc_port(port).map_err(bind)?;
+    let serving =
+        serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), closing.clone());
+    let server = AbortOnDropHandle::new(tokio::spawn(serving));
+
+    let SharedParts { config, local, clock, network, metrics, guard, inbox, map, .. } = parts;
+    let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
+    let background = [slot_moves, tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map))];
+    let tasks = NodeTasks {
+        inbox,
+        cluster,
+        closing,
+        server,
+        _tasks: background.map(AbortOnDropHandle::new),
+        _metrics: metrics_server,
+        _failpoints: watcher,
+    };
+
+    let LocalPeer { node, boot, .. } = local;
+    tracing::info!(%node, %address, %boot, data_dir = %config.data_dir.display(), "shard-node started");
+    let running = async move {
+        tokio::select! {
+            () = signals.crash.cancelled() => Ok(()),
+            end = run_until_stopped(tasks, event_loop, &signals, &network, node, config.times.hand_over) => end,
+        }
+    };
+    Ok((endpoints, running))
+}
+
+/// What several components of a node share. Each method builds one component from it.
+struct SharedParts {
+    config: ShardNodeConfig,
+    memory: MemoryShares,
+    local: LocalPeer,
+    clock: Arc<dyn Clock>,
+    network: Network,
+    failpoints: Option<Arc<Failpoints>>,
+    metrics: Arc<NodeMetrics>,
+    guard: Arc<Guard>,
+    tls: Option<Arc<Tls>>,
+    dialer: Dialer,
+    inbox: Arc<Inbox>,
+    map: watch::Receiver<Arc<ClusterMap>>,
+    table: Arc<RoutingTable>,
+    scales: Arc<ScaleReports>,
+}
+
+impl SharedParts {
+    fn new(
+        config: ShardNodeConfig,
+        cluster: ClusterId,
+        map: watch::Receiver<Arc<ClusterMap>>,
+        mut clock: Arc<dyn Clock>,
+        network: Network,
+        failpoints: Option<Arc<Failpoints>>,
+    ) -> Result<Self, StartError> {
+        let metrics = Arc::new(NodeMetrics::new(&Metrics::new()));
+        metrics.info.with_label_values(&[config.node().to_string()]).set(1);
+
+        let guard = Guard::open(&config.auth, clock.clone(), metrics.served())?;
+        guard.warn_if_open(config.listen);
+        let tls = Tls::open(&config.tls, metrics.served())?;
+
+        // The guard keeps the real clock.
+        if let Some(failpoints) = &failpoints {
+            clock = failpoints.wrap_clock(clock);
+        }
+
+        let table = Arc::new(RoutingTable::new(map.borrow().clone()));
+        Ok(Self {
+            memory: config.memory_shares(),
+            local: LocalPeer { cluster, node: config.node(), boot: BootId(random_u64()), credentials: guard.to_show() },
+            dialer: Dialer::of(tls.as_ref()).through(config.detour.clone()),
+            inbox: Arc::new(Inbox::new(Bounds::new(config.limits.queued_requests))),
+            scales: Arc::default(),
+            config,
+            clock,
+            network,
+            failpoints,
+            metrics,
+            guard,
+            tls,
+            map,
+            table,
+        })
+    }
+
+    /// Opens the data directory, and the node on it.
+    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<Node, StorageError> {
+        let Self { config, memory, local, .. } = self;
+
+        // The storage threads report to the event loop through its inbox.
+        let inbox = self.inbox.clone();
+        let mut notifier = notifier(disk.clone(), move |done| inbox.event(Event::BatchDone(done)));
+        if let Some(failpoints) = &self.failpoints {
+            notifier = failpoints.wrap_notifier(notifier);
+        }
+        let inbox = self.inbox.clone();
+        let wake = move || inbox.nudge();
+
+        let owner = DataDirectoryOwner { cluster: local.cluster.to_string(), node: local.node };
+        let options = DiskOptions { is_temporary: config.is_temporary, ..memory.engine };
+        let (backend, clean) = DiskBackend::open(&config.data_dir, &owner, options, notifier, wake)?;
+        let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));
+
+        let settings = NodeSettings {
+            cache_bytes: memory.hot_records,
+            log_bytes: Some(memory.logs),
+            log_bytes_max: 2 * memory.logs,
+            staged_bytes_max: memory.staged,
+            failover_pause: config.times.failover_pause,
+            failover_pause_max: config.times.failover_pause_max,
+            slow_replicas: config.slow_replicas.limits(),
+            ..NodeSettings::new(local.node)
+        };
+        Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())
+    }
+
+    fn connect_metadata(
+        &self,
+        metadata: Arc<dyn Metadata>,
+        address: SocketAddr,
+        followers: Followers,
+    ) -> MetadataConnection {
+        register_metadata(metadata.clone(), self.metrics.served());
+        register_release(self.table.clone(), self.metrics.served());
+
+        let info = NodeInfo {
+            address: self.config.advertise.clone().unwrap_or_else(|| address.to_string()),
+            zone: self.config.zone.clone(),
+            machine: self.config.machine.clone(),
+        };
+        let membership = Membership { node: self.local.node, info, lease: self.config.times.node_lease };
+        let placement = PlacementContext {
+            clock: self.clock.clone(),
+            dialer: self.dialer.clone(),
+            metrics: PlacementMetrics::new(self.metrics.served()),
+        };
+
+        MetadataConnection::start(
+            metadata,
+            self.local.cluster.clone(),
+            membership,
+            self.inbox.clone(),
+            followers,
+            self.metrics.clone(),
+            placement,
+        )
+    }
+
+    fn group_client(&self) -> Arc<dyn GroupClient> {
+        let backends = Backends::new(self.dialer.clone(), self.guard.to_show());
+        if let Some(tap) = self.network.tap() {
+            backends.set_tap(tap);
+        }
+        Arc::new(StreamedGroupClient::new(self.table.clone(), backends))
+    }
+
+    fn move_runner(&self, groups: Arc<dyn GroupClient>) -> MoveRunner {
+        MoveRunner {
+            node: self.local.node,
+            table: self.table.clone(),
+            groups,
+            clock: self.clock.clone(),
+            reports: self.scales.clone(),
+            metrics: MoveMetrics::new(self.metrics.served()),
+            burst_bytes: self.memory.move_burst_bytes,
+        }
+    }
+
+    fn effects(&self, cluster: Arc<MetadataConnection>, groups: Arc<dyn GroupClient>) -> Effects {
+        let transport = Transport::new(
+            self.local.clone(),
+            self.network.clone(),
+            self.map.clone(),
+            self.dialer.clone(),
+            self.inbox.clone(),
+            QUEUED_BYTES_PER_PEER.min(self.memory.staged),
+        );
+        Effects::new(transport, cluster, self.metrics.clone(), GroupCaller { groups, inbox: self.inbox.clone() })
+    }
+
+    fn grpc_port(&self, port: ReservedPort) -> std::io::Result<GrpcPort> {
+        Ok(GrpcPort {
+            listener: port.listen()?,
+            acceptor: self.tls.as_ref().map(|tls| tls.acceptor(Port::Services)),
+            config: self.config.connections.clone(),
+            limits: ConnectionLimits::of(&self.config.connections, self.memory.direct_calls, self.metrics.served()),
+            window_bytes: self.memory.window_bytes,
+        })
+    }
+
+    fn service_context(&self, metadata: Option<GuardedMetadata>) -> ServiceContext {
+        ServiceContext {
+            inbox: self.inbox.clone(),
+            map: self.map.clone(),
+            metadata,
+            scales: self.scales.clone(),
+            clock: self.clock.clone(),
+            default_deadline: self.config.times.default_deadline,
+            budgets: RequestBudgets::new(self.memory.large_requests),
+        }
+    }
+
+    fn peer_service(&self) -> PeerService {
+        PeerService {
+            local: self.local.clone(),
+            network: self.network.clone(),
+            inbox: self.inbox.clone(),
+            incarnations: PeerIncarnations::default(),
+            map: self.map.clone(),
+            metrics: self.metrics.clone(),
+        }
+    }
+}
+
+/// Converts a storage error to the start error that all services share.
+fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
+    let path = config.data_dir.clone();
+    match error {
+        StorageError::Locked { .. } => StartError::DirectoryLocked { path },
+        StorageError::NewerFormat { found, supported, .. } => {
+            let narrow = |format: u64| u32::try_from(format).unwrap_or(u32::MAX);
+            StartError::NewerFormat { path, found: narrow(found), supported: narrow(supported) }
+        }
+        StorageError::OtherCluster { found, expected, .. } => StartError::OtherCluster { path, found, expected },
+        StorageError::Full { .. } => StartError::DiskFull { path },
+        StorageError::Io { reason, .. } => StartError::Directory { path, reason },
+        StorageError::CorruptStore { .. } => StartError::CorruptStore { reason: error.to_string() },
+        other => StartError::Config(other.to_string()),
+    }
+}
+
+/// Returns the node's readiness check. The check reports a stopping node as not ready immediately, without waiting for
+/// the next status refresh.
+fn readiness(ready: watch::Receiver<Result<(), String>>, stopping: CancellationToken) -> Readiness {
+    Arc::new(move || {
+        if stopping.is_cancelled() {
+            return Err("the node is stopping".to_owned());
+        }
+        ready.borrow().clone()
+    })
+}
+
+/// Sends ticks to the event loop, at least four times per shortest heartbeat interval of any keyspace.
+async fn tick(inbox: Arc<Inbox>, map: watch::Receiver<Arc<ClusterMap>>) {
+    loop {
+        let interval = map
+            .borrow()
+            .keyspaces()
+            .values()
+            .map(|keyspace| keyspace.options.timing.heartbeat / TICKS_PER_HEARTBEAT)
+            .fold(TICK_MAX, Duration::min);
+        tokio::time::sleep(interval).await;
+        inbox.tick();
+    }
+}

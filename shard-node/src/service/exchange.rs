@@ -1,0 +1,145 @@
+//! The stream of a router. It carries the requests of all the router's clients to all groups on this node.
+
+use super::convert;
+use super::duplex::{Duplex, Outbox, StreamResponse};
+use super::{ServiceContext, bounded};
+use fulcrum_api::wire::batch::{About, RequestBatch};
+use fulcrum_api::wire::internal;
+use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_api::wire::shard::{operation_errors, request_from_wire, response_to_wire};
+use fulcrum_api::wire::trace;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::limits::LARGE_BYTES;
+use fulcrum_server::listener::StreamMessages;
+use fulcrum_types::{Answer, Answered, GroupRequest, Mono, RequestError, WriteOutcome};
+use std::sync::Arc;
+use tonic::Streaming;
+
+/// Large read results are throttled while so many bytes wait to be sent to their router. Small ones queue behind them.
+const UNSENT_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum number of requests of one stream that are accepted and not yet answered.
+const OUTSTANDING_MAX: usize = 8_192;
+
+/// Returns the stream of responses to a router's requests.
+pub(super) fn open(
+    context: ServiceContext,
+    requests: Streaming<RequestBatch>,
+) -> Duplex<internal::Request, internal::Response> {
+    Duplex::new(
+        StreamMessages::default().requests(requests),
+        Box::new(move |batch, outbox| {
+            let now = context.clock.now().mono;
+            for request in batch.items() {
+                submit(&context, now, request?, outbox);
+            }
+            Ok(())
+        }),
+    )
+}
+
+/// Submits one request of a router. Its response goes to the outbox.
+///
+/// If the stream has too many outstanding requests, the request fails at once with `Overloaded`. The node does not
+/// pause the stream, because that would also delay the router's requests to other groups.
+fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: &Arc<Outbox<internal::Response>>) {
+    let internal::Request { id, passthrough, allowance, .. } = wire;
+    let reject = |error| outbox.deliver(&response_to_wire(id, Err(error)));
+    let outstanding = outbox.expect();
+    if outstanding >= OUTSTANDING_MAX {
+        return reject(RequestError::Overloaded);
+    }
+
+    let trace = trace::from_wire(&wire.trace);
+    let request = match request_from_wire(wire) {
+        Ok(request) => GroupRequest { deadline: bounded(request.deadline), ..request },
+        Err(malformed) => return reject(malformed.into()),
+    };
+
+    let outbox = outbox.clone();
+    let reply = move |result: Result<Answered, RequestError>| {
+        let result = result.and_then(|answered| outbox.admit(answered, allowance as usize));
+        outbox.answer(id, passthrough, result);
+    };
+    if let Err(error) = context.submit(request, trace, now, reply) {
+        reject(error);
+    }
+}
+
+impl StreamResponse for internal::Response {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn failure(id: u64, error: RequestError) -> Self {
+        response_to_wire(id, Err(error))
+    }
+}
+
+/// Returns the outcome of a write of one key, or the error that the outcome stands for.
+fn single_outcome(mut outcomes: Vec<WriteOutcome>) -> Result<Option<WriteOutcome>, RequestError> {
+    outcomes.pop().map(WriteOutcome::into_result).transpose()
+}
+
+impl Outbox<internal::Response> {
+    /// Drops a read result that the router or this stream has no memory for. An `allowance` of 0 is unlimited.
+    fn admit(&self, answered: Answered, allowance: usize) -> Result<Answered, RequestError> {
+        let bytes = answered.answer.read_bytes();
+        let exceeds_allowance = allowance > 0 && bytes > allowance;
+        let is_stream_full = bytes >= LARGE_BYTES && self.unsent_bytes() >= UNSENT_BYTES;
+        if exceeds_allowance || is_stream_full {
+            return Err(RequestError::throttled(bytes));
+        }
+        Ok(answered)
+    }
+
+    /// Queues the response to a request. A passthrough response is encoded in the client's format, so the router does
+    /// not have to decode it.
+    fn answer(&self, id: u64, passthrough: bool, result: Result<Answered, RequestError>) {
+        let result = match result {
+            Ok(answered) if passthrough => match self.answer_passthrough(id, answered) {
+                Ok(()) => return,
+                Err(error) => Err(error),
+            },
+            result => result,
+        };
+        self.deliver(&response_to_wire(id, result));
+    }
+
+    /// Adds a passthrough response. Returns an error if the response has the wrong type.
+    fn answer_passthrough(&self, id: u64, answered: Answered) -> Result<(), RequestError> {
+        let about = About { staleness: answered.receipt.staleness };
+        match answered.answer {
+            // The operations of a coalesced request share one receipt.
+            Answer::Values(values) if values.len() != 1 => {
+                let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();
+                let receipt = answered.receipt.into();
+                self.fill(id, |batch| batch.push_passthrough_many(id, &values, receipt, &about, Default::default()));
+            }
+            Answer::Written(results) if results.len() != 1 => {
+                let results: Vec<_> = results.into_iter().map(|result| result.and_then(single_outcome)).collect();
+                let errors = operation_errors(&results);
+                let outcomes: Vec<Option<v1::WriteOutcome>> =
+                    results.into_iter().map(|result| result.unwrap_or(None).map(Into::into)).collect();
+                let receipt = answered.receipt.into();
+                self.fill(id, |batch| batch.push_passthrough_many(id, &outcomes, receipt, &about, errors));
+            }
+            Answer::Objects(objects) if objects.len() != 1 => {
+                let responses: Vec<_> =
+                    objects.into_iter().map(|object| KeyValues::from(object).into_response(None)).collect();
+                let receipt = answered.receipt.into();
+                self.fill(id, |batch| batch.push_passthrough_objects(id, &responses, receipt, &about));
+            }
+
+            // A single get or write.
+            Answer::Values(_) | Answer::Objects(_) => {
+                let message = convert::get_response(answered)?;
+                self.fill(id, |batch| batch.push_passthrough(id, &message, &about));
+            }
+            _ => {
+                let message = convert::write_response(answered)?;
+                self.fill(id, |batch| batch.push_passthrough(id, &message, &about));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! Converts the status of the node and its replicas to wire types. A router combines the reports of all nodes.
+
+use crate::metadata::slot_moves::ScaleProgress;
+use crate::runtime::inquiry::NodeHealth;
+use crate::telemetry::failover_history::PastFailover;
+use fulcrum_api::wire::internal;
+use fulcrum_api::wire::types::{micros, millis};
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
+use fulcrum_node::{GroupStatus, NodeStatus};
+use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId, Release, Role, Traffic};
+
+pub(super) fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) -> Node {
+    Node {
+        reachable: true,
+        primaries: groups.iter().filter(|group| group.core.role == Role::Primary).count() as u32,
+        replicas: (groups.len() + node.stopped.len()) as u32,
+        map_version: node.map_version.0,
+        failover_pauses: Some(node.failover_pauses.into()),
+        disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
+        disk_healthy: Some(health.disk_healthy),
+        invalid_aborts: health.invalid_aborts,
+        release: Some(Release::current().into()),
+        ..Node::default()
+    }
+}
+
+pub(super) fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) -> internal::node_status_response::Scale {
+    let driver = scale.driver.as_ref();
+    internal::node_status_response::Scale {
+        keyspace: keyspace.0,
+        first_move: scale.first_move.0,
+        keys: scale.keys,
+        bytes: scale.bytes,
+        pauses_us: scale.pauses.iter().copied().map(micros).collect(),
+        driver: driver.map(|(id, progress)| internal::node_status_response::Driver {
+            move_id: id.0,
+            phase: progress.phase.name().to_owned(),
+            examined: progress.examined,
+            waiting: progress.waiting.clone(),
+            waiting_ms: progress.waiting.as_ref().map(|_| micros(progress.waiting_for) / 1000),
+        }),
+    }
+}
+
+pub(super) fn failover_to_wire(failover: &PastFailover, node: NodeId, now: Mono) -> v1::Failover {
+    v1::Failover {
+        group: failover.group.0,
+        epoch: failover.epoch.0,
+        old_primary: failover.from.map_or(0, |from| from.0),
+        new_primary: node.0,
+        age_ms: millis(now.since(failover.at)),
+        detect_us: micros(failover.phases.detect),
+        fence_us: micros(failover.phases.fence),
+        catch_up_us: micros(failover.phases.catch_up),
+        first_acknowledgement_us: failover.first_acknowledgement.map(micros),
+    }
+}
+
+/// Describes a group whose replica on `node` has stopped.
+pub(super) fn stopped_group_to_wire(group: GroupId, node: NodeId) -> Group {
+    let replica = Replica { node: node.0, reachable: true, ..Replica::default() };
+    Group { id: group.0, replicas: vec![replica], ..Group::default() }
+}
+
+/// Describes a group as its replica on `node` sees it.
+pub(super) fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
+    let core = &status.core;
+    let own = Replica {
+        node: node.0,
+        reachable: true,
+        role: v1::Role::from(core.role).into(),
+        epoch: core.epoch.0,
+        last_index: core.last.index.0,
+        commit_index: core.commit.0,
+        applied_index: core.applied.0,
+        staleness_us: core.staleness.map(micros),
+        keys: status.size.keys,
+        data_bytes: status.size.bytes,
+        cluster_version: status.cluster_version.map(|version| version.0),
+        traffic: if status.traffic == Traffic::default() { None } else { Some((&status.traffic).into()) },
+        ..Replica::default()
+    };
+
+    // Each peer reports its own state. This replica adds how far the peer lags.
+    let peers = core.peers.iter().map(|peer| Replica {
+        node: peer.node.0,
+        lag_entries: peer.lag_entries,
+        lag_ms: millis(peer.lag),
+        silent_ms: millis(peer.silent_for),
+        ..Replica::default()
+    });
+
+    Group {
+        id: status.group.0,
+        epoch: core.epoch.0,
+        config_version: core.version.0,
+        primary: core.primary.map(|node| node.0),
+        in_sync: core.configuration.in_sync.iter().map(|member| member.node.0).collect(),
+        replicas: peers.chain([own]).collect(),
+        ready: core.ready,
+        needs_forced_start: core.needs_forced_start,
+        missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
+        waits_for: core.waits_for.iter().map(|node| node.0).collect(),
+        ..Group::default()
+    }
+}

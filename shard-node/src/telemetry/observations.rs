@@ -1,0 +1,118 @@
+//! Logs what the replicas report about themselves. The level of a line says whether an operator must act.
+
+use fulcrum_node::event::Observation;
+use fulcrum_types::GroupId;
+
+/// Logs an observation about a group of `keyspace`.
+pub(crate) fn log(keyspace: &str, observation: &Observation) {
+    match observation {
+        Observation::LeaderlessCounts { group, scrub_differences: objects @ 1.., .. } => {
+            tracing::error!(%group, keyspace, objects, "a scrub repaired objects that differed; check the disks");
+        }
+
+        // These are frequent, and only metrics count them.
+        Observation::Applied { .. }
+        | Observation::SiblingsRead { .. }
+        | Observation::LeaderlessCounts { .. }
+        | Observation::LockWaited { .. }
+        | Observation::TransactionCommitted { .. }
+        | Observation::TransactionAborted { .. } => {}
+        Observation::TransactionResolved { on_its_own: false, .. } => {}
+
+        // Transactions.
+        Observation::TransactionResolved { group, took, committed, .. } => {
+            tracing::info!(%group, keyspace, ?took, committed, "resolved a transaction without its coordinator");
+        }
+        Observation::InvalidAbort { group, id } => {
+            tracing::error!(%group, keyspace, %id, "received an abort for a committed transaction; this is a bug");
+        }
+
+        // Roles and elections.
+        Observation::RoleChanged { group, was, role, epoch } => {
+            tracing::info!(%group, keyspace, %was, %role, %epoch, "role changed");
+        }
+        Observation::MajorityChanged { group, missing } if !missing.is_empty() => {
+            tracing::warn!(
+                %group,
+                keyspace,
+                ?missing,
+                "no majority of the voters is reachable; this replica rejects writes and linearizable reads"
+            );
+        }
+        Observation::MajorityChanged { group, .. } => {
+            tracing::info!(%group, keyspace, "a majority of the voters is reachable again");
+        }
+        Observation::WaitsAfterRestart { group, members } => {
+            tracing::warn!(
+                %group,
+                keyspace,
+                ?members,
+                "this restarted replica takes no part in elections, because these members may hold writes that it \
+                 lacks; start them, or see docs/runbooks/group-without-primary.md"
+            );
+        }
+
+        // Damaged or lost data.
+        Observation::Rebuilding { group, reason } => {
+            tracing::warn!(%group, keyspace, reason, "rebuilding this replica from its peers");
+        }
+        Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
+        Observation::DataDiscarded { group } => {
+            tracing::warn!(
+                %group,
+                keyspace,
+                "discarded this replica's data, because the group has continued without it; writes that only this \
+                 replica had are lost; write them again if needed"
+            );
+        }
+        Observation::TimelineBegun { group } => {
+            tracing::error!(
+                %group,
+                keyspace,
+                "all members may have lost writes; the group continues with the remaining data; \
+                 check the data and restore a backup if needed"
+            );
+        }
+        Observation::CertificateOpened { .. }
+        | Observation::DivergenceRecorded { acknowledged: 1.., .. }
+        | Observation::NewData { .. } => {
+            tracing::warn!(keyspace, ?observation, "acknowledged writes may be lost; see `fulcrum failover report`")
+        }
+
+        other => tracing::info!(keyspace, observation = ?other, "replication event"),
+    }
+}
+
+/// The group that an observation concerns.
+pub(crate) fn group_of(observation: &Observation) -> GroupId {
+    match observation {
+        Observation::RoleChanged { group, .. }
+        | Observation::ElectionStarted { group, .. }
+        | Observation::MajorityChanged { group, .. }
+        | Observation::WaitsAfterRestart { group, .. }
+        | Observation::TookOver { group, .. }
+        | Observation::FirstAcknowledgement { group, .. }
+        | Observation::Evicted { group, .. }
+        | Observation::Admitted { group, .. }
+        | Observation::CertificateOpened { group, .. }
+        | Observation::DivergenceRecorded { group, .. }
+        | Observation::SnapshotStarted { group, .. }
+        | Observation::SnapshotEnded { group, .. }
+        | Observation::SnapshotInstalled { group, .. }
+        | Observation::Damaged { group, .. }
+        | Observation::Rebuilding { group, .. }
+        | Observation::NewData { group, .. }
+        | Observation::DataDiscarded { group }
+        | Observation::TimelineBegun { group }
+        | Observation::ReplicaAdded { group }
+        | Observation::ReplicaRemoved { group }
+        | Observation::LockWaited { group, .. }
+        | Observation::TransactionCommitted { group }
+        | Observation::TransactionAborted { group, .. }
+        | Observation::TransactionResolved { group, .. }
+        | Observation::InvalidAbort { group, .. }
+        | Observation::SiblingsRead { group, .. }
+        | Observation::LeaderlessCounts { group, .. }
+        | Observation::Applied { group, .. } => *group,
+    }
+}
