@@ -15,6 +15,8 @@
 pub mod json;
 pub mod reply;
 
+pub(crate) mod inspector;
+
 mod assets;
 mod browse;
 mod events;

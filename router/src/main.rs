@@ -1,8 +1,8 @@
 //! The `fulcrum-router` process.
 
-mod settings;
+mod arguments;
 
-use crate::settings::{RouterArguments, RouterSettings};
+use crate::arguments::{RouterArguments, RouterSettings};
 use clap::Parser;
 use fulcrum_api::SystemClock;
 use fulcrum_router::Router;
@@ -24,17 +24,19 @@ fn main() -> ExitCode {
 
 /// Serves until a signal stops the process or the router fails.
 async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), ExitReason> {
-    let router = settings.router();
+    let config = settings.router();
     let store = tokio::select! {
         store = waiting::for_metadata(settings.sources()) => store?,
         () = signals.next() => return Ok(()),
     };
-    let console = ConsoleOptions::of(&router);
-    let router = Router::start(router, store, Arc::new(SystemClock)).await?;
-    let console = match console {
+
+    let console_options = ConsoleOptions::of(&config);
+    let router = Router::start(config, store, Arc::new(SystemClock)).await?;
+    let console = match console_options {
         Some(options) => Some(Console::start(&router, options).await?),
         None => None,
     };
+
     let console_address = console.as_ref().map(RunningConsole::address);
     announce("router", router.address(), router.metrics_address(), console_address)?;
     signals.supervise(router, console).await

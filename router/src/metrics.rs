@@ -1,6 +1,6 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
-use crate::proof::ViolationReason;
+use crate::dispatch::proof::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
@@ -56,6 +56,7 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) is_lowered: bool,
     pub(crate) kind: RequestKind,
     pub(crate) operation: &'static str,
+    /// Number of client requests.
     pub(crate) requests: usize,
     pub(crate) took: Duration,
     pub(crate) attempts: u32,
@@ -72,8 +73,10 @@ impl Metrics {
         loop {
             tokio::time::sleep(REFRESH_EVERY).await;
             let view = table.view();
-            for (node, time) in view.map.nodes().keys().filter_map(|node| Some((node, view.round_trip(*node)?))) {
-                self.round_trip_seconds.with_label_values(&[node.to_string()]).set(time.as_secs_f64());
+            for node in view.map.nodes().keys() {
+                if let Some(round_trip) = view.round_trip(*node) {
+                    self.round_trip_seconds.with_label_values(&[node.to_string()]).set(round_trip.as_secs_f64());
+                }
             }
         }
     }
@@ -99,29 +102,32 @@ impl Metrics {
 
     /// Records a completed request.
     pub(crate) fn request(&self, completed: &CompletedRequest<'_>, result: &Result<Reply, RequestError>) {
-        let (keyspace, kind, operation) = (completed.keyspace, completed.kind, completed.operation);
-        let (name, mode) = (keyspace.name.as_str(), keyspace.options.mode.name());
+        let CompletedRequest { keyspace, kind, operation, .. } = *completed;
         let level = kind.read_level().map_or("write", Level::name);
-        let requests = completed.requests as u64;
+        let is_read = kind.read_level().is_some() && operation != "changes";
+        let staleness = match result {
+            Ok(reply) if is_read => Some(staleness_seconds(completed, reply)),
+            _ => None,
+        };
+
         // Failed operations of a coalesced request are resent individually and counted then. The subtraction saturates,
         // because a malformed response may report more errors than operations.
-        let ended = requests.saturating_sub(result.as_ref().map_or(0, |reply| reply.errors().len() as u64));
-        let is_read = kind.read_level().is_some() && operation != "changes";
+        let requests = completed.requests as u64;
+        let resent = result.as_ref().map_or(0, |reply| reply.errors().len() as u64);
         let is_first = self.requests.record(&RequestSample {
             keyspace,
             groups: &[completed.group],
             level,
             operation,
-            requests: ended,
+            requests: requests.saturating_sub(resent),
             took: completed.took,
             error: result.as_ref().err(),
             left_zone: Some(completed.left_zone),
-            staleness: if is_read {
-                result.as_ref().ok().map(|reply| staleness_seconds(completed, reply))
-            } else {
-                None
-            },
+            staleness,
         });
+
+        let name = keyspace.name.as_str();
+        let mode = keyspace.options.mode.name();
         if is_first && is_read && kind.read_level() != Some(Level::Eventual) {
             self.create_lowered_series(name, mode, level);
         }

@@ -1,16 +1,15 @@
 //! Starts a router: creates its services and background tasks, and hands them to a [`Server`].
 
-use crate::admin::AdminService;
-use crate::backup::BackupService;
+use crate::admin::backup::BackupService;
+use crate::admin::drops::KeyspaceDrops;
+use crate::admin::losses::LossLedger;
+use crate::admin::{AdminService, alters, backup, retired};
 use crate::config::RouterConfig;
+use crate::console::inspector::Inspector;
 use crate::dispatch::Dispatch;
-use crate::drops::KeyspaceDrops;
-use crate::inspector::Inspector;
-use crate::key_issuer::KeyIssuer;
-use crate::locks::queues::LockQueues;
-use crate::losses::LossLedger;
+use crate::dispatch::key_issuer::KeyIssuer;
+use crate::kv::KvService;
 use crate::metrics::Metrics;
-use crate::service::KvService;
 use fulcrum_api::Clock;
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
@@ -56,57 +55,68 @@ impl Router {
     }
 }
 
+/// Creates the gRPC services, and starts their background tasks.
 fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Inspector) {
     let transactions = TransactionsService::start(&context, config.transactions_max, config.default_deadline);
-    let (table, key_issuer) = (context.table.clone(), KeyIssuer::new(context.cluster_clock.clone()));
-    table.set_zone(config.zone.clone());
-    let metrics = Metrics::new(&context.metrics, context.requests.clone());
-    let dispatch = Arc::new(Dispatch::new(table, context.backends.clone(), key_issuer, metrics, config.requests_max));
-    let metrics = dispatch.metrics.clone();
-    tokio::spawn(metrics.clone().refresh_gauges(context.table.clone()));
-    context.follow_metadata(move |map| metrics.follow(map));
+    let dispatch = start_dispatch(config, &context);
+    let backup = start_backup(&context, &dispatch);
+    let admin = start_admin(config, &context, &dispatch);
+    let kv = KvService::new(dispatch, context.cluster_clock, config.default_deadline, context.lifecycle);
 
-    let ServerContext { store, clock, cluster_clock, table, groups, guard, audit, lifecycle, tls, .. } = context;
-    let backup = BackupService {
-        groups: groups.clone(),
-        table: table.clone(),
-        store: store.clone(),
-        audit: audit.clone(),
-        clock: clock.clone(),
-    };
-    tokio::spawn(crate::backup::follow_verified(store.clone(), dispatch.metrics.clone()));
-    let drops = KeyspaceDrops { groups, table: table.clone(), store: store.clone() };
-    tokio::spawn(drops.clone().follow());
-    let losses = Arc::new(LossLedger::new(store.clone()));
-    tokio::spawn(crate::retired::follow(drops.clone(), losses.clone()));
-    tokio::spawn(crate::alters::follow(table, store.clone()));
-    let default_deadline = config.default_deadline;
-    let admin = AdminService {
-        dispatch: dispatch.clone(),
-        losses,
-        store,
-        drops,
-        guard: guard.clone(),
-        audit,
-        clock,
-        default_deadline,
-        lifecycle: lifecycle.clone(),
-    };
-    tokio::spawn(admin.clone().follow_losses());
-    let kv = KvService {
-        dispatch,
-        clock: cluster_clock,
-        watches: Arc::default(),
-        locks: LockQueues::new(),
-        default_deadline,
-        lifecycle,
-    };
-
+    let guard = context.guard;
     let kv_server = KvServer::new(kv.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let backup_server = BackupServer::new(backup).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let routes = Routes::new(AuthenticationCheck::for_clients(&guard, kv_server))
         .add_service(AuthenticationCheck::for_clients(&guard, transactions.clone().into_server()))
         .add_service(AuthenticationCheck::for_clients(&guard, AdminServer::new(admin.clone())))
         .add_service(AuthenticationCheck::for_clients(&guard, backup_server));
-    (routes, Inspector { runtime: Handle::current(), admin, kv, transactions, tls })
+
+    let inspector = Inspector { runtime: Handle::current(), admin, kv, transactions, tls: context.tls };
+    (routes, inspector)
+}
+
+fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatch> {
+    let table = context.table.clone();
+    table.set_zone(config.zone.clone());
+    let key_issuer = KeyIssuer::new(context.cluster_clock.clone());
+    let metrics = Metrics::new(&context.metrics, context.requests.clone());
+    let dispatch = Arc::new(Dispatch::new(table, context.backends.clone(), key_issuer, metrics, config.requests_max));
+
+    let metrics = dispatch.metrics.clone();
+    tokio::spawn(metrics.clone().refresh_gauges(context.table.clone()));
+    context.follow_metadata(move |map| metrics.follow(map));
+    dispatch
+}
+
+fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
+    tokio::spawn(backup::follow_verified(context.store.clone(), dispatch.metrics.clone()));
+    BackupService {
+        groups: context.groups.clone(),
+        table: context.table.clone(),
+        store: context.store.clone(),
+        audit: context.audit.clone(),
+        clock: context.clock.clone(),
+    }
+}
+
+fn start_admin(config: &RouterConfig, context: &ServerContext, dispatch: &Arc<Dispatch>) -> AdminService {
+    let ServerContext { store, table, groups, .. } = context;
+    let admin = AdminService {
+        dispatch: dispatch.clone(),
+        losses: Arc::new(LossLedger::new(store.clone())),
+        store: store.clone(),
+        drops: KeyspaceDrops { groups: groups.clone(), table: table.clone(), store: store.clone() },
+        guard: context.guard.clone(),
+        audit: context.audit.clone(),
+        clock: context.clock.clone(),
+        default_deadline: config.default_deadline,
+        lifecycle: context.lifecycle.clone(),
+    };
+
+    // Every router continues the operators' changes, so a change survives the router that began it.
+    tokio::spawn(admin.drops.clone().follow());
+    tokio::spawn(retired::follow(admin.drops.clone(), admin.losses.clone()));
+    tokio::spawn(alters::follow(table.clone(), store.clone()));
+    tokio::spawn(admin.clone().follow_losses());
+    admin
 }

@@ -22,9 +22,16 @@ pub(crate) fn status_response(
     let mut failovers: Vec<_> = answers.values().flatten().flat_map(|report| &report.failovers).copied().collect();
     failovers.retain(|failover| view.map.groups().get(&GroupId(failover.group)).is_some_and(is_wanted));
     failovers.sort_by_key(|failover| failover.age_ms);
+
     let groups = view.map.groups().iter().filter(|(_, group)| is_wanted(group));
-    let unreadable = view.map.unreadable_keyspaces().filter(|_| only.is_none());
-    let unreadable = unreadable.map(|one| UnreadableKeyspace { name: one.name.clone(), reason: one.reason.clone() });
+    let mut unreadable_keyspaces = Vec::new();
+    if only.is_none() {
+        for keyspace in view.map.unreadable_keyspaces() {
+            unreadable_keyspaces
+                .push(UnreadableKeyspace { name: keyspace.name.clone(), reason: keyspace.reason.clone() });
+        }
+    }
+
     v1::StatusResponse {
         cluster_id: view.map.cluster_id().to_string(),
         map_version: view.map.version().0,
@@ -32,7 +39,7 @@ pub(crate) fn status_response(
         nodes: view.map.nodes().iter().map(|(id, info)| merge_node(*id, info, answers)).collect(),
         groups: groups.map(|(id, group)| merge_group(view, *id, group, answers)).collect(),
         failovers,
-        unreadable_keyspaces: unreadable.collect(),
+        unreadable_keyspaces,
         ..Default::default()
     }
 }
@@ -49,6 +56,8 @@ fn merge_node(id: NodeId, info: &NodeInfo, answers: &NodeAnswers) -> Node {
         Some(Err(why)) => unreachable(why),
         None => unreachable("its status was not requested"),
     };
+
+    // Each primary counts how often it has waited for this node.
     let commit_waits = answers.values().flatten().filter_map(|report| report.commit_waits.get(&id.0));
     Node {
         id: id.0,
@@ -60,16 +69,20 @@ fn merge_node(id: NodeId, info: &NodeInfo, answers: &NodeAnswers) -> Node {
     }
 }
 
+/// Combines the reports of a group's replicas. The newest configuration provides the remaining fields.
 fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &NodeAnswers) -> Group {
     let keyspace = view.map.keyspace(group.keyspace);
-    let report_of = |node: &NodeId| answers.get(node)?.as_ref().ok()?.groups.iter().find(|report| report.id == id.0);
+    let report_of = |node: &NodeId| group_report(answers, *node, id);
     let reports: Vec<&Group> = group.replicas.iter().filter_map(report_of).collect();
     let newest = reports.iter().copied().max_by_key(|report| (report.epoch, report.config_version));
     let primary = reports.iter().copied().filter(|report| is_from_primary(report)).max_by_key(|report| report.epoch);
+
     // Each replica reports the voters that it cannot reach, or an empty list if it reaches a majority. Use the shortest
     // list, so that a replica that is itself partitioned does not make the whole group look unavailable.
     let missing = reports.iter().map(|report| &report.missing_voters).min_by_key(|missing| missing.len());
     let waits_for: BTreeSet<u64> = reports.iter().flat_map(|report| &report.waits_for).copied().collect();
+
+    // A leaderless group is ready with a quorum, and any other group with its primary.
     let options = keyspace.map(|keyspace| &keyspace.options);
     let leaderless = options.filter(|options| !options.mode.is_ordered());
     let (ready, observers) = match leaderless {
@@ -79,6 +92,7 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
         }
         None => (primary.is_some_and(|primary| primary.ready), primary.as_slice()),
     };
+
     Group {
         id: id.0,
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
@@ -104,6 +118,7 @@ fn merge_replica(node: NodeId, own: Option<&Group>, observers: &[&Group]) -> Rep
     let peers = observers.iter().flat_map(|report| &report.replicas);
     let observed: Vec<&Replica> = peers.filter(|peer| peer.node == node.0 && !peer.reachable).collect();
     let silent_ms = observed.iter().map(|peer| peer.silent_ms).min().unwrap_or(0);
+
     let Some(own) = own else {
         return Replica { node: node.0, silent_ms, ..Replica::default() };
     };
@@ -113,4 +128,10 @@ fn merge_replica(node: NodeId, own: Option<&Group>, observers: &[&Group]) -> Rep
         silent_ms,
         ..own.clone()
     }
+}
+
+/// Returns a node's report of a group, if the node has answered and holds a replica.
+fn group_report(answers: &NodeAnswers, node: NodeId, group: GroupId) -> Option<&Group> {
+    let status = answers.get(&node)?.as_ref().ok()?;
+    status.groups.iter().find(|report| report.id == group.0)
 }

@@ -1,6 +1,6 @@
 //! Collects the loss certificates of the nodes, for reports and for the ledger of losses (module `losses`).
 
-use super::{AdminService, invalid, store_error, timed};
+use super::{AdminService, invalid, node_request, store_error};
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_server::routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
@@ -10,13 +10,22 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+/// Interval between two checks of the nodes for new certificates.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a report waits for the metadata store. After that, it uses the losses that this router knows.
 const REPORT_WAIT: Duration = Duration::from_millis(500);
 /// How long the background task waits for the metadata store.
 const CHECK_WAIT: Duration = Duration::from_secs(10);
 
+/// Changes whenever the certificates of a node change.
 type Version = internal::CertificatesVersionResponse;
+
+/// The new certificates of one node.
+struct CertificateUpdate {
+    node: NodeId,
+    version: Version,
+    certificates: internal::CertificatesResponse,
+}
 
 impl AdminService {
     /// Returns the certificates of all keyspaces, and the nodes that did not answer.
@@ -25,29 +34,36 @@ impl AdminService {
         let ask = internal::CertificatesRequest { group, with_entries: request.with_entries };
         let view = &self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|&node| async move {
-            let answer = async { self.client(view, node).ok()?.certificates(timed(ask)).await.ok() };
+            let answer = async { self.client(view, node).ok()?.certificates(node_request(ask)).await.ok() };
             (node, answer.await)
         });
-        let (mut answers, mut unreachable) = (Vec::new(), Vec::new());
+
+        let mut answers = Vec::new();
+        let mut unreachable = Vec::new();
         for (node, answer) in join_all(asked).await {
             match answer {
                 Some(answer) => answers.push(answer.into_inner()),
                 None => unreachable.push(node.0),
             }
         }
+
+        // The ledger adds the losses of nodes that did not answer, and knows which losses are closed.
         self.losses.learn(&view.map, answers.iter());
         self.synchronize_losses(view, REPORT_WAIT).await;
         let only = (group != 0).then_some(GroupId(group));
         v1::FailoverReportResponse { certificates: self.losses.certificates(&view.map, only, answers), unreachable }
     }
 
+    /// Marks losses as replayed or dismissed.
     pub(super) async fn close(&self, request: &v1::CloseLossesRequest) -> Result<v1::CloseLossesResponse, Status> {
         let group = GroupId(request.group);
-        if !self.losses.close(group, &request.loss_ids).await.map_err(store_error)? {
+        let is_closed = self.losses.close(group, &request.loss_ids).await.map_err(store_error)?;
+        if !is_closed {
             return Err(invalid(format!(
                 "{group} has no such loss; nothing was closed; see `fulcrum failover report {group}`"
             )));
         }
+
         self.losses.measure(&self.dispatch.table.view().map, &self.dispatch.metrics);
         Ok(v1::CloseLossesResponse {})
     }
@@ -60,10 +76,11 @@ impl AdminService {
             let nodes = view.map.nodes().keys();
             let reads = nodes.map(|node| self.read_if_changed(&view, *node, versions.get(node).copied()));
             let mut changed = Vec::new();
-            for (node, version, answer) in join_all(reads).await.into_iter().flatten() {
+            for CertificateUpdate { node, version, certificates } in join_all(reads).await.into_iter().flatten() {
                 versions.insert(node, version);
-                changed.push((node, answer));
+                changed.push((node, certificates));
             }
+
             self.losses.follow(&view.map, changed);
             self.synchronize_losses(&view, CHECK_WAIT).await;
             sleep(CHECK_EVERY).await;
@@ -77,15 +94,16 @@ impl AdminService {
         view: &RoutingView,
         node: NodeId,
         known: Option<Version>,
-    ) -> Option<(NodeId, Version, internal::CertificatesResponse)> {
+    ) -> Option<CertificateUpdate> {
         let mut client = self.client(view, node).ok()?;
-        let request = timed(internal::CertificatesVersionRequest {});
+        let request = node_request(internal::CertificatesVersionRequest {});
         let version = client.certificates_version(request).await.ok()?.into_inner();
         if known == Some(version) {
             return None;
         }
-        let answer = client.certificates(timed(internal::CertificatesRequest::default()));
-        Some((node, version, answer.await.ok()?.into_inner()))
+
+        let answer = client.certificates(node_request(internal::CertificatesRequest::default()));
+        Some(CertificateUpdate { node, version, certificates: answer.await.ok()?.into_inner() })
     }
 
     async fn synchronize_losses(&self, view: &RoutingView, wait: Duration) {

@@ -1,4 +1,4 @@
-//! Waits for an operator-requested change of primary to complete.
+//! Changes the primary of a group on an operator's request: by a planned transfer, or by a forced start.
 //!
 //! A shard-node can only confirm that it has started the change. The change completes on another node or is abandoned.
 //! This module therefore waits, within the deadline, until the routing table shows a newer epoch and the new primary is
@@ -6,24 +6,27 @@
 //! progress.
 
 use super::cluster_status::is_from_primary;
-use super::{AdminService, ShardClient, timed};
-use fulcrum_api::wire::internal;
+use super::{AdminService, invalid, node_request, store_error};
 use fulcrum_api::wire::status::error_to_status;
-use fulcrum_server::routing::{Primary, RoutingView};
+use fulcrum_api::wire::{internal, v1};
+use fulcrum_server::routing::{NodeClient, Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError};
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Response, Status};
 
 /// Interval between two checks, unless the routing table changes earlier.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between two repetitions of the request.
-const REPEAT: Duration = Duration::from_millis(500);
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Part of the deadline that is reserved for sending the response.
-const TRAVEL: Duration = Duration::from_millis(100);
+const REPLY_MARGIN: Duration = Duration::from_millis(100);
 
 /// A request that asks a shard-node to start a change of primary.
-pub(crate) enum PromotionCommand {
+enum PromotionCommand {
     /// Ask the primary to transfer its role.
     HandOver(internal::HandOverRequest),
     /// Ask a replica to force-start a group whose configured replicas have all lost their data.
@@ -31,16 +34,16 @@ pub(crate) enum PromotionCommand {
 }
 
 impl PromotionCommand {
-    async fn give(&self, client: &mut ShardClient) -> Result<(), Status> {
+    async fn send(&self, client: &mut NodeClient) -> Result<(), Status> {
         match self {
-            PromotionCommand::HandOver(command) => client.hand_over(timed(*command)).await.map(drop),
-            PromotionCommand::ForceStart(command) => client.force_start(timed(command.clone())).await.map(drop),
+            PromotionCommand::HandOver(command) => client.hand_over(node_request(*command)).await.map(drop),
+            PromotionCommand::ForceStart(command) => client.force_start(node_request(command.clone())).await.map(drop),
         }
     }
 }
 
 /// Rejects a change of primary in a `leaderless` group.
-pub(crate) fn has_primary(view: &RoutingView, group: GroupId) -> Result<(), Status> {
+fn reject_leaderless(view: &RoutingView, group: GroupId) -> Result<(), Status> {
     if !view.map.is_leaderless(group) {
         return Ok(());
     }
@@ -52,63 +55,148 @@ pub(crate) fn has_primary(view: &RoutingView, group: GroupId) -> Result<(), Stat
 }
 
 /// A change of primary to wait for.
-pub(crate) struct PrimaryChange {
-    pub(crate) group: GroupId,
-    pub(crate) command: PromotionCommand,
+struct PrimaryChange {
+    group: GroupId,
+    command: PromotionCommand,
     /// The change is complete only when the group has a primary in an epoch later than this one.
-    pub(crate) after: Epoch,
+    after: Epoch,
     /// The node that should become primary, if a particular one is required.
-    pub(crate) wanted: Option<NodeId>,
+    wanted: Option<NodeId>,
 }
 
 impl AdminService {
+    /// Transfers the role of the primary to the requested node, or else to one that the primary chooses.
+    pub(super) async fn hand_over(
+        &self,
+        request: v1::PromoteRequest,
+        until: Instant,
+    ) -> Result<Response<v1::PromoteResponse>, Status> {
+        let group = GroupId(request.group);
+        let wanted = (request.node != 0).then_some(NodeId(request.node));
+        let (view, mut primary) = self.current_primary(group)?;
+        if let Some(node) = wanted
+            && !view.map.replicas(group).contains(&node)
+        {
+            return Err(invalid(format!("{node} has no replica of group {group}; see `fulcrum status`")));
+        }
+
+        if wanted != Some(primary.node) {
+            let client = self.client(&view, primary.node).map_err(Status::unavailable)?;
+            let command = PromotionCommand::HandOver(internal::HandOverRequest { group: group.0, to: request.node });
+            let change = PrimaryChange { group, command, after: primary.epoch, wanted };
+            primary = self.change_primary(&change, until, client).await?;
+        }
+        Ok(Response::new(v1::PromoteResponse { node: primary.node.0, epoch: primary.epoch.0 }))
+    }
+
+    /// Forces a group to start from the replica on the requested node.
+    pub(super) async fn start_from(
+        &self,
+        request: v1::ForceStartRequest,
+        until: Instant,
+    ) -> Result<Response<v1::ForceStartResponse>, Status> {
+        let group = GroupId(request.group);
+        let node = NodeId(request.node);
+        let view = self.dispatch.table.view();
+        reject_leaderless(&view, group)?;
+        let client = self.client(&view, node).map_err(Status::unavailable)?;
+
+        let command =
+            internal::ForceStartRequest { group: request.group, dead: self.dead_replicas(&view, group).await? };
+        let change = PrimaryChange {
+            group,
+            command: PromotionCommand::ForceStart(command),
+            after: view.primary(group).map_or(Epoch::ZERO, |primary| primary.epoch),
+            wanted: Some(node),
+        };
+        let primary = self.change_primary(&change, until, client).await?;
+        Ok(Response::new(v1::ForceStartResponse { epoch: primary.epoch.0 }))
+    }
+
+    /// Returns the last known primary of a group.
+    fn current_primary(&self, group: GroupId) -> Result<(Arc<RoutingView>, Primary), Status> {
+        let view = self.dispatch.table.view();
+        if !view.map.groups().contains_key(&group) {
+            return Err(invalid(format!("no group {group}; see `fulcrum status`")));
+        }
+        reject_leaderless(&view, group)?;
+
+        let primary = view.primary(group);
+        let primary = primary.ok_or_else(|| error_to_status(&RequestError::NotPrimary { hint: None }))?;
+        Ok((view, primary))
+    }
+
+    /// Returns the nodes of the group's dead replicas, in sync or not. A replica counts as dead if its node has no node
+    /// lease and does not answer a status request. A missing node lease alone is not enough, because a `raft` or
+    /// `paxos` primary can serve without one.
+    async fn dead_replicas(&self, view: &RoutingView, group: GroupId) -> Result<Vec<u64>, Status> {
+        let configuration = self.store.configuration(group).await.map_err(store_error)?;
+        let live = self.store.live_nodes().await.map_err(store_error)?;
+        let configuration = configuration.unwrap_or_default();
+        let members = configuration.in_sync.iter().map(|member| member.node);
+        let without_lease = members.chain(configuration.replicas).filter(|node| !live.contains(node));
+        let without_lease: BTreeSet<NodeId> = without_lease.collect();
+
+        let asked = without_lease
+            .into_iter()
+            .map(|node| async move { self.node_status(view, node).await.is_err().then_some(node.0) });
+        Ok(join_all(asked).await.into_iter().flatten().collect())
+    }
+
     /// Repeats the request for the change until the group has a new primary. Fails if the first request fails. Ignores
     /// errors of later requests, because the change may already be in progress.
-    pub(crate) async fn until_led(
+    async fn change_primary(
         &self,
-        primary_change: &PrimaryChange,
+        change: &PrimaryChange,
         until: Instant,
-        mut client: ShardClient,
+        mut client: NodeClient,
     ) -> Result<Primary, Status> {
         let mut changes = self.dispatch.table.changes();
-        primary_change.command.give(&mut client).await?;
+        change.command.send(&mut client).await?;
         let mut asked = Instant::now();
-        let until = until - TRAVEL;
+        let until = until - REPLY_MARGIN;
+
         loop {
             changes.mark_unchanged();
-            if let Some(primary) = self.successor(primary_change).await? {
+            if let Some(primary) = self.successor(change).await? {
                 return Ok(primary);
             }
+
             let now = Instant::now();
             if now >= until {
                 return Err(error_to_status(&RequestError::Unknown {
                     reason: format!(
                         "group {} did not get a new primary before the deadline, see `fulcrum status`",
-                        primary_change.group
+                        change.group
                     ),
                 }));
             }
-            if now >= asked + REPEAT {
+            if now >= asked + REPEAT_INTERVAL {
                 asked = now;
-                let _ = primary_change.command.give(&mut client).await;
+                let _ = change.command.send(&mut client).await;
             }
-            let _ = timeout_at(until.min(now + LOOK), changes.changed()).await;
+
+            let _ = timeout_at(until.min(now + CHECK_INTERVAL), changes.changed()).await;
         }
     }
 
     /// Returns the new primary once it has taken over.
-    async fn successor(&self, primary_change: &PrimaryChange) -> Result<Option<Primary>, Status> {
+    async fn successor(&self, change: &PrimaryChange) -> Result<Option<Primary>, Status> {
         let view = self.dispatch.table.view();
-        let newer = view.primary(primary_change.group).filter(|p| p.epoch > primary_change.after);
-        let Some(primary) = newer else { return Ok(None) };
-        if primary_change.wanted.is_some_and(|wanted| wanted != primary.node) {
+        let Some(primary) = view.primary(change.group) else { return Ok(None) };
+        if primary.epoch <= change.after {
+            return Ok(None);
+        }
+
+        if change.wanted.is_some_and(|wanted| wanted != primary.node) {
             let reason = format!(
                 "{}, not the requested node, became primary of group {} in epoch {}; repeat the command to try again",
-                primary.node, primary_change.group, primary.epoch.0
+                primary.node, change.group, primary.epoch.0
             );
             return Err(error_to_status(&RequestError::Invalid { reason }));
         }
-        Ok(self.has_taken_over(&view, primary_change.group, primary).await.then_some(primary))
+
+        if self.has_taken_over(&view, change.group, primary).await { Ok(Some(primary)) } else { Ok(None) }
     }
 
     async fn has_taken_over(&self, view: &RoutingView, group: GroupId, primary: Primary) -> bool {

@@ -20,8 +20,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Estimated shares of the copy and of the batches in the time of a move. The rest is for deleting the old keys.
 const COPY_SHARE: f64 = 0.6;
 const SWITCH_SHARE: f64 = 0.2;
+/// Share of the work that must be done before the remaining time can be estimated.
+const ESTIMATE_FROM: f64 = 0.01;
 
 impl AdminService {
+    /// Starts or cancels a scale.
     pub(super) async fn scale(
         &self,
         request: &v1::ScaleKeyspaceRequest,
@@ -31,11 +34,13 @@ impl AdminService {
         if *cancel && *groups != 0 {
             return Err(invalid("`cancel` and `groups` exclude each other; nothing was changed"));
         }
+
         let change = async {
             if *cancel {
                 return self.store.cancel_scale(name).await;
             }
-            let (traffic, now_ms) = (self.traffic_of(name).await, self.clock.now().wall_ms);
+            let traffic = self.traffic_of(name).await;
+            let now_ms = self.clock.now().wall_ms;
             self.store.begin_scale(name, *groups, traffic, now_ms).await
         };
         let changed = in_time(until, change).await?.map_err(store_error)?;
@@ -55,17 +60,18 @@ impl AdminService {
 
     /// Returns the traffic of a keyspace, with the hot slots of each of its groups.
     async fn traffic_of(&self, name: &str) -> Traffic {
-        let mut all = Traffic::default();
+        let mut traffic_sum = Traffic::default();
         let Ok((view, keyspace)) = self.keyspace(name) else {
-            return all;
+            return traffic_sum;
         };
+
         let answers = self.ask_nodes(&view, &[&keyspace]).await;
         for group in view.map.groups_of(keyspace.id) {
             let traffic = Traffic::sum(&reports_of(&answers, group).map(Group::traffic).collect::<Vec<_>>());
-            all.total = all.total + traffic.total;
-            all.hot_slots.extend(traffic.hot_slots);
+            traffic_sum.total = traffic_sum.total + traffic.total;
+            traffic_sum.hot_slots.extend(traffic.hot_slots);
         }
-        all
+        traffic_sum
     }
 
     /// Reports the last scale of each keyspace whose name is `wanted`.
@@ -74,6 +80,7 @@ impl AdminService {
         let keyspaces = view.map.keyspaces().values().map(AsRef::as_ref);
         let is_listed = |keyspace: &&Keyspace| keyspace.scaling.scale.is_some() && wanted(&keyspace.name);
         let keyspaces: Vec<&Keyspace> = keyspaces.filter(is_listed).collect();
+
         let answers = self.ask_nodes(&view, &keyspaces).await;
         let now_ms = self.clock.now().wall_ms;
         let reports = keyspaces.iter().map(|keyspace| report(&view, keyspace, &answers, now_ms));
@@ -83,7 +90,7 @@ impl AdminService {
 
 /// Reports the scales in progress.
 pub(crate) fn running_scales(view: &RoutingView, answers: &NodeAnswers, now_ms: u64) -> Vec<Report> {
-    let scaling = view.map.keyspaces().values().filter(|one| one.scaling.current.is_some());
+    let scaling = view.map.keyspaces().values().filter(|keyspace| keyspace.scaling.current.is_some());
     scaling.filter_map(|keyspace| report(view, keyspace, answers, now_ms)).collect()
 }
 
@@ -94,23 +101,30 @@ fn reports_of(answers: &NodeAnswers, group: GroupId) -> impl Iterator<Item = &Gr
 
 /// Reports the last scale of a keyspace. `None` if it has none or was dropped.
 fn report(view: &RoutingView, keyspace: &Keyspace, answers: &NodeAnswers, now_ms: u64) -> Option<Report> {
-    let scale = keyspace.scaling.scale.as_ref().filter(|_| !keyspace.dropping)?;
+    let scale = keyspace.scaling.scale.as_ref()?;
+    if keyspace.dropping {
+        return None;
+    }
+
+    // Each node that has driven a move of this scale reports its share of the work.
     let shares = answers.values().flatten().flat_map(|status| &status.scales);
     let shares = shares.filter(|share| (share.keyspace, share.first_move) == (keyspace.id.0, scale.first_move.0));
     let mut report = Report {
         keyspace: keyspace.name.clone(),
         scale: Some(scale.into()),
-        moves: scale.moves.iter().map(queued).collect(),
+        moves: scale.moves.iter().map(queued_move).collect(),
         done: 1.0,
         time_left_ms: None,
         keys: shares.clone().map(|share| share.keys).sum(),
         bytes: shares.clone().map(|share| share.bytes).sum(),
         pauses: Some(pauses(shares.flat_map(|share| &share.pauses_us).copied().collect())),
     };
+
+    // The first of the remaining moves is in progress.
     if let (Some(record), Some(current)) = (&keyspace.scaling.current, report.moves.first_mut()) {
         let copied = describe_current(current, record, view, keyspace, answers);
         report.done = share_done(scale, current, copied);
-        if report.done >= 0.01 && current.waiting.is_none() && !scale.cancelled {
+        if report.done >= ESTIMATE_FROM && current.waiting.is_none() && !scale.cancelled {
             let elapsed_ms = now_ms.saturating_sub(scale.started_ms) as f64;
             report.time_left_ms = Some((elapsed_ms * (1.0 - report.done) / report.done) as u64);
         }
@@ -118,7 +132,7 @@ fn report(view: &RoutingView, keyspace: &Keyspace, answers: &NodeAnswers, now_ms
     Some(report)
 }
 
-fn queued(planned: &PlannedMove) -> Move {
+fn queued_move(planned: &PlannedMove) -> Move {
     Move {
         from: planned.from.0,
         to: planned.to.0,
@@ -128,37 +142,40 @@ fn queued(planned: &PlannedMove) -> Move {
     }
 }
 
-/// Adds the state of the move in progress to `line`. Returns the share of the source's keys that the copy has read.
+/// Adds the state of the move in progress to `current`. Returns the share of the source's keys that the copy has read.
 fn describe_current(
-    line: &mut Move,
+    current: &mut Move,
     record: &SlotMove,
     view: &RoutingView,
     keyspace: &Keyspace,
     answers: &NodeAnswers,
 ) -> f64 {
-    line.id = Some(record.id.0);
-    line.slots_moved = line.slots.saturating_sub(record.remaining.len() as u32);
-    "starting".clone_into(&mut line.phase);
+    current.id = Some(record.id.0);
+    current.slots_moved = current.slots.saturating_sub(record.remaining.len() as u32);
+    "starting".clone_into(&mut current.phase);
+
+    // Only the driver knows the progress. Without its report, explain what the move waits for.
     let Some((node, Ok(status))) = view.driver_of(keyspace).and_then(|node| answers.get_key_value(&node)) else {
-        line.waiting = Some(if keyspace.is_leaderless() {
+        current.waiting = Some(if keyspace.is_leaderless() {
             format!("the first replica of the source {} does not respond", record.from)
         } else {
             format!("the source {} has no primary that responds", record.from)
         });
-        line.waiting_ms = driver_silence_ms(view, keyspace, record.from, answers);
+        current.waiting_ms = driver_silence_ms(view, keyspace, record.from, answers);
         return 0.0;
     };
     let share = status.scales.iter().find(|share| share.keyspace == keyspace.id.0);
     let driver = share.and_then(|share| share.driver.as_ref());
     let Some(driver) = driver.filter(|driver| driver.move_id == record.id.0) else {
-        line.waiting =
+        current.waiting =
             Some(format!("{node} has not started the driver; it needs the current map and the metadata store"));
         return 0.0;
     };
-    line.driver = Some(node.0);
-    line.phase.clone_from(&driver.phase);
-    line.waiting.clone_from(&driver.waiting);
-    line.waiting_ms = driver.waiting_ms;
+
+    current.driver = Some(node.0);
+    current.phase.clone_from(&driver.phase);
+    current.waiting.clone_from(&driver.waiting);
+    current.waiting_ms = driver.waiting_ms;
     let keys = reports_of(answers, record.from).map(|report| report.data().keys).max();
     (driver.examined as f64 / keys.unwrap_or(0).max(1) as f64).min(1.0)
 }

@@ -13,6 +13,7 @@ pub fn bytes(all: &[u8], limit: usize) -> Value {
     let shown = &all[..all.len().min(limit)];
     let truncated = shown.len() < all.len();
     let mut json = json!({"base64": STANDARD.encode(shown), "length": all.len(), "truncated": truncated});
+
     let text = match std::str::from_utf8(shown) {
         Err(error) if truncated && error.error_len().is_none() => std::str::from_utf8(&shown[..error.valid_up_to()]),
         decoded => decoded,
@@ -48,11 +49,13 @@ pub fn receipt(receipt: &Receipt) -> Value {
     if let Some(reason) = receipt.lowered {
         json["lowered"] = reason.name().into();
     }
+
     // The receipt of a leaderless read also lists replicas, so it keeps all fields.
     if let Some(quorum) = &receipt.quorum {
         json["quorum"] = json!({"required": quorum.required, "siblings": quorum.siblings});
         return json;
     }
+
     // In the other modes, only the receipt of a write lists acknowledging replicas.
     let meaningless = if receipt.acknowledged_by.is_empty() {
         ["acknowledged_by", "durable"]

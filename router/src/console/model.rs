@@ -39,9 +39,12 @@ pub(crate) struct Snapshot {
 pub(crate) struct Cluster {
     pub(crate) id: String,
     pub(crate) map_version: u64,
+    /// The address of the router that serves the console.
     pub(crate) router: String,
     pub(crate) version: &'static str,
+    /// Time between two polls.
     pub(crate) interval_ms: u64,
+    /// Whether the console shows keys and values.
     pub(crate) values: bool,
     /// Whether the metadata store answers.
     pub(crate) metadata: bool,
@@ -154,8 +157,8 @@ impl Deref for Group {
 impl Group {
     /// Number of in-sync replicas that answer both the router and the primary, or a peer in a leaderless group.
     pub(crate) fn live_in_sync(&self) -> usize {
-        let live = self.replicas.iter().filter(|one| one.status.reachable && !one.silent);
-        live.filter(|one| self.in_sync.contains(&one.status.node)).count()
+        let live = self.replicas.iter().filter(|replica| replica.status.reachable && !replica.silent);
+        live.filter(|replica| self.in_sync.contains(&replica.status.node)).count()
     }
 
     pub(crate) fn replica(&self, node: u64) -> Option<&status_response::Replica> {
@@ -239,9 +242,11 @@ pub(crate) struct Cost {
     pub(crate) keyspace: String,
     pub(crate) mode: &'static str,
     pub(crate) level: String,
+    /// Successful requests per second.
     pub(crate) rate: f64,
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
+    /// The share of the requests that did not fail, from 0 to 1.
     pub(crate) answered: Option<f64>,
     /// -1 if a read proved no bound of 10 s or less.
     pub(crate) stale_ms: Option<f64>,
@@ -253,7 +258,9 @@ pub(crate) struct Failover {
     pub(crate) group: u64,
     pub(crate) keyspace: String,
     pub(crate) mode: &'static str,
+    /// The old primary, if it is known.
     pub(crate) from: Option<u64>,
+    /// The new primary.
     pub(crate) to: u64,
     pub(crate) epoch: u64,
     /// Time without a serving primary: the sum of the first three phases.
@@ -285,6 +292,7 @@ impl Deref for Certificate {
     }
 }
 
+/// A prepared transaction whose outcome one group does not know yet.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct InDoubt {
     pub(crate) id: String,

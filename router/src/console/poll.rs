@@ -39,6 +39,8 @@ const ANSWER_WAIT: Duration = Duration::from_millis(300);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time between two reads of the metadata store.
 const METADATA_EVERY: Duration = Duration::from_secs(1);
+/// Above this number of groups, reads of the metadata store get more time.
+const SMALL_CLUSTER_GROUPS: f64 = 500.0;
 /// A prepared transaction is listed from this age on. Younger ones are part of ordinary commits.
 const IN_DOUBT_FROM_MS: u64 = 250;
 
@@ -77,6 +79,7 @@ impl Feed {
     async fn run(self: Arc<Self>, source: Source) {
         loop {
             self.subscribed.notified().await;
+
             let mut poller = Poller::default();
             let mut ticks = tokio::time::interval(source.options.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -85,6 +88,7 @@ impl Feed {
                 self.snapshots.send_replace(Some(Arc::new(poller.poll(&source).await)));
                 ticks.tick().await;
             }
+
             // The next page must not receive an old snapshot.
             self.snapshots.send_replace(None);
         }
@@ -97,6 +101,7 @@ type NodeAnswer = Result<(NodeStatusResponse, u64), String>;
 /// The state that is kept between polls.
 #[derive(Default)]
 struct Poller {
+    /// The number of completed polls.
     number: u64,
     nodes: BTreeMap<NodeId, Probe<NodeAnswer>>,
     placement: Probe<Option<(v1::status_response::Placement, Vec<v1::status_response::Node>)>>,
@@ -108,10 +113,12 @@ struct Poller {
 }
 
 impl Poller {
+    /// Asks all sources, and combines their answers.
     async fn poll(&mut self, source: &Source) -> Snapshot {
         let Source { inspector, options, .. } = source;
         let view = inspector.view();
         let map = &view.map;
+
         // The first poll has no previous answers.
         let wait = match self.number {
             0 => SILENCE_TIMEOUT,
@@ -122,6 +129,7 @@ impl Poller {
         let answers = self.ask_nodes(inspector, map, until).await;
         self.ask_details(inspector, &answers, until).await;
 
+        // The trackers add what only a comparison with earlier polls can show.
         let mut status = inspector.merge(&view, &answers);
         let metadata = self.add_placement(&mut status);
         let time_ms = inspector.wall_ms();
@@ -133,6 +141,7 @@ impl Poller {
         self.slots.add(&mut keyspaces, &status, &scales, time_ms);
         let counters = Counters::read(&source.registry.gather(), &status.nodes);
         let in_doubt = self.in_doubt.last().and_then(Option::as_ref);
+
         self.number += 1;
         Snapshot {
             number: self.number,
@@ -152,10 +161,10 @@ impl Poller {
             traffic: self.traffic.measure(map, Instant::now(), counters),
             failovers: self.history.failovers(map),
             certificates,
-            in_doubt: in_doubt.map(|list| transactions(map, list)).unwrap_or_default(),
+            in_doubt: in_doubt.map(|list| old_transactions(map, list)).unwrap_or_default(),
             lab: options.extension.as_ref().map(|lab| lab.state()).unwrap_or_default(),
             metadata_rollback: status.metadata_rollback,
-            unreadable: status.unreadable_keyspaces.into_iter().map(|one| one.name).collect(),
+            unreadable: status.unreadable_keyspaces.into_iter().map(|keyspace| keyspace.name).collect(),
         }
     }
 
@@ -172,10 +181,12 @@ impl Poller {
             let status = async move { Ok((inspector.node_status(node).await?, inspector.wall_ms())) };
             self.nodes.entry(node).or_default().ask(Duration::ZERO, status);
         }
+
         let mut answers = NodeAnswers::new();
         for (node, probe) in &mut self.nodes {
             probe.wait(until).await;
-            let answer = match probe.last().filter(|_| !probe.is_overdue(SILENCE_TIMEOUT)) {
+            let last = if probe.is_overdue(SILENCE_TIMEOUT) { None } else { probe.last() };
+            let answer = match last {
                 Some(Ok((status, arrived_ms))) => {
                     self.history.note_failovers(&status.failovers, *arrived_ms);
                     Ok(status.clone())
@@ -197,20 +208,22 @@ impl Poller {
         } else {
             self.in_doubt = Probe::default();
         }
+
         self.placement.wait(until).await;
         self.in_doubt.wait(until).await;
     }
 
     /// Adds what the metadata store knows. Returns whether the store answers.
     fn add_placement(&self, status: &mut v1::StatusResponse) -> bool {
-        let answer = self.placement.last().and_then(Option::as_ref);
-        let timeout = scaled(SILENCE_TIMEOUT, status.groups.len());
-        let Some((placement, leases)) = answer.filter(|_| !self.placement.is_overdue(timeout)) else {
+        if self.placement.is_overdue(scaled(SILENCE_TIMEOUT, status.groups.len())) {
             return false;
-        };
+        }
+        let Some(Some((placement, leases))) = self.placement.last() else { return false };
+
         for node in &mut status.nodes {
             if let Some(known) = leases.iter().find(|known| known.id == node.id) {
-                (node.leased, node.draining) = (known.leased, known.draining);
+                node.leased = known.leased;
+                node.draining = known.draining;
             }
         }
         status.placement = Some(placement.clone());
@@ -220,20 +233,20 @@ impl Poller {
 
 /// Extends a time in proportion above 500 groups, because each read of the metadata store lists all groups.
 fn scaled(time: Duration, groups: usize) -> Duration {
-    time.mul_f64((groups as f64 / 500.0).max(1.0))
+    time.mul_f64((groups as f64 / SMALL_CLUSTER_GROUPS).max(1.0))
 }
 
-fn transactions(map: &ClusterMap, list: &v1::ListInDoubtResponse) -> Vec<InDoubt> {
-    let old = list.transactions.iter().filter(|one| one.age_ms >= IN_DOUBT_FROM_MS);
-    old.filter_map(|one| {
+fn old_transactions(map: &ClusterMap, list: &v1::ListInDoubtResponse) -> Vec<InDoubt> {
+    let old = list.transactions.iter().filter(|transaction| transaction.age_ms >= IN_DOUBT_FROM_MS);
+    old.filter_map(|transaction| {
         Some(InDoubt {
-            id: TransactionId::from(one.id?).to_string(),
-            group: one.group,
-            keyspace: map.keyspace_of(GroupId(one.group))?.name.clone(),
-            home: one.home.map(|home| home.group),
-            participants: one.participants.iter().map(|participant| participant.group).collect(),
-            age_ms: one.age_ms,
-            locked_keys: one.locked_keys,
+            id: TransactionId::from(transaction.id?).to_string(),
+            group: transaction.group,
+            keyspace: map.keyspace_of(GroupId(transaction.group))?.name.clone(),
+            home: transaction.home.map(|home| home.group),
+            participants: transaction.participants.iter().map(|participant| participant.group).collect(),
+            age_ms: transaction.age_ms,
+            locked_keys: transaction.locked_keys,
         })
     })
     .collect()

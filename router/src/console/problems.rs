@@ -36,8 +36,11 @@ pub(crate) struct Problem {
     id: &'static str,
     subject: String,
     severity: Severity,
+    /// One sentence that says what is wrong.
     what: String,
+    /// What this means for clients.
     effect: String,
+    /// The command that an operator should run next.
     command: String,
     runbook: &'static str,
     /// Empty if the problem concerns the whole cluster.
@@ -107,6 +110,7 @@ pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
     problems.extend(processes::full_disks(view));
     problems.extend(requests::by_keyspace(view));
     problems.extend(processes::router(view));
+
     problems.sort_by_key(|problem| problem.severity);
     problems
 }
@@ -128,6 +132,7 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
     let writable = view.groups.iter().filter(|group| group.writable).count();
     let is_short = view.groups.iter().any(|group| group.live_in_sync() < group.wanted);
     let redundancy = if is_short { ", with less redundancy" } else { "" };
+
     let text = match (groups, groups - writable) {
         (0, _) => "No keyspace yet".to_owned(),
         (1, 0) => format!("The only group accepts writes{redundancy}"),
@@ -136,6 +141,7 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
         (_, 1) => format!("1 of {groups} groups does not accept writes"),
         (_, paused) => format!("{paused} of {groups} groups do not accept writes"),
     };
+
     Headline {
         level: problems.first().map_or(Severity::Ok, |worst| worst.severity),
         text,
@@ -154,6 +160,7 @@ fn names(prefix: char, ids: impl IntoIterator<Item = u64>) -> String {
     if ids.len() > NAMED {
         names.push(format!("{} more", ids.len() - named));
     }
+
     match names.split_last() {
         Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
         _ => names.concat(),

@@ -40,10 +40,14 @@ impl Recording {
         let options = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
         self.map.add_keyspace("carts", options).unwrap();
         let mut carts = group(3, "carts", Mode::Leaderless);
-        (carts.epoch, carts.primary, carts.write_quorum) = (0, None, 2);
+        carts.epoch = 0;
+        carts.primary = None;
+        carts.write_quorum = 2;
         for replica in &mut carts.replicas {
             // These times are normal between two rounds of repair.
-            (replica.role, replica.silent_ms, replica.lag_ms) = (v1::Role::Peer.into(), 3_000, 6_000);
+            replica.role = v1::Role::Peer.into();
+            replica.silent_ms = 3_000;
+            replica.lag_ms = 6_000;
         }
         self.status.groups.push(carts);
         self

@@ -44,31 +44,36 @@ impl<'a> View<'a> {
     pub(crate) fn of(snapshot: &'a Snapshot, sees: impl Fn(&str) -> bool) -> Self {
         // The certificates of a dropped keyspace have no name. They need the right for all keyspaces.
         let sees = |name: &str| sees(if name.is_empty() { Scope::ALL } else { name });
-        let groups: Vec<&Group> = snapshot.groups.iter().filter(|one| sees(&one.keyspace)).collect();
-        let ids: BTreeSet<u64> = groups.iter().map(|group| group.id).collect();
-        let in_doubt = snapshot.in_doubt.iter().filter(|one| sees(&one.keyspace));
-        let in_doubt = in_doubt.map(|one| InDoubt {
-            home: one.home.filter(|home| ids.contains(home)),
-            participants: one.participants.iter().copied().filter(|id| ids.contains(id)).collect(),
-            ..one.clone()
-        });
+        let groups: Vec<&Group> = snapshot.groups.iter().filter(|group| sees(&group.keyspace)).collect();
+
+        // A visible transaction can have participants in hidden keyspaces.
+        let group_ids: BTreeSet<u64> = groups.iter().map(|group| group.id).collect();
+        let mut in_doubt: Vec<InDoubt> =
+            snapshot.in_doubt.iter().filter(|entry| sees(&entry.keyspace)).cloned().collect();
+        for transaction in &mut in_doubt {
+            transaction.home = transaction.home.filter(|home| group_ids.contains(home));
+            transaction.participants.retain(|group| group_ids.contains(group));
+        }
+
         Self {
             snapshot,
-            keyspaces: snapshot.keyspaces.iter().filter(|one| sees(&one.name)).collect(),
+            keyspaces: snapshot.keyspaces.iter().filter(|keyspace| sees(&keyspace.name)).collect(),
             unreadable: snapshot.unreadable.iter().filter(|name| sees(name)).collect(),
             groups,
-            costs: snapshot.traffic.costs.iter().filter(|one| sees(&one.keyspace)).collect(),
+            costs: snapshot.traffic.costs.iter().filter(|cost| sees(&cost.keyspace)).collect(),
             outcomes: snapshot.traffic.outcomes.iter().filter(|(name, _)| sees(name)).collect(),
-            failovers: snapshot.failovers.iter().filter(|one| sees(&one.keyspace)).collect(),
-            certificates: snapshot.certificates.iter().filter(|one| sees(&one.keyspace)).collect(),
-            in_doubt: in_doubt.collect(),
+            failovers: snapshot.failovers.iter().filter(|failover| sees(&failover.keyspace)).collect(),
+            certificates: snapshot.certificates.iter().filter(|certificate| sees(&certificate.keyspace)).collect(),
+            in_doubt,
         }
     }
 
+    /// Returns the point that this poll adds to the time line.
     pub(crate) fn sample(&self) -> Sample<'a> {
         let traffic = &self.snapshot.traffic;
         let mut write_latencies = Buckets::default();
         let mut keyspaces = BTreeMap::new();
+
         for keyspace in &self.keyspaces {
             let rates = traffic.rates.get(&keyspace.name).copied().unwrap_or_default();
             let known = |rate: f64| (traffic.seconds > 0.0).then_some(rate);
@@ -83,11 +88,13 @@ impl<'a> View<'a> {
                 write_latencies.add(latencies);
             }
         }
+
         for group in self.groups.iter().filter(|group| !group.writable) {
             if let Some(sample) = keyspaces.get_mut(group.keyspace.as_str()) {
                 sample.paused.push(group.id);
             }
         }
+
         Sample { seconds: traffic.seconds, keyspaces, write_p99_ms: write_latencies.quantile_ms(0.99) }
     }
 }

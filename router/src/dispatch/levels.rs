@@ -1,19 +1,21 @@
-//! Runs a read that accepts several levels. [`LevelChoice`] decides, and each level is a plain read.
+//! Runs a read that accepts several consistency levels.
+//!
+//! The router prepares one [`PlainRead`] per level, strongest first. The pure [`LevelChoice`] decides which of them to
+//! send, how long to wait, and which result the client gets. [`LevelReads`] executes these decisions.
 
-use super::{ClientRequest, Dispatch, RequestCallback};
-use crate::requests::RoutedRequest;
+use super::Dispatch;
+use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::levels::{Candidate, LevelChoice, LevelStep, ReadPath, SILENT_AFTER};
-use fulcrum_server::routing::{AttemptError, Attempts, Fallback, Next, RequestKind, RequestOwner, requires_split};
+use fulcrum_server::routing::{AttemptError, Attempts, Fallback, Next, RequestKind, requires_split};
 use fulcrum_types::{Level, LoweredBy, Mono, NodeId, Operation, Query, ReadRequest, RequestError, TraceContext};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use std::iter::once;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -22,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 const BULK_KEYS: usize = 64;
 
 /// The plain read at one level.
-struct PlainRead {
+pub(super) struct PlainRead {
     request: RoutedRequest,
     candidate: Candidate,
     /// The retry state before the first attempt.
@@ -32,83 +34,98 @@ struct PlainRead {
 }
 
 /// The result of the plain read at `position`.
-struct LevelResult {
+pub(super) struct LevelResult {
     position: usize,
-    result: Result<Reply, RequestError>,
+    pub(super) result: Result<Reply, RequestError>,
+    pub(super) attempts: Attempts,
+    /// Why the client gets this result instead of one at a stronger level.
+    pub(super) lowered: Option<LoweredBy>,
+}
+
+/// Where a plain read would go first.
+struct FirstAttempt {
+    /// The retry state before that attempt.
     attempts: Attempts,
+    node: NodeId,
+    /// Whether the read avoids a replica that is too stale.
+    avoids_stale: bool,
 }
 
 /// The plain reads of one request.
-struct LevelReads<'a> {
+pub(super) struct LevelReads<'a> {
     dispatch: &'a Dispatch,
     reads: &'a [PlainRead],
     trace: Option<TraceContext>,
     choice: LevelChoice,
+    /// The first node of each read that was sent.
     sent: Vec<NodeId>,
     in_flight: FuturesUnordered<BoxFuture<'a, LevelResult>>,
 }
 
-impl<D: RequestCallback> ClientRequest<D> {
-    /// Completes the request with the strongest level that arrives in time.
-    pub(super) async fn read_at_best_level(mut self, read: ReadRequest, fallback: Arc<Fallback>, started: Instant) {
-        let dispatch = self.in_flight.dispatch.clone();
-        let reads = dispatch.plain_reads(&self.request, &read, &fallback);
+impl<'a> LevelReads<'a> {
+    /// Sends nothing yet. `target` is what remains of the client's latency target.
+    pub(super) fn new(
+        dispatch: &'a Dispatch,
+        reads: &'a [PlainRead],
+        now: Instant,
+        target: Option<Duration>,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Self {
         let choice = LevelChoice::new(
-            dispatch.mono(started),
+            dispatch.mono(now),
             reads.iter().map(|read| read.candidate),
-            fallback.within.map(|within| within.saturating_sub(self.earlier_time)),
-            self.request.until.saturating_duration_since(started),
+            target,
+            until.saturating_duration_since(now),
             &mut dispatch.read_history.lock(),
         );
-        let mut running = LevelReads {
-            dispatch: &dispatch,
-            reads: &reads,
-            trace: self.span.context(),
-            choice,
-            sent: Vec::new(),
-            in_flight: FuturesUnordered::new(),
-        };
-
-        let (LevelResult { position, mut result, attempts }, lowered) = running.best().await;
-        let chosen = reads[position].candidate.path;
-        let keyspace = &self.request.keyspace;
-        let requests = self.request.requests();
-        if let Some(reason) = lowered {
-            result = result.and_then(|reply| mark_lowered(reply, read.level, reason));
-            dispatch.metrics.lowered(keyspace, read.level, chosen.level, reason, requests);
-        }
-        if running.sent.len() > 1 {
-            dispatch.metrics.extra_reads(keyspace, (running.sent.len() - 1) * requests);
-        }
-        let first = running.sent.first().copied().unwrap_or_default();
-        self.is_lowered = lowered.is_some();
-        self.complete(result, &attempts, first, started.elapsed());
-        running.finish().await;
+        Self { dispatch, reads, trace, choice, sent: Vec::new(), in_flight: FuturesUnordered::new() }
     }
-}
 
-impl LevelReads<'_> {
-    /// Returns the result for the client. If all levels fail, that is the error of the weakest one.
-    async fn best(&mut self) -> (LevelResult, Option<LoweredBy>) {
+    /// The node that received the first read.
+    pub(super) fn first_node(&self) -> NodeId {
+        self.sent.first().copied().unwrap_or_default()
+    }
+
+    /// Returns the result for a client that has `asked` for a level, and counts lowered and extra reads.
+    pub(super) async fn run(&mut self, asked: Level) -> LevelResult {
+        let mut best = self.best().await.expect("the last level is never excluded, so a read ends with a result");
+
+        let PlainRead { request, candidate, .. } = &self.reads[best.position];
+        let requests = request.operation.requests();
+        if let Some(reason) = best.lowered {
+            best.result = best.result.and_then(|reply| mark_lowered(reply, asked, reason));
+            self.dispatch.metrics.lowered(&request.keyspace, asked, candidate.path.level, reason, requests);
+        }
+        if self.sent.len() > 1 {
+            self.dispatch.metrics.extra_reads(&request.keyspace, (self.sent.len() - 1) * requests);
+        }
+        best
+    }
+
+    /// Follows the choice until it selects a result. If all levels fail, that is the error of the weakest one.
+    async fn best(&mut self) -> Option<LevelResult> {
         let mut results: Vec<LevelResult> = Vec::new();
-        let (found, lowered) = loop {
+
+        loop {
             let step = self.choice.step(self.dispatch.mono(Instant::now()), &mut self.dispatch.read_history.lock());
             match step {
                 LevelStep::Send(position) => self.send(position),
                 LevelStep::Wait(until) => {
                     let until = until.map(|until| self.dispatch.started + until.since(Mono(0)));
-                    match self.next_result(until).await {
-                        Some(ended) if self.ends_all_levels(&ended) => return (ended, None),
-                        ended => results.extend(ended),
+                    let Some(ended) = self.next_result(until).await else { continue };
+                    if self.ends_all_levels(&ended) {
+                        return Some(ended);
                     }
+                    results.push(ended);
                 }
-                LevelStep::Respond(best, lowered) => {
-                    break (results.into_iter().find(|ended| ended.position == best), lowered);
+                LevelStep::Respond(position, lowered) => {
+                    let best = results.into_iter().find(|ended| ended.position == position)?;
+                    return Some(LevelResult { lowered, ..best });
                 }
-                LevelStep::Fail => break (results.into_iter().max_by_key(|ended| ended.position), None),
+                LevelStep::Fail => return results.into_iter().max_by_key(|ended| ended.position),
             }
-        };
-        (found.expect("the last level is never excluded, so a read ends with a result"), lowered)
+        }
     }
 
     /// Whether the error concerns the request and not its level, so that the caller must handle it.
@@ -153,7 +170,7 @@ impl LevelReads<'_> {
     }
 
     /// Waits for the remaining reads, because their responses tell a slow replica from a silent one.
-    async fn finish(mut self) {
+    pub(super) async fn finish(mut self) {
         let until = Instant::now() + SILENT_AFTER;
         while self.next_result(Some(until)).await.is_some() {}
         self.choice.finish(self.dispatch.mono(Instant::now()), &mut self.dispatch.read_history.lock());
@@ -167,31 +184,45 @@ impl PlainRead {
                 self.has_lagged.store(true, Ordering::Relaxed);
             }
         };
+
         let mut attempts = self.attempts.clone();
-        let routed = self.request.borrowed(trace);
-        let next = routed.next(&dispatch.table, &dispatch.backends, &mut attempts);
-        let reply = routed
-            .run_observed(&dispatch.table, &dispatch.backends, &mut attempts, next, Instant::now(), note_lag)
-            .await;
-        LevelResult { position, result: reply.and_then(|reply| dispatch.proved(&self.request, reply)), attempts }
+        let routed = dispatch.route(&self.request, trace);
+        let first = routed.next_step(&dispatch.table.view(), &mut attempts);
+        let reply = routed.run_from(first, &mut attempts, Instant::now(), note_lag).await;
+        let result = reply.and_then(|reply| dispatch.check_receipt(&self.request, reply));
+        LevelResult { position, result, attempts, lowered: None }
     }
 }
 
 impl Dispatch {
     /// Prepares one plain read per level.
-    fn plain_reads(&self, request: &RoutedRequest, read: &ReadRequest, fallback: &Fallback) -> Vec<PlainRead> {
+    pub(super) fn plain_reads(
+        &self,
+        request: &RoutedRequest,
+        read: &ReadRequest,
+        fallback: &Fallback,
+    ) -> Vec<PlainRead> {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let mut lowered_to = fallback.lowered_to;
         let mut reads = Vec::with_capacity(fallback.levels.len() + 1);
+
         for level in once(read.level).chain(fallback.levels.iter().copied()) {
             // A replica rejects a position from a later epoch, which an eventual read does not need.
             let seen = if level == Level::Eventual { None } else { read.seen };
             let mut plain = self.plain_read(request, ReadRequest { level, seen, ..read.clone() }, rotation, &reads);
-            lowered_to.take_if(|(achieved, _)| *achieved == level);
-            if reads.len() < fallback.levels.len() {
+
+            // A scan that was lowered earlier skips all levels above the one that it has achieved.
+            if lowered_to.is_some_and(|(achieved, _)| achieved == level) {
+                lowered_to = None;
+            }
+            let has_weaker_level = reads.len() < fallback.levels.len();
+            if has_weaker_level {
                 let is_illegal = level == Level::Linearizable && !request.keyspace.options.mode.is_strict();
-                plain.candidate.excluded =
-                    lowered_to.map(|(_, reason)| reason).or(is_illegal.then_some(LoweredBy::Lag));
+                plain.candidate.excluded = match lowered_to {
+                    Some((_, reason)) => Some(reason),
+                    None if is_illegal => Some(LoweredBy::Lag),
+                    None => None,
+                };
                 plain.attempts = plain.attempts.with_fallback();
             }
             reads.push(plain);
@@ -199,60 +230,68 @@ impl Dispatch {
         reads
     }
 
-    fn plain_read(&self, of: &RoutedRequest, read: ReadRequest, rotation: u64, stronger: &[PlainRead]) -> PlainRead {
+    fn plain_read(
+        &self,
+        original: &RoutedRequest,
+        read: ReadRequest,
+        rotation: u64,
+        stronger: &[PlainRead],
+    ) -> PlainRead {
         let level = read.level;
-        let quorum = read.quorum.max(of.keyspace.options.read_quorum_at(level));
+        let quorum = read.quorum.max(original.keyspace.options.read_quorum_at(level));
         let is_bulk = !matches!(&read.query, Query::Get { keys, .. } if keys.len() <= BULK_KEYS);
         let request = RoutedRequest {
-            keyspace: of.keyspace.clone(),
+            keyspace: original.keyspace.clone(),
             kind: RequestKind::of_read(level, read.seen),
             operation: Operation::Read(read),
             session: None,
             fallback: None,
-            ..*of
+            ..*original
         };
 
-        let (attempts, node, avoids_stale) = self.first_attempt(&request, rotation, stronger);
+        let FirstAttempt { attempts, node, avoids_stale } = self.first_attempt(&request, rotation, stronger);
         let candidate = Candidate {
             path: ReadPath { group: request.group, node, level, is_bulk },
             round_trip: self.round_trip(&request, node, quorum),
             far_because: if avoids_stale { LoweredBy::Lag } else { LoweredBy::Distance },
             excluded: None,
         };
-        let attempts = if request.requests() > 1 { attempts.coalesced() } else { attempts };
+        let attempts = if request.is_coalesced() { attempts.coalesced() } else { attempts };
         PlainRead { request, candidate, attempts, has_lagged: AtomicBool::new(false) }
     }
 
-    /// Returns the retry state of a read, its first node, and whether it avoids a stale replica. Among equally near
-    /// replicas, it prefers one that the `stronger` levels do not ask, so that one silent node cannot delay all levels.
-    fn first_attempt(
-        &self,
-        request: &RoutedRequest,
-        rotation: u64,
-        stronger: &[PlainRead],
-    ) -> (Attempts, NodeId, bool) {
-        let plan = |offset: usize| {
-            let attempts = Attempts::new(request.group, request.kind, rotation.wrapping_add(offset as u64));
-            let mut trial = attempts.clone();
-            match request.borrowed(None).next(&self.table, &self.backends, &mut trial) {
-                Next::Send(node) => (attempts, node, trial.avoids_stale()),
-                Next::Pause(_) | Next::Fail(_) => (attempts, NodeId::ZERO, false),
+    /// Plans the first attempt of a read. Among equally near replicas, it prefers one that the `stronger` levels do not
+    /// ask, so that one silent node cannot delay all levels.
+    fn first_attempt(&self, request: &RoutedRequest, rotation: u64, stronger: &[PlainRead]) -> FirstAttempt {
+        for offset in 0..=stronger.len() as u64 {
+            let attempt = self.try_rotation(request, rotation.wrapping_add(offset));
+            if stronger.iter().all(|read| read.candidate.path.node != attempt.node) {
+                return attempt;
             }
-        };
-        let is_unused = |node: NodeId| stronger.iter().all(|read| read.candidate.path.node != node);
-        (0..=stronger.len()).map(plan).find(|(_, node, _)| is_unused(*node)).unwrap_or_else(|| plan(0))
+        }
+        self.try_rotation(request, rotation)
+    }
+
+    fn try_rotation(&self, request: &RoutedRequest, rotation: u64) -> FirstAttempt {
+        let attempts = Attempts::new(request.group, request.kind, rotation);
+        let mut trial = attempts.clone();
+        match self.route(request, None).next_step(&self.table.view(), &mut trial) {
+            Next::Send(node) => FirstAttempt { attempts, node, avoids_stale: trial.avoids_stale() },
+            Next::Pause(_) | Next::Fail(_) => FirstAttempt { attempts, node: NodeId::ZERO, avoids_stale: false },
+        }
     }
 
     /// Returns the time that the network needs for a read at `node`. A `leaderless` read also waits for its quorum.
     fn round_trip(&self, request: &RoutedRequest, node: NodeId, quorum: u32) -> Duration {
         let view = self.table.view();
-        let to = |node: &NodeId| view.round_trip(*node).unwrap_or_default();
+        let round_trip_to = |node: &NodeId| view.round_trip(*node).unwrap_or_default();
         if quorum <= 1 || !request.keyspace.is_leaderless() {
-            return to(&node);
+            return round_trip_to(&node);
         }
-        let mut all: Vec<Duration> = view.map.replicas(request.group).iter().map(to).collect();
+
+        let mut all: Vec<Duration> = view.map.replicas(request.group).iter().map(round_trip_to).collect();
         all.sort_unstable();
-        all.into_iter().take(quorum as usize).fold(to(&node), Duration::max)
+        all.into_iter().take(quorum as usize).fold(round_trip_to(&node), Duration::max)
     }
 }
 
@@ -268,6 +307,7 @@ fn mark_lowered(mut reply: Reply, asked: Level, reason: LoweredBy) -> Result<Rep
         *message = Account::current().charge_response(response.encode_to_vec().into());
         Ok::<(), RequestError>(())
     };
+
     match &mut reply {
         Reply::Answered(answered) => {
             answered.receipt.asked = asked;

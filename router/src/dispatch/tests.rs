@@ -1,14 +1,14 @@
 //! Tests of requests that end, or change their group, without a shard-node.
 
 use super::*;
-use crate::requests;
 use fulcrum_api::SystemClock;
 use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
+use fulcrum_server::routing::{AttemptError, RequestOwner};
 use fulcrum_types::{
-    Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, ScanQuery, SessionToken,
-    WriteOp,
+    Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query,
+    ReadRequest, ScanQuery, SessionToken, WriteOp, WriteRequest,
 };
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
@@ -23,6 +23,10 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     (Arc::new(Dispatch::new(table, Backends::default(), key_issuer, metrics, in_flight_max)), keyspace)
 }
 
+fn admitted<D: RequestCallback>(dispatch: &Arc<Dispatch>, request: RoutedRequest, done: D) -> ClientRequest<D> {
+    ClientRequest::new(Permit::acquire(dispatch, Instant::now(), &request).unwrap(), request, None, done)
+}
+
 fn write(ops: Vec<WriteOp>) -> Operation {
     Operation::Write(vec![WriteRequest::new(None, ops)])
 }
@@ -33,7 +37,8 @@ fn put(key: usize, value: usize) -> WriteOp {
 
 /// Submits a write after its deadline, and returns the error.
 fn ended(dispatch: &Arc<Dispatch>, keyspace: &Arc<Keyspace>, in_doubt: bool) -> RequestError {
-    let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), write(vec![put(1, 1)]), Instant::now());
+    let request =
+        RoutedRequest::write(keyspace.clone(), keyspace.group_of(b"k"), write(vec![put(1, 1)]), Instant::now());
     ended_at_once(dispatch, RoutedRequest { in_doubt, ..request })
 }
 
@@ -74,7 +79,7 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
         (scanning(MAX_KEY_BYTES + 2, 1), MAX_KEY_BYTES),
         (scanning(1, MAX_KEY_BYTES + 2), MAX_KEY_BYTES),
     ] {
-        let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
+        let request = RoutedRequest::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
         let error = ended_at_once(&dispatch, request);
         let named = matches!(&error, RequestError::Invalid { reason } if reason.contains(&limit.to_string()));
         assert!(named, "{error:?}");
@@ -91,7 +96,7 @@ async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
         let submit = |keyspace: &Arc<Keyspace>, puts| {
             let (now, (sender, ended)) = (Instant::now(), oneshot::channel());
             let operation = write(vec![put(1, 1); puts]);
-            let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, now);
+            let request = RoutedRequest::write(keyspace.clone(), keyspace.group_of(b"k"), operation, now);
             let done = move |_, result: Result<Reply, RequestError>| drop(sender.send(result.err()));
             dispatch.submit(&dispatch.table.view(), now, request, None, done);
             ended
@@ -100,9 +105,9 @@ async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
         drop([submit(other, 1), submit(other, 1)]);
         tokio::time::advance(Duration::from_millis(100)).await;
         let operation = write(vec![put(1, 1); 1_000]);
-        let large = requests::write(flooding.clone(), flooding.group_of(b"k"), operation, Instant::now());
-        let mut fills_window = dispatch.admit(Instant::now(), &large).unwrap();
-        assert!(dispatch.waiting.lock().queue.start(&mut fills_window.ticket));
+        let large = RoutedRequest::write(flooding.clone(), flooding.group_of(b"k"), operation, Instant::now());
+        let fills_window = dispatch.admission.start_or_queue(Instant::now(), admitted(&dispatch, large, |_, _| {}));
+        assert!(fills_window.is_some());
         let flood = [(); 3].map(|()| submit(&flooding, 1_000));
         assert_eq!(flood[2].is_empty(), is_shared);
         assert!(!submit(other, 1).is_empty());
@@ -129,7 +134,7 @@ fn a_write_that_a_coalesced_request_may_have_applied_ends_as_unknown() {
 fn a_level_that_a_change_of_the_mode_made_illegal_can_be_retried() {
     let (_, keyspace) = dispatch(9);
     let group = keyspace.group_of(b"k");
-    let request = requests::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
+    let request = RoutedRequest::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
     let level = Level::Linearizable;
     let explained = |mode| request.retryable_after_mode_change(RequestError::IllegalLevel { level, mode }).code();
     assert_eq!(explained(Mode::Async), "CANNOT_SERVE");
@@ -141,22 +146,12 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
     let (dispatch, keyspace) = dispatch(9);
     for lost in [false, true] {
         let group = keyspace.group_of(b"k");
-        let request = requests::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
+        let request = RoutedRequest::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
         let reason = "reset".into();
         let failure = if lost { AttemptError::Lost(reason) } else { AttemptError::NotSent(reason) };
         let mut attempts = Attempts::new(group, request.kind, 0);
         attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
-        let submitted = ClientRequest {
-            in_flight: dispatch.admit(Instant::now(), &request).unwrap(),
-            request,
-            span: Span::none(),
-            account: Account::default(),
-            _key_guard: None,
-            earlier_time: Duration::ZERO,
-            earlier_attempts: 0,
-            is_lowered: false,
-            done: move |request: RoutedRequest, _| assert_eq!(request.in_doubt, lost),
-        };
+        let submitted = admitted(&dispatch, request, move |request, _| assert_eq!(request.in_doubt, lost));
         let error = attempts.out_of_time();
         submitted.complete(Err(error), &attempts, NodeId(1), Duration::ZERO);
     }
@@ -184,23 +179,13 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
     };
     let request = RoutedRequest {
         session: Some(Arc::new(session.clone())),
-        ..requests::write(keyspace, old, operation(old), Instant::now())
+        ..RoutedRequest::write(keyspace, old, operation(old), Instant::now())
     };
     let view = dispatch.table.view();
     let mut attempts = dispatch.attempts(&request);
     attempts.after(&view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
     let (sender, ended) = oneshot::channel();
-    let submitted = ClientRequest {
-        in_flight: dispatch.admit(Instant::now(), &request).unwrap(),
-        request,
-        span: Span::none(),
-        account: Account::default(),
-        _key_guard: None,
-        earlier_time: Duration::ZERO,
-        earlier_attempts: 0,
-        is_lowered: false,
-        done: move |request: RoutedRequest, result| drop(sender.send((request, result))),
-    };
+    let submitted = admitted(&dispatch, request, move |request, result| drop(sender.send((request, result))));
     let map_version = view.map.version();
     submitted.complete(Err(RequestError::WrongGroup { map_version }), &attempts, NodeId(1), Duration::ZERO);
     let (request, result) = ended.await.unwrap();
@@ -221,7 +206,7 @@ fn a_session_read_needs_the_primary_of_a_new_owner_that_the_session_has_not_seen
     let mut request = RoutedRequest {
         kind: RequestKind::Read(Level::Session),
         session: Some(Arc::new(session)),
-        ..requests::write(keyspace, old, operation, Instant::now())
+        ..RoutedRequest::write(keyspace, old, operation, Instant::now())
     };
     assert!(request.follow_slot(&dispatch.table.view()));
     assert_eq!(request.kind, RequestKind::ReadAtPrimary(Level::Session));
@@ -238,7 +223,7 @@ fn an_increment_in_a_leaderless_group_is_never_sent_after_an_attempt_that_may_ha
     let increment = |keyspace: &Arc<Keyspace>, in_doubt| {
         let operation = write(vec![WriteOp::new("k", Mutation::increment(1))]);
         let later = Instant::now() + Duration::from_secs(60);
-        let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
+        let request = RoutedRequest::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
         RoutedRequest { in_doubt, ..request }
     };
     for (mut request, idempotent) in [(increment(&ordered, true), true), (increment(&leaderless, false), false)] {
@@ -264,7 +249,7 @@ fn a_put_without_siblings_is_repeated_only_if_write_quorums_overlap() {
         };
         let keyspace = Arc::new(Keyspace { options, ..(*ordered).clone() });
         let (group, operation) = (keyspace.group_of(b"k"), write(vec![WriteOp::new("k", Mutation::Delete)]));
-        let mut request = requests::write(keyspace, group, operation, later);
+        let mut request = RoutedRequest::write(keyspace, group, operation, later);
         assert_eq!(request.adapt_to_mode(), Ok(()));
         assert_eq!(request.kind, RequestKind::Write { idempotent }, "{conflicts}, W = {write_quorum}");
     }

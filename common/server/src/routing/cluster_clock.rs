@@ -7,8 +7,7 @@
 //!
 //! The same polls measure the round-trip time to each node.
 
-use super::Backends;
-use crate::routing::RoutingTable;
+use super::{Backends, RoutingTable};
 use fulcrum_api::Clock;
 use fulcrum_api::wire::internal::GroupTimesRequest;
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
@@ -47,12 +46,13 @@ struct GroupTimes {
 /// Ignores times that are more than [`MAX_GROUP_TIME_SPREAD`] ahead of the oldest time, because no timestamp would be
 /// valid in two groups that far apart.
 fn newest_time(readings: impl Iterator<Item = GroupTimes>, now: Mono) -> Option<u64> {
-    let passed = |reading: &GroupTimes| millis(now.since(reading.read_at));
-    let times = readings.flat_map(|reading| {
-        let passed = passed(&reading);
-        [reading.oldest_ms, reading.newest_ms].map(|time| time.saturating_add(passed))
-    });
-    let times: Vec<u64> = times.collect();
+    let mut times = Vec::new();
+    for reading in readings {
+        let elapsed_ms = millis(now.since(reading.read_at));
+        times.push(reading.oldest_ms.saturating_add(elapsed_ms));
+        times.push(reading.newest_ms.saturating_add(elapsed_ms));
+    }
+
     let limit = times.iter().min()?.saturating_add(millis(MAX_GROUP_TIME_SPREAD));
     times.into_iter().filter(|time| *time <= limit).max()
 }
@@ -66,9 +66,10 @@ pub struct ClusterClock {
     machine: Arc<dyn Clock>,
     /// A replicated time in milliseconds since the Unix epoch, and the monotonic time at which it was current.
     anchor: RwLock<Option<(u64, Mono)>>,
+    /// The last response of each shard-node.
     readings: Mutex<BTreeMap<NodeId, GroupTimes>>,
     /// Wakes the polling loop, which then queries the shard-nodes immediately.
-    wanted: Notify,
+    poll_requested: Notify,
     /// Number of completed rounds of polling the shard-nodes.
     rounds: watch::Sender<u64>,
 }
@@ -90,7 +91,7 @@ impl ClusterClock {
             machine,
             anchor: RwLock::default(),
             readings: Mutex::default(),
-            wanted: Notify::new(),
+            poll_requested: Notify::new(),
             rounds: watch::Sender::new(0),
         })
     }
@@ -99,7 +100,7 @@ impl ClusterClock {
     pub async fn follow(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends) {
         for pause in FIRST_PAUSES.into_iter().chain(std::iter::repeat(ROUND_EVERY)) {
             self.ask_all(&table, &backends).await;
-            let _ = timeout(pause, self.wanted.notified()).await;
+            let _ = timeout(pause, self.poll_requested.notified()).await;
         }
     }
 
@@ -109,22 +110,29 @@ impl ClusterClock {
     pub async fn refreshed(&self) {
         let mut rounds = self.rounds.subscribe();
         let completed = *rounds.borrow();
-        self.wanted.notify_one();
+        self.poll_requested.notify_one();
         let _ = timeout(REFRESH_TIMEOUT, rounds.wait_for(|rounds| *rounds > completed)).await;
     }
 
+    /// Runs one round of polls.
     async fn ask_all(self: &Arc<Self>, table: &Arc<RoutingTable>, backends: &Backends) {
-        let ask = |node: &NodeId| tokio::spawn(self.clone().ask(table.clone(), backends.clone(), *node));
-        let mut answers: FuturesUnordered<_> = table.view().map.nodes().keys().map(ask).collect();
-        let nodes = answers.len();
-        let mut missing = nodes;
+        let mut answers = FuturesUnordered::new();
+        for node in table.view().map.nodes().keys() {
+            answers.push(tokio::spawn(self.clone().ask(table.clone(), backends.clone(), *node)));
+        }
+
+        let majority = answers.len() / 2 + 1;
+        let mut answered = 0;
         let mut time_limit = ANSWER_TIMEOUT;
         while let Ok(Some(answer)) = timeout(time_limit, answers.next()).await {
-            missing -= usize::from(matches!(answer, Ok(Some(()))));
-            if missing < nodes.div_ceil(2) {
+            if let Ok(Some(())) = answer {
+                answered += 1;
+            }
+            if answered >= majority {
                 time_limit = STRAGGLER_TIMEOUT;
             }
         }
+
         self.rounds.send_modify(|rounds| *rounds += 1);
     }
 
@@ -134,12 +142,14 @@ impl ClusterClock {
         let asked = Instant::now();
         let answer = timeout(ANSWER_TIMEOUT, client.group_times(GroupTimesRequest {})).await;
         let times = answer.ok()?.ok()?.into_inner();
+
         backends.set_round_trip(node, table.learn_round_trip(node, asked.elapsed()));
-        self.note(node, times.oldest_ms, times.newest_ms);
+        self.record(node, times.oldest_ms, times.newest_ms);
         Some(())
     }
 
-    fn note(&self, node: NodeId, oldest_ms: u64, newest_ms: u64) {
+    /// Records the times of a node's groups, and sets the clock. A node that knows no time reports 0.
+    fn record(&self, node: NodeId, oldest_ms: u64, newest_ms: u64) {
         let now = self.machine.now().mono;
         let mut readings = self.readings.lock();
         readings.retain(|_, reading| now.since(reading.read_at) < READING_MAX_AGE);
@@ -147,6 +157,7 @@ impl ClusterClock {
             let reading = GroupTimes { oldest_ms, newest_ms, read_at: now };
             readings.insert(node, reading);
         }
+
         let Some(newest) = newest_time(readings.values().copied(), now) else {
             return;
         };
@@ -172,9 +183,9 @@ mod tests {
     fn the_clock_shows_the_newest_time_of_any_group_regardless_of_the_wall_clock() {
         let (machine, cluster) = clock();
         assert_eq!(cluster.now().wall_ms, WALL_MS, "no group's time is known");
-        cluster.note(NodeId(1), WALL_MS, WALL_MS + HOUR_MS);
-        cluster.note(NodeId(2), WALL_MS, WALL_MS + 7);
-        cluster.note(NodeId(3), 0, 0);
+        cluster.record(NodeId(1), WALL_MS, WALL_MS + HOUR_MS);
+        cluster.record(NodeId(2), WALL_MS, WALL_MS + 7);
+        cluster.record(NodeId(3), 0, 0);
         machine.set_wall(1);
         assert_eq!(cluster.now().wall_ms, WALL_MS + HOUR_MS);
         machine.advance(Duration::from_millis(20));
@@ -185,17 +196,17 @@ mod tests {
     fn a_group_far_ahead_of_all_others_is_ignored() {
         let (_, cluster) = clock();
         let century = 100 * 365 * 24 * HOUR_MS;
-        cluster.note(NodeId(1), WALL_MS, WALL_MS + century);
-        cluster.note(NodeId(2), WALL_MS, WALL_MS + 7);
+        cluster.record(NodeId(1), WALL_MS, WALL_MS + century);
+        cluster.record(NodeId(2), WALL_MS, WALL_MS + 7);
         assert_eq!(cluster.now().wall_ms, WALL_MS + 7);
     }
 
     #[test]
     fn the_time_of_a_node_that_stops_answering_is_dropped() {
         let (machine, cluster) = clock();
-        cluster.note(NodeId(1), WALL_MS, WALL_MS + HOUR_MS);
+        cluster.record(NodeId(1), WALL_MS, WALL_MS + HOUR_MS);
         machine.advance(READING_MAX_AGE);
-        cluster.note(NodeId(2), WALL_MS, WALL_MS);
+        cluster.record(NodeId(2), WALL_MS, WALL_MS);
         assert_eq!(cluster.now().wall_ms, WALL_MS);
     }
 }

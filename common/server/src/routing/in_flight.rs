@@ -1,11 +1,10 @@
 //! Requests in flight. The first attempt of a request needs no task or timer of its own. If that attempt fails, the
 //! request continues in a new task.
 
-use super::RoutedRequestRef;
 use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
 use super::request::not_in_map;
+use super::{AttemptError, Attempts, Next, RoutedRequestRef, RoutingView};
 use crate::pools::Account;
-use crate::routing::{AttemptError, Attempts, Next, RoutingTable, RoutingView};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_types::{MapVersion, NodeId, RequestError};
 use std::time::Duration;
@@ -18,9 +17,6 @@ pub trait RequestOwner: Send + Sized + 'static {
 
     /// Returns the account that pays for the response. It is the current one during [`Self::complete`].
     fn account(&self) -> &Account;
-
-    /// Returns the cluster map and the connections for further attempts.
-    fn routes(&self) -> (&RoutingTable, &Backends);
 
     /// Returns the response if its receipt proves the requested guarantees.
     ///
@@ -63,20 +59,22 @@ impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
             }
             Err(failure) => failure,
         };
+
         self.owner.first_failed(self.node, &failure);
         let spent = now.saturating_duration_since(self.started);
-        let next = self.owner.request().after(self.owner.routes(), &mut self.attempts, self.node, failure, spent);
-        self.go_on(next);
+        let next = self.owner.request().step_after_failure(&mut self.attempts, self.node, failure, spent);
+        self.continue_in_task(next);
     }
 }
 
 impl<O: RequestOwner> InFlightRequest<O> {
     /// Sends a request. Its owner gets the result, at the latest shortly after the deadline.
     pub fn submit(backends: &Backends, view: &RoutingView, now: Instant, mut attempts: Attempts, owner: O) {
-        let is_leaderless = view.map.is_leaderless(owner.request().to.group);
-        owner.request().advise(owner.routes().0, backends, view, &mut attempts);
-        let next = attempts.next(view);
-        let mut submitted = Box::new(Self {
+        let request = owner.request();
+        let is_leaderless = view.map.is_leaderless(request.to.group);
+        let is_overdue = now >= request.until;
+        let next = request.next_step(view, &mut attempts);
+        let mut in_flight = Box::new(Self {
             owner,
             attempts,
             started: now,
@@ -84,28 +82,29 @@ impl<O: RequestOwner> InFlightRequest<O> {
             node: NodeId::default(),
             is_leaderless,
         });
-        let node = match next {
-            Next::Send(node) if now < submitted.owner.request().until => node,
-            Next::Send(_) => {
-                let error = submitted.attempts.out_of_time();
-                return submitted.end(now, Err(error));
-            }
-            other => return submitted.go_on(other),
+
+        let Next::Send(node) = next else {
+            return in_flight.continue_in_task(next);
         };
-        submitted.node = node;
-        let allowance = submitted.owner.account().guess_allowance(submitted.owner.request().operation);
+        if is_overdue {
+            let error = in_flight.attempts.out_of_time();
+            return in_flight.end(now, Err(error));
+        }
+
+        // The task of the node's stream completes the request from here on.
+        in_flight.node = node;
+        let allowance = in_flight.owner.account().guess_allowance(in_flight.owner.request().operation);
         match view.map.address(node) {
-            Some(address) => backends.submit(node, address, submitted, allowance),
-            None => submitted.answered(Err(not_in_map(node)), now),
+            Some(address) => backends.submit(node, address, in_flight, allowance),
+            None => in_flight.answered(Err(not_in_map(node)), now),
         }
     }
 
     /// Continues in a new task after a failed attempt.
-    fn go_on(mut self: Box<Self>, next: Next) {
+    fn continue_in_task(mut self: Box<Self>, next: Next) {
         self.owner.account().clone().spawn(async move {
             let request = self.owner.request();
-            let (table, backends) = self.owner.routes();
-            let reply = request.run(table, backends, &mut self.attempts, next, self.started);
+            let reply = request.run_from(next, &mut self.attempts, self.started, |_| {});
             let result = reply.await.and_then(|reply| self.owner.check(reply));
             self.end(Instant::now(), result);
         });

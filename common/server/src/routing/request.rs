@@ -1,17 +1,13 @@
 //! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
 
 use super::backends::{Attempt, Backends, OnSilence, Outcome};
+use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
 use crate::pools::{Account, Allowance};
-use crate::routing::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_api::wire::v1;
-use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_cluster::limits::{LARGE_BYTES, MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
+use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_types::{
-    Answered, GroupId, GroupRequest, Level, LogPosition, LoweredBy, MapVersion, NodeId, Operation, Participant, Query,
-    ReadRequest, RequestError, SessionToken, SlotSet, TraceContext, VersionVector,
+    Answered, GroupRequest, MapVersion, NodeId, Operation, Participant, Query, ReadRequest, RequestError, TraceContext,
 };
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -20,110 +16,13 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
 const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The weaker levels that a read accepts, and its latency target.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Fallback {
-    /// The levels, in order of preference.
-    pub levels: Vec<Level>,
-    /// The latency target.
-    pub within: Option<Duration>,
-    /// The level to which an earlier read of the same scan was lowered, and why. The read starts at this level.
-    pub lowered_to: Option<(Level, LoweredBy)>,
-}
-
-/// The decoded read options of a request.
-#[derive(Clone, Debug)]
-pub struct ReadConsistency {
-    /// The requested level.
-    pub level: Level,
-    /// Set if the client accepts weaker levels. Only routers use it.
-    pub fallback: Option<Arc<Fallback>>,
-    /// The positions that the client's session has seen.
-    pub session: Option<SessionToken>,
-    /// See [`ReadRequest::quorum`].
-    pub quorum: u32,
-}
-
-impl ReadConsistency {
-    /// Decodes the options of a read in `keyspace`.
-    ///
-    /// # Errors
-    /// A level is malformed, or there are too many levels or actors.
-    pub fn decode(keyspace: &Keyspace, options: Option<v1::ReadOptions>) -> Result<Self, RequestError> {
-        let options = options.unwrap_or_default();
-        if options.acceptable.len() > MAX_ACCEPTABLE_LEVELS {
-            let reason = format!("a read accepts at most {MAX_ACCEPTABLE_LEVELS} weaker levels; shorten `acceptable`");
-            return Err(RequestError::Invalid { reason });
-        }
-        let mut clocks = options.session.iter().flat_map(|token| token.clocks.values());
-        if clocks.any(|clock| clock.dots.len() > MAX_CLOCK_ACTORS) {
-            let reason = format!("a clock of the session has more than {MAX_CLOCK_ACTORS} actors; start a new session");
-            return Err(RequestError::Invalid { reason });
-        }
-        let level = options.consistency.map(TryInto::try_into).transpose()?;
-        let level = level.unwrap_or(keyspace.options.default_level);
-        let mut levels = Vec::new();
-        for acceptable in options.acceptable {
-            let acceptable: Level = acceptable.try_into()?;
-            if acceptable != level && !levels.contains(&acceptable) {
-                levels.push(acceptable);
-            }
-        }
-        let within = (options.within_us > 0).then(|| Duration::from_micros(options.within_us));
-        Ok(Self {
-            level,
-            fallback: (!levels.is_empty()).then(|| Arc::new(Fallback { levels, within, lowered_to: None })),
-            session: options.session.map(Into::into),
-            quorum: options.read_quorum,
-        })
-    }
-
-    fn read(&self, group: GroupId, query: Query) -> ReadRequest {
-        ReadRequest {
-            level: self.level,
-            seen: self.seen(group),
-            slots: None,
-            quorum: self.quorum,
-            seen_clock: self.seen_clock(group),
-            query,
-        }
-    }
-
-    /// Returns the writes of a `leaderless` group that the session has seen.
-    #[must_use]
-    pub fn seen_clock(&self, group: GroupId) -> VersionVector {
-        let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
-        clock.cloned().unwrap_or_default()
-    }
-
-    /// Returns the read operation for one group.
-    #[must_use]
-    pub fn request(&self, group: GroupId, query: Query) -> Operation {
-        Operation::Read(self.read(group, query))
-    }
-
-    /// Returns the read operation for one group that must serve `slots`. See [`ReadRequest::slots`].
-    #[must_use]
-    pub fn request_of_slots(&self, group: GroupId, slots: SlotSet, query: Query) -> Operation {
-        Operation::Read(ReadRequest { slots: Some(Box::new(slots)), ..self.read(group, query) })
-    }
-
-    /// Returns the request kind, which determines the replicas of `group` that can serve the read.
-    #[must_use]
-    pub fn kind(&self, group: GroupId) -> RequestKind {
-        RequestKind::of_read(self.level, self.seen(group))
-    }
-
-    /// Returns the newest position of a group that the session has seen.
-    #[must_use]
-    pub fn seen(&self, group: GroupId) -> Option<LogPosition> {
-        self.session.as_ref().and_then(|token| token.groups.get(&group).copied())
-    }
-}
-
-/// A request to a group, with its deadline.
-#[derive(Clone, Copy, Debug)]
+/// A borrowed request to a group, with its deadline and the means to reach the group.
+#[derive(Clone, Copy)]
 pub struct RoutedRequestRef<'a> {
+    /// The cluster map and the known primaries.
+    pub table: &'a RoutingTable,
+    /// The connections to the nodes.
+    pub backends: &'a Backends,
     /// The group that receives the request.
     pub to: Participant,
     /// The operation to perform.
@@ -149,33 +48,32 @@ impl<'a> RoutedRequestRef<'a> {
         is_leaderless: bool,
         now: Instant,
     ) -> Attempt<'a> {
-        let left = self.until.saturating_duration_since(now);
-        let repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
-        // A step of a move can be large, and repeating it would only add load.
-        let is_limited = repeatable && !matches!(self.operation, Operation::Move(_));
-        let deadline = match is_limited {
-            true if self.operation.bytes() >= LARGE_BYTES => left.min(attempts.timeout(LARGE_ATTEMPT_TIMEOUT)),
-            true => left.min(attempts.timeout(ATTEMPT_TIMEOUT)),
-            false => left,
-        };
-        let request = GroupRequest {
-            keyspace: self.to.keyspace,
-            group: self.to.group,
-            map_version,
-            deadline,
-            operation: self.operation,
-        };
-        Attempt {
-            request,
-            passthrough: self.passthrough,
-            give_up: now + deadline,
-            on_silence: match (is_leaderless || self.is_read_at_any_replica(), is_limited) {
-                (false, _) => OnSilence::Wait,
-                (true, false) => OnSilence::Suspect,
-                (true, true) => OnSilence::Leave,
-            },
-            trace: self.trace,
+        let mut deadline = self.until.saturating_duration_since(now);
+        if self.is_retried_after_timeout() {
+            let is_large = self.operation.bytes() >= LARGE_BYTES;
+            let first_timeout = if is_large { LARGE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
+            deadline = deadline.min(attempts.timeout(first_timeout));
         }
+
+        let needs_this_node = !is_leaderless && !self.is_read_at_any_replica();
+        let on_silence = if needs_this_node {
+            OnSilence::Wait
+        } else if self.is_retried_after_timeout() {
+            OnSilence::Leave
+        } else {
+            OnSilence::Suspect
+        };
+
+        let Participant { keyspace, group } = self.to;
+        let request = GroupRequest { keyspace, group, map_version, deadline, operation: self.operation };
+        Attempt { request, passthrough: self.passthrough, give_up: now + deadline, on_silence, trace: self.trace }
+    }
+
+    /// Whether an attempt may end before the deadline of the request, so that another one can follow.
+    fn is_retried_after_timeout(&self) -> bool {
+        let is_repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
+        // A step of a move can be large, and repeating it would only add load.
+        is_repeatable && !matches!(self.operation, Operation::Move(_))
     }
 
     /// Whether this is a get or scan that any replica can serve. The poll of a watch waits on purpose, so its silence
@@ -186,110 +84,100 @@ impl<'a> RoutedRequestRef<'a> {
     }
 
     /// Tells `attempts` which replicas are suspected or too stale now.
-    pub(super) fn advise(
-        &self,
-        table: &RoutingTable,
-        backends: &Backends,
-        view: &RoutingView,
-        attempts: &mut Attempts,
-    ) {
+    fn avoid_bad_replicas(&self, view: &RoutingView, attempts: &mut Attempts) {
         if matches!(self.kind, RequestKind::Read(_)) || view.map.is_leaderless(self.to.group) {
-            attempts.avoid(backends.suspects(view.map.replicas(self.to.group)));
-            attempts.avoid_stale(table);
+            attempts.avoid(self.backends.suspects(view.map.replicas(self.to.group)));
+            attempts.avoid_stale(self.table);
         }
     }
 
     /// Returns the first step, or the step after a pause.
-    pub fn next(&self, table: &RoutingTable, backends: &Backends, attempts: &mut Attempts) -> Next {
-        let view = table.view();
-        self.advise(table, backends, &view, attempts);
-        attempts.next(&view)
+    pub fn next_step(&self, view: &RoutingView, attempts: &mut Attempts) -> Next {
+        self.avoid_bad_replicas(view, attempts);
+        attempts.next(view)
     }
 
     /// Returns the step after a failed attempt, and records what the failure shows about the replica.
-    pub(super) fn after(
+    pub(super) fn step_after_failure(
         &self,
-        (table, backends): (&RoutingTable, &Backends),
         attempts: &mut Attempts,
         node: NodeId,
         failure: AttemptError,
         spent: Duration,
     ) -> Next {
         if let AttemptError::Rejected(error) = &failure {
-            table.learn_staleness(self.to.group, node, error);
+            self.table.learn_staleness(self.to.group, node, error);
         }
-        let view = table.view();
-        self.advise(table, backends, &view, attempts);
+
+        let view = self.table.view();
+        self.avoid_bad_replicas(&view, attempts);
         attempts.after(&view, node, failure, spent)
     }
 
-    /// Sends and retries the request, starting with the step `next`, until it succeeds, fails with a final error or
-    /// reaches its deadline. The current [`Account`] pays for the response.
+    /// Sends and retries the request until it succeeds, fails with a final error or reaches its deadline. The current
+    /// [`Account`] pays for the response.
     ///
     /// # Errors
     /// The request failed with an error that is not retried, or its deadline passed. `WrongGroup` means that the
     /// request [has moved](has_moved). An earlier attempt may then have been applied: check [`Attempts::is_in_doubt`].
-    pub async fn run(
-        &self,
-        table: &RoutingTable,
-        backends: &Backends,
-        attempts: &mut Attempts,
-        next: Next,
-        started: Instant,
-    ) -> Result<Reply, RequestError> {
-        self.run_observed(table, backends, attempts, next, started, |_| {}).await
+    pub async fn run(&self, attempts: &mut Attempts, started: Instant) -> Result<Reply, RequestError> {
+        let first = self.next_step(&self.table.view(), attempts);
+        self.run_from(first, attempts, started, |_| {}).await
     }
 
-    /// Like [`Self::run`], and shows each failed attempt to `observe`.
+    /// Like [`Self::run`], but starts with the step `next`, and shows each failed attempt to `on_failure`.
     ///
     /// # Errors
     /// See [`Self::run`].
-    pub async fn run_observed(
+    pub async fn run_from(
         &self,
-        table: &RoutingTable,
-        backends: &Backends,
-        attempts: &mut Attempts,
         mut next: Next,
+        attempts: &mut Attempts,
         started: Instant,
-        observe: impl Fn(&AttemptError),
+        on_failure: impl Fn(&AttemptError),
     ) -> Result<Reply, RequestError> {
-        let (mut changes, account) = (table.changes(), Account::current());
+        let mut changes = self.table.changes();
+        let account = Account::current();
+
         loop {
             // Do this before the view is read, so that every later change ends the next pause.
             changes.mark_unchanged();
             if !matches!(next, Next::Fail(_)) {
-                self.check_owner(table)?;
+                self.check_owner()?;
             }
+
             next = match next {
                 Next::Send(_) if Instant::now() >= self.until || account.is_evicted() => {
                     return Err(attempts.out_of_time());
                 }
                 Next::Send(node) => {
                     let allowance = self.allowance(&account, attempts).await?;
-                    let outcome = self.send(table, backends, attempts, node, allowance).await;
-                    match outcome.inspect_err(&observe) {
+                    match self.send(attempts, node, allowance).await {
                         Ok(reply) => {
-                            table.learn_primary(&reply);
+                            self.table.learn_primary(&reply);
                             return Ok(reply);
                         }
-                        Err(failure) => self.after((table, backends), attempts, node, failure, started.elapsed()),
+                        Err(failure) => {
+                            on_failure(&failure);
+                            self.step_after_failure(attempts, node, failure, started.elapsed())
+                        }
                     }
                 }
                 Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
                 Next::Pause(pause) => {
                     let _ = tokio::time::timeout(pause, changes.changed()).await;
-                    self.next(table, backends, attempts)
+                    self.next_step(&self.table.view(), attempts)
                 }
                 Next::Fail(error) => return Err(error),
             };
         }
     }
 
-    fn check_owner(&self, table: &RoutingTable) -> Result<(), RequestError> {
-        let map = &table.view().map;
+    /// Fails if the current map assigns a slot of the request to another group.
+    fn check_owner(&self) -> Result<(), RequestError> {
+        let map = &self.table.view().map;
         if has_moved(map, self.to, self.operation) {
-            let map_version = map.version();
-            return Err(RequestError::WrongGroup { map_version });
+            return Err(RequestError::WrongGroup { map_version: map.version() });
         }
         Ok(())
     }
@@ -303,19 +191,13 @@ impl<'a> RoutedRequestRef<'a> {
         reserved.unwrap_or(Err(RequestError::Overloaded))
     }
 
-    async fn send(
-        &self,
-        table: &RoutingTable,
-        backends: &Backends,
-        attempts: &Attempts,
-        node: NodeId,
-        allowance: Option<Allowance>,
-    ) -> Outcome {
-        let view = table.view();
+    /// Makes one attempt.
+    async fn send(&self, attempts: &Attempts, node: NodeId, allowance: Option<Allowance>) -> Outcome {
+        let view = self.table.view();
         let address = view.map.address(node).ok_or_else(|| not_in_map(node))?;
         let is_leaderless = view.map.is_leaderless(self.to.group);
         let attempt = self.attempt(attempts, view.map.version(), is_leaderless, Instant::now());
-        backends.call(node, address, attempt, allowance).await
+        self.backends.call(node, address, attempt, allowance).await
     }
 }
 
@@ -329,7 +211,7 @@ pub fn not_in_map(node: NodeId) -> AttemptError {
 ///
 /// # Errors
 /// The response is encoded for passthrough to a client, so this server cannot use it.
-pub fn understood(reply: Reply) -> Result<Answered, RequestError> {
+pub fn into_answer(reply: Reply) -> Result<Answered, RequestError> {
     match reply {
         Reply::Answered(answered) => Ok(*answered),
         Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => Err(RequestError::Unknown {

@@ -1,9 +1,11 @@
 //! Implements [`GroupClient`] with a view of the cluster and streams to its shard-nodes.
 
-use super::request::understood;
-use super::{Backends, GroupCall, GroupClient, InFlightRequest, RequestOwner, ResponseCallback, RoutedRequestRef};
+use super::request::into_answer;
+use super::{
+    Attempts, Backends, GroupCall, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback,
+    RoutedRequestRef, RoutingTable, home_slot,
+};
 use crate::pools::Account;
-use crate::routing::{Attempts, RequestKind, RoutingTable, home_slot};
 use async_trait::async_trait;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
@@ -16,6 +18,7 @@ use tokio::time::Instant;
 pub struct StreamedGroupClient {
     table: Arc<RoutingTable>,
     backends: Backends,
+    /// Counts the calls, to spread them over equally good replicas.
     rotation: AtomicU64,
 }
 
@@ -30,24 +33,31 @@ impl StreamedGroupClient {
     async fn call(&self, mut call: GroupCall) -> Result<Answered, RequestError> {
         let started = Instant::now();
         let mut in_doubt = false;
+
         loop {
-            let request = RoutedRequestRef {
-                to: call.to,
-                operation: &call.operation,
-                kind: RequestKind::of(&call.operation),
-                until: started + call.deadline,
-                passthrough: false,
-                trace: call.trace,
-            };
             let mut attempts = self.attempts(&call).of_doubt(in_doubt);
-            let first = request.next(&self.table, &self.backends, &mut attempts);
-            let reply = request.run(&self.table, &self.backends, &mut attempts, first, started);
-            let result = reply.await;
-            let has_moved = matches!(result, Err(RequestError::WrongGroup { .. }));
-            match has_moved.then(|| self.new_home(&call)).flatten() {
-                Some(home) => (call.to, in_doubt) = (home, attempts.is_in_doubt()),
-                None => return conclude(result, &attempts),
+            let result = self.route(&call, RequestKind::of(&call.operation), started).run(&mut attempts, started).await;
+            if let Err(RequestError::WrongGroup { .. }) = result
+                && let Some(home) = self.new_home(&call)
+            {
+                call.to = home;
+                in_doubt = attempts.is_in_doubt();
+                continue;
             }
+            return conclude(result, &attempts);
+        }
+    }
+
+    fn route<'a>(&'a self, call: &'a GroupCall, kind: RequestKind, started: Instant) -> RoutedRequestRef<'a> {
+        RoutedRequestRef {
+            table: &self.table,
+            backends: &self.backends,
+            to: call.to,
+            operation: &call.operation,
+            kind,
+            until: started + call.deadline,
+            passthrough: false,
+            trace: call.trace,
         }
     }
 
@@ -68,7 +78,7 @@ impl StreamedGroupClient {
 fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<Answered, RequestError> {
     match result {
         Err(error @ RequestError::WrongGroup { .. }) => Err(attempts.finally(error)),
-        result => understood(result?),
+        result => into_answer(result?),
     }
 }
 
@@ -80,21 +90,16 @@ impl GroupClient for StreamedGroupClient {
     }
 
     fn submit(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
+        // Only a task can follow a slot to its new owner.
         if home_slot(&request.operation).is_some() {
             tokio::spawn(async move { callback(self.call(request).await) });
             return;
         }
+
         let started = Instant::now();
         let kind = RequestKind::of(&request.operation);
         let attempts = self.attempts(&request);
-        let call = CallInFlight {
-            groups: self.clone(),
-            kind,
-            until: started + request.deadline,
-            request,
-            account: Account::current(),
-            callback,
-        };
+        let call = CallInFlight { groups: self.clone(), kind, started, request, account: Account::current(), callback };
         InFlightRequest::submit(&self.backends, &self.table.view(), started, attempts, call);
     }
 }
@@ -104,29 +109,18 @@ struct CallInFlight {
     groups: Arc<StreamedGroupClient>,
     request: GroupCall,
     kind: RequestKind,
-    until: Instant,
+    started: Instant,
     account: Account,
     callback: ResponseCallback,
 }
 
 impl RequestOwner for CallInFlight {
     fn request(&self) -> RoutedRequestRef<'_> {
-        RoutedRequestRef {
-            to: self.request.to,
-            operation: &self.request.operation,
-            kind: self.kind,
-            until: self.until,
-            passthrough: false,
-            trace: self.request.trace,
-        }
+        self.groups.route(&self.request, self.kind, self.started)
     }
 
     fn account(&self) -> &Account {
         &self.account
-    }
-
-    fn routes(&self) -> (&RoutingTable, &Backends) {
-        (&self.groups.table, &self.groups.backends)
     }
 
     fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, _: NodeId, _: Duration) {

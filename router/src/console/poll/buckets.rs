@@ -5,8 +5,7 @@ use prometheus::proto::Histogram;
 
 impl Buckets {
     pub(super) fn of(histogram: &Histogram) -> Self {
-        let finite = histogram.get_bucket().iter();
-        let finite = finite.map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
+        let finite = histogram.get_bucket().iter().map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
         Self(finite.chain([(f64::INFINITY, histogram.get_sample_count())]).collect())
     }
 
@@ -36,15 +35,21 @@ impl Buckets {
     /// A quantile in milliseconds, interpolated within its bucket as Prometheus does. `None` without observations.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let rank = quantile * self.count() as f64;
-        let (mut lower, mut below) = (0.0, 0.0);
-        for &(upper, count) in self.0.iter().filter(|_| rank > 0.0) {
+        if rank <= 0.0 {
+            return None;
+        }
+
+        let mut lower = 0.0;
+        let mut count_below = 0.0;
+        for &(upper, count) in &self.0 {
             let count = count as f64;
             if count >= rank {
                 let width = if upper.is_finite() { upper - lower } else { 0.0 };
-                let seconds = lower + width * (rank - below) / (count - below);
+                let seconds = lower + width * (rank - count_below) / (count - count_below);
                 return Some((seconds * 1e6).round() / 1e3);
             }
-            (lower, below) = (upper, count);
+            lower = upper;
+            count_below = count;
         }
         None
     }

@@ -24,7 +24,7 @@ pub(crate) struct ClusterTracker {
 impl ClusterTracker {
     pub(crate) fn nodes(&mut self, status: &StatusResponse, now_ms: u64) -> Vec<Node> {
         let down = status.nodes.iter().filter(|node| !node.reachable);
-        self.down_since = since(&self.down_since, down.map(|node| node.id), now_ms);
+        self.down_since = start_times(&self.down_since, down.map(|node| node.id), now_ms);
         let node =
             |node: &wire::Node| Node { status: node.clone(), down_since_ms: self.down_since.get(&node.id).copied() };
         status.nodes.iter().map(node).collect()
@@ -32,13 +32,16 @@ impl ClusterTracker {
 
     /// Omits retired groups, and the groups of keyspaces that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
-        let convert = |wire: &wire::Group| {
-            let keyspace = map.keyspace_of(GroupId(wire.id)).filter(|keyspace| !keyspace.dropping && !wire.retired)?;
-            Some(group(wire, &keyspace.options))
-        };
-        let mut groups: Vec<Group> = status.groups.iter().filter_map(convert).collect();
+        let mut groups = Vec::new();
+        for wire in &status.groups {
+            let Some(keyspace) = map.keyspace_of(GroupId(wire.id)) else { continue };
+            if !keyspace.dropping && !wire.retired {
+                groups.push(describe_group(wire, &keyspace.options));
+            }
+        }
+
         let paused = groups.iter().filter(|group| !group.writable);
-        self.paused_since = since(&self.paused_since, paused.map(|group| group.id), now_ms);
+        self.paused_since = start_times(&self.paused_since, paused.map(|group| group.id), now_ms);
         for group in &mut groups {
             group.paused_since_ms = self.paused_since.get(&group.id).copied();
         }
@@ -47,17 +50,18 @@ impl ClusterTracker {
 }
 
 /// Returns the known start for each id, or `now_ms` for a new id.
-fn since(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64) -> BTreeMap<u64, u64> {
+fn start_times(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64) -> BTreeMap<u64, u64> {
     ids.map(|id| (id, known.get(&id).copied().unwrap_or(now_ms))).collect()
 }
 
-fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
+fn describe_group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
     let silent_from = if wire.is_leaderless() { PEER_SILENT_MS } else { millis(options.timing.lease / 2) };
     let (state, blocked_by) = state(wire, options);
     let replica = |replica: &wire::Replica| Replica {
         status: wire::Replica { silent_ms: 0, staleness_us: None, traffic: None, ..*replica },
         silent: replica.silent_ms >= silent_from,
     };
+
     Group {
         status: wire::Group { replicas: Vec::new(), ..wire.clone() },
         replicas: wire.replicas.iter().map(replica).collect(),
@@ -76,12 +80,14 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     if !options.mode.is_ordered() {
         return (leaderless_state(group, options.write_quorum), Vec::new());
     }
+
     // An `async` primary acknowledges writes until its lease ends. All other modes wait for replicas at once.
     let lease = millis(options.timing.lease);
     let blocks_from = if options.mode.may_lose_writes() { lease } else { lease / 2 };
     let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from);
     let silent: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
     let tolerated = if options.mode.is_voting() { group.in_sync.len().saturating_sub(1) / 2 } else { 0 };
+
     let state = if group.needs_forced_start {
         GroupState::NeedsForcedStart
     } else if !group.ready && !group.missing_voters.is_empty() {
@@ -113,34 +119,40 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
     for group in groups {
         by_keyspace.entry(&group.keyspace).or_default().push(group);
     }
-    let in_use = map.keyspaces().values().filter(|keyspace| !keyspace.dropping);
-    in_use
-        .map(|keyspace| {
-            let options = &keyspace.options;
-            let groups = by_keyspace.remove(keyspace.name.as_str()).unwrap_or_default();
-            let losses = || certificates.iter().filter(|one| one.keyspace == keyspace.name);
-            Keyspace {
-                name: keyspace.name.clone(),
-                mode: options.mode.name(),
-                groups: groups.iter().map(|group| group.id).collect(),
-                replication_factor: options.replication_factor,
-                min_in_sync: options.min_in_sync,
-                default_level: options.default_level.to_string(),
-                primary_zone: options.primary_zone.clone(),
-                levels: match options.mode {
-                    Mode::Leaderless => LEADERLESS_LEVELS,
-                    mode => &LEVELS[usize::from(!mode.is_strict())..],
-                },
-                keys: groups.iter().map(|group| group.data.keys).sum(),
-                bytes: groups.iter().map(|group| group.data.bytes).sum(),
-                lost: losses().map(|one| one.acknowledged_lost).sum(),
-                lost_unknown: losses().any(|one| !one.extent_known),
-                scale: None,
-                retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
-                hot_slots: Vec::new(),
-            }
-        })
-        .collect()
+
+    let mut keyspaces = Vec::new();
+    for keyspace in map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
+        let options = &keyspace.options;
+        let groups = by_keyspace.remove(keyspace.name.as_str()).unwrap_or_default();
+        let losses = || certificates.iter().filter(|loss| loss.keyspace == keyspace.name);
+        keyspaces.push(Keyspace {
+            name: keyspace.name.clone(),
+            mode: options.mode.name(),
+            groups: groups.iter().map(|group| group.id).collect(),
+            replication_factor: options.replication_factor,
+            min_in_sync: options.min_in_sync,
+            default_level: options.default_level.to_string(),
+            primary_zone: options.primary_zone.clone(),
+            levels: levels_of(options.mode),
+            keys: groups.iter().map(|group| group.data.keys).sum(),
+            bytes: groups.iter().map(|group| group.data.bytes).sum(),
+            lost: losses().map(|loss| loss.acknowledged_lost).sum(),
+            lost_unknown: losses().any(|loss| !loss.extent_known),
+            scale: None,
+            retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
+            hot_slots: Vec::new(),
+        });
+    }
+    keyspaces
+}
+
+fn levels_of(mode: Mode) -> &'static [&'static str] {
+    match mode {
+        Mode::Leaderless => LEADERLESS_LEVELS,
+        _ if mode.is_strict() => LEVELS,
+        // Only strict modes offer the first level.
+        _ => &LEVELS[1..],
+    }
 }
 
 #[cfg(test)]

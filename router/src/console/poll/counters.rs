@@ -41,6 +41,7 @@ impl Counters {
     pub(super) fn read(families: &[MetricFamily], nodes: &[Node]) -> Self {
         let mut counters =
             Self { commit_waits: nodes.iter().map(|node| (node.id, node.commit_waits)).collect(), ..Self::default() };
+
         for family in families {
             // The polls of watches wait for changes, so their duration is not a latency.
             let series = family.get_metric().iter();
@@ -51,10 +52,12 @@ impl Counters {
         counters
     }
 
+    /// Adds one series of the metric `name`.
     fn add(&mut self, name: &str, metric: &Metric) {
         let count = metric.get_counter().get_value() as u64;
         let gauge = metric.get_gauge().get_value() as u64;
         let buckets = || Buckets::of(metric.get_histogram());
+
         match name {
             "fulcrum_router_requests_total" => match label(metric, "outcome") {
                 "ok" => self.requests_of(metric).ok += count,
@@ -71,6 +74,8 @@ impl Counters {
             "fulcrum_router_errors_total" if !CLIENT_CAUSES.contains(&label(metric, "cause")) => {
                 *self.errors.entry(keyspace_and(metric, "cause")).or_default() += count;
             }
+
+            // The remaining metrics concern the router as a whole.
             "fulcrum_router_receipts_violated_total" => self.receipts_violated += count,
             "fulcrum_tls_refused_total" if label(metric, "reason") != "hung_up" => self.rejections.handshakes += count,
             "fulcrum_auth_refused_total" => self.rejections.calls += count,

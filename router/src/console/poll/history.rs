@@ -30,10 +30,15 @@ impl History {
     /// Adds the failovers of a node's status, which arrived at `arrived_ms`.
     pub(crate) fn note_failovers(&mut self, failovers: &[v1::Failover], arrived_ms: u64) {
         for failover in failovers {
-            let first_seen = (arrived_ms.saturating_sub(failover.age_ms), *failover);
-            let known = self.failovers.entry((failover.group, failover.epoch));
-            known.or_insert(first_seen).1 = *failover;
+            // The time stays that of the first report. Later reports can add the last phase.
+            let id = (failover.group, failover.epoch);
+            let at_ms = match self.failovers.get(&id) {
+                Some((at_ms, _)) => *at_ms,
+                None => arrived_ms.saturating_sub(failover.age_ms),
+            };
+            self.failovers.insert(id, (at_ms, *failover));
         }
+
         if self.failovers.len() > FAILOVERS_KEPT {
             let mut newest: Vec<_> = std::mem::take(&mut self.failovers).into_iter().collect();
             newest.sort_by_key(|(_, (at_ms, _))| Reverse(*at_ms));
@@ -48,49 +53,55 @@ impl History {
 
     /// The failovers of existing groups, newest first.
     pub(crate) fn failovers(&self, map: &ClusterMap) -> Vec<Failover> {
-        let ms = |micros: u64| micros as f64 / 1e3;
-        let convert = |(at_ms, wire): &(u64, v1::Failover)| {
-            let keyspace = map.keyspace_of(GroupId(wire.group))?;
-            let pause_us = wire.detect_us.saturating_add(wire.fence_us);
-            Some(Failover {
-                at_ms: *at_ms,
-                group: wire.group,
-                keyspace: keyspace.name.clone(),
-                mode: keyspace.options.mode.name(),
-                from: old_primary(wire),
-                to: wire.new_primary,
-                epoch: wire.epoch,
-                pause_ms: ms(pause_us.saturating_add(wire.catch_up_us)),
-                detect_ms: ms(wire.detect_us),
-                fence_ms: ms(wire.fence_us),
-                catch_up_ms: ms(wire.catch_up_us),
-                first_write_ms: wire.first_acknowledgement_us.map(ms),
-            })
-        };
-        let mut failovers: Vec<Failover> = self.failovers.values().filter_map(convert).collect();
+        let mut failovers: Vec<Failover> =
+            self.failovers.values().filter_map(|(at_ms, wire)| describe_failover(map, *at_ms, wire)).collect();
         failovers.sort_by_key(|failover| Reverse(failover.at_ms));
         failovers
     }
 
     /// The certificates, newest first. Those without a time come last.
     pub(crate) fn certificates(&self) -> Vec<Certificate> {
-        let known = self.certificates.iter();
-        let mut certificates: Vec<Certificate> = known
-            .map(|wire| {
-                let failover = self.failovers.get(&(wire.group, wire.new_epoch));
-                let unreported = failover.filter(|_| !wire.extent_known);
-                Certificate {
-                    status: wire.clone(),
-                    at_ms: failover.map(|(at_ms, _)| *at_ms),
-                    waits_for: unreported.and_then(|(_, failover)| old_primary(failover)),
-                    command: (wire.acknowledged_lost > 0 && !wire.closed)
-                        .then(|| format!("fulcrum failover replay {}", GroupId(wire.group))),
-                }
-            })
-            .collect();
-        certificates.sort_by_key(|one| Reverse((one.at_ms, one.new_epoch)));
+        let mut certificates: Vec<_> = self.certificates.iter().map(|wire| self.describe_certificate(wire)).collect();
+        certificates.sort_by_key(|certificate| Reverse((certificate.at_ms, certificate.new_epoch)));
         certificates
     }
+
+    fn describe_certificate(&self, wire: &WireCertificate) -> Certificate {
+        let mut certificate = Certificate { status: wire.clone(), at_ms: None, waits_for: None, command: None };
+        if let Some((at_ms, failover)) = self.failovers.get(&(wire.group, wire.new_epoch)) {
+            certificate.at_ms = Some(*at_ms);
+            if !wire.extent_known {
+                certificate.waits_for = old_primary(failover);
+            }
+        }
+
+        if wire.acknowledged_lost > 0 && !wire.closed {
+            certificate.command = Some(format!("fulcrum failover replay {}", GroupId(wire.group)));
+        }
+        certificate
+    }
+}
+
+/// Returns `None` if the group no longer exists.
+fn describe_failover(map: &ClusterMap, at_ms: u64, wire: &v1::Failover) -> Option<Failover> {
+    let keyspace = map.keyspace_of(GroupId(wire.group))?;
+    let pause_us = wire.detect_us.saturating_add(wire.fence_us).saturating_add(wire.catch_up_us);
+    let ms = |micros: u64| micros as f64 / 1e3;
+
+    Some(Failover {
+        at_ms,
+        group: wire.group,
+        keyspace: keyspace.name.clone(),
+        mode: keyspace.options.mode.name(),
+        from: old_primary(wire),
+        to: wire.new_primary,
+        epoch: wire.epoch,
+        pause_ms: ms(pause_us),
+        detect_ms: ms(wire.detect_us),
+        fence_ms: ms(wire.fence_us),
+        catch_up_ms: ms(wire.catch_up_us),
+        first_write_ms: wire.first_acknowledgement_us.map(ms),
+    })
 }
 
 fn old_primary(failover: &v1::Failover) -> Option<u64> {

@@ -37,9 +37,11 @@ impl<T: Send + 'static> Probe<T> {
     /// Takes the answer of the request in flight. Only the first call for a request waits, at most until `until`.
     pub(super) async fn wait(&mut self, until: Instant) {
         let Some(request) = &mut self.in_flight else { return };
-        if std::mem::replace(&mut self.awaited, true) && !request.is_finished() {
+        if self.awaited && !request.is_finished() {
             return;
         }
+
+        self.awaited = true;
         if let Ok(answer) = tokio::time::timeout_at(until, request).await {
             self.in_flight = None;
             self.last = answer.ok();

@@ -20,27 +20,27 @@ pub(crate) struct SlotTracker {
 }
 
 impl SlotTracker {
+    /// Sets the fields `hot_slots` and `scale` of each keyspace.
     pub(crate) fn add(&mut self, keyspaces: &mut [Keyspace], status: &StatusResponse, scales: &[Report], now_ms: u64) {
-        let known = std::mem::take(&mut self.waiting_since);
         let mut traffic: BTreeMap<&str, Vec<Traffic>> = BTreeMap::new();
         for group in &status.groups {
             traffic.entry(&group.keyspace).or_default().push(group.traffic());
         }
+
+        let earlier_waits = std::mem::take(&mut self.waiting_since);
         for keyspace in keyspaces {
             let name = &keyspace.name;
             keyspace.hot_slots = hot_slots(&Traffic::sum(traffic.get(name.as_str()).into_iter().flatten()));
-            keyspace.scale = scales.iter().find(|report| report.keyspace == *name).and_then(|report| {
-                Some(Scale {
-                    report: report.clone(),
-                    waiting: report.moves.first()?.waiting().to_owned(),
-                    waiting_ms: 0,
-                })
-            });
-            if let Some(scale) = keyspace.scale.as_mut().filter(|scale| !scale.waiting.is_empty()) {
-                let since = known.get(name).copied().unwrap_or(now_ms);
+
+            let Some(report) = scales.iter().find(|report| report.keyspace == *name) else { continue };
+            let Some(current_move) = report.moves.first() else { continue };
+            let mut scale = Scale { report: report.clone(), waiting: current_move.waiting().to_owned(), waiting_ms: 0 };
+            if !scale.waiting.is_empty() {
+                let since = earlier_waits.get(name).copied().unwrap_or(now_ms);
                 scale.waiting_ms = now_ms.saturating_sub(since);
                 self.waiting_since.insert(name.clone(), since);
             }
+            keyspace.scale = Some(scale);
         }
     }
 }

@@ -15,6 +15,24 @@ const LONG: Duration = Duration::from_secs(60);
 const LEVELS: [&str; 6] = ["write", "transaction", "linearizable", "bounded", "session", "eventual"];
 /// Minimum number of commit waits in the short window from which a node can count as the slowest.
 const COMMIT_WAITS_MIN: u64 = 4;
+/// Share of the commit waits from which a node is the slowest.
+const SLOWEST_SHARE: f64 = 0.8;
+/// The staleness of reads that proved no bound.
+const UNBOUNDED_MS: f64 = -1.0;
+
+/// A span of time that ends with the current reading.
+#[derive(Clone, Copy)]
+struct Window<'a> {
+    seconds: f64,
+    /// The reading at its start.
+    start: &'a Counters,
+}
+
+struct Windows<'a> {
+    last_poll: Window<'a>,
+    short: Window<'a>,
+    long: Window<'a>,
+}
 
 /// The readings of the last 60 s, oldest first.
 #[derive(Default)]
@@ -25,38 +43,48 @@ pub(super) struct TrafficMeter {
 impl TrafficMeter {
     /// Adds a reading and returns the traffic up to it. A window is shorter if the polls began within it.
     pub(super) fn measure(&mut self, map: &ClusterMap, now: Instant, counters: Counters) -> Traffic {
-        let window = |length: Duration| {
-            let readings = self.readings.iter();
-            let start = readings.rev().find(|(at, _)| now - *at >= length).or(self.readings.front());
-            start.map_or((0.0, &counters), |(at, start)| ((now - *at).as_secs_f64(), start))
-        };
-        let traffic = between(map, [Duration::ZERO, SHORT, LONG].map(window), &counters);
+        let window = |length| self.window(now, length).unwrap_or(Window { seconds: 0.0, start: &counters });
+        let windows = Windows { last_poll: window(Duration::ZERO), short: window(SHORT), long: window(LONG) };
+        let traffic = traffic_in(map, &windows, &counters);
+
+        // Keep one reading from before the long window, as its start.
         self.readings.push_back((now, counters));
         while self.readings.get(1).is_some_and(|(at, _)| now - *at >= LONG) {
             self.readings.pop_front();
         }
         traffic
     }
+
+    /// Returns the shortest window of at least `length`, or else the longest one. `None` before the first reading.
+    fn window(&self, now: Instant, length: Duration) -> Option<Window<'_>> {
+        let oldest = self.readings.front()?;
+        let (at, start) = self.readings.iter().rfind(|(at, _)| now - *at >= length).unwrap_or(oldest);
+        Some(Window { seconds: (now - *at).as_secs_f64(), start })
+    }
 }
 
-/// Each window is its length in seconds and the reading at its start: the previous poll, `SHORT` and `LONG`.
-fn between(map: &ClusterMap, windows: [(f64, &Counters); 3], now: &Counters) -> Traffic {
-    let [(seconds, _), (short_seconds, short_start), (_, long_start)] = windows;
+fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffic {
+    let seconds = windows.last_poll.seconds;
     let mut traffic = Traffic {
         seconds,
-        slowest_node: slowest_node(short_start, now),
-        rejections: rejections(long_start.rejections, now.rejections),
+        slowest_node: slowest_node(windows.short.start, now),
+        rejections: rejections(windows.long.start.rejections, now.rejections),
         latency_goal: now.latency_goal,
         receipts_violated: now.receipts_violated,
         tokens_unreadable: now.tokens_unreadable,
         tls_expires: now.tls_expires,
         ..Traffic::default()
     };
+
     for (key @ (name, level), total) in &now.requests {
         let Some(keyspace) = map.keyspace_by_name(name) else {
             continue;
         };
-        let [last, short, long] = windows.map(|(_, start)| total.since(start.requests.get(key)));
+        let last = total.since(windows.last_poll.start.requests.get(key));
+        let short = total.since(windows.short.start.requests.get(key));
+        let long = total.since(windows.long.start.requests.get(key));
+
+        // Rates and outcomes are sums over the levels of a keyspace.
         let rates = traffic.rates.entry(name.clone()).or_default();
         rates.ok += per_second(last.ok, seconds);
         rates.failed += per_second(last.failed, seconds);
@@ -67,22 +95,25 @@ fn between(map: &ClusterMap, windows: [(f64, &Counters); 3], now: &Counters) -> 
         let outcomes = traffic.outcomes.entry(name.clone()).or_default();
         outcomes.requests += long.ok + long.failed + long.caller_errors;
         outcomes.within_goal += long.within_goal;
+
         traffic.costs.push(Cost {
             keyspace: name.clone(),
             mode: keyspace.options.mode.name(),
             level: level.clone(),
-            rate: per_second(short.ok, short_seconds),
+            rate: per_second(short.ok, windows.short.seconds),
             p50_ms: short.latencies.quantile_ms(0.5),
             p99_ms: short.latencies.quantile_ms(0.99),
             answered: answered(&long),
             stale_ms: stale_ms(&long),
         });
     }
+
     for (key @ (name, cause), total) in &now.errors {
-        let errors = total.saturating_sub(long_start.errors.get(key).copied().unwrap_or(0));
+        let errors = total.saturating_sub(windows.long.start.errors.get(key).copied().unwrap_or(0));
         let outcomes = traffic.outcomes.entry(name.clone()).or_default();
         outcomes.errors.insert(cause.clone(), errors);
     }
+
     traffic.costs.sort_by_cached_key(|cost| {
         let keyspace = map.keyspace_by_name(&cost.keyspace).map(|keyspace| keyspace.id);
         (keyspace, LEVELS.iter().position(|level| *level == cost.level))
@@ -102,7 +133,7 @@ fn answered(requests: &RequestCounters) -> Option<f64> {
 
 fn stale_ms(requests: &RequestCounters) -> Option<f64> {
     let bound = requests.staleness.highest()?;
-    Some(if bound.is_finite() { (bound * 1e3).round() } else { -1.0 })
+    Some(if bound.is_finite() { (bound * 1e3).round() } else { UNBOUNDED_MS })
 }
 
 fn rejections(start: Rejections, now: Rejections) -> Rejections {
@@ -115,14 +146,16 @@ fn rejections(start: Rejections, now: Rejections) -> Rejections {
 
 /// The node with at least 80 % of the commit waits. Among equally fast nodes, the waits spread evenly.
 fn slowest_node(start: &Counters, now: &Counters) -> Option<u64> {
-    let new = |(node, total): (&u64, &u64)| {
+    let mut new_waits = Vec::new();
+    for (node, total) in &now.commit_waits {
         let before = start.commit_waits.get(node).unwrap_or(total);
-        (total.saturating_sub(*before), *node)
-    };
-    let waits = || now.commit_waits.iter().map(new);
-    let (most, node) = waits().max()?;
-    let all: f64 = waits().map(|(waits, _)| waits as f64).sum();
-    (most >= COMMIT_WAITS_MIN && most as f64 >= 0.8 * all).then_some(node)
+        new_waits.push((*node, total.saturating_sub(*before)));
+    }
+
+    let all: f64 = new_waits.iter().map(|(_, waits)| *waits as f64).sum();
+    let (node, waits) = new_waits.into_iter().max_by_key(|(_, waits)| *waits)?;
+    let dominates = waits >= COMMIT_WAITS_MIN && waits as f64 >= SLOWEST_SHARE * all;
+    dominates.then_some(node)
 }
 
 #[cfg(test)]
@@ -187,7 +220,8 @@ mod tests {
         }
 
         let now = Counters::read(&registry.registry().gather(), &[]);
-        let traffic = between(&map, [(1.0, &Counters::default()); 3], &now);
+        let window = Window { seconds: 1.0, start: &Counters::default() };
+        let traffic = traffic_in(&map, &Windows { last_poll: window, short: window, long: window }, &now);
         assert_eq!(traffic.rates["orders"], Rates { ok: 3.0, writes: 3.0, failed: 1.0 });
         assert_eq!(traffic.costs[0].answered, Some(0.75));
         let outcomes = &traffic.outcomes["orders"];

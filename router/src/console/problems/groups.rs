@@ -43,11 +43,14 @@ pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
         (GroupState::BelowMinimum, below_minimum),
         (GroupState::Waiting, waiting),
     ];
-    let problem = |(state, describe): (GroupState, Describe)| {
-        let groups = matching(view, |group| group.state == state)?;
-        Some(describe(view, &groups).about_groups(&groups))
-    };
-    reasons.into_iter().filter_map(problem).collect()
+
+    let mut problems = Vec::new();
+    for (state, describe) in reasons {
+        if let Some(groups) = matching(view, |group| group.state == state) {
+            problems.push(describe(view, &groups).about_groups(&groups));
+        }
+    }
+    problems
 }
 
 fn needs_forced_start(_: &View<'_>, groups: &[&Group]) -> Problem {
@@ -103,10 +106,12 @@ fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
 pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
     let groups = matching(view, |group| group.writable && group.live_in_sync() < group.wanted)?;
     let worst = groups.iter().min_by_key(|group| group.live_in_sync())?;
-    let (live, wanted) = (worst.live_in_sync(), worst.wanted);
-    let same = |group: &&Group| (group.live_in_sync(), group.wanted) == (live, wanted);
-    let least = if groups.iter().all(same) { "" } else { "as few as " };
+    let live = worst.live_in_sync();
+    let wanted = worst.wanted;
+    let are_all_alike = groups.iter().all(|group| group.live_in_sync() == live && group.wanted == wanted);
+    let least = if are_all_alike { "" } else { "as few as " };
     let what = format!("{} {least}{live} of {wanted} replicas in sync.", have(&groups));
+
     let has_spare = |group: &&Group| group.is_leaderless() && group.live_in_sync() > group.write_quorum as usize;
     let effect = if groups.iter().all(has_spare) {
         "Writes continue, with fewer copies."
@@ -118,62 +123,70 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
 
 /// Nodes that answer, but whose replicas are more than 5 s behind.
 pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
-    let problem = |node: u64| {
-        let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
-        let groups = matching(view, |group| !group.is_leaderless() && lag(group) > LAG_MS)?;
-        let seconds = groups.iter().map(|group| lag(group)).max()? / 1000;
-        let what = format!("n{node} is {seconds} s behind in {}.", counted(groups.len() as u64, "group"));
-        let effect = "Reads from these replicas can return old values until they have caught up.";
-        let problem = Problem::new("replication-lag", Warning, what, effect);
-        Some(problem.about_groups(&groups).about_node(node))
-    };
-    let reachable = view.snapshot.nodes.iter().filter(|node| node.reachable);
-    reachable.filter_map(|node| problem(node.id)).collect()
+    view.snapshot.nodes.iter().filter(|node| node.reachable).filter_map(|node| lag_of(view, node.id)).collect()
+}
+
+fn lag_of(view: &View<'_>, node: u64) -> Option<Problem> {
+    let groups = matching(view, |group| !group.is_leaderless() && lag_ms(group, node) > LAG_MS)?;
+    let seconds = groups.iter().map(|group| lag_ms(group, node)).max()? / 1000;
+
+    let what = format!("n{node} is {seconds} s behind in {}.", counted(groups.len() as u64, "group"));
+    let effect = "Reads from these replicas can return old values until they have caught up.";
+    let problem = Problem::new("replication-lag", Warning, what, effect);
+    Some(problem.about_groups(&groups).about_node(node))
+}
+
+fn lag_ms(group: &Group, node: u64) -> u64 {
+    group.replica(node).map_or(0, |replica| replica.lag_ms)
 }
 
 /// Nodes whose leaderless replicas have lacked writes for more than a minute, whether or not they answer.
 pub(super) fn repair_backlogs(view: &View<'_>) -> Vec<Problem> {
-    let problem = |node: u64| {
-        let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
-        let groups = matching(view, |group| group.is_leaderless() && lag(group) > BACKLOG_MS)?;
-        let replicas = groups.iter().filter_map(|group| group.replica(node));
-        let writes = counted(replicas.map(|replica| replica.lag_entries).sum(), "write");
-        let what = format!("n{node} lacks {writes} of {}.", group_names(&groups));
-        let effect =
-            "Its eventual reads return old values, and the other replicas cannot free the space of deleted keys.";
-        let problem = Problem::new("repair-backlog", Warning, what, effect);
-        Some(problem.about_groups(&groups).about_node(node))
-    };
-    view.snapshot.nodes.iter().filter_map(|node| problem(node.id)).collect()
+    view.snapshot.nodes.iter().filter_map(|node| backlog_of(view, node.id)).collect()
+}
+
+fn backlog_of(view: &View<'_>, node: u64) -> Option<Problem> {
+    let groups = matching(view, |group| group.is_leaderless() && lag_ms(group, node) > BACKLOG_MS)?;
+    let replicas = groups.iter().filter_map(|group| group.replica(node));
+    let writes = counted(replicas.map(|replica| replica.lag_entries).sum(), "write");
+
+    let what = format!("n{node} lacks {writes} of {}.", group_names(&groups));
+    let effect = "Its eventual reads return old values, and the other replicas cannot free the space of deleted keys.";
+    let problem = Problem::new("repair-backlog", Warning, what, effect);
+    Some(problem.about_groups(&groups).about_node(node))
 }
 
 /// Keyspaces whose scale makes no progress.
 pub(super) fn stuck_moves(view: &View<'_>) -> Vec<Problem> {
-    let problem = |keyspace: &&Keyspace| {
-        let scale = keyspace.scale.as_ref().filter(|scale| scale.waiting_ms >= STUCK_MS)?;
-        let what = format!("The scale of {} makes no progress: {}.", keyspace.name, scale.waiting);
-        let effect = "It continues when the cause is gone. Requests for the slots that are changing groups can fail.";
-        let problem = Problem::new("move-stuck", Warning, what, effect).command("fulcrum move list");
-        Some(problem.about_keyspace(&keyspace.name))
-    };
-    view.keyspaces.iter().filter_map(problem).collect()
+    view.keyspaces.iter().copied().filter_map(stuck_move).collect()
+}
+
+fn stuck_move(keyspace: &Keyspace) -> Option<Problem> {
+    let scale = keyspace.scale.as_ref().filter(|scale| scale.waiting_ms >= STUCK_MS)?;
+    let what = format!("The scale of {} makes no progress: {}.", keyspace.name, scale.waiting);
+    let effect = "It continues when the cause is gone. Requests for the slots that are changing groups can fail.";
+    let problem = Problem::new("move-stuck", Warning, what, effect).command("fulcrum move list");
+    Some(problem.about_keyspace(&keyspace.name))
 }
 
 /// The node that the commits of slow `sync` keyspaces wait for.
 pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
     let node = view.snapshot.traffic.slowest_node?;
-    let write_ms = |group: &Group| {
-        let median =
-            |level: &str| view.costs.iter().find(|cost| cost.keyspace == group.keyspace && cost.level == level)?.p50_ms;
-        median("write").or_else(|| median("transaction")).unwrap_or(0.0)
-    };
-    let follows = |group: &Group| group.primary != Some(node) && group.in_sync.contains(&node);
     let groups = matching(view, |group| {
-        group.mode() == Mode::Sync && group.writable && follows(group) && write_ms(group) >= SLOW_WRITE_MS
+        let is_backup = group.primary != Some(node) && group.in_sync.contains(&node);
+        group.mode() == Mode::Sync && group.writable && is_backup && median_write_ms(view, group) >= SLOW_WRITE_MS
     })?;
-    let median = groups.iter().map(|group| write_ms(group)).fold(0.0, f64::max);
+
+    let median = groups.iter().map(|group| median_write_ms(view, group)).fold(0.0, f64::max);
     let what = format!("Writes to sync keyspaces wait for the slow node n{node}.");
     let effect = format!("The median write takes {median:.0} ms. Only sync keyspaces wait for every in-sync replica.");
     let problem = Problem::new("slow-replica", Warning, what, effect).runbook("latency-budget-burns");
     Some(problem.about_groups(&groups).about_node(node))
+}
+
+/// The median latency of the writes to a group's keyspace, or else that of its commits. 0 if it has neither.
+fn median_write_ms(view: &View<'_>, group: &Group) -> f64 {
+    let median =
+        |level: &str| view.costs.iter().find(|cost| cost.keyspace == group.keyspace && cost.level == level)?.p50_ms;
+    ["write", "transaction"].into_iter().find_map(median).unwrap_or(0.0)
 }

@@ -5,7 +5,6 @@
 //! cause no probes.
 
 use super::{NodeClient, Outbox};
-use crate::routing::AttemptError;
 use fulcrum_api::wire::internal::GroupTimesRequest;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -37,7 +36,8 @@ pub(super) struct Liveness {
     suspected: AtomicBool,
     /// Number of messages and probe responses received.
     responses: AtomicU64,
-    pub(super) round_trip: Mutex<Duration>,
+    round_trip: Mutex<Duration>,
+    /// Wakes [`monitor`].
     check: Notify,
 }
 
@@ -56,6 +56,11 @@ impl Liveness {
         self.check.notify_one();
     }
 
+    pub(super) fn set_round_trip(&self, round_trip: Duration) {
+        *self.round_trip.lock() = round_trip;
+    }
+
+    /// Records a response, which ends any suspicion.
     pub(super) fn responded(&self) {
         self.responses.fetch_add(1, Ordering::Relaxed);
         self.suspected.store(false, Ordering::Relaxed);
@@ -75,22 +80,28 @@ impl Liveness {
 pub(super) async fn monitor(mut client: NodeClient, outbox: Arc<Outbox>) {
     let liveness = &outbox.liveness;
     while !outbox.is_closed() {
+        // Ordinary responses usually make a probe unnecessary.
         liveness.check.notified().await;
-        let before = liveness.responses();
+        let responses_before = liveness.responses();
         sleep(QUIET).await;
         let is_in_question = outbox.has_unanswered() || liveness.suspected.load(Ordering::Relaxed);
-        if !is_in_question || liveness.responses() != before {
+        if !is_in_question || liveness.responses() != responses_before {
             continue;
         }
+
         // The node's event loop answers this call, so a paused node fails it, too.
         let time_limit = PROBE_TIMEOUT + *liveness.round_trip.lock();
         if let Ok(Ok(_)) = timeout(time_limit, client.group_times(GroupTimesRequest {})).await {
             liveness.responded();
         }
+        if liveness.responses() != responses_before {
+            continue;
+        }
+
         // Requests to a node that was already suspected had no better replica, so they keep waiting.
-        if liveness.responses() == before && liveness.suspect() {
-            let silent = AttemptError::Lost(format!("{} does not respond", outbox.node));
-            outbox.end(|_, request| request.on_silence == OnSilence::Leave, &silent);
+        let is_new_suspicion = liveness.suspect();
+        if is_new_suspicion {
+            outbox.fail_movable();
         }
     }
 }

@@ -14,6 +14,7 @@ pub trait RequestTap: Send + Sync {
     fn attempt(&self, to: NodeId, request: GroupRequest<&Operation>) -> Option<AttemptEnded>;
 }
 
+/// Reports the end of an attempt to the tap, and then to the original handler.
 struct TappedHandler {
     handler: Box<dyn ResponseHandler>,
     ended: AttemptEnded,

@@ -1,0 +1,277 @@
+//! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
+//!
+//! The pure core in `fulcrum_two_phase::cut` decides the steps of a cut, and [`begin`] sends them to the groups.
+//! Routers store nothing about a cut. The client sends the cut with every call, so any router can continue. If the
+//! client disconnects before the cut is complete, the router releases the cut. If the cut completes but the response is
+//! lost, the client can release the cut by its id.
+//!
+//! Intents and the decisions of their transactions are stored in different groups. [`reader`] combines them, so that
+//! clients see only keys and values.
+//!
+//! Slot moves continue during a cut. If the snapshots do not hold every slot exactly once, the router cuts again.
+//!
+//! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
+
+mod begin;
+mod metadata;
+mod reader;
+
+pub(crate) use metadata::follow_verified;
+
+use crate::admin::{invalid, store_error};
+use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
+use fulcrum_api::Clock;
+use fulcrum_api::wire::backup::cut_from_wire;
+use fulcrum_api::wire::{Malformed, status, v1};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
+use fulcrum_metadata::ClusterStore;
+use fulcrum_server::audit::{Audit, AuditedCall};
+use fulcrum_server::auth::Verb;
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
+use fulcrum_two_phase::cut::Asks;
+use fulcrum_types::{
+    Answer, Cut, CutAnswer, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,
+};
+use futures::future::join_all;
+use reader::CutReader;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+/// Time limit for a group to answer while other groups are paused.
+const STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time limit for a group to answer while no group is paused.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of pages that wait for the client.
+const PAGES_AHEAD: usize = 2;
+
+/// The gRPC service `Backup`.
+#[derive(Clone)]
+pub(crate) struct BackupService {
+    pub(crate) groups: Arc<dyn GroupClient>,
+    pub(crate) table: Arc<RoutingTable>,
+    pub(crate) store: ClusterStore,
+    pub(crate) audit: Audit,
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+type CutPageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
+
+fn to_status(error: RequestError) -> Status {
+    status::error_to_status(&error)
+}
+
+fn malformed(malformed: Malformed) -> Status {
+    to_status(malformed.into())
+}
+
+/// Sends an operation on a cut to one group.
+async fn ask(
+    groups: &dyn GroupClient,
+    at: Participant,
+    cut: CutOperation,
+    within: Duration,
+) -> Result<CutAnswer, RequestError> {
+    match groups.ask(at, Operation::Cut(cut), within).await?.answer {
+        Answer::Cut(answer) => Ok(answer),
+        other => Err(unexpected_answer(&other)),
+    }
+}
+
+/// Sends the requests that end a cut, without waiting for responses. If a request is lost, the group ends the cut after
+/// a timeout.
+fn send_all(groups: &Arc<dyn GroupClient>, asks: Asks) {
+    for (at, cut) in asks {
+        let call = GroupCall { to: at, operation: Operation::Cut(cut), deadline: STEP_TIMEOUT, trace: None };
+        groups.clone().submit(call, Box::new(|_| {}));
+    }
+}
+
+/// Returns the requests that take `step` in every group of the cut.
+fn step_in_all_groups(cut: &Cut, step: CutStep) -> Asks {
+    let ask = |at: &Participant| (*at, CutOperation::Step(step));
+    cut.points.keys().map(ask).collect()
+}
+
+fn no_backup_error(reason: &str) -> Status {
+    to_status(RequestError::Unreachable { reason: format!("{reason}; no backup was made; try again") })
+}
+
+/// Returns the groups of the ordered keyspaces among `keyspaces`. The backup contains their data, so all of them must
+/// take part in the cut.
+fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Participant> {
+    let found = keyspaces.iter().filter_map(|name| map.keyspace_by_name(name));
+    let ordered = found.filter(|keyspace| keyspace.options.mode.is_ordered());
+    ordered.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
+}
+
+/// Describes a group for operators.
+fn describe_group(map: &ClusterMap, at: Participant) -> String {
+    match map.keyspace(at.keyspace) {
+        Some(keyspace) => format!("group {} of keyspace '{}'", at.group, keyspace.name),
+        None => format!("group {}", at.group),
+    }
+}
+
+/// Returns the requested keyspaces: those in `named`, or all if it is empty.
+fn requested_names(map: &ClusterMap, named: &[String]) -> Result<BTreeSet<String>, Status> {
+    if let Some(name) = named.iter().find(|name| map.keyspace_by_name(name).is_none()) {
+        return Err(to_status(map.missing_keyspace(name)));
+    }
+    if !named.is_empty() {
+        return Ok(named.iter().cloned().collect());
+    }
+
+    // A backup of all keyspaces must not omit one.
+    if let Err(error) = map.check_readable(None) {
+        return Err(invalid(format!("{error}; until then, name the other keyspaces with --keyspace")));
+    }
+    let in_use = map.keyspaces().values().filter(|keyspace| !keyspace.dropping);
+    Ok(in_use.map(|keyspace| keyspace.name.clone()).collect())
+}
+
+/// Decodes the cut that a client sends with its call.
+fn decode_cut(wire: Option<&v1::Cut>) -> Result<Cut, Status> {
+    let wire = wire.ok_or_else(|| malformed(Malformed::missing("cut")))?;
+    // Each group causes a request, even if it does not exist.
+    if wire.groups.len() > MAX_CLUSTER_GROUPS {
+        return Err(invalid(format!(
+            "the cut has more than {MAX_CLUSTER_GROUPS} groups; nothing was done; send the cut that `Begin` returned"
+        )));
+    }
+    cut_from_wire(wire).map_err(malformed)
+}
+
+#[tonic::async_trait]
+impl v1::backup_server::Backup for BackupService {
+    async fn begin(&self, request: Request<v1::BeginCutRequest>) -> Result<Response<v1::Cut>, Status> {
+        let arguments = json!({"keyspaces": request.get_ref().keyspaces});
+        let call = AuditedCall::by(&request, Verb::BeginBackup, arguments)?;
+        let permitted = call.permitted(None);
+        let work = self.cut(request.into_inner());
+        self.audit.perform(call, permitted, work).await
+    }
+
+    type ReadStream = ReceiverStream<Result<v1::CutPage, Status>>;
+
+    async fn read(&self, request: Request<v1::ReadCutRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        let wanted = request.get_ref();
+        let arguments = json!({"cut": wanted.cut.as_ref().map(|cut| cut.id), "group": wanted.group});
+        let call = AuditedCall::by(&request, Verb::ReadBackup, arguments)?;
+        let permitted = call.permitted(None);
+        let work = async { self.pages(request.into_inner()) };
+        self.audit.perform(call, permitted, work).await
+    }
+
+    async fn keep(&self, request: Request<v1::KeepCutRequest>) -> Result<Response<v1::KeepCutResponse>, Status> {
+        let wire = request.get_ref().cut.as_ref();
+        let work = async {
+            let cut = decode_cut(wire)?;
+            charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
+
+            let map = self.table.view().map.clone();
+            let requests = step_in_all_groups(&cut, CutStep::Keep { id: cut.id })
+                .into_iter()
+                .filter(|(at, _)| !map.is_removed(at.group))
+                .map(|(at, keep)| ask(&*self.groups, at, keep, READ_TIMEOUT));
+
+            // Wait for all groups, even if one fails.
+            for answer in join_all(requests).await {
+                match answer {
+                    // A drop may have removed a group meanwhile.
+                    Ok(_) | Err(RequestError::WrongGroup { .. }) => {}
+                    Err(error) => return Err(to_status(error)),
+                }
+            }
+            Ok(Response::new(v1::KeepCutResponse {}))
+        };
+        self.audit.verb(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
+    }
+
+    async fn end(&self, request: Request<v1::EndCutRequest>) -> Result<Response<v1::EndCutResponse>, Status> {
+        let wire = request.get_ref().cut.as_ref();
+        let work = async {
+            let mut cut = decode_cut(wire)?;
+            if cut.points.is_empty() {
+                // The client knows only the id of the cut, so end it in all groups.
+                let map = self.newest_map().await?;
+                let all = groups_of(&map, &requested_names(&map, &[])?);
+                cut.points = all.into_iter().map(|at| (at, CutPoint::default())).collect();
+            }
+
+            charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
+            self.end_cut(&cut);
+            Ok(Response::new(v1::EndCutResponse {}))
+        };
+        self.audit.verb(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
+    }
+
+    async fn get_metadata(
+        &self,
+        request: Request<v1::GetBackupMetadataRequest>,
+    ) -> Result<Response<v1::BackupMetadata>, Status> {
+        self.audit.verb(&request, Verb::ReadBackupMetadata, json!({}), None, self.metadata()).await.map(Response::new)
+    }
+
+    async fn restore_tokens(
+        &self,
+        request: Request<v1::RestoreTokensRequest>,
+    ) -> Result<Response<v1::RestoreTokensResponse>, Status> {
+        let tokens = &request.get_ref().tokens;
+        // The audit log gets no hashes.
+        let logged = tokens.iter().map(|token| json!({"id": token.id, "name": token.name, "rights": token.rights}));
+        let arguments = json!({"tokens": logged.collect::<Vec<_>>()});
+        self.audit
+            .verb(&request, Verb::RestoreTokens, arguments, None, self.add_tokens(tokens))
+            .await
+            .map(Response::new)
+    }
+
+    async fn record_verified(
+        &self,
+        request: Request<v1::RecordVerifiedRequest>,
+    ) -> Result<Response<v1::RecordVerifiedResponse>, Status> {
+        let age_ms = request.get_ref().age_ms;
+        let work = self.record(age_ms);
+        self.audit.verb(&request, Verb::RecordBackup, json!({"age_ms": age_ms}), None, work).await.map(Response::new)
+    }
+}
+
+impl BackupService {
+    /// Loads the cluster map from the metadata store. The map that the router uses for routing may be older and lack a
+    /// keyspace.
+    async fn newest_map(&self) -> Result<Arc<ClusterMap>, Status> {
+        let loaded = tokio::time::timeout(READ_TIMEOUT, self.store.load_map()).await;
+        let late = |_| no_backup_error("the metadata store did not return the list of keyspaces in time");
+        loaded.map_err(late)?.map_err(store_error)
+    }
+
+    fn end_cut(&self, cut: &Cut) {
+        send_all(&self.groups, step_in_all_groups(cut, CutStep::End { id: cut.id }));
+    }
+
+    /// Streams the keys and values of one group at the cut.
+    fn pages(
+        &self,
+        request: v1::ReadCutRequest,
+    ) -> Result<Response<ReceiverStream<Result<v1::CutPage, Status>>>, Status> {
+        let cut = decode_cut(request.cut.as_ref())?;
+        let group = GroupId(request.group);
+        let found = cut.points.iter().find(|(at, _)| at.group == group);
+        let (at, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;
+
+        let reader = CutReader { groups: self.groups.clone(), table: self.table.clone(), at: *at, point: *point, cut };
+        let (pages, stream) = mpsc::channel(PAGES_AHEAD);
+        Account::current().spawn(reader.run(request.start, pages));
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,290 @@
+//! Makes the cut with which a backup begins.
+//!
+//! The router selects the groups, pauses them as the core decides, and then checks that their snapshots hold every slot
+//! exactly once. If a slot move has interfered, it releases the cut and makes another one.
+
+use super::reader::slots_at;
+use super::{
+    BackupService, READ_TIMEOUT, STEP_TIMEOUT, ask, describe_group, groups_of, no_backup_error, requested_names,
+    send_all, to_status,
+};
+use crate::admin::invalid;
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::wire::backup::points_to_wire;
+use fulcrum_api::wire::{map, v1};
+use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_server::routing::GroupClient;
+use fulcrum_two_phase::cut::{Cutting, NotCut, is_partition};
+use fulcrum_types::{Cut, CutId, CutOperation, CutStep, GroupId, Participant, RequestError};
+use futures::future::{join_all, try_join_all};
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::{Response, Status};
+
+/// Maximum time that a group stays paused. Transactions wait meanwhile.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Time limit for repeating a cut that slot moves have made useless. It is below the default deadline of clients.
+const RECUT_TIMEOUT: Duration = Duration::from_secs(3);
+/// First pause before such a cut is repeated. Each further pause is 10 ms longer.
+const RECUT_PAUSE: Duration = Duration::from_millis(10);
+
+impl BackupService {
+    /// Serves `Backup.Begin`.
+    pub(super) async fn cut(&self, request: v1::BeginCutRequest) -> Result<Response<v1::Cut>, Status> {
+        let (sender, result) = oneshot::channel();
+        let service = self.clone();
+
+        // Finish the cut even if the client disconnects, so that groups are not paused longer than necessary.
+        tokio::spawn(async move {
+            let result = service.cut_between_moves(request, || sender.is_closed()).await;
+            if let Err(Ok((cut, _))) = sender.send(result) {
+                tracing::info!(cut = %cut.id, "backup client disconnected; releasing the cut");
+                service.end_cut(&cut);
+            }
+        });
+
+        let router_stopped = |_| {
+            Status::internal(
+                "the router stopped before all groups were paused; no backup was made; start the backup again",
+            )
+        };
+        let (_, wire) = result.await.map_err(router_stopped)??;
+        Ok(Response::new(wire))
+    }
+
+    /// Makes cuts until one holds every slot exactly once. Only the first has the client's id, because ids are
+    /// single-use.
+    async fn cut_between_moves(
+        &self,
+        request: v1::BeginCutRequest,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(Cut, v1::Cut), Status> {
+        let mut id = CutId(if request.id == 0 { random_u64() } else { request.id });
+        let until = Instant::now() + RECUT_TIMEOUT;
+        let mut pause = RECUT_PAUSE;
+
+        loop {
+            if let Some(result) = self.cut_once(id, &request.keyspaces).await? {
+                return Ok(result);
+            }
+
+            tracing::debug!(cut = %id, "slots changed their owner during the cut");
+            tokio::time::sleep(pause).await;
+            if Instant::now() >= until || is_cancelled() {
+                return Err(no_backup_error(
+                    "a slot move has not completed its current step (see `fulcrum move list`)",
+                ));
+            }
+            id = CutId(random_u64());
+            pause += RECUT_PAUSE;
+        }
+    }
+
+    /// Makes one cut with the newest map. Returns `None` if a slot move made the cut useless.
+    pub(super) async fn cut_once(&self, id: CutId, named: &[String]) -> Result<Option<(Cut, v1::Cut)>, Status> {
+        let map = self.newest_map().await?;
+        let until = Instant::now() + READ_TIMEOUT;
+        self.table.catch_up(map.version(), until).await.map_err(to_status)?;
+
+        let wanted = requested_names(&map, named)?;
+        let saved = groups_of(&map, &wanted);
+        if wanted.is_empty() {
+            return Err(invalid("there is no keyspace to back up; see `fulcrum keyspace list`"));
+        }
+
+        let participants = self.participants(&map, id, &saved).await?;
+        let cut = match make_cut(&self.groups, id, participants).await {
+            Err(NotCut::Rejected { at, .. }) if self.table.view().map.is_removed(at.group) => return Ok(None),
+            result => result.map_err(cut_error_to_status)?,
+        };
+
+        // The groups now pin snapshots, which must be released if the cut is useless.
+        let keyspaces = self.saved_keyspaces(&cut, &map, named).await;
+        let Ok(Some(keyspaces)) = keyspaces else {
+            self.end_cut(&cut);
+            return keyspaces.map(|_| None);
+        };
+
+        let wire = v1::Cut {
+            id: cut.id.0,
+            cluster_id: map.cluster_id().to_string(),
+            map_version: map.version().0,
+            keyspaces,
+            groups: points_to_wire(&cut),
+        };
+        Ok(Some((cut, wire)))
+    }
+
+    /// Returns the groups that take part in a cut. These are the groups being backed up (`saved`) and the possible home
+    /// groups of their transactions. A group without saved keys is included only if it has a primary.
+    ///
+    /// A home group without a primary cannot commit anything, so the cut omits it. The omission makes the backup fail
+    /// only if a group in `saved` has an unresolved transaction whose decision that home group stores. This function
+    /// probes the groups before any is paused, so an unresponsive group does not delay transactions.
+    async fn participants(
+        &self,
+        map: &ClusterMap,
+        id: CutId,
+        saved: &BTreeSet<Participant>,
+    ) -> Result<BTreeSet<Participant>, Status> {
+        let homes = possible_homes(map, saved);
+        let asked = saved.union(&homes).map(|at| async {
+            let keep = CutOperation::Step(CutStep::Keep { id });
+            (*at, ask(&*self.groups, *at, keep, STEP_TIMEOUT).await)
+        });
+
+        let mut participants = BTreeSet::new();
+        for (at, answer) in join_all(asked).await {
+            match answer {
+                Ok(_) => {
+                    participants.insert(at);
+                }
+                Err(error) if saved.contains(&at) && owns_slots(map, at) => {
+                    let reason = format!(
+                        "{} has no primary that responds ({}); no backup was made; try again, or back up other keyspaces \
+                         with --keyspace",
+                        describe_group(map, at),
+                        error.why()
+                    );
+                    return Err(to_status(RequestError::Unreachable { reason }));
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        cut = %id, group = %at.group, %error,
+                        "a group without backed-up keys is not responding; the backup continues without it"
+                    );
+                }
+            }
+        }
+        Ok(participants)
+    }
+
+    /// Describes the saved keyspaces, each with the groups whose snapshots hold slots. `before` is the map from before
+    /// the cut. Returns `None` if a slot is missing or is held twice, or if a group outside the cut has got slots.
+    ///
+    /// Fails if the set of keyspaces changed during the cut. A keyspace created during the cut would be missing from
+    /// the backup, although one transaction could write both to it and to a saved keyspace.
+    pub(super) async fn saved_keyspaces(
+        &self,
+        cut: &Cut,
+        before: &ClusterMap,
+        named: &[String],
+    ) -> Result<Option<Vec<v1::Keyspace>>, Status> {
+        let after = self.newest_map().await?;
+        let old = keyspaces_of(before, named)?;
+        let new = keyspaces_of(&after, named)?;
+        if !old.iter().map(|keyspace| keyspace.id).eq(new.iter().map(|keyspace| keyspace.id)) {
+            return Err(no_backup_error("keyspaces were created or dropped while the backup was starting"));
+        }
+
+        let mut keyspaces = Vec::new();
+        for (old, new) in old.into_iter().zip(new) {
+            if !old.options.mode.is_ordered() {
+                keyspaces.push(map::keyspace_to_wire(old, before.participants_of(old.id).map(|at| at.group)));
+                continue;
+            }
+
+            // A group outside the cut was not paused. If it adopted slots meanwhile, it may have committed transactions
+            // that the snapshots hold only in part, although the source's snapshot still holds those slots.
+            let may_have_adopted = |at: Participant| {
+                let has_moved = old.scaling.last_move(at.group) != new.scaling.last_move(at.group);
+                !cut.points.contains_key(&at) && (has_moved || owns_slots(&after, at))
+            };
+            if after.participants_of(new.id).any(may_have_adopted) {
+                return Ok(None);
+            }
+
+            let Some(owners) = self.owners_at_cut(cut, old, new).await? else { return Ok(None) };
+            keyspaces.push(map::keyspace_to_wire(old, owners.into_iter()));
+        }
+        Ok(Some(keyspaces))
+    }
+
+    /// Returns the groups of a keyspace whose snapshots hold slots, or `None` unless they hold every slot exactly once.
+    /// `old` and `new` are the keyspace before and after the cut.
+    async fn owners_at_cut(&self, cut: &Cut, old: &Keyspace, new: &Keyspace) -> Result<Option<Vec<GroupId>>, Status> {
+        // Without a move, the map already says which slots each snapshot holds.
+        let has_no_move = old.scaling.current.is_none() && new.scaling.current.is_none() && old.slots == new.slots;
+        let points = cut.points.iter().filter(|(at, _)| at.keyspace == old.id);
+        let snapshots = points.map(|(at, point)| async move {
+            let reported = if has_no_move { None } else { slots_at(&*self.groups, cut.id, *at, *point).await? };
+            Ok::<_, RequestError>((at.group, reported.unwrap_or_else(|| old.slots.set_of(at.group))))
+        });
+        let snapshots = try_join_all(snapshots).await.map_err(|error| no_backup_error(&error.why()))?;
+
+        if !is_partition(snapshots.iter().map(|(_, slots)| *slots)) {
+            return Ok(None);
+        }
+        let owners = snapshots.into_iter().filter(|(_, slots)| !slots.is_empty());
+        Ok(Some(owners.map(|(group, _)| group).collect()))
+    }
+}
+
+/// Makes a consistent cut. Sends the steps of the core until the cut is complete or has failed.
+async fn make_cut(
+    groups: &Arc<dyn GroupClient>,
+    id: CutId,
+    participants: BTreeSet<Participant>,
+) -> Result<Cut, NotCut> {
+    let (mut cutting, asks) = Cutting::new(id, PAUSE_MAX, participants);
+    let mut in_flight = FuturesUnordered::new();
+    let begin = |(at, cut): (Participant, CutOperation)| async move {
+        let answer = ask(&**groups, at, cut, STEP_TIMEOUT).await;
+        (at, answer)
+    };
+    in_flight.extend(asks.into_iter().map(begin));
+
+    while let Some((at, answer)) = in_flight.next().await {
+        let progress = cutting.answered(at, answer);
+        match progress.ended {
+            None => in_flight.extend(progress.asks.into_iter().map(begin)),
+            Some(ended) => {
+                send_all(groups, progress.asks);
+                return ended;
+            }
+        }
+    }
+
+    // A backup of only leaderless keyspaces has no group to pause.
+    Ok(Cut { id, ..Cut::default() })
+}
+
+/// Converts the reason for a failed cut to a gRPC status. `TooManyBackups` passes through, because it tells the client
+/// what to do. All other failures become retryable errors.
+fn cut_error_to_status(why: NotCut) -> Status {
+    match why {
+        NotCut::Rejected { error: error @ RequestError::TooManyBackups { .. }, .. } => to_status(error),
+        why => no_backup_error(&why.to_string()),
+    }
+}
+
+/// Returns whether a group owns slots. A group that a scale has just added or emptied owns none.
+fn owns_slots(map: &ClusterMap, at: Participant) -> bool {
+    let keyspace = map.keyspace(at.keyspace);
+    keyspace.is_some_and(|keyspace| !keyspace.slots.set_of(at.group).is_empty())
+}
+
+/// Returns the groups outside `saved` that may be the home group of a transaction with a participant in `saved`.
+/// `saved` is the set of groups being backed up. Only the home group knows whether such a transaction is committed.
+fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<Participant> {
+    let transactional: BTreeSet<Participant> = map.transactional_groups().collect();
+    if transactional.is_disjoint(saved) {
+        return BTreeSet::new();
+    }
+
+    // Dropping a keyspace pauses its groups forever, so they cannot take part in a cut.
+    let is_dropping = |at: &Participant| map.keyspace(at.keyspace).is_some_and(|keyspace| keyspace.dropping);
+    let homes = transactional.difference(saved).filter(|at| !is_dropping(at));
+    homes.copied().collect()
+}
+
+/// Like [`requested_names`], but returns the keyspaces themselves.
+fn keyspaces_of<'a>(map: &'a ClusterMap, named: &[String]) -> Result<Vec<&'a Keyspace>, Status> {
+    let names = requested_names(map, named)?;
+    let found = names.iter().filter_map(|name| map.keyspace_by_name(name));
+    Ok(found.map(|keyspace| &**keyspace).collect())
+}

@@ -1,0 +1,95 @@
+//! The metadata in a backup, and the metric of the last verified backup.
+//!
+//! A backup contains the hash of each token, never its secret. Only `admin` in all keyspaces can read or restore these
+//! hashes. That right can create any token anyway.
+
+use super::BackupService;
+use crate::admin::placement::settings_to_wire;
+use crate::admin::{invalid, store_error};
+use crate::metrics::Metrics;
+use fulcrum_api::secret::{SecretHash, TokenId, id_of};
+use fulcrum_api::wire::v1;
+use fulcrum_metadata::{ClusterStore, TokenRecord};
+use fulcrum_server::metrics::gauge;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
+
+/// Interval between two updates of the metric.
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
+
+impl BackupService {
+    /// Returns the cluster-wide settings and the tokens, for a backup.
+    pub(super) async fn metadata(&self) -> Result<v1::BackupMetadata, Status> {
+        let store = &self.store;
+        let read = tokio::try_join!(store.cluster_instance(), store.placement_settings(), store.tokens());
+        let (instance, placement, table) = read.map_err(store_error)?;
+        Ok(v1::BackupMetadata {
+            instance: instance.unwrap_or_default(),
+            placement: Some(settings_to_wire(&placement)),
+            tokens: table.tokens.iter().map(|(id, record)| token_to_wire(*id, record)).collect(),
+        })
+    }
+
+    /// Restores saved tokens. The response names those that are valid afterwards, and those that were skipped.
+    pub(super) async fn add_tokens(&self, saved: &[v1::SavedToken]) -> Result<v1::RestoreTokensResponse, Status> {
+        let decode = |saved: &v1::SavedToken| {
+            token_from_wire(saved).ok_or_else(|| {
+                let name = saved.name.escape_debug();
+                invalid(format!("the saved token '{name}' is malformed; no token was restored; use another backup"))
+            })
+        };
+        let saved: Vec<_> = saved.iter().map(decode).collect::<Result<_, _>>()?;
+
+        let table = self.store.restore_tokens(&saved, self.clock.now().wall_ms).await.map_err(store_error)?;
+        let mut response = v1::RestoreTokensResponse::default();
+        for (id, record) in saved {
+            let is_valid = table.tokens.get(&id).is_some_and(|found| found.hash == record.hash);
+            if is_valid {
+                response.restored.push(record.name);
+            } else {
+                response.skipped.push(record.name);
+            }
+        }
+        Ok(response)
+    }
+
+    /// Records that a backup which began `age_ms` ago has been verified.
+    pub(super) async fn record(&self, age_ms: u64) -> Result<v1::RecordVerifiedResponse, Status> {
+        let begun_at_ms = self.clock.now().wall_ms.saturating_sub(age_ms);
+        self.store.record_verified_backup(begun_at_ms).await.map_err(store_error)?;
+        Ok(v1::RecordVerifiedResponse {})
+    }
+}
+
+/// Keeps the metric of the last verified backup current, forever.
+pub(crate) async fn follow_verified(store: ClusterStore, metrics: Arc<Metrics>) {
+    loop {
+        if let Ok(Some(wall_ms)) = store.known_verified_backup().await {
+            metrics.last_verified_backup_timestamp_seconds.set(gauge(wall_ms / 1_000));
+        }
+        tokio::time::sleep(REFRESH_EVERY).await;
+    }
+}
+
+fn token_to_wire(id: TokenId, record: &TokenRecord) -> v1::SavedToken {
+    v1::SavedToken {
+        id: id.to_string(),
+        name: record.name.clone(),
+        hash: record.hash.to_hex(),
+        rights: record.grants.iter().map(ToString::to_string).collect(),
+        created_ms: record.created_ms,
+        expires_ms: record.expires_ms,
+    }
+}
+
+fn token_from_wire(saved: &v1::SavedToken) -> Option<(TokenId, TokenRecord)> {
+    let record = TokenRecord {
+        name: saved.name.clone(),
+        hash: SecretHash::from_hex(&saved.hash)?,
+        grants: saved.rights.iter().map(|right| right.parse().ok()).collect::<Option<_>>()?,
+        created_ms: saved.created_ms,
+        expires_ms: saved.expires_ms,
+    };
+    Some((id_of(&saved.id)?, record))
+}

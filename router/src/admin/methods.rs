@@ -1,0 +1,404 @@
+//! The gRPC methods of the service `Admin`.
+//!
+//! A method that changes something describes the change as the future `work`. The audit log runs that future only if
+//! the caller has the right. A method that reads removes from its response what the caller may not see.
+
+use super::cluster_status::status_response;
+use super::drops::DropError;
+use super::{AdminService, in_time, invalid, store_error, visible};
+use crate::kv::deadline_of;
+use fulcrum_api::wire::{map, status, v1};
+use fulcrum_cluster::keyspace::KeyspaceSpec;
+use fulcrum_metadata::MetadataError;
+use fulcrum_server::audit::AuditedCall;
+use fulcrum_server::auth::{Caller, Verb};
+use fulcrum_server::lifecycle::Lifecycle;
+use fulcrum_server::listener::StreamMessages;
+use fulcrum_server::pools::{Account, Charge};
+use fulcrum_server::routing::RoutingTable;
+use fulcrum_types::{GroupId, NodeId, RequestError, Right};
+use futures::future::join_all;
+use futures::stream::BoxStream;
+use prost::Message;
+use serde::Serialize;
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+/// How long before the client's deadline the router stops waiting for a keyspace drop and responds. The client then
+/// learns why the drop is incomplete, instead of timing out.
+const REPLY_MARGIN: Duration = Duration::from_millis(300);
+
+/// Memory that a call reserves for the reports of the nodes. A larger reservation would wait behind slow reads.
+const REPORT_BYTES: usize = 3 * 1024 * 1024;
+
+/// Approximate rate limit for streaming cluster maps to one client, in bytes per second. A map of 10,000 groups takes 3
+/// MiB, and the failure of one node changes thousands of primaries. Changes in quick succession are therefore sent as
+/// one map.
+const MAP_BYTES_PER_SECOND: usize = 10 * 1024 * 1024;
+
+#[tonic::async_trait]
+impl v1::admin_server::Admin for AdminService {
+    async fn create_keyspace(
+        &self,
+        request: Request<v1::CreateKeyspaceRequest>,
+    ) -> Result<Response<v1::Keyspace>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let v1::CreateKeyspaceRequest { name, spec } = request.get_ref();
+        let spec: KeyspaceSpec = spec.clone().unwrap_or_default().into();
+
+        let work = async {
+            let options = spec.resolve().map_err(|error| invalid(error.to_string()))?;
+            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms);
+            let (id, created) = created.await.map_err(store_error)?;
+            self.wait_for_map(created.version(), until).await;
+
+            let keyspace = created
+                .keyspace(id)
+                .ok_or_else(|| invalid("the keyspace was created, but another client has since dropped it"))?;
+            Ok(map::keyspace_to_wire(keyspace, created.groups_of(id)))
+        };
+        self.audited(&request, Verb::CreateKeyspace, Some(name), work).await
+    }
+
+    async fn alter_keyspace(
+        &self,
+        request: Request<v1::AlterKeyspaceRequest>,
+    ) -> Result<Response<v1::Keyspace>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let v1::AlterKeyspaceRequest { name, spec } = request.get_ref();
+
+        let work = async {
+            let spec = spec.clone().unwrap_or_default().into();
+            let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
+            self.changed_keyspace(&begun, name, until).await
+        };
+        self.audited(&request, Verb::AlterKeyspace, Some(name), work).await
+    }
+
+    async fn scale_keyspace(
+        &self,
+        request: Request<v1::ScaleKeyspaceRequest>,
+    ) -> Result<Response<v1::Keyspace>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let wanted = request.get_ref();
+        self.audited(&request, Verb::ScaleKeyspace, Some(&wanted.name), self.scale(wanted, until)).await
+    }
+
+    async fn list_moves(
+        &self,
+        request: Request<v1::ListMovesRequest>,
+    ) -> Result<Response<v1::ListMovesResponse>, Status> {
+        let caller = visible::reader_of(&request)?;
+        let only = request.into_inner().keyspace;
+        if !only.is_empty() {
+            visible::require_read(&caller, &only)?;
+            self.keyspace(&only)?;
+        }
+
+        let wanted = |name: &str| caller.sees(name) && (only.is_empty() || only == name);
+        let _reports = reserve_reports().await?;
+        let scales = self.scales(wanted).await;
+        Ok(Response::new(v1::ListMovesResponse { scales }))
+    }
+
+    async fn list_keyspaces(
+        &self,
+        request: Request<v1::ListKeyspacesRequest>,
+    ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
+        let caller = visible::reader_of(&request)?;
+        let view = self.dispatch.table.view();
+
+        let keyspaces = view
+            .map
+            .keyspaces()
+            .values()
+            .filter(|keyspace| caller.sees(&keyspace.name))
+            .map(|keyspace| map::keyspace_to_wire(keyspace, view.map.active_groups_of(keyspace.id)));
+        Ok(Response::new(v1::ListKeyspacesResponse { keyspaces: keyspaces.collect() }))
+    }
+
+    async fn get_keyspace(&self, request: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
+        // Any right is enough, because a client that only writes must know whether the keyspace is leaderless.
+        let caller = Caller::of(&request)?;
+        if !caller.knows(&request.get_ref().name) {
+            visible::require_read(&caller, &request.get_ref().name)?;
+        }
+
+        let (view, keyspace) = self.keyspace(&request.into_inner().name)?;
+        Ok(Response::new(map::keyspace_to_wire(&keyspace, view.map.active_groups_of(keyspace.id))))
+    }
+
+    async fn drop_keyspace(
+        &self,
+        request: Request<v1::DropKeyspaceRequest>,
+    ) -> Result<Response<v1::DropKeyspaceResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let v1::DropKeyspaceRequest { name, force } = request.get_ref();
+
+        let work = async {
+            let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
+            let dropped = if *force {
+                self.store.finish_drop(id, false).await.map_err(store_error)?
+            } else {
+                self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| not_removed(name, &why))?
+            };
+            self.wait_for_map(dropped.version(), until).await;
+            Ok(v1::DropKeyspaceResponse {})
+        };
+        self.audited(&request, Verb::DropKeyspace, Some(name), work).await
+    }
+
+    async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+        let caller = visible::reader_of(&request)?;
+        let name = request.into_inner().keyspace;
+        let only = if name.is_empty() {
+            None
+        } else {
+            visible::require_read(&caller, &name)?;
+            Some(self.keyspace(&name)?.1)
+        };
+
+        let _reports = reserve_reports().await?;
+        let view = self.dispatch.table.view();
+        let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
+        let answers = join_all(asked).await.into_iter().collect();
+        let mut response = status_response(&view, only.as_deref(), &answers);
+
+        // The metadata store knows the rest.
+        let (placement, processes, metadata_space) =
+            tokio::join!(self.placement_status(&mut response.nodes), self.processes(), self.metadata_space());
+        response.placement = placement;
+        response.processes = processes;
+        response.metadata_space = metadata_space;
+        response.metadata_rollback = self.store.rollback();
+
+        visible::filter_status(&caller, &view.map, &mut response);
+        Ok(Response::new(response))
+    }
+
+    type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;
+
+    async fn watch_map(&self, request: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
+        let caller = Caller::of(&request)?;
+        let (maps, stream) = mpsc::channel(1);
+        tokio::spawn(stream_maps(self.dispatch.table.clone(), self.lifecycle.clone(), caller, maps));
+        let messages = StreamMessages::of(&request);
+        Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
+    }
+
+    async fn failover_report(
+        &self,
+        request: Request<v1::FailoverReportRequest>,
+    ) -> Result<Response<v1::FailoverReportResponse>, Status> {
+        let caller = visible::reader_of(&request)?;
+        let _reports = reserve_reports().await?;
+        let mut response = self.loss_report(request.into_inner()).await;
+        response.certificates.retain(|certificate| visible::may_see_certificate(&caller, certificate));
+        Ok(Response::new(response))
+    }
+
+    async fn close_losses(
+        &self,
+        request: Request<v1::CloseLossesRequest>,
+    ) -> Result<Response<v1::CloseLossesResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let command = request.get_ref();
+        let arguments = json!({"group": command.group, "losses": command.loss_ids.len()});
+        let call = AuditedCall::by(&request, Verb::CloseLosses, arguments)?;
+        let permitted = self.permitted_in(&call, GroupId(command.group));
+        let work = async { in_time(until, self.close(command)).await?.map(Response::new) };
+        self.audit.perform(call, permitted, work).await
+    }
+
+    async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let mut command = *request.get_ref();
+        command.group = self.group_id(command.group);
+        let call = AuditedCall::by(&request, Verb::Promote, json!(command))?;
+        let permitted = self.permitted_in(&call, GroupId(command.group));
+        self.audit.perform(call, permitted, self.hand_over(command, until)).await
+    }
+
+    async fn drain_node(
+        &self,
+        request: Request<v1::DrainNodeRequest>,
+    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let work = async { in_time(until, self.drain(*request.get_ref())).await? };
+        self.audited(&request, Verb::DrainNode, None, work).await
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let node = NodeId(request.get_ref().node);
+        let work = async {
+            let map = in_time(until, self.store.remove_node(node)).await?.map_err(store_error)?;
+            self.wait_for_map(map.version(), until).await;
+            Ok(v1::RemoveNodeResponse {})
+        };
+        self.audited(&request, Verb::RemoveNode, None, work).await
+    }
+
+    async fn placement(
+        &self,
+        request: Request<v1::PlacementRequest>,
+    ) -> Result<Response<v1::PlacementSettings>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let wanted = *request.get_ref();
+        let work = async { in_time(until, self.settings(wanted)).await? };
+
+        // A request without a new value only reads the settings.
+        if wanted == v1::PlacementRequest::default() {
+            visible::reader_of(&request)?;
+            return work.await.map(Response::new);
+        }
+        self.audited(&request, Verb::SetPlacement, None, work).await
+    }
+
+    async fn repair_metadata(
+        &self,
+        request: Request<v1::RepairMetadataRequest>,
+    ) -> Result<Response<v1::RepairMetadataResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let force = request.get_ref().force;
+
+        let work = async {
+            let repaired = in_time(until, self.store.repair(force)).await?.map_err(|error| match error {
+                MetadataError::Invalid(reason) => invalid(reason),
+                other => store_error(other.into()),
+            })?;
+            Ok(v1::RepairMetadataResponse {
+                was_needed: repaired.was_needed,
+                revision: repaired.revision,
+                written: repaired.written,
+                removed: repaired.removed,
+            })
+        };
+        self.audited(&request, Verb::RepairMetadata, None, work).await
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let work = async {
+            let (previous, map) = in_time(until, self.store.finalize_upgrade()).await?.map_err(store_error)?;
+            self.wait_for_map(map.version(), until).await;
+            Ok(v1::FinalizeUpgradeResponse { previous_version: previous.0, cluster_version: map.cluster_version.0 })
+        };
+        self.audited(&request, Verb::FinalizeUpgrade, None, work).await
+    }
+
+    async fn force_start(
+        &self,
+        request: Request<v1::ForceStartRequest>,
+    ) -> Result<Response<v1::ForceStartResponse>, Status> {
+        let until = deadline_of(&request, self.default_deadline);
+        let mut command = *request.get_ref();
+        command.group = self.group_id(command.group);
+        let call = AuditedCall::by(&request, Verb::ForceStart, json!(command))?;
+        let permitted = self.permitted_in(&call, GroupId(command.group));
+        self.audit.perform(call, permitted, self.start_from(command, until)).await
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        self.audited(&request, Verb::CreateToken, None, self.issue_token(request.get_ref())).await
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<v1::ListTokensRequest>,
+    ) -> Result<Response<v1::ListTokensResponse>, Status> {
+        self.audited(&request, Verb::ListTokens, None, self.all_tokens()).await
+    }
+
+    async fn set_token_rights(
+        &self,
+        request: Request<v1::SetTokenRightsRequest>,
+    ) -> Result<Response<v1::Token>, Status> {
+        self.audited(&request, Verb::SetTokenRights, None, self.replace_rights(request.get_ref())).await
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
+        self.audited(&request, Verb::RevokeToken, None, self.revoke(&request.get_ref().token)).await
+    }
+}
+
+impl AdminService {
+    /// Performs the request if the caller may administer `keyspace`, or else the cluster. Logs it with all its fields.
+    async fn audited<Q: Serialize + Sync, A>(
+        &self,
+        request: &Request<Q>,
+        verb: Verb,
+        keyspace: Option<&str>,
+        work: impl Future<Output = Result<A, Status>>,
+    ) -> Result<Response<A>, Status> {
+        self.audit.verb(request, verb, json!(request.get_ref()), keyspace, work).await.map(Response::new)
+    }
+
+    /// Checks whether the caller may perform the operation on a group. The error does not reveal the group's keyspace,
+    /// nor whether the group exists.
+    fn permitted_in(&self, call: &AuditedCall, group: GroupId) -> Result<(), RequestError> {
+        let view = self.dispatch.table.view();
+        let keyspace = view.map.keyspace_of(group);
+        let permitted = call.permitted(keyspace.map(|keyspace| keyspace.name.as_str()));
+        permitted.map_err(|_| RequestError::Denied { scope: format!("group {group}"), right: Right::Admin })
+    }
+}
+
+/// Sends the cluster map after each change, until the client disconnects or the router stops.
+async fn stream_maps(
+    table: Arc<RoutingTable>,
+    lifecycle: Lifecycle,
+    caller: Caller,
+    maps: mpsc::Sender<Result<v1::ClusterMap, Status>>,
+) {
+    let mut changes = table.changes();
+    loop {
+        changes.mark_unchanged();
+        let mut map = table.view().to_wire();
+        visible::filter_map(&caller, &mut map);
+        let pause = Duration::from_secs_f64(map.encoded_len() as f64 / MAP_BYTES_PER_SECOND as f64);
+        if maps.send(Ok(map)).await.is_err() {
+            return;
+        }
+
+        let next = async {
+            tokio::time::sleep(pause).await;
+            changes.changed().await
+        };
+        tokio::select! {
+            () = maps.closed() => return,
+            () = lifecycle.stopped() => return,
+            changed = next => if changed.is_err() { return },
+        }
+    }
+}
+
+fn not_removed(name: &str, why: &DropError) -> Status {
+    let reason = format!(
+        "keyspace '{name}' is hidden from clients, but its data is not removed yet: {why}; the routers keep \
+         retrying; to remove the data now, run `fulcrum keyspace drop {name} --yes --force`"
+    );
+    status::error_to_status(&RequestError::Unfinished { reason })
+}
+
+/// Waits for the memory of a call that asks all nodes. The memory budget thus limits the number of such calls.
+async fn reserve_reports() -> Result<Charge, Status> {
+    let reserved = Account::current().reserve_response(REPORT_BYTES).await;
+    reserved.map_err(|error| status::error_to_status(&error))
+}

@@ -1,0 +1,134 @@
+//! Shows the state of placement to operators and changes its settings.
+//!
+//! The router makes no placement decisions: one shard-node at a time does that. The router computes the status from the
+//! metadata store alone. It therefore shows under-replicated groups even while no shard-node runs placement.
+
+use crate::admin::{AdminService, invalid, store_error};
+use fulcrum_api::wire::types::millis;
+use fulcrum_api::wire::v1;
+use fulcrum_api::wire::v1::status_response::{Node, Placement, Process, placement};
+use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
+use fulcrum_types::NodeId;
+use std::time::Duration;
+use tonic::Status;
+
+/// Time limit for reading the metadata store. If it is exceeded, the status lacks the placement information.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl AdminService {
+    /// Adds placement information to the nodes and returns the cluster-wide placement status. Returns `None` if the
+    /// metadata store does not answer.
+    pub(crate) async fn placement_status(&self, nodes: &mut [Node]) -> Option<Placement> {
+        let Ok(Ok(view)) = tokio::time::timeout(STORE_TIMEOUT, self.store.placement_view()).await else { return None };
+        for node in nodes {
+            let id = NodeId(node.id);
+            node.leased = Some(view.cluster_state.is_alive(id));
+            node.draining = view.cluster_state.is_draining(id);
+        }
+
+        let acting = view.leader.map(|leader| leader.node.0);
+        Some(placement_to_wire(&view.cluster_state, acting))
+    }
+
+    /// Returns the running routers and coordinators. Returns none if the metadata store does not answer.
+    pub(crate) async fn processes(&self) -> Vec<Process> {
+        let Ok(Ok(processes)) = tokio::time::timeout(STORE_TIMEOUT, self.store.processes()).await else {
+            return Vec::new();
+        };
+        processes
+            .into_iter()
+            .map(|process| Process { name: process.name, release: Some(process.release.into()) })
+            .collect()
+    }
+
+    /// Returns how full the metadata store is. Returns `None` if it has no quota or does not answer.
+    pub(crate) async fn metadata_space(&self) -> Option<v1::DiskSpace> {
+        let Ok(Ok(Some(space))) = tokio::time::timeout(STORE_TIMEOUT, self.store.space()).await else { return None };
+        Some(v1::DiskSpace {
+            free_bytes: space.quota_bytes.saturating_sub(space.used_bytes),
+            size_bytes: space.quota_bytes,
+        })
+    }
+
+    /// Starts or cancels the drain of a node.
+    pub(crate) async fn drain(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, Status> {
+        let node = NodeId(request.node);
+        let view = self.store.placement_view().await.map_err(store_error)?;
+        let others =
+            view.cluster_state.nodes.iter().filter(|(id, other)| **id != node && other.alive && !other.draining);
+        let others = view.cluster_state.machines(others.map(|(id, _)| *id));
+        let wanted = assess(&view.cluster_state).wanted;
+
+        // The drain of a dead node only gives it up. Its groups may need that to accept writes on fewer nodes.
+        if !request.abort && others < wanted && view.cluster_state.is_alive(node) {
+            return Err(invalid(format!(
+                "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
+                 on different machines, but the cluster has only {others}; start more nodes"
+            )));
+        }
+
+        self.store.set_drained(node, !request.abort).await.map_err(store_error)?;
+        Ok(v1::DrainNodeResponse {})
+    }
+
+    /// Changes the settings that the request contains, and returns all settings in force.
+    pub(crate) async fn settings(&self, request: v1::PlacementRequest) -> Result<v1::PlacementSettings, Status> {
+        let mut settings = self.store.placement_settings().await.map_err(store_error)?;
+        let before = settings.clone();
+
+        let set = |time: &mut Duration, ms: Option<u64>| {
+            if let Some(ms) = ms {
+                *time = Duration::from_millis(ms);
+            }
+        };
+        set(&mut settings.rebuild_after, request.rebuild_after_ms);
+        set(&mut settings.rebalance_interval, request.rebalance_interval_ms);
+        set(&mut settings.failover_cooldown, request.failover_cooldown_ms);
+        set(&mut settings.rebalance_after, request.rebalance_after_ms);
+        if let Some(rebuilds) = request.rebuilds {
+            settings.rebuilds = rebuilds as usize;
+        }
+
+        if settings != before {
+            self.store.set_placement_settings(&settings).await.map_err(store_error)?;
+        }
+        Ok(settings_to_wire(&settings))
+    }
+}
+
+pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
+    v1::PlacementSettings {
+        rebuild_after_ms: millis(settings.rebuild_after),
+        rebuilds: count(settings.rebuilds),
+        rebalance_interval_ms: millis(settings.rebalance_interval),
+        failover_cooldown_ms: millis(settings.failover_cooldown),
+        rebalance_after_ms: millis(settings.rebalance_after),
+    }
+}
+
+fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Placement {
+    let assessment = assess(cluster_state);
+    let rebuilds =
+        assessment.rebuilds.iter().map(|rebuild| placement::Rebuild { group: rebuild.group.0, node: rebuild.node.0 });
+    let draining = assessment.draining.iter().map(|(node, left)| placement::Draining {
+        node: node.0,
+        replicas: count(left.replicas),
+        primaries: count(left.primaries),
+    });
+
+    Placement {
+        acting,
+        under_replicated: assessment.under_replicated.iter().map(|group| group.0).collect(),
+        rebuilds: rebuilds.collect(),
+        narrow: assessment.narrow.iter().map(|group| group.0).collect(),
+        sharing_machine: assessment.sharing_machine.iter().map(|group| group.0).collect(),
+        zones: count(assessment.zones),
+        wanted: count(assessment.wanted),
+        draining: draining.collect(),
+        outside_primary_zone: assessment.outside_primary_zone.iter().map(|group| group.0).collect(),
+    }
+}
+
+fn count(n: usize) -> u32 {
+    u32::try_from(n).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,74 @@
+//! Creates, lists, changes and revokes access tokens. This router applies a change immediately. Other processes learn
+//! of it by watching the metadata store.
+
+use crate::admin::{AdminService, invalid, store_error};
+use fulcrum_api::entropy::random_u64;
+use fulcrum_api::secret::{Secret, TokenId};
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::rights::Grant;
+use fulcrum_metadata::TokenRecord;
+use fulcrum_types::RequestError;
+use tonic::Status;
+
+impl AdminService {
+    /// Creates a token. Only the response contains its secret, and the metadata store gets the hash.
+    pub(crate) async fn issue_token(
+        &self,
+        request: &v1::CreateTokenRequest,
+    ) -> Result<v1::CreateTokenResponse, Status> {
+        let now = self.clock.now().wall_ms;
+        let secret = Secret::random().ok_or_else(|| {
+            let reason = "the router's operating system provides no random numbers".to_owned();
+            status::error_to_status(&RequestError::Stopped { reason })
+        })?;
+        let id = TokenId(random_u64());
+        let record = TokenRecord {
+            name: request.name.clone(),
+            hash: secret.hash(),
+            grants: grants(&request.rights)?,
+            created_ms: now,
+            expires_ms: request.expires_in_ms.map(|time| now.saturating_add(time)),
+        };
+
+        let table = self.store.create_token(id, record.clone(), now).await.map_err(store_error)?;
+        self.guard.learn(&table);
+        Ok(v1::CreateTokenResponse { token: Some(token_to_wire(id, &record)), text: secret.to_text(&id.to_string()) })
+    }
+
+    pub(crate) async fn all_tokens(&self) -> Result<v1::ListTokensResponse, Status> {
+        let table = self.store.tokens().await.map_err(store_error)?;
+        let tokens = table.tokens.iter().map(|(id, record)| token_to_wire(*id, record));
+        Ok(v1::ListTokensResponse { tokens: tokens.collect() })
+    }
+
+    pub(crate) async fn replace_rights(&self, request: &v1::SetTokenRightsRequest) -> Result<v1::Token, Status> {
+        let grants = grants(&request.rights)?;
+        let changed = self.store.set_token_rights(&request.token, &grants).await;
+        let (id, table) = changed.map_err(store_error)?;
+        self.guard.learn(&table);
+
+        let record = table.tokens.get(&id);
+        let record = record.ok_or_else(|| invalid("another client revoked the token during this request"))?;
+        Ok(token_to_wire(id, record))
+    }
+
+    pub(crate) async fn revoke(&self, token: &str) -> Result<v1::RevokeTokenResponse, Status> {
+        let (id, table) = self.store.revoke_token(token).await.map_err(store_error)?;
+        self.guard.learn(&table);
+        Ok(v1::RevokeTokenResponse { id: id.to_string() })
+    }
+}
+
+fn grants(rights: &[v1::TokenRight]) -> Result<Vec<Grant>, Status> {
+    rights.iter().map(|right| Grant::try_from(right).map_err(invalid)).collect()
+}
+
+fn token_to_wire(id: TokenId, record: &TokenRecord) -> v1::Token {
+    v1::Token {
+        id: id.to_string(),
+        name: record.name.clone(),
+        rights: record.grants.iter().map(Into::into).collect(),
+        created_ms: record.created_ms,
+        expires_ms: record.expires_ms,
+    }
+}

@@ -1,0 +1,190 @@
+//! A client's request between its admission and its result.
+//!
+//! If the slot of a one-key request moves, the request continues at the new owner, with the same idempotency key. Other
+//! requests then end with `WrongGroup`, and their callers split them again.
+//!
+//! The retries within one group are those of [`InFlightRequest`].
+
+use super::admission::Permit;
+use super::key_issuer::IdempotencyKeyGuard;
+use super::levels::LevelReads;
+use super::{Dispatch, RequestCallback, RoutedRequest};
+use crate::metrics::CompletedRequest;
+use fulcrum_api::trace::{self, Span};
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_server::fair_queue::{Response, reply_cost};
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{
+    AttemptError, Attempts, Fallback, InFlightRequest, RequestOwner, RoutedRequestRef, RoutingView,
+};
+use fulcrum_types::{NodeId, Operation, ReadRequest, RequestError, TraceContext};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A client request in flight.
+pub(super) struct ClientRequest<D> {
+    permit: Permit,
+    request: RoutedRequest,
+    /// Pays for the memory of the response.
+    account: Account,
+    span: Span,
+    /// The idempotency key that the router issued if the write had no key.
+    _key_guard: Option<Box<IdempotencyKeyGuard>>,
+    /// Time spent in the fair queue, and at the groups that have returned a result.
+    time_spent: Duration,
+    /// Number of attempts at the groups that have returned a result.
+    attempts_made: u32,
+    /// Whether the response has a weaker level than the read asked for.
+    is_lowered: bool,
+    done: D,
+}
+
+impl<D: RequestCallback> ClientRequest<D> {
+    pub(super) fn new(permit: Permit, mut request: RoutedRequest, parent: Option<TraceContext>, done: D) -> Self {
+        let key_guard = permit.dispatch.key_issuer.add_missing_key(&mut request.operation);
+        Self {
+            permit,
+            request,
+            account: Account::current(),
+            span: trace::follow(trace::SpanSide::Client, "forward", parent),
+            _key_guard: key_guard.map(Box::new),
+            time_spent: Duration::ZERO,
+            attempts_made: 0,
+            is_lowered: false,
+            done,
+        }
+    }
+
+    pub(super) fn permit(&mut self) -> &mut Permit {
+        &mut self.permit
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.request.until
+    }
+
+    /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
+    pub(super) fn send(self, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
+        let attempts = dispatch.attempts(&self.request);
+        if let Some(fallback) = self.request.fallback.clone()
+            && let Operation::Read(read) = &self.request.operation
+        {
+            let read = read.clone();
+            self.account.clone().spawn(self.read_at_best_level(read, fallback, now));
+        } else {
+            InFlightRequest::submit(&dispatch.backends, view, now, attempts, self);
+        }
+    }
+
+    /// Like [`Self::send`], for a request that has `waited` in the fair queue.
+    pub(super) fn send_after_wait(mut self, now: Instant, waited: Duration) {
+        self.time_spent = waited;
+        let dispatch = self.permit.dispatch.clone();
+        self.send(&dispatch, &dispatch.table.view(), now);
+    }
+
+    /// Completes the request with the strongest level that arrives in time.
+    async fn read_at_best_level(mut self, read: ReadRequest, fallback: Arc<Fallback>, started: Instant) {
+        let dispatch = self.permit.dispatch.clone();
+        let plain_reads = dispatch.plain_reads(&self.request, &read, &fallback);
+        let target = fallback.within.map(|within| within.saturating_sub(self.time_spent));
+        let mut reads = LevelReads::new(&dispatch, &plain_reads, started, target, self.deadline(), self.span.context());
+
+        let best = reads.run(read.level).await;
+        self.is_lowered = best.lowered.is_some();
+        self.complete(best.result, &best.attempts, reads.first_node(), started.elapsed());
+
+        reads.finish().await;
+    }
+
+    /// Starts the request again, after [`RoutedRequest::follow_slot`] has addressed it to the new owner of its slot.
+    fn resend(mut self, view: &RoutingView) {
+        let group = self.request.group;
+        self.span.event(|| format!("the slot moved to {group}").into());
+        let dispatch = self.permit.dispatch.clone();
+        self.send(&dispatch, view, Instant::now());
+    }
+
+    /// Counts the request in the metrics, and returns its final result.
+    fn finish(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
+        let result = result.map_err(|error| self.request.retryable_after_mode_change(error));
+
+        let dispatch = &self.permit.dispatch;
+        let sample = CompletedRequest {
+            left_zone: attempts.last_node().is_some_and(|node| dispatch.table.view().is_outside_zone(node)),
+            is_lowered: self.is_lowered,
+            ..self.request.sample(self.time_spent, self.attempts_made)
+        };
+        dispatch.metrics.request(&sample, &result);
+
+        self.return_to_caller(result, attempts, first_node);
+    }
+
+    /// Ends the span, and passes the result to the callback.
+    fn return_to_caller(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
+        let Self { permit, mut request, mut span, done, .. } = self;
+        if span.is_recorded() {
+            span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
+            span.set("db.operation.name", request.name);
+            span.set("fulcrum.keyspace", request.keyspace.name.clone());
+            span.set("fulcrum.group", request.group.number());
+            span.set("fulcrum.first_node", first_node.0);
+            span.set("fulcrum.attempts", u64::from(self.attempts_made));
+        }
+        span.end(result.as_ref().err());
+
+        // `done` may split the request and resend its operations. They must not be counted twice.
+        let node = attempts.last_node();
+        permit.release(result.as_ref().ok().map(|reply| Response { cost: reply_cost(reply), node }));
+
+        request.in_doubt = attempts.is_in_doubt();
+        done(request, result);
+    }
+}
+
+impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
+    fn request(&self) -> RoutedRequestRef<'_> {
+        self.permit.dispatch.route(&self.request, self.span.context())
+    }
+
+    fn account(&self) -> &Account {
+        &self.account
+    }
+
+    fn check(&self, reply: Reply) -> Result<Reply, RequestError> {
+        self.permit.dispatch.check_receipt(&self.request, reply)
+    }
+
+    fn first_failed(&mut self, node: NodeId, failure: &AttemptError) {
+        self.span.event(|| format!("{node} failed: {failure:?}").into());
+    }
+
+    fn complete(mut self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration) {
+        self.time_spent += took;
+        self.attempts_made += attempts.count();
+
+        // If the caller splits the request, the metrics count only its parts.
+        if self.request.must_split(&result) {
+            return self.return_to_caller(result, attempts, first);
+        }
+        let Err(wrong_group @ RequestError::WrongGroup { .. }) = result else {
+            return self.finish(result, attempts, first);
+        };
+
+        // Only a request for one key can follow its slot. Several keys may now belong to several groups.
+        let view = self.permit.dispatch.table.view();
+        let has_new_owner = self.request.follow_slot(&view);
+        if has_new_owner {
+            self.request.in_doubt = attempts.is_in_doubt();
+            match self.request.adapt_to_mode() {
+                Ok(()) => self.resend(&view),
+                Err(error) => self.finish(Err(attempts.finally(error)), attempts, first),
+            }
+        } else if self.request.has_moved(&view) {
+            self.return_to_caller(Err(wrong_group), attempts, first);
+        } else {
+            self.finish(Err(attempts.finally(wrong_group)), attempts, first);
+        }
+    }
+}

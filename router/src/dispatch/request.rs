@@ -1,0 +1,252 @@
+//! A request to one group: how the calls of the public API create it, and how it adapts to a slot move.
+
+use crate::metrics::CompletedRequest;
+use fulcrum_api::wire::kv::SingleKeyWrite;
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
+use fulcrum_cluster::limits::MAX_KEY_BYTES;
+use fulcrum_server::routing::{Fallback, ReadConsistency, RequestKind, RoutingView, has_moved, requires_split};
+use fulcrum_types::{
+    GroupId, Level, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot, WriteRequest,
+};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A request to a group. It owns all its data.
+pub(crate) struct RoutedRequest {
+    pub(crate) keyspace: Arc<Keyspace>,
+    pub(crate) group: GroupId,
+    pub(crate) operation: Operation,
+    /// Determines which replicas can serve the request and whether it can be repeated.
+    pub(crate) kind: RequestKind,
+    /// Name of the operation in metrics.
+    pub(crate) name: &'static str,
+    /// The deadline.
+    pub(crate) until: Instant,
+    /// Whether the response is encoded for the client, as a message of the public API, and forwarded unchanged.
+    pub(crate) passthrough: bool,
+    /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
+    /// its operations inherit the value.
+    pub(crate) in_doubt: bool,
+    /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
+    pub(crate) session: Option<Arc<SessionToken>>,
+    /// Set if this is a read that accepts weaker levels.
+    pub(crate) fallback: Option<Arc<Fallback>>,
+}
+
+impl RoutedRequest {
+    /// Creates a request whose response the router decodes itself.
+    pub(crate) fn new(
+        name: &'static str,
+        kind: RequestKind,
+        keyspace: Arc<Keyspace>,
+        group: GroupId,
+        operation: Operation,
+        until: Instant,
+    ) -> Self {
+        Self {
+            keyspace,
+            group,
+            operation,
+            kind,
+            name,
+            until,
+            passthrough: false,
+            in_doubt: false,
+            session: None,
+            fallback: None,
+        }
+    }
+
+    /// Creates a write. It is safe to retry, because `Dispatch` adds an idempotency key if the client has sent none.
+    /// [`Self::adapt_to_mode`] makes the exceptions for `leaderless` groups.
+    pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> Self {
+        Self::new("write", RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
+    }
+
+    /// Creates the request of a put, delete or increment.
+    pub(crate) fn single_write(
+        view: &RoutingView,
+        request: impl TryInto<SingleKeyWrite, Error = RequestError>,
+        until: Instant,
+    ) -> Result<Self, RequestError> {
+        let write = request.try_into()?;
+        Ok(Self::decoded_write(find_keyspace(view, &write.keyspace)?, write, until))
+    }
+
+    /// Like [`Self::single_write`], for a decoded write.
+    pub(crate) fn decoded_write(keyspace: &Arc<Keyspace>, write: SingleKeyWrite, until: Instant) -> Self {
+        let group = keyspace.group_of(&write.op.key);
+        let (operation, session) = write.into_operation(group);
+        Self {
+            passthrough: true,
+            session: session.map(Arc::new),
+            ..Self::write(keyspace.clone(), group, operation, until)
+        }
+    }
+
+    /// Creates the request of a get.
+    pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -> Result<Self, RequestError> {
+        let keyspace = find_keyspace(view, &request.keyspace)?;
+        let consistency = ReadConsistency::decode(keyspace, request.options)?;
+
+        let group = keyspace.group_of(&request.key);
+        let kind = consistency.kind(group);
+        let operation = consistency.request(group, Query::get(vec![request.key]));
+        Ok(Self {
+            passthrough: true,
+            session: consistency.session.map(Arc::new),
+            fallback: consistency.fallback,
+            ..Self::new("get", kind, keyspace.clone(), group, operation, until)
+        })
+    }
+
+    /// Creates the request for the stored outcome of a write.
+    pub(crate) fn outcome(
+        view: &RoutingView,
+        request: v1::GetOutcomeRequest,
+        until: Instant,
+    ) -> Result<Self, RequestError> {
+        let keyspace = find_keyspace(view, &request.keyspace)?;
+        let Some(key) = request.idempotency else {
+            let reason = "the `idempotency` field is missing; set it to the write's idempotency key".into();
+            return Err(RequestError::Invalid { reason });
+        };
+
+        let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
+        let operation = Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&request.key) };
+        Ok(Self::new("get_outcome", kind, keyspace.clone(), keyspace.group_of(&request.key), operation, until))
+    }
+
+    /// Rejects a request that exceeds a size limit. Every group would reject it, so it is not sent.
+    pub(super) fn check_limits(&self) -> Result<(), RequestError> {
+        match &self.operation {
+            Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,
+            Operation::Read(read) => match &read.query {
+                Query::Get { keys, .. } => validate_keys(keys)?,
+                Query::Scan(scan) | Query::Current(scan) => {
+                    validate_bound(&scan.range.start)?;
+                    validate_bound(&scan.range.end)?;
+                }
+                Query::Changes(_) => {}
+            },
+            Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether `view` assigns a slot of the request to another group.
+    pub(super) fn has_moved(&self, view: &RoutingView) -> bool {
+        has_moved(&view.map, Participant::new(self.keyspace.id, self.group), &self.operation)
+    }
+
+    /// Returns the slot of a request for one key.
+    fn slot(&self) -> Option<Slot> {
+        match &self.operation {
+            Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) if keys.len() == 1 => {
+                Some(self.keyspace.slot_of(&keys[0]))
+            }
+            Operation::Write(requests) => match &requests[..] {
+                [WriteRequest { ops, .. }] if ops.len() == 1 => Some(self.keyspace.slot_of(&ops[0].key)),
+                _ => None,
+            },
+            Operation::Outcome { slot, .. } => Some(*slot),
+            _ => None,
+        }
+    }
+
+    /// Addresses a one-key request to the owner of its slot in `view`. Returns whether that is another group.
+    pub(crate) fn follow_slot(&mut self, view: &RoutingView) -> bool {
+        let Some(slot) = self.slot() else { return false };
+        let Some(keyspace) = view.map.keyspace(self.keyspace.id) else { return false };
+        let group = keyspace.slots.group_of(slot);
+        if group == self.group {
+            return false;
+        }
+        self.keyspace = keyspace.clone();
+        self.group = group;
+
+        // A position in the old owner's log means nothing to the new owner.
+        let seen = self.session.as_ref().and_then(|token| token.groups.get(&group).copied());
+        match &mut self.operation {
+            Operation::Read(read) => {
+                let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
+                read.seen = seen;
+                read.seen_clock = clock.cloned().unwrap_or_default();
+                self.kind = RequestKind::of_read(read.level, seen);
+            }
+            Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
+            _ => {}
+        }
+        true
+    }
+
+    /// Rejects a request that the mode of its group cannot serve. Forbids retries that a `leaderless` group could
+    /// apply again.
+    pub(super) fn adapt_to_mode(&mut self) -> Result<(), RequestError> {
+        self.keyspace.check_operation(&self.operation)?;
+        let options = &self.keyspace.options;
+        if options.mode.is_ordered() || self.operation.write_ops().all(|op| options.may_repeat(op)) {
+            return Ok(());
+        }
+
+        self.kind = RequestKind::Write { idempotent: false };
+        if self.in_doubt {
+            // The slot's earlier owner may have applied the write. The client is told that the outcome is unknown.
+            Err(RequestError::SlotMoving)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether the request contains several client requests.
+    pub(super) fn is_coalesced(&self) -> bool {
+        self.operation.requests() > 1
+    }
+
+    /// Returns whether this is a coalesced request that must be split after this result. Its operations are then sent
+    /// alone.
+    pub(crate) fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
+        self.is_coalesced() && result.as_ref().is_err_and(requires_split)
+    }
+
+    /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the read
+    /// level. If the client relies on the default level, its retry uses the new default. If the client specified the
+    /// level explicitly, its retry fails with a final error.
+    pub(super) fn retryable_after_mode_change(&self, error: RequestError) -> RequestError {
+        match error {
+            RequestError::IllegalLevel { level, mode } if mode != self.keyspace.options.mode => {
+                RequestError::CannotServe { level, bound: None, hint: None }
+            }
+            error => error,
+        }
+    }
+
+    /// Describes the request for the metrics.
+    pub(super) fn sample(&self, took: Duration, attempts: u32) -> CompletedRequest<'_> {
+        CompletedRequest {
+            keyspace: &self.keyspace,
+            group: self.group,
+            left_zone: false,
+            is_lowered: false,
+            kind: self.kind,
+            operation: self.name,
+            requests: self.operation.requests(),
+            took,
+            attempts,
+        }
+    }
+}
+
+/// Returns the keyspace with this name.
+pub(crate) fn find_keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {
+    view.map.keyspace_by_name(name).ok_or_else(|| view.map.missing_keyspace(name))
+}
+
+/// Checks an end of a range, which goes to every group. The successor of the longest key is one byte longer.
+pub(crate) fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
+    if bound.len() > MAX_KEY_BYTES + 1 { Err(LimitError::KeyTooLong(bound.len())) } else { Ok(()) }
+}

@@ -1,0 +1,230 @@
+//! Serves batches. The router splits a batch by group, sends the parts in parallel and returns the results in the
+//! requested order. If a group fails, only its own items fail.
+//!
+//! If slots move meanwhile, the router splits the affected part again. All parts have the same idempotency key, and
+//! groups recognise a retry slot by slot.
+
+use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
+use crate::kv::{KvService, read_map_version, session_map_version, unexpected_answer, write_outcomes};
+use bytes::Bytes;
+use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{bytes_of, validate_batch};
+use fulcrum_server::batch_get::BatchGetCollector;
+use fulcrum_server::routing::{ReadConsistency, into_answer};
+use fulcrum_types::{
+    Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
+    WriteRequest,
+};
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The items of a batch that were sent to one group.
+struct Part {
+    group: GroupId,
+    /// The positions of the items in the batch.
+    positions: Vec<usize>,
+}
+
+/// Maps each group to those of `positions` whose keys it owns.
+fn by_group(keyspace: &Keyspace, keys: &[Bytes], positions: &[usize]) -> BTreeMap<GroupId, Vec<usize>> {
+    let mut groups: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
+    for position in positions {
+        let group = keyspace.group_of(&keys[*position]);
+        groups.entry(group).or_default().push(*position);
+    }
+    groups
+}
+
+/// Sends one request per group, which `create_request` makes from the positions of the group's keys. Passes each result
+/// to `on_result` as it arrives, with these positions.
+async fn run_parts(
+    dispatch: &Arc<Dispatch>,
+    keyspace: &Keyspace,
+    keys: &[Bytes],
+    trace: Option<TraceContext>,
+    create_request: impl Fn(GroupId, &[usize]) -> RoutedRequest,
+    mut on_result: impl FnMut(Vec<usize>, Result<Answered, RequestError>),
+) {
+    let send = |request: RoutedRequest, positions: Vec<usize>| async move {
+        let sent = Part { group: request.group, positions };
+        (sent, dispatch.run_part(request, trace).await)
+    };
+
+    let all_positions: Vec<usize> = (0..keys.len()).collect();
+    let mut in_flight = FuturesUnordered::new();
+    for (group, positions) in by_group(keyspace, keys, &all_positions) {
+        in_flight.push(send(create_request(group, &positions), positions));
+    }
+
+    while let Some((Part { group, positions }, PartResult { result, in_doubt })) = in_flight.next().await {
+        let Err(error @ RequestError::WrongGroup { .. }) = result else {
+            on_result(positions, result.and_then(into_answer));
+            continue;
+        };
+
+        // `WrongGroup` tells the client that nothing was applied, so a part in doubt always continues.
+        let view = dispatch.table.view();
+        let newest = view.map.keyspace(keyspace.id);
+        let owners = by_group(newest.map_or(keyspace, Arc::as_ref), keys, &positions);
+        let has_moved = owners.keys().any(|owner| *owner != group);
+        if !has_moved && !in_doubt {
+            on_result(positions, Err(error));
+            continue;
+        }
+
+        for (owner, positions) in owners {
+            let mut request = RoutedRequest { in_doubt, ..create_request(owner, &positions) };
+            // Only the newest keyspace knows the mode of a new owner.
+            if let Some(newest) = newest {
+                request.keyspace = newest.clone();
+            }
+            in_flight.push(send(request, positions));
+        }
+    }
+}
+
+/// Serves `Kv.BatchGet`.
+pub(crate) async fn get(
+    service: &KvService,
+    request: v1::BatchGetRequest,
+    until: Instant,
+    trace: Option<TraceContext>,
+) -> Result<v1::BatchGetResponse, RequestError> {
+    validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
+    service.catch_up(read_map_version(request.options.as_ref()), until).await?;
+    let keyspace = service.keyspace(&request.keyspace)?;
+    let consistency = ReadConsistency::decode(&keyspace, request.options)?;
+
+    let session = consistency.session.clone().map(Arc::new);
+    let create_request = |group, positions: &[usize]| {
+        let keys = positions.iter().map(|position| request.keys[*position].clone());
+        let operation = consistency.request(group, Query::get(keys.collect()));
+        RoutedRequest {
+            session: session.clone(),
+            fallback: consistency.fallback.clone(),
+            ..RoutedRequest::new("batch_get", consistency.kind(group), keyspace.clone(), group, operation, until)
+        }
+    };
+
+    let mut collector = BatchGetCollector::new(request.keys.len());
+    let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
+        collector.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
+    };
+    run_parts(&service.dispatch, &keyspace, &request.keys, trace, create_request, on_result).await;
+    Ok(collector.finish())
+}
+
+/// Converts the response of one group, which was asked for `expected` keys.
+fn read_items(
+    answered: Answered,
+    expected: usize,
+) -> Result<(Vec<v1::batch_get_response::Item>, v1::Receipt), RequestError> {
+    let values = KeyValues::of_answer(answered.answer).map_err(|other| unexpected_answer(&other))?;
+    if values.len() > expected {
+        let reason = format!("the shard-node returned {} values for {expected} keys", values.len());
+        return Err(RequestError::Unknown { reason });
+    }
+
+    let items = values.into_iter().map(KeyValues::into_item).collect();
+    Ok((items, answered.receipt.into()))
+}
+
+/// Serves `Kv.BatchWrite`.
+pub(crate) async fn write(
+    service: &KvService,
+    request: v1::BatchWriteRequest,
+    until: Instant,
+    trace: Option<TraceContext>,
+) -> Result<v1::BatchWriteResponse, RequestError> {
+    use v1::batch_write_response::Item;
+    let ops = request.writes.into_iter().map(TryInto::try_into).collect::<Result<Vec<WriteOp>, _>>()?;
+    validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
+    service.catch_up(session_map_version(request.session.as_ref()), until).await?;
+    let keyspace = service.keyspace(&request.keyspace)?;
+    keyspace.check_batch(&ops, request.write_quorum)?;
+    let session = request.session.map(|token| Arc::new(SessionToken::from(token)));
+
+    // Issue the key here and not for each part, because a part that is split again must keep it.
+    let key_guard;
+    let idempotency: IdempotencyKey = match request.idempotency {
+        Some(key) => key.try_into()?,
+        None => {
+            key_guard = service.dispatch.key_issuer.next();
+            key_guard.key
+        }
+    };
+
+    let create_request = |group, positions: &[usize]| {
+        let operation = Operation::Write(vec![WriteRequest {
+            idempotency: Some(idempotency),
+            seen: session.as_ref().and_then(|token| token.groups.get(&group).copied()),
+            ops: positions.iter().map(|position| ops[*position].clone()).collect(),
+            quorum: request.write_quorum,
+        }]);
+        RoutedRequest { session: session.clone(), ..RoutedRequest::write(keyspace.clone(), group, operation, until) }
+    };
+
+    // The error of a group becomes the result of each of its items.
+    let mut items = vec![Item::default(); ops.len()];
+    let mut receipts = Vec::<v1::Receipt>::new();
+    let on_result =
+        |positions: Vec<usize>, result: Result<Answered, RequestError>| match result.and_then(write_outcomes) {
+            Ok((outcomes, receipt)) => {
+                receipts.push(receipt.into());
+                for (position, outcome) in positions.iter().zip(outcomes) {
+                    items[*position] = outcome.into();
+                }
+            }
+            Err(error) => {
+                for position in positions {
+                    items[position] = Item::from(&error);
+                }
+            }
+        };
+
+    let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
+    run_parts(&service.dispatch, &keyspace, &keys, trace, create_request, on_result).await;
+    receipts.sort_by_key(|receipt| receipt.group);
+    Ok(v1::BatchWriteResponse { items, receipts })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatch::tests::{dispatch, earlier_owner};
+    use fulcrum_cluster::SlotTable;
+    use fulcrum_types::Mutation;
+    use std::sync::Mutex;
+    use std::time::Duration;
+
+    /// The router planned with a map in which one group owned all slots. No node answers, so every part ends at its
+    /// deadline.
+    #[tokio::test]
+    async fn a_part_whose_slots_have_moved_is_split_among_the_new_owners() {
+        let (dispatch, keyspace) = dispatch(99);
+        let old = earlier_owner(&keyspace, b"");
+        let before = Keyspace { slots: SlotTable::from_ranges(&[(0, 1024, old)]).unwrap(), ..(*keyspace).clone() };
+        let keys: Vec<Bytes> = (0..40).map(|n| format!("key {n}").into()).collect();
+        let sent = Mutex::new(Vec::new());
+        let create_request = |group, positions: &[usize]| {
+            let mut sent = sent.lock().unwrap();
+            let until = Instant::now() + Duration::from_secs(if sent.is_empty() { 60 } else { 0 });
+            sent.push((group, positions.to_vec()));
+            let ops = positions.iter().map(|at| WriteOp::new(keys[*at].clone(), Mutation::Delete));
+            let operation = Operation::Write(vec![WriteRequest::new(None, ops.collect())]);
+            RoutedRequest::write(keyspace.clone(), group, operation, until)
+        };
+        let mut results = Vec::new();
+        run_parts(&dispatch, &before, &keys, None, create_request, |positions, _| results.push(positions)).await;
+        let all: Vec<usize> = (0..keys.len()).collect();
+        let owners = by_group(&keyspace, &keys, &all);
+        assert!(owners.len() > 1);
+        assert!(results.len() == owners.len() && owners.values().all(|positions| results.contains(positions)));
+        let expected: Vec<_> = [(old, all)].into_iter().chain(owners).collect();
+        assert_eq!(*sent.lock().unwrap(), expected);
+    }
+}

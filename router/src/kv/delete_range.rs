@@ -1,0 +1,221 @@
+//! Deletes the keys of a range, page by page.
+//!
+//! **Guarantee.** The call deletes every key that existed at its start and was not written since. It is not atomic.
+//!
+//! **Protocol.** The router scans a page of keys and deletes them in one batch. Each delete has the version of its row
+//! as its condition, or the causal context of its row in a `leaderless` keyspace. The batch has an idempotency key, so
+//! a retry after a failover or a slot move returns the first outcomes. The resume token is that of the scan.
+//!
+//! If a part of a batch fails, the router reports the other deletes with the token of the previous page, and then the
+//! error. A resumed call reads that page again, and no longer finds the deleted keys.
+
+use crate::kv::scan::Scan;
+use crate::kv::{KvService, batch, session_map_version};
+use fulcrum_api::trace::Span;
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use fulcrum_types::{ErrorAction, Level, RequestError, TraceContext};
+use futures::FutureExt;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// Only the batches of this many pages are traced.
+const PAGES_TRACED: u64 = 8;
+
+type ProgressSender = mpsc::Sender<Result<v1::DeleteRangeProgress, Status>>;
+
+/// A range delete in progress.
+pub(crate) struct RangeDelete {
+    service: KvService,
+    scan: Scan,
+    keyspace: String,
+    session: Option<v1::SessionToken>,
+    /// Time limit for reading and deleting one page.
+    page_time: Duration,
+    /// Number of pages begun so far.
+    pages: u64,
+}
+
+impl RangeDelete {
+    /// Checks the request. Deletes nothing yet.
+    pub(crate) async fn new(
+        service: &KvService,
+        request: v1::DeleteRangeRequest,
+        page_time: Duration,
+    ) -> Result<Self, RequestError> {
+        let v1::DeleteRangeRequest { keyspace, start, end, prefix, all, resume_token, session } = request;
+        let has_range = !start.is_empty() || !end.is_empty() || !prefix.is_empty();
+        if all == has_range {
+            let reason = "set either a range (`prefix`, `start`, `end`), or `all` to delete every key".into();
+            return Err(RequestError::Invalid { reason });
+        }
+
+        service.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
+        let options = Some(complete_read(&service.keyspace(&keyspace)?.options));
+        let keys = v1::ScanRequest {
+            keyspace: keyspace.clone(),
+            start,
+            end,
+            prefix,
+            resume_token,
+            options,
+            keys_only: true,
+            ..v1::ScanRequest::default()
+        };
+        let scan = Scan::new(service.clone(), keys)?.with_page_rows(MAX_BATCH_OPS);
+        Ok(Self { service: service.clone(), scan, keyspace, session, page_time, pages: 0 })
+    }
+
+    /// Deletes until the range ends, an error occurs, or the client cancels the call.
+    pub(crate) async fn run(mut self, mut span: Span, client: ProgressSender) {
+        let last = tokio::select! {
+            biased;
+            () = client.closed() => return,
+            last = self.delete_all(span.context(), &client) => last,
+        };
+
+        span.set("fulcrum.pages", self.pages);
+        span.end(last.as_ref().err());
+        // The client may have disconnected.
+        let _ = client.send(last.map_err(|error| status::error_to_status(&error))).await;
+    }
+
+    /// Sends the progress of all pages but the last, and returns that of the last.
+    async fn delete_all(
+        &mut self,
+        trace: Option<TraceContext>,
+        client: &ProgressSender,
+    ) -> Result<v1::DeleteRangeProgress, RequestError> {
+        loop {
+            // A router stops between two pages, so that the client has the exact counts.
+            if self.service.lifecycle.stopped().now_or_never().is_some() {
+                return Err(RequestError::Stopped { reason: "the router is stopping".into() });
+            }
+
+            let until = Instant::now() + self.page_time;
+            let previous_token = self.scan.resume_token();
+            let trace = if self.pages < PAGES_TRACED { trace } else { None };
+            self.pages += 1;
+            let page = self.scan.next_page(until, trace).await?;
+
+            let mut written = v1::BatchWriteResponse::default();
+            if !page.rows.is_empty() {
+                written = batch::write(&self.service, self.batch_of_deletes(page.rows), until, trace).await?;
+            }
+            let (mut progress, error) = summarise(written);
+            self.service.dispatch.metrics.range_deleted(&self.keyspace, progress.deleted);
+
+            // A resumed call reads this page again, and counts its skipped keys then.
+            if let Some(error) = error {
+                if progress.deleted > 0 {
+                    let partial = v1::DeleteRangeProgress { skipped: 0, resume_token: previous_token, ..progress };
+                    let _ = client.send(Ok(partial)).await;
+                }
+                return Err(error);
+            }
+
+            progress.resume_token = page.resume_token;
+            if progress.resume_token.is_empty() {
+                return Ok(progress);
+            }
+            let has_disconnected = client.send(Ok(progress.clone())).await.is_err();
+            if has_disconnected {
+                return Ok(progress);
+            }
+        }
+    }
+
+    fn batch_of_deletes(&self, rows: Vec<v1::scan_page::Row>) -> v1::BatchWriteRequest {
+        v1::BatchWriteRequest {
+            keyspace: self.keyspace.clone(),
+            writes: rows.into_iter().map(delete_if_unchanged).collect(),
+            session: self.session.clone(),
+            ..v1::BatchWriteRequest::default()
+        }
+    }
+}
+
+/// Returns the options of a read that sees every acknowledged write, in any mode.
+///
+/// Without a session token, only a primary with a valid lease serves a `session` read. In a `leaderless` keyspace, the
+/// read quorum must overlap every write quorum.
+fn complete_read(options: &KeyspaceOptions) -> v1::ReadOptions {
+    let overlapping = (options.replication_factor + 1).saturating_sub(options.write_quorum);
+    v1::ReadOptions {
+        consistency: Some(Level::Session.into()),
+        read_quorum: if options.mode.is_ordered() { 0 } else { overlapping.max(options.read_quorum) },
+        ..v1::ReadOptions::default()
+    }
+}
+
+/// Counts the outcomes of a batch. Also returns an error of the batch, preferably one with an unknown outcome.
+fn summarise(written: v1::BatchWriteResponse) -> (v1::DeleteRangeProgress, Option<RequestError>) {
+    use v1::batch_write_response::item::Result as Item;
+    use v1::write_outcome::Outcome;
+    let mut progress = v1::DeleteRangeProgress { receipts: written.receipts, ..v1::DeleteRangeProgress::default() };
+    let mut errors = Vec::new();
+
+    for item in written.items.into_iter().filter_map(|item| item.result) {
+        match item {
+            Item::Error(error) => errors.push(status::error_from_wire(error)),
+            Item::Outcome(written) => match written.outcome {
+                // The key has expired, or another client has deleted it.
+                Some(Outcome::ConditionFailed(failed)) if failed.current_version.is_none() => {}
+                Some(Outcome::Applied(_)) => progress.deleted += 1,
+                Some(Outcome::Stored(stored)) if stored.siblings == 0 => progress.deleted += 1,
+                _ => progress.skipped += 1,
+            },
+        }
+    }
+
+    let worst_error = errors.into_iter().max_by_key(|error| error.action() == ErrorAction::CheckOutcome);
+    (progress, worst_error)
+}
+
+/// Returns a delete that spares every write since the scan has read `row`.
+fn delete_if_unchanged(row: v1::scan_page::Row) -> v1::Write {
+    // Only the rows of a `leaderless` keyspace have a causal context, which replaces the condition.
+    let condition = match row.value {
+        Some(value) if row.context.is_empty() => {
+            Some(v1::Condition { must: Some(v1::condition::Must::Version(value.version)) })
+        }
+        _ => None,
+    };
+    let mutation = Some(v1::write::Mutation::Delete(v1::write::Delete {}));
+    v1::Write { key: row.key, condition, mutation, context: row.context }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{Mode, Version, WriteOutcome};
+
+    #[test]
+    fn only_keys_that_still_have_a_value_count_as_skipped() {
+        let stored = |siblings| WriteOutcome::Stored { context: "c".into(), siblings };
+        let outcomes = [
+            WriteOutcome::Applied { version: Version(9), existed: true },
+            WriteOutcome::ConditionFailed { current: Some(Version(8)) },
+            WriteOutcome::ConditionFailed { current: None },
+            stored(0),
+            stored(1),
+        ];
+        let unknown = RequestError::Unknown { reason: "no response".into() };
+        let errors = [&RequestError::Overloaded, &unknown, &RequestError::SlotMoving];
+        let items = outcomes.into_iter().map(Into::into).chain(errors.map(Into::into)).collect();
+        let (progress, error) = summarise(v1::BatchWriteResponse { items, receipts: Vec::new() });
+        assert_eq!((progress.deleted, progress.skipped), (2, 2));
+        assert_eq!(error.map(|error| error.code()), Some("UNKNOWN"));
+    }
+
+    #[test]
+    fn the_scan_of_a_leaderless_keyspace_overlaps_every_write_quorum() {
+        for (write_quorum, read_quorum, expected) in [(1, 1, 3), (2, 1, 2), (3, 2, 2)] {
+            let options = KeyspaceOptions { write_quorum, read_quorum, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
+            assert_eq!(complete_read(&options).read_quorum, expected);
+        }
+    }
+}

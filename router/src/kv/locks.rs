@@ -1,0 +1,339 @@
+//! `Kv.AwaitLock`: wakes the clients that wait for a lock, one at a time.
+//!
+//! The queue only orders the wake-ups. The client's put with the condition `absent` acquires the lock, so a second
+//! wake-up costs one failed put and nothing else.
+//!
+//! **Two levels.** The clients of one router wait in its memory, in the order of their arrival. Only the first of them
+//! has an *entry* in the group: a key of the [`lock_queue`] with a time to live. The versions of the entries order the
+//! routers. A router always uses the same key for a lock, so a busy lock leaves only one tombstone per router.
+//!
+//! **Protocol.** A router watches the entry before its own. If there is none, it watches the lock. Each watch starts at
+//! the log position of the preceding read, so it misses no change. When the lock is free, the client gets its *turn*.
+//! The turn ends when the client closes the stream, or after [`TURN`]. The router then deletes the entry.
+//!
+//! A client needs no entry if the lock is free and no other client waits.
+
+pub(crate) mod queues;
+
+use crate::dispatch::RoutedRequest;
+use crate::kv::{KvService, charge_call, unexpected_answer, write_outcomes};
+use bytes::Bytes;
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::validate_key;
+use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{RequestKind, into_answer};
+use fulcrum_types::{
+    Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
+    Receipt, RequestError, ScanQuery, Selection, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
+};
+use futures::FutureExt;
+use queues::QueueId;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// How long a woken client has for its put. A paused client delays the queue once, by this time.
+const TURN: Duration = Duration::from_secs(1);
+/// Interval between two renewals of an entry.
+const RENEW_AFTER: Duration = Duration::from_secs(1);
+/// How long a node waits for a change.
+const POLL_WAIT: Duration = Duration::from_millis(500);
+/// Time limit of a poll, including its retries.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause after a failed poll, before the router reads the queue again.
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+/// Limits of a read of the queue. With more routers than rows, a release can wake several clients.
+const ROWS_MAX: u32 = 256;
+const ROW_BYTES: u32 = 64;
+/// Memory of a waiting client's task.
+const WAITER_BYTES: usize = 4 * 1024;
+
+/// Adds a client to the queue of a lock. Returns the stream for its wake-up.
+pub(crate) fn open(
+    service: &KvService,
+    request: v1::AwaitLockRequest,
+    peer: Option<SocketAddr>,
+) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
+    let keyspace = keyspace_with_locks(service, &request.keyspace)?;
+    validate_key(&request.key)?;
+    charge_call(WAITER_BYTES + request.key.len())?;
+
+    // From here on, dropping the waiter removes it from the queue.
+    let prefix = lock_queue::prefix_of(&request.key, keyspace.options.partitioning());
+    let (responses, stream) = mpsc::channel(1);
+    let entry_key = [&prefix[..], &service.locks.router_id.to_be_bytes()].concat().into();
+    let queue = QueueId { keyspace: keyspace.id, prefix };
+    let head = service.locks.join(&queue, peer);
+    service.dispatch.metrics.lock_waiters.inc();
+    let waiter = Waiter {
+        service: service.clone(),
+        keyspace,
+        // A slice would keep the whole request in memory.
+        key: Bytes::copy_from_slice(&request.key),
+        queue,
+        peer,
+        entry_key,
+        entry: None,
+        has_written: false,
+        responses,
+    };
+
+    // A client that is alone may find the lock free. The limit applies to it only if it must wait.
+    if !service.locks.has_one_waiter(&waiter.queue) {
+        waiter.check_limit()?;
+    }
+    Account::current().spawn(waiter.run(head));
+    Ok(ReceiverStream::new(stream))
+}
+
+/// Returns the keyspace if its mode supports locks.
+fn keyspace_with_locks(service: &KvService, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+    let keyspace = service.keyspace(name)?;
+    match keyspace.options.mode {
+        mode if mode.is_strict() => Ok(keyspace),
+        mode => Err(RequestError::NotInMode { feature: Feature::Renewals, mode }),
+    }
+}
+
+/// This router's place in the queue that the group stores.
+#[derive(Clone, Copy)]
+struct QueueEntry {
+    version: Version,
+    /// When the entry was last written or renewed.
+    renewed_at: Instant,
+}
+
+/// One waiting client.
+struct Waiter {
+    service: KvService,
+    /// The lock's keyspace, as of the last read of the queue.
+    keyspace: Arc<Keyspace>,
+    /// The key of the lock.
+    key: Bytes,
+    queue: QueueId,
+    /// The address of the client's connection.
+    peer: Option<SocketAddr>,
+    entry_key: Bytes,
+    entry: Option<QueueEntry>,
+    /// Whether the entry may exist, even if its put has failed.
+    has_written: bool,
+    responses: mpsc::Sender<Result<v1::AwaitLockResponse, Status>>,
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.service.locks.leave(&self.queue, self.peer);
+        self.service.dispatch.metrics.lock_waiters.dec();
+    }
+}
+
+impl Waiter {
+    async fn run(mut self, head: Arc<tokio::sync::Mutex<()>>) {
+        // Wait for the earlier clients of this router.
+        let _head = tokio::select! {
+            guard = head.lock() => guard,
+            () = self.ended() => return,
+        };
+
+        // Wait for the other routers, and for the holder of the lock.
+        match self.wait().await {
+            Ok(Some(receipt)) => self.give_turn(receipt).await,
+            Ok(None) => {}
+            // The client may have disconnected.
+            Err(error) => drop(self.responses.try_send(Err(status::error_to_status(&error)))),
+        }
+
+        if self.has_written {
+            // If the delete fails, the entry expires.
+            let _ = self.write(Condition::None, Mutation::Delete).await;
+        }
+        // The next client must not count this one.
+        drop(self);
+    }
+
+    /// Returns when the client has closed the stream, or the router stops.
+    async fn ended(&self) {
+        tokio::select! {
+            () = self.responses.closed() => {}
+            () = self.service.lifecycle.stopped() => {}
+        }
+    }
+
+    fn check_limit(&self) -> Result<(), RequestError> {
+        if self.service.locks.is_overfull(&self.queue, self.peer) {
+            return Err(RequestError::Overloaded);
+        }
+        Ok(())
+    }
+
+    /// Waits until the client is first and the lock is free. Returns `None` if the stream ends before.
+    ///
+    /// The end of the stream cancels no write. A cancelled put could overtake the delete, and block the queue.
+    async fn wait(&mut self) -> Result<Option<Receipt>, RequestError> {
+        let mut is_alone = self.service.locks.has_one_waiter(&self.queue);
+        while self.ended().now_or_never().is_none() {
+            let map_version = self.service.dispatch.table.view().map.version();
+            self.keyspace = keyspace_with_locks(&self.service, &self.keyspace.name)?;
+            if self.keyspace.id != self.queue.keyspace {
+                // The keyspace was created again. The client's next call joins the queue of the new one.
+                return Ok(None);
+            }
+
+            let result = self.step(is_alone).await;
+            is_alone = false;
+            match result {
+                Ok(None) => {}
+                // The lock's slot has moved. The next step goes to its new owner.
+                Err(RequestError::WrongGroup { .. })
+                    if self.service.dispatch.table.view().map.version() > map_version => {}
+                result => return result,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the queue once. Returns the receipt of the free lock, or waits until the key in the way has changed. A
+    /// client that `is_alone` at this router has no entry yet, and does not wait.
+    async fn step(&mut self, is_alone: bool) -> Result<Option<Receipt>, RequestError> {
+        if !is_alone {
+            self.keep_entry().await?;
+        }
+
+        // Only the first router of the queue watches the lock itself.
+        let (entries, queue_receipt) = self.read(KeyRange::prefix(&self.queue.prefix), ROWS_MAX).await?;
+        let (key, receipt) = match self.predecessor(entries) {
+            Some(predecessor) => (predecessor, queue_receipt),
+            None => match self.read(KeyRange::key(&self.key), 1).await? {
+                (holder, receipt) if holder.is_empty() => return Ok(Some(receipt)),
+                (_, receipt) => (self.key.clone(), receipt),
+            },
+        };
+
+        if is_alone {
+            self.check_limit()?;
+        } else {
+            self.await_change(key, &receipt).await?;
+        }
+        Ok(None)
+    }
+
+    /// Returns the key of the newest entry that is older than the client's own.
+    fn predecessor(&self, mut entries: Vec<(Bytes, Versioned)>) -> Option<Bytes> {
+        entries.retain(|(key, _)| *key != self.entry_key);
+        if let Some(own) = self.entry {
+            entries.retain(|(_, entry)| entry.version < own.version);
+        }
+        entries.into_iter().max_by_key(|(_, entry)| entry.version).map(|(key, _)| key)
+    }
+
+    /// Writes the entry, or renews it when that is due. Returns whether the entry has kept its place.
+    async fn keep_entry(&mut self) -> Result<bool, RequestError> {
+        let now = Instant::now();
+        if let Some(QueueEntry { version, renewed_at }) = self.entry {
+            if now < renewed_at + RENEW_AFTER {
+                return Ok(true);
+            }
+            let renewal = self.write(Condition::VersionIs(version), Mutation::Renew { ttl: ENTRY_TTL }).await?;
+            if renewal.is_some() {
+                self.entry = Some(QueueEntry { version, renewed_at: now });
+                return Ok(true);
+            }
+        }
+
+        // The entry is new or has expired, so it goes to the end of the queue.
+        self.has_written = true;
+        let put = Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) };
+        self.entry = self.write(Condition::None, put).await?.map(|version| QueueEntry { version, renewed_at: now });
+        Ok(false)
+    }
+
+    /// Returns when `key` may have changed since the read of `receipt`, or when the stream has ended.
+    async fn await_change(&mut self, key: Bytes, receipt: &Receipt) -> Result<(), RequestError> {
+        let mut cursor = Cursor::behind(receipt.position());
+        loop {
+            let has_kept_place = self.keep_entry().await?;
+            if !has_kept_place {
+                break;
+            }
+
+            // The cursor is valid only in the group of the receipt.
+            let selection = Selection::Key(key.clone());
+            let query = ChangesQuery { after: Some(cursor), selection, max_bytes: 1, wait: POLL_WAIT };
+            let now = Instant::now();
+            let mut poll = self.read_request(ReadRequest::new(Level::Linearizable, Query::Changes(query)));
+            poll.group = receipt.group;
+            poll.until = now + POLL_TIMEOUT;
+            let reply = tokio::select! {
+                reply = self.service.dispatch.run_uncounted(&poll, now) => reply,
+                () = self.ended() => break,
+            };
+
+            match reply.and_then(into_answer).map(|answered| answered.answer) {
+                Ok(Answer::Changes { changes, reached, ownership: None, .. }) if changes.is_empty() => cursor = reached,
+                Ok(_) => break,
+                // The next read reports an error that lasts.
+                Err(_) => {
+                    tokio::time::sleep(POLL_PAUSE).await;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Wakes the client, and waits for the end of its turn.
+    async fn give_turn(&self, receipt: Receipt) {
+        if self.responses.try_send(Ok(v1::AwaitLockResponse { receipt: Some(receipt.into()) })).is_err() {
+            return;
+        }
+
+        let metrics = &self.service.dispatch.metrics;
+        metrics.lock_turns_total.inc();
+        if tokio::time::timeout(TURN, self.ended()).await.is_err() {
+            metrics.lock_turns_expired_total.inc();
+        }
+    }
+
+    /// Reads the first keys of a range in the lock's slot.
+    async fn read(&self, range: KeyRange, limit: u32) -> Result<(Vec<(Bytes, Versioned)>, Receipt), RequestError> {
+        let scan = ScanQuery { keys_only: true, ..ScanQuery::new(range, limit, limit * ROW_BYTES) };
+        let mut read = ReadRequest::new(Level::Linearizable, Query::Scan(scan));
+        read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.key)).collect()));
+
+        let answered = self.service.dispatch.ask(self.read_request(read), None).await?;
+        match answered.answer {
+            Answer::Rows { rows, .. } => Ok((rows, answered.receipt)),
+            other => Err(unexpected_answer(&other)),
+        }
+    }
+
+    /// Writes the entry. Returns its version, or `None` if the condition did not hold.
+    async fn write(&self, condition: Condition, mutation: Mutation) -> Result<Option<Version>, RequestError> {
+        let op = WriteOp { condition, ..WriteOp::new(self.entry_key.clone(), mutation) };
+        let request = self.request_to_owner(Operation::Write(vec![WriteRequest::new(None, vec![op])]));
+        let (outcomes, _) = write_outcomes(self.service.dispatch.ask(request, None).await?)?;
+        match outcomes[..] {
+            [WriteOutcome::Applied { version, .. }] => Ok(Some(version)),
+            _ => Ok(None),
+        }
+    }
+
+    fn read_request(&self, read: ReadRequest) -> RoutedRequest {
+        RoutedRequest {
+            kind: RequestKind::ReadAtPrimary(Level::Linearizable),
+            ..self.request_to_owner(Operation::Read(read))
+        }
+    }
+
+    fn request_to_owner(&self, operation: Operation) -> RoutedRequest {
+        let group = self.keyspace.group_of(&self.key);
+        let until = Instant::now() + self.service.default_deadline;
+        RoutedRequest { name: "await_lock", ..RoutedRequest::write(self.keyspace.clone(), group, operation, until) }
+    }
+}

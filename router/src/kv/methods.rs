@@ -1,0 +1,236 @@
+//! The public key-value API: decodes requests, finds the group, sends the request and encodes the response.
+
+use crate::dispatch::RoutedRequest;
+use crate::kv::delete_range::RangeDelete;
+use crate::kv::{
+    KvService, batch, deadline_of, locks, pipeline, read_map_version, scan, session_map_version, unexpected_answer,
+    unexpected_reply, watch,
+};
+use fulcrum_api::trace::Span;
+use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
+use fulcrum_api::wire::kv::SingleKeyWrite;
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_api::wire::{self, timeout, v1};
+use fulcrum_server::auth::Caller;
+use fulcrum_server::auth::needs::{Needs, permitted};
+use fulcrum_server::call::{begin_for, end};
+use fulcrum_server::listener::StreamMessages;
+use fulcrum_server::pools::Account;
+use fulcrum_server::routing::{RoutingView, into_answer};
+use fulcrum_server::tls::ConnectionInfo;
+use fulcrum_types::{Answer, MapVersion, RecordedOutcome, RequestError};
+use futures::stream::BoxStream;
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Maximum number of pages of a scan or range delete that wait for the client.
+const PAGES_AHEAD: usize = 2;
+/// Maximum number of messages of a pipeline that wait for the client.
+const MESSAGES_AHEAD: usize = 4;
+
+impl KvService {
+    /// Returns the deadline of a unary call. It also limits how long the call holds memory.
+    fn unary_deadline<T>(&self, request: &Request<T>) -> Instant {
+        let time = timeout::asked(request).map_or(self.default_deadline, timeout::in_time);
+        Instant::now() + time.min(timeout::LONGEST_DEADLINE)
+    }
+
+    /// Runs a put, delete or increment. `name` is its gRPC method.
+    async fn write_one<T: Needs + TryInto<SingleKeyWrite, Error = RequestError>>(
+        &self,
+        name: &'static str,
+        seen: MapVersion,
+        request: Request<T>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
+        let span = begin_for(name, &request);
+        let until = self.unary_deadline(&request);
+        let request = permitted(request)?;
+        self.call(seen, until, span, |view| RoutedRequest::single_write(view, request, until), one_key_response).await
+    }
+
+    /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response.
+    async fn call<T>(
+        &self,
+        seen: MapVersion,
+        until: Instant,
+        span: Span,
+        route: impl FnOnce(&RoutingView) -> Result<RoutedRequest, RequestError>,
+        answer: fn(Reply) -> Result<T, RequestError>,
+    ) -> Result<Response<T>, Status> {
+        let answered = async {
+            self.catch_up(seen, until).await?;
+            let request = route(&self.dispatch.table.view())?;
+            let kind = request.kind;
+            let answered = self.dispatch.run(request, span.context()).await.and_then(answer);
+            answered.map_err(|error| kind.final_error(error))
+        };
+        let result = answered.await;
+        end(span, result)
+    }
+}
+
+#[tonic::async_trait]
+impl v1::kv_server::Kv for KvService {
+    /// Every authenticated client gets a client id, which gives no access by itself.
+    async fn open_session(
+        &self,
+        _: Request<v1::OpenSessionRequest>,
+    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
+        self.clock.refreshed().await;
+        let (client, issued_at_ms) = self.dispatch.key_issuer.for_client();
+        Ok(Response::new(v1::OpenSessionResponse { client: client.0, issued_at_ms }))
+    }
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/Get", &request);
+        let until = self.unary_deadline(&request);
+        let request = permitted(request)?;
+        let seen = read_map_version(request.options.as_ref());
+        self.call(seen, until, span, |view| RoutedRequest::get(view, request, until), one_key_response).await
+    }
+
+    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let seen = session_map_version(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Put", seen, request).await
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let seen = session_map_version(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Delete", seen, request).await
+    }
+
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let seen = session_map_version(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Increment", seen, request).await
+    }
+
+    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
+        let until = self.unary_deadline(&request);
+        let result = batch::get(self, permitted(request)?, until, span.context()).await;
+        end(span, result)
+    }
+
+    async fn batch_write(
+        &self,
+        request: Request<v1::BatchWriteRequest>,
+    ) -> Result<Response<v1::BatchWriteResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/BatchWrite", &request);
+        let until = self.unary_deadline(&request);
+        let result = batch::write(self, permitted(request)?, until, span.context()).await;
+        end(span, result)
+    }
+
+    type ScanStream = ReceiverStream<Result<v1::ScanPage, Status>>;
+
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/Scan", &request);
+        let until = deadline_of(&request, self.default_deadline);
+        let has_deadline = timeout::asked(&request).is_some();
+        let scan = match scan::Scan::new(self.clone(), permitted(request)?) {
+            Ok(scan) => scan,
+            Err(error) => return end(span, Err(error)),
+        };
+
+        let (pages, stream) = mpsc::channel(PAGES_AHEAD);
+        let context = span.context();
+        Account::current().spawn(scan.run(until, has_deadline, span, pages));
+        wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
+    }
+
+    type DeleteRangeStream = ReceiverStream<Result<v1::DeleteRangeProgress, Status>>;
+
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<Self::DeleteRangeStream>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/DeleteRange", &request);
+        // A range can have any size, so the time limit applies to each page.
+        let page_time = self.unary_deadline(&request).saturating_duration_since(Instant::now());
+        let delete = match RangeDelete::new(self, permitted(request)?, page_time).await {
+            Ok(delete) => delete,
+            Err(error) => return end(span, Err(error)),
+        };
+
+        let (progress, stream) = mpsc::channel(PAGES_AHEAD);
+        let context = span.context();
+        Account::current().spawn(delete.run(span, progress));
+        wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
+    }
+
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        // The span covers only the opening of the watch, because the stream can stay open indefinitely.
+        let span = begin_for("fulcrum.v1.Kv/Watch", &request);
+        let ends = timeout::asked(&request).map(|time| Instant::now() + time);
+        let messages = StreamMessages::of(&request);
+        let opened = watch::open(self, permitted(request)?, ends, span.context()).await;
+        end(span, opened.map(|changes| messages.responses(changes)))
+    }
+
+    type AwaitLockStream = ReceiverStream<Result<v1::AwaitLockResponse, Status>>;
+
+    async fn await_lock(
+        &self,
+        request: Request<v1::AwaitLockRequest>,
+    ) -> Result<Response<Self::AwaitLockStream>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/AwaitLock", &request);
+        let peer = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.peer);
+        end(span, locks::open(self, permitted(request)?, peer))
+    }
+
+    type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
+
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<PipelineRequest>>,
+    ) -> Result<Response<Self::PipelineStream>, Status> {
+        let caller = Caller::of(&request)?;
+        let (answers, stream) = mpsc::channel(MESSAGES_AHEAD);
+        let messages = StreamMessages::of(&request);
+        let requests = messages.requests(request.into_inner());
+        Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
+        Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
+    }
+
+    async fn get_outcome(
+        &self,
+        request: Request<v1::GetOutcomeRequest>,
+    ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/GetOutcome", &request);
+        let until = self.unary_deadline(&request);
+        let request = permitted(request)?;
+        let route = |view: &RoutingView| RoutedRequest::outcome(view, request, until);
+        self.call(MapVersion::ZERO, until, span, route, outcome_response).await
+    }
+}
+
+/// Decodes the response to a read or write of one key. The shard-node encoded it for the client.
+fn one_key_response<T: Message + Default>(reply: Reply) -> Result<T, RequestError> {
+    let Reply::Passthrough { message, .. } = reply else {
+        return Err(unexpected_reply(&reply));
+    };
+    T::decode(message)
+        .map_err(|error| RequestError::Unknown { reason: format!("cannot decode the shard-node's response: {error}") })
+}
+
+fn outcome_response(reply: Reply) -> Result<v1::GetOutcomeResponse, RequestError> {
+    use v1::get_outcome_response::State;
+    let answered = into_answer(reply)?;
+    let (state, outcomes) = match answered.answer {
+        Answer::Outcome(RecordedOutcome::Known(outcomes)) => (State::Known, outcomes),
+        Answer::Outcome(RecordedOutcome::NotSeen) => (State::NotSeen, Vec::new()),
+        Answer::Outcome(RecordedOutcome::Expired) => (State::Expired, Vec::new()),
+        other => return Err(unexpected_answer(&other)),
+    };
+
+    Ok(v1::GetOutcomeResponse {
+        state: state.into(),
+        outcomes: outcomes.into_iter().map(Into::into).collect(),
+        receipt: Some(answered.receipt.into()),
+    })
+}

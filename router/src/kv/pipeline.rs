@@ -1,0 +1,144 @@
+//! Serves pipelines: streams that carry many small operations. One task serves each stream.
+//!
+//! The task passes each message of the client to a [`Submission`], which starts its operations. The gets and writes of
+//! one message are [coalesced](coalesce). The results collect in the [`Outbox`], and the task sends all that are
+//! available as one message.
+//!
+//! The task stops reading the stream while too many operations are in flight, while their memory is spent, or while the
+//! client does not read its responses.
+//!
+//! When the router shuts down, the task rejects new operations, answers those in flight and ends the
+//! stream. The client then continues on another router.
+
+mod coalesce;
+mod outbox;
+mod submission;
+
+use super::KvService;
+use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::limits;
+use fulcrum_server::auth::Caller;
+use fulcrum_server::auth::needs::Needs;
+use fulcrum_server::listener::Batches;
+use fulcrum_types::RequestError;
+use futures::StreamExt;
+use outbox::Outbox;
+use std::pin::pin;
+use std::sync::Arc;
+use submission::Submission;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// Maximum number of operations in flight per pipeline. Above this limit, the router stops reading the stream.
+const IN_FLIGHT_MAX: usize = 4096;
+/// The same limit while the router is crowded. A client that is rejected instead can send again at once, without end.
+const IN_FLIGHT_MAX_IF_CROWDED: usize = 64;
+
+/// What the task of a stream shares with its operations in flight.
+struct Pipeline {
+    service: KvService,
+    caller: Caller,
+    outbox: Outbox,
+    /// Cancelled when the stream has ended. Responses are no longer needed then.
+    ended: CancellationToken,
+}
+
+/// Serves one pipeline until it ends.
+pub(crate) async fn serve(
+    service: KvService,
+    caller: Caller,
+    mut requests: Batches<v1::PipelineOp>,
+    answers: mpsc::Sender<Result<PipelineResponse, Status>>,
+) {
+    let pipeline = Pipeline::new(service, caller);
+    let _end_on_return = pipeline.ended.clone().drop_guard();
+    let mut stopped = pin!(pipeline.service.lifecycle.stopped());
+    let mut in_flight = 0;
+    let mut is_open = true;
+    let mut is_stopping = false;
+
+    while (is_open && !is_stopping) || in_flight > 0 {
+        tokio::select! {
+            () = pipeline.outbox.filled() => {
+                let (messages, count) = pipeline.outbox.take();
+                in_flight -= count;
+                for message in messages {
+                    if answers.send(Ok(message)).await.is_err() {
+                        return;
+                    }
+                }
+            }
+
+            received = requests.next(), if is_open && in_flight < pipeline.in_flight_max() => {
+                let Some(received) = received else {
+                    is_open = false;
+                    continue;
+                };
+                let Ok((message, account)) = received else { return };
+                match account.enter(|| pipeline.receive(message, is_stopping)) {
+                    Ok(count) => in_flight += count,
+                    Err(error) => {
+                        let _ = answers.send(Err(status::error_to_status(&error))).await;
+                        return;
+                    }
+                }
+            }
+
+            () = &mut stopped, if !is_stopping => is_stopping = true,
+        }
+    }
+}
+
+impl Pipeline {
+    fn new(service: KvService, caller: Caller) -> Arc<Self> {
+        Arc::new(Self { service, caller, outbox: Outbox::new(), ended: CancellationToken::new() })
+    }
+
+    fn in_flight_max(&self) -> usize {
+        if self.service.dispatch.is_crowded() { IN_FLIGHT_MAX_IF_CROWDED } else { IN_FLIGHT_MAX }
+    }
+
+    /// Submits or rejects each operation of a message, and returns their number. Each of them gets one response.
+    fn receive(self: &Arc<Self>, message: PipelineRequest, is_stopping: bool) -> Result<usize, RequestError> {
+        let count = message.count();
+        if count > limits::MAX_BATCH_OPS {
+            return Err(too_many(count));
+        }
+
+        let view = self.service.dispatch.table.view();
+        let mut submission = Submission::new(self, &view);
+        for operation in message.items() {
+            let operation = operation?;
+            let id = operation.id;
+            let submitted = self.check(&operation, is_stopping).and_then(|()| submission.add(operation));
+            if let Err(error) = submitted {
+                self.outbox.reject(id, &error);
+            }
+        }
+
+        submission.finish();
+        Ok(count)
+    }
+
+    /// Fails if the caller lacks a right for the operation, or if the router is stopping.
+    fn check(&self, operation: &v1::PipelineOp, is_stopping: bool) -> Result<(), RequestError> {
+        // `Submission::add` rejects an empty operation.
+        let Some(op) = &operation.op else { return Ok(()) };
+        op.check(&self.caller)?;
+        if is_stopping {
+            return Err(RequestError::Stopped { reason: "the router is shutting down".into() });
+        }
+        Ok(())
+    }
+}
+
+fn too_many(ops: usize) -> RequestError {
+    let most = limits::MAX_BATCH_OPS;
+    let reason = format!("the message has {ops} operations, the limit is {most}; none was applied; split the message");
+    RequestError::Invalid { reason }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

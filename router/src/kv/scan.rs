@@ -1,0 +1,324 @@
+//! Scans a range of keys in either direction, page by page.
+//!
+//! Keys are distributed over the groups by hash, so a scan reads all groups side by side. A range within one partition
+//! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. The resume token is a key. It
+//! needs no state in the router, so any router can continue the scan.
+//!
+//! A count reads keys without their values. It still merges them, so that its resume token is one key too.
+//!
+//! Each read names the slots that its group owns in one version of the cluster map. If one of them has moved, the read
+//! fails, and the scan continues with the new map.
+
+mod merge;
+
+use crate::dispatch::{RoutedRequest, validate_bound};
+use crate::kv::{GROUP_BYTES, KvService, charge_call, unexpected_answer};
+use bytes::Bytes;
+use fulcrum_api::trace::Span;
+use fulcrum_api::wire::{status, v1};
+use fulcrum_cluster::Keyspace;
+use fulcrum_server::routing::{Fallback, ReadConsistency};
+use fulcrum_types::{
+    Answer, Answered, Direction, GroupId, KeyRange, MapVersion, Query, Receipt, RequestError, ScanQuery, Slot,
+    TraceContext,
+};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use merge::{Merge, Page, Read, Row, rank};
+use std::collections::BTreeMap;
+use std::iter::once;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted keys.
+const ROUNDS_PER_PAGE: usize = 64;
+
+/// Only this many rounds at the start of a scan are traced. A complete trace of a large scan would be unreadable.
+const ROUNDS_TRACED: u64 = 8;
+
+/// Small responses need no reservation, so a scan pays in advance for this many rows of each group.
+const UNRESERVED_ROWS: u64 = 24;
+const DECODED_ROW_BYTES: usize = 256;
+
+/// The first byte of a resume token says whether the scan continues after a key, or at a boundary.
+const RESUME_AFTER: u8 = 1;
+const RESUME_AT: u8 = 2;
+
+/// Channel for the pages, or for the error that ends the scan.
+type PageSender = mpsc::Sender<Result<v1::ScanPage, Status>>;
+
+/// A scan in progress.
+pub(crate) struct Scan {
+    service: KvService,
+    keyspace: Arc<Keyspace>,
+    consistency: ReadConsistency,
+    range: KeyRange,
+    direction: Direction,
+    /// The slot of all keys of the range, if they share one partition key.
+    slot: Option<Slot>,
+    keys_only: bool,
+    count_only: bool,
+    /// Maximum number of rows in a page.
+    page_rows: usize,
+    merge: Merge,
+    /// The map version by which the slots in `merge` are assigned.
+    assigned_map: Option<MapVersion>,
+    /// The receipt of each group's latest read.
+    receipts: BTreeMap<GroupId, Receipt>,
+    /// Number of rounds of reads so far.
+    rounds: u64,
+}
+
+impl Scan {
+    /// Checks the request, and charges the memory of the scan to the current call. Reads nothing yet.
+    pub(crate) fn new(service: KvService, request: v1::ScanRequest) -> Result<Self, RequestError> {
+        let keyspace = service.keyspace(&request.keyspace)?;
+        let consistency = ReadConsistency::decode(&keyspace, request.options)?;
+        if !request.end.is_empty() && request.start > request.end {
+            return Err(RequestError::Invalid { reason: "start is greater than end".into() });
+        }
+
+        // Narrow the range to the keys that earlier calls have not returned.
+        let direction = Direction::reverse_if(request.reverse);
+        let range = KeyRange::prefix(&request.prefix).intersect(KeyRange::new(request.start, request.end));
+        let slot = keyspace.slot_of_range(&range);
+        let range = range.rest(direction, resume_at(&request.resume_token, direction)?);
+
+        // An oversized range can fill the pool by itself. The charge below would then report a retryable error.
+        validate_bound(&range.start)?;
+        validate_bound(&range.end)?;
+
+        let limit = if request.limit == 0 { u64::MAX } else { request.limit };
+        let groups = if slot.is_some() { 1 } else { keyspace.slots.sets().len() };
+        let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
+        charge_call(groups * GROUP_BYTES + rows * DECODED_ROW_BYTES)?;
+
+        Ok(Self {
+            service,
+            keyspace,
+            consistency,
+            merge: Merge::new(&range, direction, limit),
+            range,
+            direction,
+            slot,
+            keys_only: request.keys_only || request.count_only,
+            count_only: request.count_only,
+            page_rows: usize::MAX,
+            assigned_map: None,
+            receipts: BTreeMap::new(),
+            rounds: 0,
+        })
+    }
+
+    /// Limits the number of rows in a page.
+    pub(crate) fn with_page_rows(self, page_rows: usize) -> Self {
+        Self { page_rows, ..self }
+    }
+
+    /// Sends all pages. The span ends with the scan. Unless the client has set a deadline, each page gets the
+    /// default one.
+    pub(crate) async fn run(mut self, mut until: Instant, has_deadline: bool, span: Span, pages: PageSender) {
+        let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
+        if let Err(error) = self.service.catch_up(seen, until).await {
+            return end(span, 0, Err(error), &pages).await;
+        }
+
+        for pages_sent in 0.. {
+            if pages_sent > 0 && !has_deadline {
+                until = Instant::now() + self.service.default_deadline;
+            }
+            match self.next_page(until, span.context()).await {
+                Ok(page) if !self.merge.is_finished() => {
+                    // A failed send means that the client cancelled the scan. The span records the cancellation when it
+                    // is dropped.
+                    if pages.send(Ok(page)).await.is_err() {
+                        return;
+                    }
+                }
+                last => return end(span, pages_sent + 1, last, &pages).await,
+            }
+        }
+    }
+
+    /// Returns the next page. Its resume token is empty at the end of the range.
+    pub(crate) async fn next_page(
+        &mut self,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<v1::ScanPage, RequestError> {
+        let mut page = Page::new(self.page_rows);
+        self.merge.fill(&mut page);
+        for _ in 0..ROUNDS_PER_PAGE {
+            // A merge without groups would look finished.
+            let is_finished = self.assigned_map.is_some() && self.merge.is_finished();
+            if page.is_ready() || is_finished {
+                break;
+            }
+            self.read_round(until, trace).await?;
+            self.merge.fill(&mut page);
+        }
+
+        let resume_token = match page.rows.last() {
+            _ if self.merge.is_exhausted() => Bytes::new(),
+            Some((key, _)) => token(key),
+            None => self.resume_token(),
+        };
+        let count = page.rows.len() as u64;
+        if self.count_only {
+            page.rows.clear();
+        }
+        Ok(v1::ScanPage {
+            rows: page.rows.into_iter().map(|(key, values)| values.into_row(key)).collect(),
+            resume_token,
+            receipts: self.receipts.values().cloned().map(Into::into).collect(),
+            count,
+        })
+    }
+
+    /// Returns a token for the rows that no page has contained yet. It is never empty.
+    pub(crate) fn resume_token(&self) -> Bytes {
+        [&[RESUME_AT], &self.merge.position()[..]].concat().into()
+    }
+
+    /// Runs one round of reads in parallel.
+    async fn read_round(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<(), RequestError> {
+        let trace = if self.rounds < ROUNDS_TRACED { trace } else { None };
+        self.rounds += 1;
+
+        // All reads of a round use one map, so that each slot is read from exactly one group.
+        let dispatch = &self.service.dispatch;
+        let map = dispatch.table.view().map.clone();
+        let keyspace = map.keyspace(self.keyspace.id);
+        let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
+        if self.assigned_map != Some(map.version()) {
+            self.assigned_map = Some(map.version());
+            let owners = &keyspace.slots;
+            match self.slot {
+                Some(slot) => self.merge.assign(once((owners.group_of(slot), once(slot).collect()))),
+                None => self.merge.assign(owners.sets().iter().map(|(group, slots)| (*group, *slots))),
+            }
+        }
+
+        let mut responses = FuturesUnordered::new();
+        for read in self.merge.plan() {
+            let request = self.request(keyspace.clone(), &read, until);
+            responses.push(async move { (read, dispatch.ask(request, trace).await) });
+        }
+
+        // If the slots of a read have moved, the next round repeats it with the new map.
+        while let Some((read, response)) = responses.next().await {
+            let Answered { answer, receipt } = match response {
+                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > map.version() => continue,
+                response => response?,
+            };
+            let (rows, next) = rows_of(answer, self.direction, &read.from)?;
+            self.merge.add(read.group, rows, next);
+            self.receipts.insert(read.group, receipt);
+        }
+        Ok(())
+    }
+
+    fn request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
+        let query = Query::Scan(ScanQuery {
+            range: self.range.rest(self.direction, read.from.clone()),
+            direction: self.direction,
+            keys_only: self.keys_only,
+            limit: read.limit,
+            max_bytes: read.max_bytes,
+        });
+
+        let operation = self.consistency.request_of_slots(read.group, read.slots, query);
+        let kind = self.consistency.kind(read.group);
+        RoutedRequest {
+            fallback: self.fallback(read.group, until),
+            ..RoutedRequest::new("scan", kind, keyspace, read.group, operation, until)
+        }
+    }
+
+    /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
+    /// waits at most a third of the remaining time for a level, because further reads may follow.
+    fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
+        let asked = self.consistency.fallback.as_ref()?;
+        let longest = until.saturating_duration_since(Instant::now()) / 3;
+        let within = asked.within.unwrap_or(longest).min(longest);
+        let lowered_to = match self.receipts.get(&group) {
+            Some(Receipt { achieved, lowered: Some(reason), .. }) => Some((*achieved, *reason)),
+            _ => None,
+        };
+        Some(Arc::new(Fallback { levels: asked.levels.clone(), within: Some(within), lowered_to }))
+    }
+}
+
+/// Ends a scan by sending the last page or an error. Ends the scan's span before sending, because the caller's span
+/// may end as soon as the response arrives.
+async fn end(mut span: Span, page_count: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
+    span.set("fulcrum.pages", page_count);
+    span.end(last.as_ref().err());
+    // The client may have disconnected.
+    let _ = pages.send(last.map_err(|error| status::error_to_status(&error))).await;
+}
+
+/// Returns the rows of a response, and the boundary at which the next read starts. It must lie beyond `from`, or the
+/// scan would never end.
+fn rows_of(answer: Answer, direction: Direction, from: &Bytes) -> Result<(Vec<Row>, Option<Bytes>), RequestError> {
+    let advances =
+        |next: &Option<Bytes>| next.as_ref().is_none_or(|next| rank(direction, next) > rank(direction, from));
+
+    match answer {
+        Answer::Rows { rows, next } if advances(&next) => {
+            let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
+            Ok((rows.collect(), next))
+        }
+        Answer::ObjectRows { rows, next } if advances(&next) => {
+            let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
+            Ok((rows.collect(), next))
+        }
+        other => Err(unexpected_answer(&other)),
+    }
+}
+
+/// Returns the resume token for the rows after `key`.
+pub(crate) fn token(key: &[u8]) -> Bytes {
+    [&[RESUME_AFTER], key].concat().into()
+}
+
+/// Returns the boundary at which a scan with this resume token continues. It is empty at the beginning.
+fn resume_at(token: &Bytes, direction: Direction) -> Result<Bytes, RequestError> {
+    match token.split_first() {
+        None => Ok(Bytes::new()),
+        Some((&RESUME_AFTER, key)) => Ok(direction.after(key)),
+        Some((&RESUME_AT, _)) => Ok(token.slice(1..)),
+        Some(_) => Err(RequestError::Invalid {
+            reason: "this release cannot read the resume token; start the scan again".into(),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_server::pools::{Account, Pools};
+
+    #[tokio::test]
+    async fn scans_are_rejected_when_their_state_in_the_groups_fills_the_pool() {
+        let (pools, service) = (Pools::new(1 << 20), crate::kv::pipeline::tests::service());
+        let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
+        let request = v1::ScanRequest { keyspace: "k".into(), ..Default::default() };
+        let start = |_| Scan::new(service.clone(), request.clone()).err();
+        let errors = account.enter(|| [(); 5].map(start));
+        assert_eq!(errors, [None, None, None, None, Some(RequestError::Overloaded)]);
+        assert_eq!(pools.used(), 0, "the charges end with the call");
+    }
+
+    #[test]
+    fn a_resume_token_continues_after_its_key_or_at_its_boundary() {
+        for (direction, after_k) in [(Direction::Forward, "k\0"), (Direction::Reverse, "k")] {
+            assert_eq!(resume_at(&token(b"k"), direction).unwrap(), after_k);
+            assert_eq!(resume_at(&Bytes::from_static(&[RESUME_AT, b'k']), direction).unwrap(), "k");
+            assert!(resume_at(&Bytes::from_static(b"\x09k"), direction).is_err());
+            assert_eq!(resume_at(&Bytes::new(), direction).unwrap(), "");
+        }
+    }
+}

@@ -1,0 +1,500 @@
+//! Decides what a scan reads next, and merges the rows of the groups in the direction of the scan.
+//!
+//! Each group has a buffer of rows, and a boundary at which its next read starts. The first of these boundaries is the
+//! **frontier**. The rows before it have no gaps and can be returned. The other rows stay in their buffers, so the scan
+//! reads each row once.
+//!
+//! A group returns a row above the byte limit only if the read starts at that row's key. The scan therefore learns the
+//! keys of large rows first, and reads only those that it needs next.
+
+use bytes::Bytes;
+use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet};
+use prost::Message;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+/// While the buffers hold this many bytes, the scan reads only the group at the frontier. One read of every group fills
+/// half of it.
+const BUFFER_BYTES: usize = 12 * 1024 * 1024;
+/// Limits of one read.
+const READ_ROWS: u64 = 512;
+const READ_BYTES: usize = 1024 * 1024;
+/// Byte limit of a group's first read if the scan needs fewer rows than there are groups.
+const PEEK_BYTES: usize = 256;
+/// Maximum number of reads at a time, except for the first read of each group. Each can return a row of any size.
+const PARALLEL_READS: usize = 8;
+/// So many doublings take a read from one row to [`READ_ROWS`].
+const DOUBLINGS_MAX: u32 = 9;
+/// A page is worth sending with this many rows, or with a third of [`PAGE_BYTES`].
+const PAGE_ROWS: usize = 512;
+/// Maximum size of a page, unless a single row is larger. With all other fields, the message stays below 4 MiB, which
+/// is the default limit of most clients.
+const PAGE_BYTES: usize = 3 * 1024 * 1024;
+/// Estimated size of a row without its key and values.
+const ROW_BYTES: usize = 32;
+
+/// A key with its values.
+pub(super) type Row = (Bytes, KeyValues);
+
+/// Sorts keys and boundaries in the order in which a scan reaches them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// The empty boundary. A scan without a bound begins there, in both directions.
+    Beginning,
+    Forward(Bytes),
+    Reverse(Reverse<Bytes>),
+}
+
+pub(super) fn rank(direction: Direction, key: &Bytes) -> Rank {
+    match direction {
+        _ if key.is_empty() => Rank::Beginning,
+        Direction::Forward => Rank::Forward(key.clone()),
+        Direction::Reverse => Rank::Reverse(Reverse(key.clone())),
+    }
+}
+
+/// A request to one group.
+pub(super) struct Read {
+    pub(super) group: GroupId,
+    pub(super) slots: SlotSet,
+    /// The boundary at which the read starts.
+    pub(super) from: Bytes,
+    pub(super) limit: u32,
+    pub(super) max_bytes: u32,
+}
+
+/// Rows for the client.
+pub(super) struct Page {
+    pub(super) rows: Vec<Row>,
+    rows_max: usize,
+    bytes: usize,
+    /// The next row did not fit.
+    is_full: bool,
+}
+
+impl Page {
+    pub(super) fn new(rows_max: usize) -> Self {
+        Self { rows: Vec::new(), rows_max, bytes: 0, is_full: false }
+    }
+
+    /// Whether the page is worth sending.
+    pub(super) fn is_ready(&self) -> bool {
+        self.is_full || self.rows.len() >= PAGE_ROWS || self.bytes >= PAGE_BYTES / 3
+    }
+}
+
+/// The rows of one group that the scan has read and not returned yet.
+struct Buffer {
+    slots: SlotSet,
+    rows: VecDeque<Row>,
+    bytes: usize,
+    /// The responses from which `rows` come. One row keeps its whole response in memory.
+    responses: VecDeque<BufferedResponse>,
+    /// Start of the next read. `None` if the group has no more rows.
+    next: Option<Bytes>,
+    was_read: bool,
+}
+
+struct BufferedResponse {
+    rows_left: usize,
+    bytes: usize,
+}
+
+impl Buffer {
+    fn new(slots: SlotSet, start: Bytes) -> Self {
+        Self { slots, rows: VecDeque::new(), bytes: 0, responses: VecDeque::new(), next: Some(start), was_read: false }
+    }
+
+    fn pop(&mut self) -> Option<Row> {
+        let row = self.rows.pop_front()?;
+        self.bytes -= size(&row);
+
+        let response = self.responses.front_mut()?;
+        response.rows_left -= 1;
+        if response.rows_left == 0 {
+            self.responses.pop_front();
+        }
+        Some(row)
+    }
+
+    /// Returns the rank of the first row, if that row lies before the frontier.
+    fn returnable_rank(&self, direction: Direction, frontier: Option<&Bytes>) -> Option<Rank> {
+        let (key, _) = self.rows.front()?;
+        if let Some(frontier) = frontier
+            && (frontier.is_empty() || !direction.has_covered(frontier, key))
+        {
+            return None;
+        }
+        Some(rank(direction, key))
+    }
+}
+
+/// A group that has further rows to read.
+struct OpenGroup<'a> {
+    group: GroupId,
+    from: &'a Bytes,
+    buffer: &'a Buffer,
+}
+
+/// The state of a scan between its reads.
+pub(super) struct Merge {
+    buffers: BTreeMap<GroupId, Buffer>,
+    direction: Direction,
+    /// All rows before this boundary were returned.
+    position: Bytes,
+    /// Number of rows that may still be returned.
+    rows_left: u64,
+    rows_returned: u64,
+    /// The group that was last at the frontier.
+    frontier_group: GroupId,
+    /// For how many further rounds that group has stayed there.
+    doublings: u32,
+}
+
+impl Merge {
+    pub(super) fn new(range: &KeyRange, direction: Direction, limit: u64) -> Self {
+        let position = if direction == Direction::Forward { range.start.clone() } else { range.end.clone() };
+        Self {
+            buffers: BTreeMap::new(),
+            direction,
+            position,
+            rows_left: limit,
+            rows_returned: 0,
+            frontier_group: GroupId(0),
+            doublings: 0,
+        }
+    }
+
+    /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
+    /// comes from exactly one group.
+    pub(super) fn assign(&mut self, groups: impl Iterator<Item = (GroupId, SlotSet)>) {
+        let mut before = std::mem::take(&mut self.buffers);
+        for (group, slots) in groups.filter(|(_, slots)| !slots.is_empty()) {
+            let buffer = match before.remove(&group) {
+                Some(buffer) if buffer.slots == slots => buffer,
+                _ => Buffer::new(slots, self.position.clone()),
+            };
+            self.buffers.insert(group, buffer);
+        }
+    }
+
+    pub(super) fn position(&self) -> &Bytes {
+        &self.position
+    }
+
+    /// Whether the scan has returned all rows of its range.
+    pub(super) fn is_exhausted(&self) -> bool {
+        let mut buffers = self.buffers.values();
+        buffers.all(|buffer| buffer.next.is_none() && buffer.rows.is_empty())
+    }
+
+    /// Whether the scan has reached its limit or the end of its range.
+    pub(super) fn is_finished(&self) -> bool {
+        self.rows_left == 0 || self.is_exhausted()
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        let responses = self.buffers.values().flat_map(|buffer| &buffer.responses);
+        responses.map(|response| response.bytes).sum()
+    }
+
+    /// Plans one round of reads. Call it when [`Self::fill`] has taken all rows before the frontier.
+    pub(super) fn plan(&mut self) -> Vec<Read> {
+        let open = open_groups(&self.buffers, self.direction);
+        let Some(first) = open.first() else {
+            return Vec::new();
+        };
+
+        // Consecutive keys with one partition key are all in one group. Its reads double while it stays at the frontier.
+        if self.frontier_group == first.group {
+            self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
+        } else {
+            self.frontier_group = first.group;
+            self.doublings = 0;
+        }
+
+        // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
+        let wanted = self.rows_left.min(self.rows_returned.max(PAGE_ROWS as u64));
+        let rows = self.rows_per_read(wanted.div_ceil(open.len() as u64));
+        let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
+        let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());
+
+        // The scan cannot advance without the unread groups and the one at the frontier. Other groups read ahead.
+        let mut reads = Vec::new();
+        for &OpenGroup { group, from, buffer } in &open {
+            let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
+            let has_room = free > 0 && (reads.len() as u64) < self.rows_left.min(PARALLEL_READS as u64);
+            let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
+                (1, PEEK_BYTES)
+            } else if !buffer.was_read {
+                (rows, bytes)
+            } else if group == self.frontier_group {
+                (rows << self.doublings, (bytes << self.doublings).min(free.max(bytes)))
+            } else if is_low && has_room {
+                (rows, bytes)
+            } else {
+                continue;
+            };
+
+            reads.push(Read {
+                group,
+                slots: buffer.slots,
+                from: from.clone(),
+                limit: limit.min(READ_ROWS).min(self.rows_left) as u32,
+                max_bytes: max_bytes.min(READ_BYTES) as u32,
+            });
+        }
+        reads
+    }
+
+    /// Returns how many rows to read from a group that is expected to contribute `share` rows.
+    fn rows_per_read(&self, share: u64) -> u64 {
+        // One standard deviation above a group's expected share saves most further rounds. A short scan takes two,
+        // because a single group with more rows would double its duration.
+        let is_short_scan = self.rows_returned == 0 && self.rows_left < PAGE_ROWS as u64;
+        let deviations: u64 = if is_short_scan { 2 } else { 1 };
+        let margin = (deviations.pow(2) * share.saturating_sub(1)).isqrt();
+        (share + margin).min(READ_ROWS)
+    }
+
+    /// Adds the response to a read. It covers the keys before `next`.
+    pub(super) fn add(&mut self, group: GroupId, rows: Vec<Row>, next: Option<Bytes>) {
+        let Some(buffer) = self.buffers.get_mut(&group) else { return };
+        if !rows.is_empty() {
+            let bytes = rows.iter().map(size).sum();
+            buffer.bytes += bytes;
+            buffer.responses.push_back(BufferedResponse { rows_left: rows.len(), bytes });
+            buffer.rows.extend(rows);
+        }
+
+        // Copy the key, because it shares the memory of the whole response.
+        buffer.next = next.as_deref().map(Bytes::copy_from_slice);
+        buffer.was_read = true;
+    }
+
+    /// Moves the rows before the frontier into `page`, as far as they fit.
+    pub(super) fn fill(&mut self, page: &mut Page) {
+        let direction = self.direction;
+        let boundaries = self.buffers.values().filter_map(|buffer| buffer.next.as_ref());
+        let frontier = boundaries.min_by_key(|next| rank(direction, next)).cloned();
+
+        // The heap orders the buffers by their first rows.
+        let mut buffers: Vec<_> = self.buffers.values_mut().collect();
+        let mut heads = BinaryHeap::new();
+        for (number, buffer) in buffers.iter().enumerate() {
+            if let Some(rank) = buffer.returnable_rank(direction, frontier.as_ref()) {
+                heads.push(Reverse((rank, number)));
+            }
+        }
+
+        while let Some(Reverse((_, number))) = heads.pop() {
+            let buffer = &mut *buffers[number];
+            let Some(row) = buffer.rows.front() else { continue };
+            let bytes = size(row);
+            let is_too_large = page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty();
+            page.is_full = self.rows_left == 0 || page.rows.len() == page.rows_max || is_too_large;
+            if page.is_full {
+                self.position = direction.before(&row.0);
+                return;
+            }
+
+            page.rows.extend(buffer.pop());
+            page.bytes += bytes;
+            self.rows_left -= 1;
+            self.rows_returned += 1;
+            if let Some(rank) = buffer.returnable_rank(direction, frontier.as_ref()) {
+                heads.push(Reverse((rank, number)));
+            }
+        }
+
+        if let Some(frontier) = frontier {
+            self.position = frontier;
+        }
+    }
+}
+
+/// Estimates the bytes of a row.
+fn size((key, values): &Row) -> usize {
+    let siblings: usize = values.siblings.iter().map(Message::encoded_len).sum();
+    let value = values.value.as_ref().map_or(0, |value| value.value.len());
+    ROW_BYTES + key.len() + value + siblings + values.context.len()
+}
+
+/// Returns the groups that have further rows. The group at the frontier comes first.
+fn open_groups(buffers: &BTreeMap<GroupId, Buffer>, direction: Direction) -> Vec<OpenGroup<'_>> {
+    let mut open = Vec::new();
+    for (&group, buffer) in buffers {
+        if let Some(from) = &buffer.next {
+            open.push(OpenGroup { group, from, buffer });
+        }
+    }
+    open.sort_by_cached_key(|group| rank(direction, group.from));
+    open
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{Slot, Version, Versioned};
+
+    const MIB: usize = 1024 * 1024;
+
+    /// A keyspace whose keys are the numbers below `keys`.
+    struct Keyspace {
+        keys: u64,
+        groups: u64,
+        value: Bytes,
+        /// Number of consecutive keys that share a slot.
+        run: u64,
+        /// Keys below this one are deleted.
+        deleted: u64,
+        /// Slots below this one have moved to group 1.
+        moved: u16,
+        /// The keys descend with their numbers in a reverse scan.
+        direction: Direction,
+    }
+
+    #[derive(Debug, Default)]
+    struct Cost {
+        rows: u64,
+        rounds: u64,
+        most_buffered: usize,
+    }
+
+    fn keyspace(keys: u64, groups: u64, value_bytes: usize) -> Keyspace {
+        Keyspace {
+            keys,
+            groups,
+            value: vec![0; value_bytes].into(),
+            run: 1,
+            deleted: 0,
+            moved: 0,
+            direction: Direction::Forward,
+        }
+    }
+
+    impl Keyspace {
+        fn key(&self, number: u64) -> Bytes {
+            let number = if self.direction == Direction::Forward { number } else { !number };
+            number.to_be_bytes().to_vec().into()
+        }
+
+        fn slot(&self, number: u64) -> Slot {
+            let mixed = (number / self.run).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            Slot(((mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93) >> 54) as u16)
+        }
+
+        fn slots(&self) -> impl Iterator<Item = (GroupId, SlotSet)> {
+            let mut groups = vec![SlotSet::EMPTY; self.groups as usize];
+            for slot in 0..1024 {
+                let group = if slot < self.moved { 0 } else { usize::from(slot) % groups.len() };
+                groups[group].insert(Slot(slot));
+            }
+            (1..).map(GroupId).zip(groups)
+        }
+
+        /// Responds like a shard-node that examines at most 100 deleted keys per read.
+        fn read(&self, read: &Read) -> (Vec<Row>, Option<Bytes>) {
+            let start = read.from.first_chunk().map_or(0, |key| u64::from_be_bytes(*key));
+            let start = if self.direction == Direction::Forward || read.from.is_empty() { start } else { !start };
+            let numbers = (start..self.keys).filter(|number| read.slots.contains(self.slot(*number)));
+            let mut rows = Vec::new();
+            for (examined, number) in numbers.enumerate() {
+                let is_large = (rows.len() + 1) * (8 + self.value.len()) > read.max_bytes as usize;
+                let is_full = rows.len() == read.limit as usize || (is_large && number != start);
+                if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
+                    return (rows, Some(self.direction.before(&self.key(number))));
+                }
+                let value = Versioned { value: self.value.clone(), version: Version(1), expires_at_ms: 0 };
+                rows.extend((number >= self.deleted).then(|| (self.key(number), Some(value).into())));
+            }
+            (rows, None)
+        }
+
+        /// Scans up to `limit` rows and checks them. `moves` slots move before each round.
+        fn scan(&mut self, limit: u64, moves: u16) -> Cost {
+            let (mut merge, mut cost, mut keys) =
+                (Merge::new(&KeyRange::default(), self.direction, limit), Cost::default(), Vec::new());
+            merge.assign(self.slots());
+            while !merge.is_finished() {
+                let mut page = Page::new(1_024);
+                merge.fill(&mut page);
+                assert!(page.bytes <= PAGE_BYTES && page.rows.len() <= 1_024);
+                keys.extend(page.rows.iter().map(|(key, _)| key.clone()));
+                if page.is_full || merge.is_finished() {
+                    continue;
+                }
+                if moves > 0 {
+                    self.moved = (self.moved + moves).min(1024);
+                    merge.assign(self.slots());
+                }
+                cost.rounds += 1;
+                for read in merge.plan() {
+                    let (rows, next) = self.read(&read);
+                    cost.rows += rows.len() as u64;
+                    merge.add(read.group, rows, next);
+                }
+                cost.most_buffered = cost.most_buffered.max(merge.buffered_bytes());
+            }
+            let expected = (self.deleted..self.keys).take(limit as usize).map(|number| self.key(number));
+            assert!(keys.into_iter().eq(expected), "rows are missing, repeated or out of order");
+            cost
+        }
+    }
+
+    #[test]
+    fn a_long_scan_reads_each_row_once_within_its_memory() {
+        for (keys, value_bytes) in [(10_000, 10), (3_000, 20_000), (400, MIB)] {
+            for (groups, run) in [(1, 1), (2, 1), (127, 1), (127, 50)] {
+                let mut keyspace = keyspace(keys, groups, value_bytes);
+                keyspace.run = run;
+                let cost = keyspace.scan(u64::MAX, 0);
+                assert_eq!(cost.rows, keys);
+                assert!(cost.most_buffered <= 21 * MIB, "{groups} groups: {cost:?}");
+                assert!(cost.rounds <= 400, "{groups} groups: {cost:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_short_scan_reads_little_more_than_it_returns() {
+        for (limit, value_bytes, most) in [(1, MIB, 1), (10, 20_000, 20), (10, 10, 64 + 20), (1_000, 10, 1_400)] {
+            let cost = keyspace(10_000, 64, value_bytes).scan(limit, 0);
+            assert!(cost.rows <= most && cost.rounds <= 20, "limit {limit}: {cost:?}");
+        }
+    }
+
+    #[test]
+    fn most_short_scans_need_one_round() {
+        let scan = |deleted| Keyspace { deleted, ..keyspace(1_000, 8, 100) }.scan(50, 0).rounds;
+        let rounds: u64 = (0..500).step_by(5).map(scan).sum();
+        // With one standard deviation, 73 of these scans need further rounds.
+        assert!(rounds <= 140, "100 scans took {rounds} rounds");
+    }
+
+    #[test]
+    fn a_reverse_scan_reads_as_much_as_a_forward_scan() {
+        for (value_bytes, limit, moves) in [(10, u64::MAX, 0), (10, 10, 0), (20_000, u64::MAX, 1), (MIB, 40, 16)] {
+            let [forward, reverse] = [Direction::Forward, Direction::Reverse].map(|direction| {
+                let cost = Keyspace { direction, deleted: 900, ..keyspace(3_000, 8, value_bytes) }.scan(limit, moves);
+                (cost.rows, cost.rounds)
+            });
+            assert_eq!(forward, reverse);
+        }
+    }
+
+    #[test]
+    fn a_scan_continues_after_empty_responses() {
+        let mut keyspace = keyspace(6_000, 8, 10);
+        keyspace.deleted = 5_000;
+        assert_eq!(keyspace.scan(u64::MAX, 0).rows, 1_000);
+    }
+
+    #[test]
+    fn a_slot_move_repeats_only_the_buffers_of_its_two_groups() {
+        let cost = keyspace(5_000, 64, 20_000).scan(u64::MAX, 1);
+        assert!(cost.rows > 5_000 && cost.rows <= 5_000 + 16 * cost.rounds, "{cost:?}");
+        keyspace(300, 8, MIB).scan(u64::MAX, 16);
+    }
+}

@@ -1,0 +1,200 @@
+//! Watches: streams of the changes of a key, a prefix or a keyspace, merged from the groups' logs.
+//!
+//! **Guarantee.** From each group, the client receives every change exactly once and in log order, from where the watch
+//! starts or resumes. This holds across failovers and across restarts of nodes, of this router and of the client. If
+//! the router cannot keep this guarantee, the stream ends with an error that says so. This happens if the log was
+//! compacted, or if an `async` failover lost entries that were already sent.
+//!
+//! **Protocol.** A watch is a cursor in the log of each group. It takes the changes after its cursor from the router's
+//! [`subscription`] to the group, and only after it has queued the previous ones for the client. If the subscription no
+//! longer has them, the watch polls the group itself ([`task`]). A slow client therefore delays only its own watch and
+//! fills no buffers. Polls go to the primary first, and to another replica if the primary fails.
+//!
+//! A watch within one partition key follows only the owner of its slot.
+//!
+//! The watch token contains the whole state of a watch. The first message contains the positions of all groups. Each
+//! later message contains the new position of one group.
+//!
+//! **Slot moves.** The changes of a key stay in order when its slot moves to another group. `WatchFrontier` decides
+//! when the watch switches groups. The router then sends the whole token again.
+
+mod current;
+mod fan_out;
+mod follow;
+mod limiter;
+mod members;
+mod output;
+mod poll;
+mod start;
+mod subscription;
+mod task;
+
+use crate::dispatch::{RoutedRequest, validate_bound};
+use crate::kv::KvService;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_key};
+use fulcrum_server::metrics::cause;
+use fulcrum_server::pools::{Account, Charge};
+use fulcrum_server::routing::RequestKind;
+use fulcrum_types::{
+    Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchToken,
+};
+use futures::{Stream, StreamExt};
+use limiter::StepLimiter;
+use output::{QueuedMessage, WatchOutput};
+use std::sync::Arc;
+use subscription::{Memberships, Subscriptions};
+use task::WatchTask;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// Maximum number of messages queued for a client. The watch blocks while the queue is full.
+const MESSAGES_AHEAD: usize = 4;
+/// A new watch needs one permit of [`Watches::openings`] for so many groups.
+const GROUPS_PER_PERMIT: usize = 16;
+
+/// What the watches of a router share.
+#[derive(Default)]
+pub(crate) struct Watches {
+    subscriptions: Arc<Subscriptions>,
+    starts: start::SharedStarts,
+    /// Limits the new watches whose groups are not idle yet, and therefore need more memory.
+    openings: StepLimiter,
+    /// Limits the reads that watches send themselves.
+    reads: StepLimiter,
+    /// Limits the watches that wait in the pool of responses, which searches its waiters in linear time.
+    reservations: StepLimiter,
+}
+
+/// Opens a watch. Determines the start position of each group, then follows the groups until the client disconnects,
+/// `ends` is reached or an error occurs.
+pub(crate) async fn open(
+    service: &KvService,
+    request: v1::WatchRequest,
+    ends: Option<Instant>,
+    trace: Option<TraceContext>,
+) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
+    let until = Instant::now() + service.default_deadline;
+    let from = request.from.map(WatchToken::from);
+    if from.is_some() && request.include_current {
+        return Err(RequestError::Invalid { reason: "set either `from` or `include_current`, but not both".into() });
+    }
+    if let Some(token) = &from {
+        service.catch_up(token.map_version, until).await?;
+    }
+
+    let keyspace = service.keyspace(&request.keyspace)?;
+    if !keyspace.options.mode.is_ordered() {
+        return Err(RequestError::NotInMode { feature: Feature::Watches, mode: keyspace.options.mode });
+    }
+    let selection = decode_selection(request.keys)?;
+
+    // A resumed watch holds a position in every group from the start.
+    let owners = start::owners(&keyspace, &selection).len();
+    let active = if from.is_some() { owners } else { 0 };
+    let memory = Account::current().admit_watch(task::memory_for(owners, active))?;
+
+    // Find the position at which the watch starts in each group.
+    let mut opening = None;
+    let (keyspace, mut token) = match from {
+        Some(token) => {
+            let token = start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?;
+            (keyspace, token)
+        }
+        None => {
+            let new = start::NewWatch {
+                service,
+                name: &request.keyspace,
+                selection: &selection,
+                include_current: request.include_current,
+                trace,
+            };
+            let token = async {
+                opening = service.watches.openings.begin(keyspace.id, owners / GROUPS_PER_PERMIT).await;
+                Box::pin(new.token(keyspace.id, owners)).await
+            };
+            tokio::time::timeout(poll::GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
+        }
+    };
+    token.slot = if token.groups.len() == 1 { keyspace.slot_of_range(&selection.range()) } else { None };
+
+    let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
+    let watch = Watch {
+        service: service.clone(),
+        keyspace,
+        memberships: Memberships::new(&selection, owners),
+        selection,
+        output: WatchOutput::new(responses, token),
+    };
+    Account::current().spawn(Box::pin(Arc::new(watch).run(ends, memory, opening)));
+    Ok(ReceiverStream::new(stream).map(|message| message.response))
+}
+
+fn decode_selection(keys: Option<v1::watch_request::Keys>) -> Result<Selection, LimitError> {
+    use v1::watch_request::Keys;
+    match keys {
+        None => Ok(Selection::All),
+        Some(Keys::Prefix(prefix)) if prefix.is_empty() => Ok(Selection::All),
+        // A slice would keep the buffer of the request in memory.
+        Some(Keys::Prefix(prefix)) => validate_bound(&prefix).map(|()| Selection::Prefix(prefix.to_vec().into())),
+        Some(Keys::Key(key)) => validate_key(&key).map(|()| Selection::Key(key.to_vec().into())),
+    }
+}
+
+/// Estimates the memory of a change, in bytes.
+fn memory_of(change: &Change) -> usize {
+    2 * size_of::<Change>() + change.bytes()
+}
+
+/// Creates a read for a watch. It goes to the primary first, whatever its level.
+fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: Instant) -> RoutedRequest {
+    let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
+    RoutedRequest::new("watch", kind, keyspace.clone(), group, Operation::Read(read), until)
+}
+
+/// What the task of one watch shares with its steps.
+struct Watch {
+    service: KvService,
+    keyspace: Arc<Keyspace>,
+    selection: Selection,
+    memberships: Memberships,
+    output: WatchOutput,
+}
+
+impl Watch {
+    /// Runs the watch to its end, and reports the cause to the metrics and to the client.
+    async fn run(self: Arc<Self>, ends: Option<Instant>, memory: Charge, opening: Option<oneshot::Sender<()>>) {
+        let metrics = self.service.dispatch.metrics.clone();
+        let name = self.keyspace.name.clone();
+        let open = metrics.watch_begins(&name);
+
+        let time_up = async {
+            match ends {
+                Some(ends) => tokio::time::sleep_until(ends).await,
+                None => std::future::pending().await,
+            }
+        };
+        let responses = self.output.sender();
+        let mut task = WatchTask::new(self, memory, opening);
+        let (cause, error) = tokio::select! {
+            result = task.follow() => match result {
+                Ok(()) => ("stopped", None),
+                Err(error) => (cause(&error), Some(error)),
+            },
+            () = time_up => (cause(&RequestError::DeadlineExceeded), Some(RequestError::DeadlineExceeded)),
+            () = responses.closed() => ("client", None),
+        };
+
+        // Free the memory first, because a client that does not read can delay the error without limit.
+        drop(task);
+        metrics.watch_ended(&name, &open, cause);
+        if let Some(error) = error {
+            tracing::debug!(keyspace = name, %error, "watch ended");
+            // The client may have disconnected.
+            let _ = responses.send(QueuedMessage::error(&error)).await;
+        }
+    }
+}

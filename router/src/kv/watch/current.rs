@@ -1,0 +1,136 @@
+//! Loads the initial state of a watch. Sends the current values page by page, together with the changes that happen
+//! during the load.
+//!
+//! **Guarantee.** The client receives each key's value as of one log entry, and then exactly the changes of later
+//! entries.
+//!
+//! **Protocol.** For each page:
+//!
+//! 1. Read the rows after the last key sent, exactly as of some log entry P.
+//! 2. Follow the log up to P. Send the changes to keys of earlier pages. Drop the changes to other keys, because their
+//!    pages are read at P or later.
+//! 3. Send the page. The cursor is now at P.
+//!
+//! The cursor thus keeps up with the log, however large the keyspace is. A watch token issued between two pages resumes
+//! the watch at the next page. The idea comes from watermark-based snapshots in change data capture: Andreakis and
+//! Papapanagiotou, *DBLog*, 2019.
+//!
+//! **Slot moves.** A slot takes its last key sent to its new group, so the slots of one group can have different last
+//! keys. The watch loads the slots with the lowest key until they reach the next key, and then loads both sets
+//! together. It discards a page if the group releases or adopts slots before P.
+
+use super::follow::{GroupWatcher, OwnershipEntry};
+use super::poll::{Origin, WatchPage};
+use crate::kv::unexpected_answer;
+use bytes::Bytes;
+use fulcrum_api::wire::kv::KeyValues;
+use fulcrum_types::range::successor;
+use fulcrum_types::{
+    Answer, Cursor, KeyRange, Level, LogPosition, Query, ReadRequest, ReplicatedTime, RequestError, ScanQuery,
+    Selection, SlotSet, Versioned,
+};
+use std::time::Duration;
+
+const PAGE_ROWS: u32 = 512;
+const PAGE_BYTES: u32 = 512 * 1024;
+
+/// The rows of some slots after their last key sent, as of one log entry.
+pub(super) struct CurrentPage {
+    slots: SlotSet,
+    rows: Vec<(Bytes, Versioned)>,
+    /// The last key that the page covers. `None` if it covers the rest of the selection.
+    through: Option<Bytes>,
+    origin: Origin,
+}
+
+impl GroupWatcher<'_> {
+    /// Reads the next page of current values. Returns `None` if there is nothing to load, or if the slots to load have
+    /// moved. In both cases, the watch must follow the log.
+    pub(super) async fn next_page(&self) -> Result<Option<CurrentPage>, RequestError> {
+        // Load the slots that are furthest behind, up to the key that the next slots have reached.
+        let mut loading = self.position.loading.iter();
+        let Some((sent_through, &slots)) = loading.next() else {
+            return Ok(None);
+        };
+        let stop = loading.next().map(|(through, _)| through);
+        let range = range(&self.watch.selection, sent_through, stop);
+
+        // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
+        let level =
+            if self.watch.keyspace.options.mode.may_lose_writes() { Level::Session } else { Level::Linearizable };
+        let query = Query::Current(ScanQuery::new(range, PAGE_ROWS, PAGE_BYTES));
+        let mut read = ReadRequest::new(level, query);
+        read.slots = Some(Box::new(slots));
+        let answered = match self.reader().ask(read).await {
+            Err(RequestError::WrongGroup { .. }) => return Ok(None),
+            answered => answered?,
+        };
+        let Answer::Rows { rows, next } = answered.answer else {
+            return Err(unexpected_answer(&answered.answer));
+        };
+
+        // A page without rows has still covered the deleted keys before `next`.
+        let through = match (rows.last(), next) {
+            (_, None) => stop.cloned(),
+            (Some((last, _)), Some(_)) => Some(last.clone()),
+            (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
+        };
+        Ok(Some(CurrentPage {
+            slots,
+            rows,
+            through,
+            origin: Origin::new(&answered.receipt, ReplicatedTime::default()),
+        }))
+    }
+
+    /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry before which
+    /// the watch must stop, if it finds one on the way.
+    pub(super) async fn load(&mut self, page: CurrentPage) -> Result<Option<OwnershipEntry>, RequestError> {
+        let read_at = page.origin.applied;
+        while is_before(self.position.cursor, read_at) {
+            let mut polled = self.poll(Duration::ZERO).await?;
+            polled.end_at(read_at);
+            if let Some(stop) = self.deliver(polled).await {
+                return Ok(Some(stop));
+            }
+        }
+
+        if self.position.cursor != Cursor::behind(read_at) {
+            // The page and the changes come from the two sides of an `async` failover. The next read reports the loss.
+            return Ok(None);
+        }
+
+        // Record the progress first, because the message contains the position.
+        self.position.take_loading(page.slots);
+        if let Some(through) = page.through {
+            // Copy the key, because it shares the memory of the whole page.
+            self.position.add_loading(Bytes::copy_from_slice(&through), page.slots);
+        }
+        let rows = page.rows.into_iter().map(|(key, value)| KeyValues::from(Some(value)).into_row(key));
+        self.send(rows.collect(), Vec::new(), page.origin).await;
+        Ok(None)
+    }
+}
+
+impl WatchPage {
+    /// Drops everything after the entry `last`, if the poll has passed that entry.
+    fn end_at(&mut self, last: LogPosition) {
+        if !is_before(self.reached, last) && self.reached.position.epoch >= last.epoch {
+            self.changes.retain(|change| change.position.index <= last.index);
+            self.reached = Cursor::behind(last);
+            self.ownership = None;
+        }
+    }
+}
+
+/// Returns the range of the selected keys after `sent_through`, up to and including `stop`.
+fn range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> KeyRange {
+    let start = if sent_through.is_empty() { Bytes::new() } else { successor(sent_through) };
+    selection.range().intersect(KeyRange::new(start, stop.map(|stop| successor(stop)).unwrap_or_default()))
+}
+
+/// Returns whether the cursor has not yet passed all changes of the log entry at `position`.
+fn is_before(cursor: Cursor, position: LogPosition) -> bool {
+    let at = cursor.position.index;
+    at < position.index || (at == position.index && cursor.part.is_some())
+}

@@ -1,0 +1,210 @@
+//! Turns the pages of one group into messages to the client, and keeps the watch token equal to their sum.
+//!
+//! A watch stops before an entry that releases or adopts slots. It continues in the group when the [`WatchFrontier`]
+//! has passed that entry.
+
+use super::Watch;
+use super::fan_out::FanOut;
+use super::output::QueuedMessage;
+use super::poll::{GroupReader, Origin, SHORT_WAIT, WatchPage};
+use fulcrum_api::wire::types::micros;
+use fulcrum_api::wire::v1;
+use fulcrum_server::pools::{Account, Charge};
+use fulcrum_types::{
+    Change, Cursor, GroupId, LogPosition, OwnershipChange, RequestError, WatchFrontier, WatchPosition, WatchToken,
+};
+use std::collections::btree_map::Entry;
+use std::time::Duration;
+
+/// The memory of each group in a message with the whole token.
+const TOKEN_GROUP_BYTES: usize = 192;
+
+impl Watch {
+    /// Sends the whole token to the client, and returns its groups.
+    pub(super) async fn send_token(&self) -> Vec<GroupId> {
+        self.update_token(|frontier| frontier.token.groups.keys().copied().collect()).await
+    }
+
+    /// Applies `update` to the whole token. If it returns groups to start, sends the token to the client.
+    async fn update_token(&self, update: impl FnOnce(&mut WatchFrontier) -> Vec<GroupId>) -> Vec<GroupId> {
+        let groups = self.output.frontier().token.groups.len().max(self.memberships.groups().len());
+        // This fails only if the connection is closing.
+        let reserved = self.reserve_response(groups * TOKEN_GROUP_BYTES).await.unwrap_or_default();
+        let permit = self.output.reserve().await;
+
+        // The token is whole only with the cursors of the idle groups.
+        let mut frontier = self.output.frontier();
+        let mut idle = self.memberships.groups();
+        idle.retain(|group| !frontier.token.groups.contains_key(group));
+        for group in &idle {
+            self.restore_cursor(&mut frontier.token, *group);
+        }
+
+        let groups = update(&mut frontier);
+        if !groups.is_empty() {
+            let response = v1::WatchResponse {
+                start: Some(frontier.token.clone().into()),
+                current_complete: self.output.is_current_complete(&frontier.token),
+                ..v1::WatchResponse::default()
+            };
+            permit.send(QueuedMessage::new(response, reserved));
+        }
+
+        // A group that has left the token would otherwise count as idle.
+        self.memberships.leave(|group| !frontier.token.groups.contains_key(&group));
+        frontier.token.groups.retain(|group, _| idle.binary_search(group).is_err());
+        groups
+    }
+
+    /// Copies the cursor of an idle group from its subscription to `token`. Returns whether the group was idle.
+    pub(super) fn restore_cursor(&self, token: &mut WatchToken, group: GroupId) -> bool {
+        let Entry::Vacant(position) = token.groups.entry(group) else { return false };
+        let Some(cursor) = self.memberships.with(group, FanOut::cursor_of) else { return false };
+        position.insert(WatchPosition::at(cursor));
+        true
+    }
+
+    /// Waits for the memory of a message.
+    pub(super) async fn reserve_response(&self, bytes: usize) -> Result<Charge, RequestError> {
+        let account = Account::current();
+        match account.try_reserve_response(bytes) {
+            Some(charge) => Ok(charge),
+            None => {
+                self.service.watches.reservations.run(self.keyspace.id, 1, || account.reserve_response(bytes)).await
+            }
+        }
+    }
+}
+
+/// The part of a watch that follows one group.
+pub(super) struct GroupWatcher<'a> {
+    pub(super) watch: &'a Watch,
+    pub(super) group: GroupId,
+    pub(super) position: WatchPosition,
+    /// The memory of the next message, if its changes come from a subscription.
+    pub(super) reserved: Charge,
+}
+
+/// An entry that releases or adopts slots.
+pub(super) struct OwnershipEntry {
+    position: LogPosition,
+    change: Box<OwnershipChange>,
+}
+
+/// The result of [`GroupWatcher::step`].
+pub(super) enum StepOutcome {
+    /// The watch continues in these groups.
+    Continue(Vec<GroupId>),
+    /// The watch continues in the same group. A subscription can start from this response.
+    Polled(GroupId, Origin),
+}
+
+impl<'a> GroupWatcher<'a> {
+    /// Starts at the group's position in the token.
+    pub(super) fn new(watch: &'a Watch, group: GroupId) -> Self {
+        let position = watch.output.frontier().token.groups.get(&group).cloned().unwrap_or_default();
+        Self { watch, group, position, reserved: Charge::default() }
+    }
+
+    /// Reads one page of current values or of changes from the group, and sends it.
+    pub(super) async fn step(mut self) -> Result<StepOutcome, RequestError> {
+        let (stop, outcome) = match self.next_page().await? {
+            Some(page) => (self.load(page).await?, StepOutcome::Continue(vec![self.group])),
+            None => {
+                let page = self.catch_up().await?;
+                let outcome = StepOutcome::Polled(self.group, page.origin);
+                (self.deliver(page).await, outcome)
+            }
+        };
+
+        match stop {
+            Some(stop) => Ok(StepOutcome::Continue(self.arrive(stop).await)),
+            None => Ok(outcome),
+        }
+    }
+
+    /// Polls without waiting. If that achieves little, a second poll gives the node time to search or apply more.
+    async fn catch_up(&mut self) -> Result<WatchPage, RequestError> {
+        let page = self.poll(Duration::ZERO).await?;
+        let has_caught_up = !page.is_behind() && page.reached != self.position.cursor;
+        if !page.changes.is_empty() || has_caught_up {
+            return Ok(page);
+        }
+
+        self.position.cursor = page.reached;
+        self.poll(SHORT_WAIT).await
+    }
+
+    /// Records that the watch has stopped before an entry. Returns the groups in which it continues.
+    pub(super) async fn arrive(&self, entry: OwnershipEntry) -> Vec<GroupId> {
+        self.watch.update_token(|frontier| frontier.arrive(self.group, entry.position, *entry.change)).await
+    }
+
+    /// Sends the changes of a poll, except those of keys that the initial load has not reached. Returns the entry
+    /// before which the watch must stop, if the poll ended at one.
+    pub(super) async fn deliver(&mut self, mut page: WatchPage) -> Option<OwnershipEntry> {
+        self.position.cursor = match (&page.ownership, page.changes.last()) {
+            (None, _) => page.reached,
+            // The token stays before the entry, so that a resumed watch finds it again.
+            (Some(_), Some(last)) => Cursor::behind(last.position),
+            (Some(_), None) => self.position.cursor,
+        };
+
+        if !self.position.loading.is_empty() {
+            let is_loaded = |key: &[u8]| self.position.has_loaded(key, self.watch.keyspace.slot_of(key));
+            page.changes.retain(|change| is_loaded(&change.key));
+        }
+
+        if page.ownership.is_some() {
+            // A router with an older map would not know the groups that the token is about to name.
+            let newest = page.origin.map_version.max(self.watch.service.dispatch.table.view().map.version());
+            let token = &mut self.watch.output.frontier().token;
+            token.map_version = token.map_version.max(newest);
+        }
+
+        if page.ownership.is_none() || !page.changes.is_empty() {
+            self.send(Vec::new(), page.changes, page.origin).await;
+        }
+        page.ownership.map(|change| OwnershipEntry { position: page.reached.position, change })
+    }
+
+    /// Returns the changes after the cursor.
+    pub(super) async fn poll(&self, wait: Duration) -> Result<WatchPage, RequestError> {
+        self.reader().poll(self.watch.selection.clone(), wait).await
+    }
+
+    pub(super) fn reader(&self) -> GroupReader<'a> {
+        let Watch { service, keyspace, .. } = self.watch;
+        GroupReader { dispatch: &service.dispatch, keyspace, group: self.group, cursor: self.position.cursor }
+    }
+
+    /// Sends a message to the client. Blocks while the client has not read earlier messages, which limits the speed of
+    /// the watch.
+    pub(super) async fn send(&mut self, current: Vec<v1::scan_page::Row>, changes: Vec<Change>, origin: Origin) {
+        let count = current.len() + changes.len();
+        if count > 0 {
+            self.watch.service.dispatch.metrics.watch_sent(&self.watch.keyspace.name, count);
+        }
+
+        let response = v1::WatchResponse {
+            start: None,
+            group: self.group.0,
+            current,
+            changes: changes.into_iter().map(Into::into).collect(),
+            position: Some(self.position.clone().into()),
+            time_ms: origin.time.0,
+            staleness_us: origin.staleness.map(|bound| micros(bound + origin.received.elapsed())),
+            replica: origin.replica.0,
+            map_version: origin.map_version.0,
+            current_complete: false,
+        };
+
+        // The token advances under the same lock under which the message enters the queue.
+        let permit = self.watch.output.reserve().await;
+        let token = &mut self.watch.output.frontier().token;
+        token.map_version = token.map_version.max(origin.map_version);
+        token.groups.insert(self.group, self.position.clone());
+        let response = v1::WatchResponse { current_complete: self.watch.output.is_current_complete(token), ..response };
+        permit.send(QueuedMessage::new(response, std::mem::take(&mut self.reserved)));
+    }
+}

@@ -1,0 +1,161 @@
+//! The reads of a watch or a subscription from one group.
+//!
+//! A poll requests the changes after a cursor. An empty response proves that nothing changed, with a staleness bound.
+//! If a node is unreachable or cannot prove the bound, the router retries the poll on another replica. The poll fails
+//! if no replica serves the group for [`GROUP_TIMEOUT`].
+
+use super::request;
+use crate::dispatch::Dispatch;
+use crate::kv::unexpected_answer;
+use backon::{BackoffBuilder, ExponentialBuilder};
+use fulcrum_cluster::Keyspace;
+use fulcrum_server::routing::into_answer;
+use fulcrum_types::{
+    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, MapVersion, NodeId,
+    OwnershipChange, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet,
+};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Staleness bound that a replica must prove before it may report that nothing changed.
+pub(super) const STALENESS_MAX: Duration = Duration::from_secs(2);
+/// The consistency level of a poll.
+pub(super) const FRESH: Level = Level::Bounded(STALENESS_MAX);
+/// How long a node waits for a change. This is shorter than the router's timeout for a node's response.
+pub(super) const WAIT: Duration = Duration::from_millis(500);
+/// The same for a poll whose sender needs a response soon.
+pub(super) const SHORT_WAIT: Duration = Duration::from_millis(20);
+/// Size limit of the changes in one response.
+pub(super) const WATCH_PAGE_BYTES: usize = 256 * 1024;
+/// Time limit for trying all replicas once.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a group may be unavailable before the watch ends.
+pub(super) const GROUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits of the pause between two rounds, which doubles.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The changes after a cursor, and the new cursor.
+#[derive(Debug)]
+pub(super) struct WatchPage {
+    pub(super) changes: Vec<Change>,
+    pub(super) reached: Cursor,
+    /// Set if the entry at `reached` releases or adopts slots.
+    pub(super) ownership: Option<Box<OwnershipChange>>,
+    pub(super) origin: Origin,
+}
+
+impl WatchPage {
+    /// Whether the replica had applied more entries than it could search or return.
+    pub(super) fn is_behind(&self) -> bool {
+        self.ownership.is_none() && self.reached.position.index < self.origin.applied.index
+    }
+}
+
+/// What a watch needs of the receipt of a page.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) replica: NodeId,
+    pub(super) applied: LogPosition,
+    pub(super) map_version: MapVersion,
+    /// Replicated time of the last entry searched.
+    pub(super) time: ReplicatedTime,
+    /// The staleness bound at the time `received`.
+    pub(super) staleness: Option<Duration>,
+    pub(super) received: Instant,
+}
+
+impl Origin {
+    pub(super) fn new(receipt: &Receipt, time: ReplicatedTime) -> Self {
+        Self {
+            replica: receipt.replica,
+            applied: receipt.position(),
+            map_version: receipt.map_version,
+            time,
+            staleness: receipt.staleness,
+            received: Instant::now(),
+        }
+    }
+}
+
+/// Reads from a replica whose history contains `cursor`.
+pub(super) struct GroupReader<'a> {
+    pub(super) dispatch: &'a Dispatch,
+    pub(super) keyspace: &'a Arc<Keyspace>,
+    pub(super) group: GroupId,
+    pub(super) cursor: Cursor,
+}
+
+impl GroupReader<'_> {
+    /// Returns the changes after the cursor.
+    pub(super) async fn poll(&self, selection: Selection, wait: Duration) -> Result<WatchPage, RequestError> {
+        let query = ChangesQuery { after: Some(self.cursor), selection, max_bytes: WATCH_PAGE_BYTES as u32, wait };
+        let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
+        match answered.answer {
+            Answer::Changes { changes, reached, time, ownership } => {
+                Ok(WatchPage { changes, reached, ownership, origin: Origin::new(&answered.receipt, time) })
+            }
+            other => Err(unexpected_answer(&other)),
+        }
+    }
+
+    /// Retries a read until it succeeds, fails with a non-retryable error, or the group has been unavailable for
+    /// `GROUP_TIMEOUT`.
+    pub(super) async fn ask(&self, mut read: ReadRequest) -> Result<Answered, RequestError> {
+        read.seen = (self.cursor != Cursor::default()).then_some(self.cursor.position);
+        let began = Instant::now();
+        let mut pauses =
+            ExponentialBuilder::new().with_min_delay(PAUSE_MIN).with_max_delay(PAUSE_MAX).without_max_times().build();
+
+        loop {
+            self.check_map(read.slots.as_deref())?;
+            let started = Instant::now();
+            let request = request(self.keyspace, self.group, read.clone(), started + ROUND_TIMEOUT);
+            let reply = self.dispatch.run_uncounted(&request, started).await;
+            let error = match reply.and_then(into_answer) {
+                Ok(answered) => return Ok(answered),
+                Err(error) => error,
+            };
+
+            // A change of the map explains a failure better than the error does.
+            self.check_map(read.slots.as_deref())?;
+            let is_transient =
+                matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome);
+            // A watch also waits for memory while its client does not read. That is no outage of the group.
+            let has_timed_out = began.elapsed() >= GROUP_TIMEOUT && error != RequestError::Overloaded;
+            if !is_transient || has_timed_out {
+                return Err(error);
+            }
+
+            tracing::debug!(group = %self.group, %error, "retrying a step of a watch");
+            tokio::time::sleep(pauses.next().unwrap_or(PAUSE_MAX)).await;
+        }
+    }
+
+    /// Fails if the cluster map no longer has the keyspace or the group. Fails with `WrongGroup` if the map assigns one
+    /// of `slots` to another group.
+    fn check_map(&self, slots: Option<&SlotSet>) -> Result<(), RequestError> {
+        let view = self.dispatch.table.view();
+        let Some(keyspace) = view.map.keyspace(self.keyspace.id) else {
+            let keyspace = self.keyspace.name.clone();
+            return Err(RequestError::UnknownKeyspace { keyspace });
+        };
+
+        if view.map.is_removed(self.group) {
+            let after = self.cursor.position;
+            return Err(RequestError::Compacted {
+                group: self.group,
+                after,
+                // The log reached at least one entry further: it released the last slots.
+                kept_after: after.index.next(),
+            });
+        }
+
+        if slots.is_some_and(|slots| !slots.is_subset(&keyspace.slots.set_of(self.group))) {
+            let map_version = view.map.version();
+            return Err(RequestError::WrongGroup { map_version });
+        }
+        Ok(())
+    }
+}

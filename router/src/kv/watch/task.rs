@@ -1,0 +1,405 @@
+//! The task of one watch. It sleeps until a subscription wakes it, or until it must report progress.
+//!
+//! The watch reads from a group itself only to load current values, or to catch up with the subscription. Each such
+//! *step* is a task of its own, so an unavailable group does not delay the others.
+//!
+//! A group is *idle* once the watch has sent what it last read from the subscription. Only the subscription then stores
+//! the cursor, in a few bytes. All other groups are *active*, and have their positions in the watch's token.
+
+use super::Watch;
+use super::fan_out::{FanOut, Lookup};
+use super::follow::{GroupWatcher, StepOutcome};
+use super::members::MEMBER_BYTES;
+use super::poll::{Origin, STALENESS_MAX, WATCH_PAGE_BYTES, WatchPage};
+use super::subscription::SubscriptionId;
+use fulcrum_server::pools::{Account, Awaits, Charge};
+use fulcrum_types::{Cursor, GroupId, RequestError};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+/// Memory of an idle watch without its call, and the memory for each of its groups.
+const WATCH_BYTES: usize = 3 * 1024;
+const GROUP_BYTES: usize = MEMBER_BYTES + size_of::<usize>();
+/// Further memory of an active group. [`WATCH_BYTES`] includes the first groups, because a map has room for them.
+const ACTIVE_GROUP_BYTES: usize = 160;
+const ACTIVE_INCLUDED: usize = 8;
+/// Memory of a step without its responses.
+const STEP_BYTES: usize = 4 * 1024;
+/// Maximum number of concurrent steps. A step with a page of current values needs more memory for its changes before it
+/// can send the page, so the pages alone must not use up the memory of the call.
+const STEPS_MAX: usize = 8;
+/// The interval between reports of progress grows with the watched groups of the router, within these limits.
+const PROGRESS_PER_GROUP: Duration = Duration::from_millis(2);
+const PROGRESS_MIN: Duration = Duration::from_millis(500);
+const PROGRESS_MAX: Duration = Duration::from_secs(10);
+/// Reports begin at multiples of this time, so that they share wake-ups of the thread and writes to a connection.
+const PROGRESS_TICK: Duration = Duration::from_millis(128);
+
+/// A watch of more groups uses shorter ticks.
+const GROUPS_PER_TICK: usize = 8;
+
+/// Returns the memory of a watch of so many groups, of which some are active.
+pub(super) fn memory_for(groups: usize, active: usize) -> usize {
+    WATCH_BYTES + groups * GROUP_BYTES + active.saturating_sub(ACTIVE_INCLUDED) * ACTIVE_GROUP_BYTES
+}
+
+#[derive(Default)]
+struct ActiveGroup {
+    /// Set during a step, and while the group waits for the other group of a slot move.
+    is_paused: bool,
+    /// Whether the watch needs the bulk subscription of this group.
+    is_bulk: bool,
+}
+
+/// Why a watch reads from a subscription.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    /// The group may have changes for the watch.
+    Wakeup,
+    /// The watch collects its new cursors for one message with the whole token.
+    Token,
+    /// The client needs a message, even if the cursor has not advanced.
+    Keepalive,
+}
+
+/// The state that only the task of a watch uses.
+pub(super) struct WatchTask {
+    watch: Arc<Watch>,
+    active: BTreeMap<GroupId, ActiveGroup>,
+    /// The number of idle groups.
+    idle_groups: usize,
+    /// The number of groups in the metric.
+    groups_in_metric: usize,
+    /// Whether a cursor has advanced without a message.
+    is_token_due: bool,
+    /// The permits of a new watch.
+    opening: Option<oneshot::Sender<()>>,
+    steps: JoinSet<Result<StepOutcome, RequestError>>,
+    /// The steps that have not started, each with the cursor after which it reads.
+    waiting_steps: VecDeque<(GroupId, Cursor)>,
+    memory: Charge,
+}
+
+impl Drop for WatchTask {
+    fn drop(&mut self) {
+        self.watch.service.dispatch.metrics.watched_groups.sub(self.groups_in_metric as i64);
+    }
+}
+
+impl WatchTask {
+    pub(super) fn new(watch: Arc<Watch>, memory: Charge, opening: Option<oneshot::Sender<()>>) -> Self {
+        Self {
+            watch,
+            active: BTreeMap::new(),
+            idle_groups: 0,
+            groups_in_metric: 0,
+            is_token_due: false,
+            opening,
+            steps: JoinSet::new(),
+            waiting_steps: VecDeque::new(),
+            memory,
+        }
+    }
+
+    /// Follows all groups until one of them fails, or until the router stops. Does not return when the client
+    /// disconnects: the caller must detect that.
+    ///
+    /// The futures of all work are boxed, so that an idle watch does not hold their memory.
+    pub(super) async fn follow(&mut self) -> Result<(), RequestError> {
+        // All groups are active at first, and the first message has their positions.
+        let groups = self.watch.output.frontier().token.groups.len();
+        self.memory.renew(memory_for(groups, groups), Awaits::Cluster);
+        let all = Box::pin(self.watch.send_token()).await;
+        self.resume(all);
+
+        let mut report_at = Instant::now() + PROGRESS_MIN;
+        loop {
+            self.start_steps()?;
+            self.account_for_groups();
+            let may_activate = self.may_activate();
+            let accepts = |group: &GroupId| may_activate || self.active.contains_key(group);
+
+            tokio::select! {
+                group = self.watch.memberships.subscriber.next_wakeup(accepts) => {
+                    Box::pin(self.advance(group, Reason::Wakeup)).await?;
+                }
+                Some(joined) = self.steps.join_next() => {
+                    let outcome = joined.map_err(|error| RequestError::Stopped { reason: error.to_string() })?;
+                    self.end_step(outcome?);
+                }
+                () = sleep_until(report_at) => {
+                    let interval = Box::pin(self.report_progress()).await?;
+                    report_at = next_report(interval, self.groups_in_metric);
+                }
+                // The client resumes on another router. With a new token, that router has little log to search.
+                () = self.watch.service.lifecycle.stopped() => return Box::pin(self.report_progress()).await.map(drop),
+            }
+        }
+    }
+
+    /// Continues in `groups`, at their positions in the token. Groups may have joined or left the token.
+    fn resume(&mut self, groups: Vec<GroupId>) {
+        let token = &self.watch.output.frontier().token;
+        for group in groups {
+            self.active.entry(group).or_default().is_paused = false;
+            self.watch.memberships.subscriber.wake(group);
+        }
+        self.active.retain(|group, _| token.groups.contains_key(group));
+    }
+
+    /// Updates the metric, the charge and the permits after groups have joined, left or become idle.
+    fn account_for_groups(&mut self) {
+        let groups = self.active.len() + self.idle_groups;
+        if groups != self.groups_in_metric {
+            self.watch.service.dispatch.metrics.watched_groups.add(groups as i64 - self.groups_in_metric as i64);
+            self.groups_in_metric = groups;
+        }
+
+        let bytes = memory_for(groups, self.active.len());
+        if bytes != self.memory.bytes() {
+            self.memory.renew(bytes, Awaits::Cluster);
+        }
+
+        if self.active.len() <= ACTIVE_INCLUDED {
+            self.opening = None;
+            self.waiting_steps.shrink_to_fit();
+        }
+    }
+
+    /// Whether idle groups may become active. If the pool of watches is full, the watch finishes its steps first.
+    fn may_activate(&self) -> bool {
+        self.active.len() < ACTIVE_INCLUDED
+            || (self.steps.is_empty() && self.waiting_steps.is_empty())
+            || Account::current().admit_watch(0).is_ok()
+    }
+
+    /// Makes a group active if it is idle.
+    fn activate(&mut self, group: GroupId) {
+        let was_idle = self.watch.restore_cursor(&mut self.watch.output.frontier().token, group);
+        if was_idle {
+            self.active.insert(group, ActiveGroup::default());
+            self.idle_groups -= 1;
+        }
+    }
+
+    /// Makes a group idle. The watch must have sent all changes of its last read from the subscription.
+    fn deactivate(&mut self, group: GroupId) {
+        self.watch.output.frontier().token.groups.remove(&group);
+        self.active.remove(&group);
+        self.idle_groups += 1;
+    }
+
+    fn pause(&mut self, group: GroupId) {
+        self.active.entry(group).and_modify(|watched| watched.is_paused = true);
+    }
+
+    /// Joins the group's subscription unless the watch has done so, or has current values to load.
+    fn subscribe(&self, group: GroupId, start: Option<Origin>) {
+        // The lock keeps a step from removing the group meanwhile.
+        let token = &self.watch.output.frontier().token;
+        if let Some(active) = self.active.get(&group)
+            && token.groups.get(&group).is_some_and(|position| position.loading.is_empty())
+        {
+            let id = SubscriptionId { group, is_bulk: active.is_bulk };
+            self.watch.service.watches.subscriptions.join(id, &self.watch, start);
+        }
+    }
+
+    /// Sends what the group's subscription has for the watch, or queues a step. Returns whether it sent a page.
+    async fn advance(&mut self, group: GroupId, reason: Reason) -> Result<bool, RequestError> {
+        self.activate(group);
+        self.subscribe(group, None);
+        let Some(watched) = self.active.get_mut(&group).filter(|watched| !watched.is_paused) else {
+            return Ok(false);
+        };
+
+        let watch = self.watch.clone();
+        let mut watcher = GroupWatcher::new(&watch, group);
+        let cursor = watcher.position.cursor;
+        let lookup = watcher.read_shared().await?;
+
+        match lookup {
+            Lookup::Page(page) if must_send(&page, cursor, reason) => {
+                if let Some(stop) = watcher.deliver(page).await {
+                    self.pause(group);
+                    self.resume(watcher.arrive(stop).await);
+                } else {
+                    self.deactivate(group);
+                }
+                return Ok(true);
+            }
+            Lookup::Page(page) => {
+                self.is_token_due |= page.reached != cursor;
+                self.deactivate(group);
+            }
+            Lookup::Behind(after) => self.queue_step(group, after),
+            // Only a replica can tell whether the cursor exists.
+            Lookup::Ahead if reason != Reason::Wakeup => self.queue_step(group, cursor),
+            Lookup::Ahead | Lookup::Joining | Lookup::NeedsMemory(_) => {}
+            // These errors concern the subscription's cursor. That of the watch can still be valid.
+            Lookup::Bulk | Lookup::Failed(RequestError::HistoryLost { .. } | RequestError::Compacted { .. }) => {
+                watched.is_bulk |= matches!(lookup, Lookup::Bulk);
+                watch.memberships.leave(|joined| joined == group);
+                self.queue_step(group, cursor);
+            }
+            Lookup::Failed(error) => return Err(error),
+        }
+        Ok(false)
+    }
+
+    /// Reports the position in each group, and returns the interval between reports. A router with many watches
+    /// reports one group, and then the whole token if other groups have advanced.
+    async fn report_progress(&mut self) -> Result<Duration, RequestError> {
+        let watched = u32::try_from(self.watch.service.dispatch.metrics.watched_groups.get()).unwrap_or(u32::MAX);
+        let interval = (PROGRESS_PER_GROUP * watched).clamp(PROGRESS_MIN, PROGRESS_MAX);
+        let has_many_watches = interval > PROGRESS_MIN;
+
+        let mut reason = Reason::Keepalive;
+        let mut groups = self.watch.memberships.groups();
+        groups.retain(|group| !self.active.contains_key(group));
+        groups.extend(self.active.keys());
+        for group in groups {
+            let stays_idle = !self.active.contains_key(&group) && (reason == Reason::Token || !self.may_activate());
+            if stays_idle {
+                let has_advanced = self.watch.memberships.with(group, FanOut::skip) == Some(true);
+                self.is_token_due |= has_advanced;
+                continue;
+            }
+            let has_sent = self.advance(group, reason).await?;
+            if has_sent && has_many_watches {
+                reason = Reason::Token;
+            }
+        }
+
+        let is_token_due = std::mem::take(&mut self.is_token_due);
+        if is_token_due && has_many_watches {
+            self.watch.send_token().await;
+        }
+        Ok(interval)
+    }
+
+    fn queue_step(&mut self, group: GroupId, after: Cursor) {
+        self.pause(group);
+        self.waiting_steps.push_back((group, after));
+    }
+
+    /// Starts the steps that have room. Fails if the watch can never continue.
+    fn start_steps(&mut self) -> Result<(), RequestError> {
+        while self.steps.len() < STEPS_MAX
+            && let Some((group, after)) = self.waiting_steps.pop_front()
+        {
+            self.steps.spawn(Account::current().scope(step(self.watch.clone(), group, after)));
+        }
+
+        // Without a step, a paused group waits for another group. If all of them wait, that group is missing.
+        if self.steps.is_empty() && self.idle_groups == 0 && self.active.values().all(|watched| watched.is_paused) {
+            let reason = "the watch token lacks a group from which slots have moved; use a token from a watch on the \
+                          same keyspace and keys";
+            return Err(RequestError::Invalid { reason: reason.into() });
+        }
+        Ok(())
+    }
+
+    fn end_step(&mut self, outcome: StepOutcome) {
+        match outcome {
+            StepOutcome::Continue(groups) => self.resume(groups),
+            StepOutcome::Polled(group, origin) => {
+                self.subscribe(group, Some(origin));
+                self.resume(vec![group]);
+            }
+        }
+    }
+}
+
+/// Returns a random tick in the last quarter of the interval. This spreads the watches that opened together.
+fn next_report(interval: Duration, groups: usize) -> Instant {
+    static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let spread = (interval - PROGRESS_MIN) / 4;
+    let random_permille = (fulcrum_api::entropy::random_u64() % 1_000) as u32;
+    let due = Instant::now() + interval - spread / 1_000 * random_permille;
+    if spread < PROGRESS_TICK {
+        return due;
+    }
+
+    // The reports of one tick delay requests, and a report of many groups takes longer.
+    let tick = PROGRESS_TICK / (groups / GROUPS_PER_TICK).next_power_of_two() as u32;
+    let nanos_since_tick = due.duration_since(*FIRST_TICK).as_nanos() % tick.as_nanos();
+    due - Duration::from_nanos(nanos_since_tick as u64)
+}
+
+/// Whether a page after `cursor` is worth a message to the client.
+fn must_send(page: &WatchPage, cursor: Cursor, reason: Reason) -> bool {
+    if !page.changes.is_empty() || page.ownership.is_some() {
+        return true;
+    }
+    // A subscription whose group does not respond has no progress to report.
+    reason == Reason::Keepalive && (page.reached != cursor || page.origin.received.elapsed() < STALENESS_MAX)
+}
+
+/// Reads one page from the group itself, when the router's limit of such reads allows it.
+async fn step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOutcome, RequestError> {
+    let step = || async {
+        let _memory = Account::current().admit(STEP_BYTES)?;
+        let mut watcher = GroupWatcher::new(&watch, group);
+        watcher.position.cursor = after;
+        watcher.step().await
+    };
+    watch.service.watches.reads.run(watch.keyspace.id, 1, step).await
+}
+
+impl GroupWatcher<'_> {
+    /// Reads from the subscription, and reserves the memory of the changes. Holds no changes while it waits for memory.
+    async fn read_shared(&mut self) -> Result<Lookup, RequestError> {
+        if !self.position.loading.is_empty() {
+            return Ok(Lookup::Behind(self.position.cursor));
+        }
+
+        let mut reserved = None;
+        let lookup = self.look_up(WATCH_PAGE_BYTES, |bytes| {
+            reserved = Account::current().try_reserve_response(bytes);
+            reserved.is_some()
+        });
+        self.reserved = reserved.unwrap_or_default();
+        let bytes = match lookup {
+            Lookup::NeedsMemory(bytes) => bytes,
+            lookup => return Ok(lookup),
+        };
+
+        self.reserved = self.watch.reserve_response(bytes).await?;
+        Ok(self.look_up(bytes, |_| true))
+    }
+
+    /// Calls [`FanOut::read`]. A watch without a subscription is behind.
+    fn look_up(&self, max_bytes: usize, reserve: impl FnOnce(usize) -> bool) -> Lookup {
+        let Watch { memberships, selection, .. } = self.watch;
+        let cursor = self.position.cursor;
+        memberships
+            .with(self.group, |fan_out, _| fan_out.read(&memberships.subscriber, cursor, selection, max_bytes, reserve))
+            .unwrap_or(Lookup::Behind(cursor))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_watches_report_at_few_times_within_the_interval() {
+        let began = Instant::now();
+        let times: std::collections::BTreeSet<_> = (0..5_000).map(|_| next_report(PROGRESS_MAX, 1)).collect();
+        let ticks = (PROGRESS_MAX / 4 + began.elapsed()).div_duration_f64(PROGRESS_TICK) as usize;
+        assert!((10..=ticks + 2).contains(&times.len()), "{}", times.len());
+        assert!(times.iter().all(|time| *time <= Instant::now() + PROGRESS_MAX));
+    }
+
+    #[test]
+    fn ten_thousand_watches_of_the_largest_keyspace_fit_the_default_memory() {
+        let call_with_headers = 3 * 1024 + 256;
+        let pool = (256 << 20) / 16 * 6;
+        assert!(10_000 * (call_with_headers + memory_for(127, ACTIVE_INCLUDED)) < pool);
+    }
+}
