@@ -7,17 +7,18 @@
 //! - `view` removes from a snapshot what a token may not see. `problems` derives the problems from the rest.
 //! - `events` sends a page its view, and then the differences.
 //!
-//! `server` starts the console, and `routes` checks and dispatches requests. `browse` reads keys and lost entries.
+//! `server` starts the console, and `routes` has its paths. `security` checks each request. `browse` reads keys and
+//! lost entries.
 //!
 //! The console reaches the cluster only through a [`crate::Inspector`], which cannot change anything. Controls
 //! exist only if the program adds an [`Extension`].
 
+pub mod assets;
 pub mod json;
 pub mod reply;
 
 pub(crate) mod inspector;
 
-mod assets;
 mod browse;
 mod events;
 mod model;
@@ -26,6 +27,7 @@ mod poll;
 mod problems;
 mod routes;
 mod runbooks;
+mod security;
 mod server;
 mod view;
 

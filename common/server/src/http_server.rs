@@ -1,18 +1,19 @@
-//! Accepts the HTTP/1.1 connections of the metrics port and of the console.
+//! Accepts the HTTP/1.1 connections of the metrics port and of the console, and passes their requests to
+//! an [`axum::Router`].
+//!
+//! Unlike `axum::serve`, this module limits the number of connections, and closes those that stall.
 
 use crate::tls::Acceptor;
-use bytes::Bytes;
+use axum::Router;
 use fulcrum_api::sockets;
 use fulcrum_metadata::StartError;
-use futures::FutureExt;
 use futures::future::select_all;
-use http::{Request, Response};
-use http_body_util::combinators::UnsyncBoxBody;
+use http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
+use hyper_util::service::TowerToHyperService;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,10 +23,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::either::Either;
 
+/// Pause after a failed accept, for example while the process has no free file descriptor.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
-
-/// The body of a response.
-pub type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 /// The limits of an HTTP port.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +35,7 @@ pub struct HttpLimits {
     pub when_full: WhenFull,
     /// Time for a client to send the head of a request.
     pub header_deadline: Duration,
-    /// A connection is closed if the handler reports no [`Client::progress`] for this long.
+    /// A connection is closed if the handler does not call [`Client::record_progress`] for this long.
     pub stall_timeout: Duration,
 }
 
@@ -50,15 +49,40 @@ pub enum WhenFull {
     ReplaceUnauthenticated,
 }
 
-/// The other end of a connection.
+/// The other end of a connection. Every request has an `Arc<Client>` as an [extension](axum::Extension).
 #[derive(Debug)]
 pub struct Client {
-    /// Address of the client.
-    pub peer: SocketAddr,
-    /// The handler notifies this to restart the stall timeout.
-    pub progress: Notify,
-    /// The handler sets this once a request has passed the authentication check.
-    pub authenticated: AtomicBool,
+    peer: SocketAddr,
+    progress: Notify,
+    is_authenticated: AtomicBool,
+}
+
+impl Client {
+    /// The address of the client.
+    #[must_use]
+    pub fn peer(&self) -> SocketAddr {
+        self.peer
+    }
+
+    /// Restarts the stall timeout.
+    pub fn record_progress(&self) {
+        self.progress.notify_one();
+    }
+
+    /// Records that a request has passed the authentication check. No new connection then replaces this one.
+    pub fn mark_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns when the client has made no progress for `timeout`.
+    async fn stalled(&self, timeout: Duration) {
+        while tokio::time::timeout(timeout, self.progress.notified()).await.is_ok() {}
+    }
+}
+
+struct Connection {
+    client: Arc<Client>,
+    task: JoinHandle<()>,
 }
 
 /// Binds a port. `what` names it in the error.
@@ -72,20 +96,17 @@ pub async fn bind(what: &str, address: SocketAddr) -> Result<(TcpListener, Socke
     Ok((listener, address))
 }
 
-/// Accepts connections forever, and passes their requests to `handler`. Encrypts them if `acceptor` is set.
-pub async fn serve<H, F>(listener: TcpListener, acceptor: Option<Acceptor>, limits: HttpLimits, handler: H)
-where
-    H: Fn(Request<Incoming>, Arc<Client>) -> F + Clone + Send + 'static,
-    F: Future<Output = Response<Body>> + Send + 'static,
-{
+/// Accepts connections forever, and passes their requests to `routes`. Encrypts them if `acceptor` is set.
+pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: HttpLimits, routes: Router) {
     // Oldest first.
-    let mut open: Vec<(Arc<Client>, JoinHandle<()>)> = Vec::new();
+    let mut open: Vec<Connection> = Vec::new();
     loop {
         if limits.when_full == WhenFull::Wait && open.len() >= limits.connections {
-            let tasks: Vec<_> = open.iter_mut().map(|(_, task)| task).collect();
-            let ended = select_all(tasks).await.1;
+            let tasks: Vec<_> = open.iter_mut().map(|connection| &mut connection.task).collect();
+            let (_, ended, _) = select_all(tasks).await;
             open.remove(ended);
         }
+
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -94,27 +115,31 @@ where
                 continue;
             }
         };
-        open.retain(|(_, task)| !task.is_finished());
+
+        // Only a port that does not wait can be full here.
+        open.retain(|connection| !connection.task.is_finished());
         if open.len() >= limits.connections {
-            let Some(oldest) = open.iter().position(|(client, _)| !client.authenticated.load(Ordering::Relaxed)) else {
+            let is_replaceable = |connection: &Connection| !connection.client.is_authenticated.load(Ordering::Relaxed);
+            let Some(oldest) = open.iter().position(is_replaceable) else {
                 tracing::debug!(%peer, "closed a new HTTP connection: the limit is reached");
                 continue;
             };
-            open.remove(oldest).1.abort();
+            open.remove(oldest).task.abort();
         }
+
         sockets::without_delay(&stream);
-        let client = Arc::new(Client { peer, progress: Notify::new(), authenticated: AtomicBool::new(false) });
-        let task = tokio::spawn(serve_connection(stream, client.clone(), acceptor.clone(), limits, handler.clone()));
-        open.push((client, task));
+        let client = Arc::new(Client { peer, progress: Notify::new(), is_authenticated: AtomicBool::new(false) });
+        let task = tokio::spawn(serve_connection(stream, client.clone(), acceptor.clone(), limits, routes.clone()));
+        open.push(Connection { client, task });
     }
 }
 
-async fn serve_connection<F: Future<Output = Response<Body>>>(
+async fn serve_connection(
     stream: TcpStream,
     client: Arc<Client>,
     acceptor: Option<Acceptor>,
     limits: HttpLimits,
-    handler: impl Fn(Request<Incoming>, Arc<Client>) -> F,
+    routes: Router,
 ) {
     let peer = client.peer;
     let socket = match acceptor {
@@ -122,18 +147,21 @@ async fn serve_connection<F: Future<Output = Response<Body>>>(
         None => Some(Either::Left(stream)),
     };
     let Some(socket) = socket else { return };
-    let sender = client.clone();
-    let service = service_fn(move |request| handler(request, sender.clone()).map(Ok::<_, Infallible>));
+
+    let routes = TowerToHyperService::new(routes);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(client.clone());
+        routes.call(request)
+    });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_deadline)
         .serve_connection(TokioIo::new(socket), service);
-    let stalled =
-        async { while tokio::time::timeout(limits.stall_timeout, client.progress.notified()).await.is_ok() {} };
+
     tokio::select! {
         served = serving => if let Err(error) = served {
             tracing::debug!(%peer, %error, "an HTTP connection failed");
         },
-        () = stalled => tracing::debug!(%peer, "closed a stalled HTTP connection"),
+        () = client.stalled(limits.stall_timeout) => tracing::debug!(%peer, "closed a stalled HTTP connection"),
     }
 }

@@ -4,12 +4,14 @@
 //! queue. The server is unencrypted by default, because many probes and scrapers support nothing else. It reveals no
 //! stored data.
 
-use crate::http_server::{self, Body, HttpLimits, WhenFull};
+use crate::http_server::{self, HttpLimits, WhenFull};
 use crate::tls::Tls;
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use fulcrum_metadata::StartError;
-use http::{Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
 use prometheus::{Registry, TextEncoder};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,8 +47,14 @@ impl MetricsServer {
     ) -> Result<Option<Self>, StartError> {
         let Some(address) = address else { return Ok(None) };
         let (listener, address) = http_server::bind("metrics", address).await?;
-        let handler = move |request: Request<Incoming>, _| std::future::ready(answer(&request, &registry, &ready));
-        let task = tokio::spawn(http_server::serve(listener, tls.and_then(Tls::of_metrics), LIMITS, handler));
+
+        let routes = Router::new()
+            .route("/metrics", get(metrics).with_state(registry))
+            .route("/healthz", get(async || text(StatusCode::OK, "ok\n")))
+            .route("/readyz", get(readiness).with_state(ready))
+            .method_not_allowed_fallback(async || text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n"))
+            .fallback(async || text(StatusCode::NOT_FOUND, "use /metrics, /healthz or /readyz\n"));
+        let task = tokio::spawn(http_server::serve(listener, tls.and_then(Tls::of_metrics), LIMITS, routes));
         Ok(Some(Self { address, task: AbortOnDropHandle::new(task) }))
     }
 
@@ -64,30 +72,23 @@ impl MetricsServer {
     }
 }
 
-fn answer(request: &Request<Incoming>, registry: &Registry, ready: &Readiness) -> Response<Body> {
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n");
-    }
-    match request.uri().path() {
-        "/metrics" => match TextEncoder::new().encode_to_string(&registry.gather()) {
-            Ok(metrics) => text(StatusCode::OK, metrics),
-            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-        },
-        "/healthz" => text(StatusCode::OK, "ok\n"),
-        "/readyz" => match ready() {
-            Ok(()) => text(StatusCode::OK, "ready\n"),
-            Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-        },
-        _ => text(StatusCode::NOT_FOUND, "use /metrics, /healthz or /readyz\n"),
+async fn metrics(State(registry): State<Registry>) -> Response {
+    match TextEncoder::new().encode_to_string(&registry.gather()) {
+        Ok(metrics) => text(StatusCode::OK, metrics),
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
 
-fn text(status: StatusCode, body: impl Into<bytes::Bytes>) -> Response<Body> {
-    let mut response = Response::new(Full::new(body.into()).boxed_unsync());
-    *response.status_mut() = status;
-    let kind = header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    response
+async fn readiness(State(ready): State<Readiness>) -> Response {
+    match ready() {
+        Ok(()) => text(StatusCode::OK, "ready\n"),
+        Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    }
+}
+
+/// A response with the content type that Prometheus expects.
+fn text(status: StatusCode, body: impl IntoResponse) -> Response {
+    (status, [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], body).into_response()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! continues at another server.
 
 use super::TransactionsService;
-use fulcrum_api::wire::batch::{BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse};
+use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transaction_answer::Answer;
 use fulcrum_api::wire::v1::transaction_call::Call;
 use fulcrum_api::wire::{self, status, v1};

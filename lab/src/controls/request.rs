@@ -1,11 +1,12 @@
-//! Decodes the path and the JSON body of a request below `lab/`, and checks their limits.
+//! The JSON bodies of the requests below `lab/`, and their limits.
 
-use super::Rejection;
 use crate::faults::Link;
-use crate::local_cluster::{Topology, Zone};
-use crate::scenarios::{self, Scenario};
+use crate::local_cluster::Topology;
+use axum::body::Bytes;
+use axum::extract::{FromRequest, Request};
+use axum::http::StatusCode;
+use fulcrum_router::console::reply::HttpError;
 use fulcrum_types::{GroupId, NodeId};
-use http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Display;
@@ -13,32 +14,25 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 const DELAY_MS: RangeInclusive<u64> = 0..=2000;
-const CLIENTS: RangeInclusive<u32> = 0..=32;
+pub(super) const CLIENTS: RangeInclusive<u32> = 0..=32;
 /// The groups that the ring can add to a keyspace.
-const ADDED: RangeInclusive<u32> = 0..=3;
+pub(super) const ADDED: RangeInclusive<u32> = 0..=3;
 /// Offsets of a wall clock, up to one day.
-const CLOCK_S: RangeInclusive<i64> = -86_400..=86_400;
+pub(super) const CLOCK_S: RangeInclusive<i64> = -86_400..=86_400;
 
-/// A valid request of the page.
-pub(super) enum Control {
-    Node(NodeId, NodeAction),
-    Clock(NodeId, i64),
-    NodeMetadata(NodeId, bool),
-    Links(Vec<(NodeId, NodeId)>, Link),
-    Metadata(bool),
-    Zone(Zone, bool),
-    Topology(Topology),
-    Coordinator,
-    Load(u32),
-    Heal,
-    Write(WriteBody),
-    Scenario(&'static Scenario),
-    Tradeoff,
-    /// Starts a new recording of a group, or stops recording.
-    Record(Option<GroupId>),
-    /// Reads the events of the recording, from this position on.
-    Events(usize),
-    Ring(RingBody),
+/// Extracts a JSON body. Unlike [`axum::Json`], it needs no content type, and its errors have the console's form.
+pub(super) struct JsonBody<T>(pub(super) T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
+    type Rejection = HttpError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
+        let Ok(body) = Bytes::from_request(request, state).await else {
+            let message = "the request body is incomplete or larger than 64 KiB; the request was not applied";
+            return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "INVALID_BODY", message));
+        };
+        serde_json::from_slice(&body).map(Self).map_err(invalid)
+    }
 }
 
 #[derive(Deserialize)]
@@ -52,47 +46,51 @@ pub(super) enum NodeAction {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum NodeBody {
+pub(super) enum NodeBody {
     Do(NodeAction),
+    /// Sets the offset of the node's wall clock, in seconds.
     ClockS(i64),
+    /// Sets whether the node reaches the metadata store.
     Metadata(bool),
 }
 
 /// Selects links and their new state. A missing `from` or `to` means all other nodes.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct LinksBody {
+pub(super) struct LinksBody {
     from: Option<u64>,
     to: Option<u64>,
+    /// Whether the opposite direction changes too.
     both: bool,
     cut: bool,
     delay_ms: u64,
 }
 
 #[derive(Deserialize)]
-struct UpBody {
-    up: bool,
+pub(super) struct UpBody {
+    pub(super) up: bool,
 }
 
 #[derive(Deserialize)]
-struct TopologyBody {
-    id: Topology,
+pub(super) struct TopologyBody {
+    pub(super) id: Topology,
 }
 
 #[derive(Deserialize)]
-struct LoadBody {
-    clients: u32,
+pub(super) struct LoadBody {
+    pub(super) clients: u32,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RecordBody {
-    group: Option<GroupId>,
+pub(super) struct RecordBody {
+    pub(super) group: Option<GroupId>,
 }
 
 #[derive(Deserialize)]
-struct EventsBody {
-    from: usize,
+pub(super) struct EventsBody {
+    /// The position of the first event to return.
+    pub(super) from: usize,
 }
 
 #[derive(Deserialize)]
@@ -109,72 +107,42 @@ pub(super) struct RingBody {
     pub(super) added: u32,
 }
 
-impl Control {
-    pub(super) fn decode(path: &str, body: &[u8], nodes: &[NodeId]) -> Result<Self, Rejection> {
-        let not_found = || Rejection::new(StatusCode::NOT_FOUND, "NOT_FOUND", "the lab has no such control");
-        let route = path.strip_prefix("/lab/").ok_or_else(not_found)?;
-        Ok(match route.split_once('/').unwrap_or((route, "")) {
-            ("nodes", number) => {
-                let node = number.parse().ok().map(NodeId).filter(|node| nodes.contains(node));
-                let node = node.ok_or_else(not_found)?;
-                match parse(body)? {
-                    NodeBody::Do(action) => Self::Node(node, action),
-                    NodeBody::ClockS(seconds) => Self::Clock(node, within("clock_s", seconds, &CLOCK_S)?),
-                    NodeBody::Metadata(up) => Self::NodeMetadata(node, up),
-                }
-            }
-            ("links", "") => parse::<LinksBody>(body)?.control(nodes)?,
-            ("metadata", "") => Self::Metadata(parse::<UpBody>(body)?.up),
-            ("zones", zone) => Self::Zone(zone.parse().map_err(|_| not_found())?, parse::<UpBody>(body)?.up),
-            ("topology", "") => Self::Topology(parse::<TopologyBody>(body)?.id),
-            ("coordinator", "") => Self::Coordinator,
-            ("load", "") => Self::Load(within("clients", parse::<LoadBody>(body)?.clients, &CLIENTS)?),
-            ("heal", "") => Self::Heal,
-            ("write", "") => Self::Write(parse(body)?),
-            ("scenarios", id) => Self::Scenario(scenarios::find(id).ok_or_else(not_found)?),
-            ("record", "") => Self::Record(parse::<RecordBody>(body)?.group),
-            ("events", "") => Self::Events(parse::<EventsBody>(body)?.from),
-            ("ring", "") => {
-                let ring: RingBody = parse(body)?;
-                within("added", ring.added, &ADDED)?;
-                Self::Ring(ring)
-            }
-            ("tradeoff", "") => Self::Tradeoff,
-            _ => return Err(not_found()),
+impl LinksBody {
+    pub(super) fn new_state(&self) -> Result<Link, HttpError> {
+        Ok(match check_range("delay_ms", self.delay_ms, &DELAY_MS)? {
+            _ if self.cut => Link::Cut,
+            0 => Link::Open,
+            delay_ms => Link::Slow(Duration::from_millis(delay_ms)),
         })
     }
-}
 
-impl LinksBody {
-    fn control(&self, nodes: &[NodeId]) -> Result<Control, Rejection> {
-        let link = match (self.cut, within("delay_ms", self.delay_ms, &DELAY_MS)?) {
-            (true, _) => Link::Cut,
-            (false, 0) => Link::Open,
-            (false, delay_ms) => Link::Slow(Duration::from_millis(delay_ms)),
-        };
+    /// Returns the sender and the receiver of each selected link.
+    pub(super) fn selected_links(&self, nodes: &[NodeId]) -> Result<Vec<(NodeId, NodeId)>, HttpError> {
         let selects = |from: NodeId, to: NodeId| {
             self.from.is_none_or(|number| number == from.0) && self.to.is_none_or(|number| number == to.0)
         };
         let mut links = crate::faults::all_links(nodes);
-        links.retain(|&(from, to)| selects(from, to) || self.both && selects(to, from));
+        links.retain(|&(from, to)| selects(from, to) || (self.both && selects(to, from)));
+
         if links.is_empty() {
             Err(invalid("`from` and `to` must be two different nodes of the lab"))
         } else {
-            Ok(Control::Links(links, link))
+            Ok(links)
         }
     }
 }
 
-fn invalid(reason: impl Display) -> Rejection {
+fn invalid(reason: impl Display) -> HttpError {
     let message = format!("invalid request: {reason}; nothing was changed");
-    Rejection::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", message)
+    HttpError::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", message)
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejection> {
-    serde_json::from_slice(body).map_err(invalid)
-}
-
-fn within<T: PartialOrd + Display>(name: &str, value: T, range: &RangeInclusive<T>) -> Result<T, Rejection> {
+/// Returns the `value` of the field `name` if it lies in `range`.
+pub(super) fn check_range<T: PartialOrd + Display>(
+    name: &str,
+    value: T,
+    range: &RangeInclusive<T>,
+) -> Result<T, HttpError> {
     if range.contains(&value) {
         Ok(value)
     } else {

@@ -2,10 +2,12 @@
 
 use super::access::KEY_HEADER;
 use super::*;
+use axum::body::{Body, to_bytes};
+use axum::http::request::{Builder, Request};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{Level, NodeId};
-use http::request::Builder;
 use tokio::time::Instant;
+use tonic::codegen::Service;
 
 const HOST: &str = "127.0.0.1:7480";
 const ORIGIN: &str = "http://127.0.0.1:7480";
@@ -21,13 +23,16 @@ async fn start() -> Controls {
 
 impl Controls {
     async fn send(&self, request: Builder, body: &str) -> (u16, Value) {
-        let request = request.header("host", HOST).body(Bytes::from(body.to_owned()));
-        let response = self.handle(request.unwrap()).await;
-        (response.status().as_u16(), serde_json::from_slice(response.body()).unwrap())
+        let request = request.header("host", HOST).body(Body::from(body.to_owned()));
+        let response = self.routes().call(request.unwrap()).await.unwrap();
+        (
+            response.status().as_u16(),
+            serde_json::from_slice(&to_bytes(response.into_body(), usize::MAX).await.unwrap()).unwrap(),
+        )
     }
 
     async fn post(&self, route: &str, body: &str) -> (u16, Value) {
-        let request = Request::post(format!("/lab/{route}")).header("origin", ORIGIN);
+        let request = Request::post(format!("/{route}")).header("origin", ORIGIN);
         self.send(request.header(KEY_HEADER, self.key.text()), body).await
     }
 
@@ -58,7 +63,7 @@ async fn a_rejected_request_changes_nothing() {
         ("POST", Some(ORIGIN), Some(&key[..31]), "WRONG_KEY"),
         ("POST", Some(ORIGIN), Some(other_key.text()), "WRONG_KEY"),
     ] {
-        let mut request = Request::builder().method(method).uri("/lab/nodes/1");
+        let mut request = Request::builder().method(method).uri("/nodes/1");
         for (name, value) in [("origin", origin), (KEY_HEADER, key)] {
             request = value.into_iter().fold(request, |to, value| to.header(name, value));
         }
@@ -231,5 +236,31 @@ async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
     });
     controls.apply("record", r#"{"group":null}"#).await;
     assert_eq!(controls.state()["recording"]["is_running"], false);
+    lab.stop().await;
+}
+
+#[tokio::test]
+async fn the_console_serves_the_labs_page_and_limits_the_bodies_of_its_controls() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let lab = start().await.lab;
+    let page = LabPage::start(&lab, SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
+    let headers = format!("host: {HOST}\r\norigin: {ORIGIN}\r\n{KEY_HEADER}: {}", page.key.text());
+    for (request, body, expected) in [
+        ("GET /", "", "lab/main.js"),
+        ("GET /lab/main.js", "", "text/javascript"),
+        ("GET /dom.js", "", "text/javascript"),
+        ("GET /lab/heal", "", "WRONG_METHOD"),
+        ("POST /lab/other", "", "no such control"),
+        ("POST /lab/zones/a", r#"{"up":true}"#, "200 OK"),
+        ("POST /lab/write", &" ".repeat(64 * 1024 + 1), "INVALID_BODY"),
+    ] {
+        let mut stream = tokio::net::TcpStream::connect(page.console.address()).await.unwrap();
+        let message = format!("{request} HTTP/1.0\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(message.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains(expected) && response.contains("content-security-policy"), "{request}: {response}");
+    }
+    drop(page);
     lab.stop().await;
 }

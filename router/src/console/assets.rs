@@ -1,47 +1,53 @@
 //! The files of the page, embedded in the program. They are in the folder `page`, and need no build step.
 
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const JS: &str = "text/javascript; charset=utf-8";
+/// One file of a page.
+#[derive(Clone, Copy, Debug)]
+pub struct Asset {
+    /// The path below the console's address, such as `main.js`.
+    pub name: &'static str,
+    /// The content.
+    pub text: &'static str,
+}
 
-/// The entry of [`ASSETS`] for a file of the folder `page`.
-macro_rules! asset {
-    ($name:literal, $content_type:expr) => {
-        (concat!("/", $name), $content_type, include_bytes!(concat!("page/", $name)))
+impl Asset {
+    pub(crate) fn content_type(&self) -> &'static str {
+        match self.name.rsplit_once('.') {
+            Some((_, "html")) => "text/html; charset=utf-8",
+            Some((_, "css")) => "text/css; charset=utf-8",
+            Some((_, "js")) => "text/javascript; charset=utf-8",
+            _ => "text/plain; charset=utf-8",
+        }
+    }
+}
+
+/// Embeds files of the folder `page` beside the calling source file, as a slice of [`Asset`]s.
+#[macro_export]
+macro_rules! page_assets {
+    ($($name:literal),* $(,)?) => {
+        &[$($crate::console::assets::Asset { name: $name, text: include_str!(concat!("page/", $name)) }),*]
     };
 }
 
-/// The path, the content type and the content of each file.
-pub(crate) const ASSETS: &[(&str, &str, &[u8])] = &[
-    ("/", HTML, include_bytes!("page/index.html")),
-    asset!("base.css", CSS),
-    asset!("cards.css", CSS),
-    asset!("diagram.css", CSS),
-    asset!("lab.css", CSS),
-    asset!("api.js", JS),
-    asset!("captions.js", JS),
-    asset!("diagram.js", JS),
-    asset!("dom.js", JS),
-    asset!("drawing.js", JS),
-    asset!("expand.js", JS),
-    asset!("failovers.js", JS),
-    asset!("faults.js", JS),
-    asset!("format.js", JS),
-    asset!("frame.js", JS),
-    asset!("health.js", JS),
-    asset!("history.js", JS),
-    asset!("keys.js", JS),
-    asset!("main.js", JS),
-    asset!("messages.js", JS),
-    asset!("recording.js", JS),
-    asset!("replicas.js", JS),
-    asset!("ring.js", JS),
-    asset!("scenarios.js", JS),
-    asset!("steps.js", JS),
-    asset!("tables.js", JS),
-    asset!("timeline.js", JS),
-    asset!("tradeoff.js", JS),
-    asset!("view.js", JS),
+pub(crate) const ASSETS: &[Asset] = page_assets![
+    "index.html",
+    "base.css",
+    "cards.css",
+    "api.js",
+    "app.js",
+    "dom.js",
+    "expand.js",
+    "failovers.js",
+    "format.js",
+    "frame.js",
+    "health.js",
+    "history.js",
+    "keys.js",
+    "main.js",
+    "operations.js",
+    "replicas.js",
+    "tables.js",
+    "timeline.js",
+    "view.js"
 ];
 
 #[cfg(test)]
@@ -52,18 +58,16 @@ mod tests {
     fn every_file_of_the_page_is_served() {
         for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/console/page")).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
-            let path = format!("/{}", name.replace("index.html", ""));
-            let served = ASSETS.iter().any(|(served, ..)| *served == path);
+            let served = ASSETS.iter().any(|asset| asset.name == name);
             assert!(served || name.starts_with('.'), "add {name} to ASSETS");
         }
     }
 
     #[test]
     fn no_script_turns_text_into_markup() {
-        for (path, _, content) in ASSETS {
-            let text = std::str::from_utf8(content).unwrap();
+        for Asset { name, text } in ASSETS {
             for sink in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write"] {
-                assert!(!text.contains(sink), "{path} uses {sink}");
+                assert!(!text.contains(sink), "{name} uses {sink}");
             }
         }
     }

@@ -10,9 +10,9 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::failover_report_response::{Certificate, LostEntry};
 use fulcrum_server::auth::Caller;
 use fulcrum_types::{Level, Receipt, RequestError};
-use percent_encoding::percent_decode_str;
+use serde::Deserialize;
 use serde_json::{Value, json};
-use std::borrow::Cow;
+use std::collections::HashMap;
 
 const ROWS_DEFAULT: u64 = 50;
 const ROWS_MAX: u64 = 200;
@@ -25,41 +25,39 @@ const ENTRIES_PER_PAGE: usize = 200;
 const WRITES_PER_ENTRY: usize = 16;
 
 /// The query string of a request. An empty parameter counts as absent.
-#[derive(Clone, Copy)]
-pub(crate) struct Query<'a>(pub(crate) &'a str);
+#[derive(Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Parameters(HashMap<String, String>);
 
-impl<'a> Query<'a> {
-    fn text(self, name: &str) -> Option<Cow<'a, str>> {
-        let mut pairs = self.0.split('&').filter_map(|pair| pair.split_once('='));
-        let (_, value) = pairs.find(|(key, value)| *key == name && !value.is_empty())?;
-        Some(percent_decode_str(value).decode_utf8_lossy())
+impl Parameters {
+    fn text(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str).filter(|text| !text.is_empty())
     }
 
-    fn number(self, name: &str) -> Result<Option<u64>, RequestError> {
-        let number = self.text(name).map(|text| text.parse()).transpose();
-        number.map_err(|_| invalid(format!("`{name}` must be a number")))
-    }
-
-    /// Decodes base64 with the standard or the URL-safe alphabet.
-    fn bytes(self, name: &str) -> Result<Option<Bytes>, RequestError> {
+    fn number(&self, name: &str) -> Result<Option<u64>, RequestError> {
         let Some(text) = self.text(name) else { return Ok(None) };
-        let standard = text.trim_end_matches('=').replace('-', "+").replace('_', "/");
+        text.parse().map(Some).map_err(|_| invalid(format!("`{name}` must be a number")))
+    }
+
+    /// Decodes base64 with the standard or the URL-safe alphabet. A `+` that was not escaped arrives as a space.
+    fn bytes(&self, name: &str) -> Result<Option<Bytes>, RequestError> {
+        let Some(text) = self.text(name) else { return Ok(None) };
+        let standard = text.trim_end_matches('=').replace(['-', ' '], "+").replace('_', "/");
         match STANDARD_NO_PAD.decode(standard) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(_) => Err(invalid(format!("`{name}` must be base64"))),
         }
     }
 
-    fn keyspace(self) -> Result<String, RequestError> {
-        let name = self.text("keyspace").map(Cow::into_owned);
+    fn keyspace(&self) -> Result<String, RequestError> {
+        let name = self.text("keyspace").map(str::to_owned);
         name.ok_or_else(|| invalid("`keyspace` is missing".to_owned()))
     }
 
-    fn read_options(self) -> Result<Option<v1::ReadOptions>, RequestError> {
-        let level = self.text("level").map(|text| text.parse::<Level>()).transpose();
-        Ok(level
-            .map_err(invalid)?
-            .map(|level| v1::ReadOptions { consistency: Some(level.into()), ..v1::ReadOptions::default() }))
+    fn read_options(&self) -> Result<Option<v1::ReadOptions>, RequestError> {
+        let Some(text) = self.text("level") else { return Ok(None) };
+        let level: Level = text.parse().map_err(invalid)?;
+        Ok(Some(v1::ReadOptions { consistency: Some(level.into()), ..v1::ReadOptions::default() }))
     }
 }
 
@@ -68,7 +66,7 @@ fn invalid(reason: String) -> RequestError {
 }
 
 /// Lists keys in order, each with the beginning of its value.
-pub(crate) async fn keys(inspector: &Inspector, caller: Caller, query: Query<'_>) -> Result<Value, RequestError> {
+pub(crate) async fn keys(inspector: &Inspector, caller: Caller, query: &Parameters) -> Result<Value, RequestError> {
     let request = v1::ScanRequest {
         keyspace: query.keyspace()?,
         prefix: query.bytes("prefix")?.unwrap_or_default(),
@@ -77,17 +75,19 @@ pub(crate) async fn keys(inspector: &Inspector, caller: Caller, query: Query<'_>
         ..v1::ScanRequest::default()
     };
     let page = inspector.scan(caller, request, query.bytes("after")?).await?;
-    let last = page.rows.last().filter(|_| !page.resume_token.is_empty());
-    let rows = page.rows.iter();
-    let rows: Vec<Value> = rows.map(|one| row(&one.key, one.value.as_ref(), &one.siblings, PREVIEW_BYTES)).collect();
+
+    let last = if page.resume_token.is_empty() { None } else { page.rows.last() };
+    let rows: Vec<Value> =
+        page.rows.iter().map(|found| row(&found.key, found.value.as_ref(), &found.siblings, PREVIEW_BYTES)).collect();
     Ok(json!({"rows": rows, "next": last.map(|last| STANDARD.encode(&last.key))}))
 }
 
 /// Reads one value with its receipt.
-pub(crate) async fn value(inspector: &Inspector, caller: Caller, query: Query<'_>) -> Result<Value, RequestError> {
+pub(crate) async fn value(inspector: &Inspector, caller: Caller, query: &Parameters) -> Result<Value, RequestError> {
     let key = query.bytes("key")?.unwrap_or_default();
     let request = v1::GetRequest { keyspace: query.keyspace()?, key: key.clone(), options: query.read_options()? };
     let response = inspector.get(caller, request).await?;
+
     let mut found = row(&key, response.value.as_ref(), &response.siblings, VALUE_BYTES);
     found["receipt"] = json::receipt(&Receipt::try_from(response.receipt.unwrap_or_default())?);
     Ok(found)
@@ -95,7 +95,7 @@ pub(crate) async fn value(inspector: &Inspector, caller: Caller, query: Query<'_
 
 /// Describes a key. If it has several values, they share `limit`.
 fn row(key: &[u8], value: Option<&v1::Value>, siblings: &[v1::Value], limit: usize) -> Value {
-    let sibling = |one: &v1::Value| json::bytes(&one.value, limit / siblings.len());
+    let sibling = |sibling: &v1::Value| json::bytes(&sibling.value, limit / siblings.len());
     json!({
         "key": json::bytes(key, key.len()),
         "value": value.map(|value| json::bytes(&value.value, limit)),
@@ -111,31 +111,34 @@ pub(crate) async fn lost_entries(
     inspector: &Inspector,
     caller: Caller,
     group: &str,
-    query: Query<'_>,
+    query: &Parameters,
     values: bool,
 ) -> Result<Value, RequestError> {
     let group = group.parse::<u64>().ok().filter(|group| *group != 0);
     let group = group.ok_or_else(|| invalid("the group must be a number of 1 or more".to_owned()))?;
-    let (epoch, page) = (query.number("epoch")?, query.number("page")?.unwrap_or(0));
+    let epoch = query.number("epoch")?;
+    let page = query.number("page")?.unwrap_or(0);
     if !values {
         return Ok(page_of_entries(group, &[], page));
     }
+
     let request = v1::FailoverReportRequest { group, with_entries: true };
     let mut certificates = inspector.failover_report(caller, request).await?.certificates;
-    certificates.retain(|one| epoch.is_none_or(|epoch| one.new_epoch == epoch));
+    certificates.retain(|certificate| epoch.is_none_or(|epoch| certificate.new_epoch == epoch));
     Ok(page_of_entries(group, &certificates, page))
 }
 
 fn page_of_entries(group: u64, certificates: &[Certificate], page: u64) -> Value {
-    let total: usize = certificates.iter().map(|one| one.entries.len()).sum();
+    let total: usize = certificates.iter().map(|certificate| certificate.entries.len()).sum();
     let skipped = usize::try_from(page).map_or(usize::MAX, |page| page.saturating_mul(ENTRIES_PER_PAGE));
     let entries: Vec<Value> = certificates
         .iter()
-        .flat_map(|one| one.entries.iter().map(|entry| (one.new_epoch, entry)))
+        .flat_map(|certificate| certificate.entries.iter().map(|entry| (certificate.new_epoch, entry)))
         .skip(skipped)
         .take(ENTRIES_PER_PAGE)
         .map(|(new_epoch, entry)| lost_entry(new_epoch, entry))
         .collect();
+
     let pages = total.div_ceil(ENTRIES_PER_PAGE);
     json!({"group": group, "total": total, "page": page, "pages": pages, "entries": entries})
 }
@@ -148,6 +151,7 @@ fn lost_entry(new_epoch: u64, entry: &LostEntry) -> Value {
         };
         json!({"key": json::bytes(&write.key, PREVIEW_BYTES), "value": value})
     };
+
     let position = entry.position.unwrap_or_default();
     json!({
         "new_epoch": new_epoch,
@@ -194,12 +198,15 @@ mod tests {
 
     #[test]
     fn a_query_accepts_both_alphabets_of_base64_and_rejects_other_text() {
+        let parse = |query: &str| {
+            axum::extract::Query::<Parameters>::try_from_uri(&format!("/?{query}").parse().unwrap()).unwrap()
+        };
         for query in ["key=%2B%2F8%3D", "key=+/8=", "a=b&key=-_8"] {
-            assert_eq!(Query(query).bytes("key").unwrap().unwrap(), [0xfb, 0xff][..]);
+            assert_eq!(parse(query).bytes("key").unwrap().unwrap(), [0xfb, 0xff][..]);
         }
-        assert_eq!(Query("key=").bytes("key").unwrap(), None);
-        assert!(Query("key=%ff").bytes("key").is_err());
-        assert!(Query("limit=-1").number("limit").is_err());
-        assert!(Query("level=strong").read_options().is_err());
+        assert_eq!(parse("key=").bytes("key").unwrap(), None);
+        assert!(parse("key=%ff").bytes("key").is_err());
+        assert!(parse("limit=-1").number("limit").is_err());
+        assert!(parse("level=strong").read_options().is_err());
     }
 }

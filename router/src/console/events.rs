@@ -4,41 +4,80 @@
 //! differ. In a `change`, `nodes` and `groups` contain only the changed elements. A page that skipped a poll receives a
 //! new `state`, so no queue grows for a slow reader. `failover` and `certificate` announce new elements of these lists.
 
+use crate::console::model::Snapshot;
 use crate::console::poll::Snapshots;
 use crate::console::problems;
 use crate::console::view::View;
-use bytes::Bytes;
 use fulcrum_server::auth::Caller;
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const FAILOVERS_SHOWN: usize = 20;
 const CERTIFICATES_SHOWN: usize = 50;
 const IN_DOUBT_SHOWN: usize = 50;
 
+/// One server-sent event.
+#[derive(Debug)]
+pub(crate) struct PageEvent {
+    pub(crate) name: &'static str,
+    pub(crate) json: String,
+}
+
 /// Returns the events for a caller. The stream ends when the caller's token becomes invalid or its rights change.
-pub(crate) fn stream(mut snapshots: Snapshots, caller: Caller) -> impl Stream<Item = Bytes> + Send {
+pub(crate) fn stream(mut snapshots: Snapshots, caller: Caller) -> impl Stream<Item = PageEvent> + Send {
     snapshots.mark_changed();
-    futures::stream::unfold((snapshots, caller, None), |(mut snapshots, caller, sent)| async move {
-        let snapshot = loop {
+    let page = Page { snapshots, caller, sent: None };
+    let polls = futures::stream::unfold(page, |mut page| async move {
+        let events = page.next_events().await?;
+        Some((events, page))
+    });
+    polls.flat_map(futures::stream::iter)
+}
+
+/// An open page.
+struct Page {
+    snapshots: Snapshots,
+    caller: Caller,
+    /// What the events so far add up to.
+    sent: Option<PageState>,
+}
+
+impl Page {
+    async fn next_events(&mut self) -> Option<Vec<PageEvent>> {
+        let snapshot = self.next_snapshot().await?;
+        let state = PageState::of(&View::of(&snapshot, |keyspace| self.caller.sees(keyspace)));
+        let events = state.events_after(self.sent.as_ref());
+        self.sent = Some(state);
+        Some(events)
+    }
+
+    async fn next_snapshot(&mut self) -> Option<Arc<Snapshot>> {
+        loop {
             tokio::select! {
                 biased;
-                () = caller.ended() => return None,
-                changed = snapshots.changed() => changed.ok()?,
+                () = self.caller.ended() => return None,
+                changed = self.snapshots.changed() => changed.ok()?,
             }
-            if let Some(snapshot) = snapshots.borrow_and_update().clone() {
-                break snapshot;
+            if let Some(snapshot) = self.snapshots.borrow_and_update().clone() {
+                return Some(snapshot);
             }
-        };
-        let state = PageState::of(&View::of(&snapshot, |keyspace| caller.sees(keyspace)));
-        let events = state.events_after(sent.as_ref());
-        Some((Bytes::from(events), (snapshots, caller, Some(state))))
-    })
+        }
+    }
+}
+
+/// Identifies a failover or a certificate.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Announcement {
+    event: &'static str,
+    group: u64,
+    epoch: u64,
 }
 
 /// The state of a page after one poll, as pieces of JSON that can be compared.
 struct PageState {
+    /// The number of the poll.
     number: u64,
     /// The fields that every event has.
     always: [(&'static str, String); 2],
@@ -46,8 +85,8 @@ struct PageState {
     replaced: [(&'static str, String); 9],
     /// The fields whose elements a `change` replaces by id.
     merged: [(&'static str, BTreeMap<u64, String>); 2],
-    /// The elements that have their own event, by event name, group and epoch.
-    announced: BTreeMap<(&'static str, u64, u64), String>,
+    /// The elements that have their own event.
+    announced: BTreeMap<Announcement, String>,
 }
 
 impl PageState {
@@ -56,9 +95,17 @@ impl PageState {
         let problems = problems::find(view);
         let failovers = first(&view.failovers, FAILOVERS_SHOWN);
         let certificates = first(&view.certificates, CERTIFICATES_SHOWN);
+
         let mut announced = BTreeMap::new();
-        announced.extend(failovers.iter().map(|one| (("failover", one.group, one.epoch), json(one))));
-        announced.extend(certificates.iter().map(|one| (("certificate", one.group, one.new_epoch), json(one))));
+        for failover in failovers {
+            let id = Announcement { event: "failover", group: failover.group, epoch: failover.epoch };
+            announced.insert(id, json(failover));
+        }
+        for certificate in certificates {
+            let id = Announcement { event: "certificate", group: certificate.group, epoch: certificate.new_epoch };
+            announced.insert(id, json(certificate));
+        }
+
         Self {
             number: snapshot.number,
             always: [("time_ms", json(&snapshot.time_ms)), ("sample", json(&view.sample()))],
@@ -74,38 +121,56 @@ impl PageState {
                 ("lab", json(&snapshot.lab)),
             ],
             merged: [
-                ("nodes", snapshot.nodes.iter().map(|one| (one.id, json(one))).collect()),
-                ("groups", view.groups.iter().map(|one| (one.id, json(one))).collect()),
+                ("nodes", snapshot.nodes.iter().map(|node| (node.id, json(node))).collect()),
+                ("groups", view.groups.iter().map(|group| (group.id, json(group))).collect()),
             ],
             announced,
         }
     }
 
     /// The events that bring a page from the state `sent` to this one.
-    fn events_after(&self, sent: Option<&Self>) -> String {
-        let base = sent.filter(|sent| self.can_change_from(sent));
-        let mut fields: Vec<String> = self.always.iter().map(|(name, value)| field(name, value)).collect();
-        for (i, (name, value)) in self.replaced.iter().enumerate() {
-            if base.is_none_or(|base| base.replaced[i].1 != *value) {
-                fields.push(field(name, value));
-            }
-        }
-        for (i, (name, elements)) in self.merged.iter().enumerate() {
-            let is_new =
-                |(id, value): &(&u64, &String)| base.is_none_or(|base| base.merged[i].1.get(id) != Some(value));
-            let new: Vec<&str> = elements.iter().filter(is_new).map(|(_, value)| value.as_str()).collect();
-            if base.is_none() || !new.is_empty() {
-                fields.push(field(name, &format!("[{}]", new.join(","))));
-            }
-        }
-        let name = if base.is_some() { "change" } else { "state" };
-        let mut events = event(name, &format!("{{{}}}", fields.join(",")));
-        for (key @ (name, ..), value) in &self.announced {
-            if sent.is_some_and(|sent| !sent.announced.contains_key(key)) {
-                events.push_str(&event(name, value));
+    fn events_after(&self, sent: Option<&Self>) -> Vec<PageEvent> {
+        let Some(sent) = sent else { return vec![self.state_event()] };
+        let update = if self.can_change_from(sent) { self.change_event(sent) } else { self.state_event() };
+
+        let mut events = vec![update];
+        for (id, json) in &self.announced {
+            if !sent.announced.contains_key(id) {
+                events.push(PageEvent { name: id.event, json: json.clone() });
             }
         }
         events
+    }
+
+    fn state_event(&self) -> PageEvent {
+        let mut fields: Vec<String> =
+            self.always.iter().chain(&self.replaced).map(|(name, value)| field(name, value)).collect();
+        for (name, elements) in &self.merged {
+            let elements: Vec<&str> = elements.values().map(String::as_str).collect();
+            fields.push(list_field(name, &elements));
+        }
+        event("state", &fields)
+    }
+
+    fn change_event(&self, sent: &Self) -> PageEvent {
+        let mut fields: Vec<String> = self.always.iter().map(|(name, value)| field(name, value)).collect();
+        for ((name, value), (_, old_value)) in self.replaced.iter().zip(&sent.replaced) {
+            if value != old_value {
+                fields.push(field(name, value));
+            }
+        }
+
+        for ((name, elements), (_, old_elements)) in self.merged.iter().zip(&sent.merged) {
+            let changed: Vec<&str> = elements
+                .iter()
+                .filter(|(id, value)| old_elements.get(id) != Some(value))
+                .map(|(_, value)| value.as_str())
+                .collect();
+            if !changed.is_empty() {
+                fields.push(list_field(name, &changed));
+            }
+        }
+        event("change", &fields)
     }
 
     /// Whether `sent` is the previous poll and has the same nodes and groups.
@@ -128,8 +193,12 @@ fn field(name: &str, value: &str) -> String {
     format!("\"{name}\":{value}")
 }
 
-fn event(name: &str, data: &str) -> String {
-    format!("event: {name}\ndata: {data}\n\n")
+fn list_field(name: &str, elements: &[&str]) -> String {
+    field(name, &format!("[{}]", elements.join(",")))
+}
+
+fn event(name: &'static str, fields: &[String]) -> PageEvent {
+    PageEvent { name, json: format!("{{{}}}", fields.join(",")) }
 }
 
 #[cfg(test)]
@@ -143,10 +212,8 @@ mod tests {
         PageState { number, ..PageState::of(&View::of(snapshot, |_| true)) }
     }
 
-    fn parse(events: &str) -> Vec<(&str, Value)> {
-        let events = events.split_terminator("\n\n");
-        let parts = events.map(|event| event.strip_prefix("event: ").unwrap().split_once("\ndata: ").unwrap());
-        parts.map(|(name, data)| (name, data.parse().unwrap())).collect()
+    fn parse(events: &[PageEvent]) -> Vec<(&str, Value)> {
+        events.iter().map(|event| (event.name, event.json.parse().unwrap())).collect()
     }
 
     fn after_a_loss() -> Snapshot {
@@ -187,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_failover_and_its_certificate_are_announced_once() {
-        let names = |events: String| json!(parse(&events).iter().map(|(name, _)| *name).collect::<Vec<_>>());
+        let names = |events: Vec<PageEvent>| json!(parse(&events).iter().map(|(name, _)| *name).collect::<Vec<_>>());
         let (before, after) = (page(&Recording::healthy().snapshot(), 1), page(&after_a_loss(), 2));
         let announced = json!(["change", "certificate", "failover"]);
         assert_eq!(names(after.events_after(Some(&before))), announced);
@@ -211,10 +278,12 @@ mod tests {
         dropped.status.keyspace.clear();
         snapshot.certificates.push(dropped);
         let events = |sees: fn(&str) -> bool| PageState::of(&View::of(&snapshot, sees)).events_after(None);
-        assert!(events(|_| true).contains("feed") && events(|_| true).contains("g2"));
+        let all = format!("{:?}", events(|_| true));
+        assert!(all.contains("feed") && all.contains("g2"));
 
         let filtered = events(|keyspace| keyspace == "orders");
-        assert!(!filtered.contains("feed") && !filtered.contains("g2"), "{filtered}");
+        let text = format!("{filtered:?}");
+        assert!(!text.contains("feed") && !text.contains("g2"), "{text}");
         let (_, state) = parse(&filtered).remove(0);
         assert_eq!((&state["certificates"], &state["failovers"]), (&json!([]), &json!([])));
         let transaction = &state["in_doubt"][0];

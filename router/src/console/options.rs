@@ -1,8 +1,7 @@
-//! Options of a console, and the extension point for the controls of `fulcrum lab`.
+//! Options of a console, and the extension point for the page and the controls of `fulcrum lab`.
 
 use crate::RouterConfig;
-use bytes::Bytes;
-use http::{Request, Response};
+use crate::console::assets::Asset;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,13 +44,17 @@ impl ConsoleOptions {
     }
 }
 
-/// Adds state and request handlers to a console. Both methods run on the console's thread and must not block it.
-#[async_trait::async_trait]
+/// Adds state, files and routes to a console. Its code runs on the console's thread and must not block it.
 pub trait Extension: Send + Sync + 'static {
     /// The value that pages receive as `lab`. The console calls this once per poll.
     fn state(&self) -> serde_json::Value;
 
-    /// Handles a request whose path starts with `/lab/`. The body has at most 64 KiB. The console has checked only the
-    /// `Host` header, so the extension must authenticate the request.
-    async fn handle(&self, request: Request<Bytes>) -> Response<Bytes>;
+    /// Further public files. One with the name of a file of the console, such as `index.html`, replaces that file.
+    fn assets(&self) -> &'static [Asset] {
+        &[]
+    }
+
+    /// The routes below `/lab`. A body has at most 64 KiB. The console checks only the `Host` header, so the extension
+    /// must authenticate each request.
+    fn routes(&self) -> axum::Router;
 }

@@ -3,7 +3,10 @@
 use crate::RunningRouter;
 use crate::console::options::ConsoleOptions;
 use crate::console::poll::{Feed, Source};
-use crate::console::routes::Routes;
+use crate::console::routes;
+use axum::Extension;
+use axum::extract::Request;
+use axum::middleware::map_request;
 use fulcrum_metadata::StartError;
 use fulcrum_server::http_server::{self, Client, HttpLimits, WhenFull};
 use fulcrum_server::lifecycle::ServiceThread;
@@ -43,20 +46,18 @@ impl Console {
         let acceptor = inspector.acceptor();
         let encrypted = acceptor.is_some();
         let source = Source { inspector, registry: router.registry().clone(), router: router.address(), options };
+
+        // The listener and the polls must belong to the runtime of the new thread.
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let open = move || async move {
             let (listener, address) = http_server::bind("the console", source.options.listen).await?;
             source.inspector.guard().warn_if_open(address);
-            let routes = Arc::new(Routes::new(source.inspector.clone(), source.options.clone(), Feed::start(source)));
-            let handler = move |request, client: Arc<Client>| {
-                let routes = routes.clone();
-                client.progress.notify_one();
-                async move { routes.answer(request, &client).await }
-            };
-            tokio::spawn(http_server::serve(listener, acceptor, LIMITS, handler));
+            let routes = routes::all(source.inspector.clone(), source.options.clone(), Feed::start(source));
+            tokio::spawn(http_server::serve(listener, acceptor, LIMITS, routes.layer(map_request(record_progress))));
             Ok((address, stopped.map(Ok)))
         };
+
         let (address, thread) = ServiceThread::start("fulcrum-console".into(), Duration::ZERO, open).await?;
         Ok(RunningConsole { address, encrypted, stop, thread })
     }
@@ -82,4 +83,10 @@ impl Drop for RunningConsole {
         self.stop.cancel();
         self.thread.join();
     }
+}
+
+/// Restarts the stall timeout of a connection with each of its requests.
+async fn record_progress(Extension(client): Extension<Arc<Client>>, request: Request) -> Request {
+    client.record_progress();
+    request
 }

@@ -1,7 +1,6 @@
 //! The console shows what happens in the cluster.
 
 use crate::support::{self, Page, TIMEOUT, find, get};
-use bytes::Bytes;
 use fulcrum_router::console::Extension;
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
@@ -103,14 +102,13 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
 #[derive(Default)]
 struct PollCounter(AtomicU64);
 
-#[async_trait::async_trait]
 impl Extension for PollCounter {
     fn state(&self) -> Value {
         self.0.fetch_add(1, Ordering::Relaxed).into()
     }
 
-    async fn handle(&self, request: http::Request<Bytes>) -> http::Response<Bytes> {
-        http::Response::new(request.uri().to_string().into())
+    fn routes(&self) -> axum::Router {
+        axum::Router::new().route("/x", axum::routing::get("/lab/x"))
     }
 }
 

@@ -1,4 +1,4 @@
-// Calls the console's HTTP API, and keeps the token and the lab's key for the lifetime of the tab.
+// Calls the console's HTTP API, and keeps the token for the lifetime of the tab.
 
 const REQUEST_TIMEOUT_MS = 35_000;
 /** The page reconnects if the event stream is silent for this long. */
@@ -6,7 +6,7 @@ const SILENCE_TIMEOUT_MS = 10_000;
 const RECONNECT_MS = 1000;
 
 export const hasToken = () => sessionStorage.getItem("token") !== null;
-export const hasLabKey = () => sessionStorage.getItem("lab-key") !== null;
+export const isTokenRejected = (error) => error?.status === 401 || error?.status === 403;
 
 /** Stores the token, or removes it if it is null. The reload discards all data of the previous token. */
 export function useToken(token) {
@@ -15,26 +15,10 @@ export function useToken(token) {
   location.reload();
 }
 
-/** Moves the lab's key from the address into the tab's storage, so that screenshots and bookmarks lack it. */
-export function takeLabKey() {
-  const key = /^#key=(\w+)$/.exec(location.hash)?.[1];
-  if (!key) return;
-  sessionStorage.setItem("lab-key", key);
-  history.replaceState(null, "", location.pathname);
-}
-
 /** Reads JSON. Parameters that are null or empty are omitted. */
 export async function get(path, parameters) {
   const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value != null && value !== ""));
   const response = await send(`api/${path}?${query}`, {}, "The router does not answer. Try again.");
-  return response.json();
-}
-
-/** Uses a control of the lab. */
-export async function post(path, body = {}) {
-  const headers = { "content-type": "application/json", "x-lab-key": sessionStorage.getItem("lab-key") ?? "" };
-  const request = { method: "POST", headers, body: JSON.stringify(body) };
-  const response = await send(`lab/${path}`, request, "The lab does not answer. The change may have been applied.");
   return response.json();
 }
 
@@ -48,7 +32,7 @@ export async function follow(onEvent, onError) {
       await readEvents(onEvent);
     } catch (error) {
       onError(error);
-      if (error.status === 401 || error.status === 403) return;
+      if (isTokenRejected(error)) return;
     }
     await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
   }
@@ -56,15 +40,17 @@ export async function follow(onEvent, onError) {
 
 async function readEvents(onEvent) {
   const abort = new AbortController();
-  const watch = () => setTimeout(() => abort.abort(), SILENCE_TIMEOUT_MS);
-  let watchdog = watch();
+  const startWatchdog = () => setTimeout(() => abort.abort(), SILENCE_TIMEOUT_MS);
+  let watchdog = startWatchdog();
   try {
     const response = await send("api/events", { signal: abort.signal }, "The router does not answer.");
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+
+    // A chunk can end within an event.
     let rest = "";
     for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
       clearTimeout(watchdog);
-      watchdog = watch();
+      watchdog = startWatchdog();
       const events = (rest + chunk.value).split("\n\n");
       rest = events.pop();
       for (const event of events) {
@@ -79,14 +65,16 @@ async function readEvents(onEvent) {
 }
 
 /** Sends a request with the token. Throws an error with the `status` and the message of a failed response. */
-async function send(path, request, unreachable) {
+export async function send(path, request, unreachable) {
   const headers = { ...request.headers };
   if (hasToken()) headers.authorization = `Bearer ${sessionStorage.getItem("token")}`;
+
   const signal = request.signal ?? AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   const response = await fetch(path, { ...request, headers, signal }).catch(() => {
     throw new Error(unreachable);
   });
   if (response.ok) return response;
+
   const body = await response.json().catch(() => null);
   const message = body?.error?.message ?? `The router answered with status ${response.status}.`;
   throw Object.assign(new Error(message), { status: response.status });

@@ -82,6 +82,8 @@ function updateChildren(parent, children) {
     else if (node.data !== child) node.data = child;
     node = node.nextSibling;
   }
+
+  // Remove the nodes that are left over.
   while (node) {
     const next = node.nextSibling;
     node.remove();
@@ -106,6 +108,7 @@ function update(element, description) {
   const old = descriptions.get(element)?.attributes ?? {};
   const { attributes } = description;
   descriptions.set(element, description);
+
   // Children come first, because the value of a `select` needs its options.
   updateChildren(element, description.children);
   for (const name in old) if (!(name in attributes)) set(element, name, null);

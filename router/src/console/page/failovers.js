@@ -15,18 +15,13 @@ const PHASES = [
 
 export function failovers(state) {
   const [shown, more] = shortened("failovers", state.failovers, 3);
-  return card(
-    "failovers",
-    { title: "Failovers", note: "time until a backup took over" },
-    shown.length
-      ? el(
-          "ol.records",
-          null,
-          shown.map((one) => failover(one, state.time_ms)),
-        )
-      : el("p.none", null, "None since the nodes started."),
-    more,
-  );
+  const items = shown.map((record) => failover(record, state.time_ms));
+  const header = { title: "Failovers", note: "time until a backup took over" };
+  return card("failovers", header, records(items, "None since the nodes started."), more);
+}
+
+function records(items, textIfEmpty) {
+  return items.length ? el("ol.records", null, items) : el("p.none", null, textIfEmpty);
 }
 
 function failover(record, now) {
@@ -57,38 +52,27 @@ function failover(record, now) {
   );
 }
 
+/** Certificates with a loss, or with an unknown one, come first. */
 export function certificates(state) {
-  const matters = (certificate) => Number(certificate.acknowledged_lost > 0 || !certificate.extent_known);
-  const [shown, more] = shortened(
-    "certificates",
-    state.certificates.toSorted((a, b) => matters(b) - matters(a)),
-    2,
-  );
-  return card(
-    "certificates",
-    { title: "Loss certificates", note: "what each single failover lost" },
-    shown.length
-      ? el(
-          "ol.records",
-          null,
-          shown.map((one) => certificate(one, state)),
-        )
-      : el(
-          "p.none",
-          null,
-          "None. If a failover can lose acknowledged writes, its certificate lists each of them here.",
-        ),
-    more,
-  );
+  const matters = (record) => record.acknowledged_lost > 0 || !record.extent_known;
+  const sorted = [...state.certificates.filter(matters), ...state.certificates.filter((record) => !matters(record))];
+  const [shown, more] = shortened("certificates", sorted, 2);
+
+  const items = shown.map((record) => certificate(record, state));
+  const header = { title: "Loss certificates", note: "what each single failover lost" };
+  const none = "None. If a failover can lose acknowledged writes, its certificate lists each of them here.";
+  return card("certificates", header, records(items, none), more);
 }
 
 function certificate(record, { time_ms, cluster }) {
   const { group, keyspace, old_epoch, new_epoch, at_ms, extent_known, waits_for, command } = record;
-  const [lost, unacknowledged] = [record.acknowledged_lost, record.never_acknowledged];
+  const lost = record.acknowledged_lost;
+  const unacknowledged = record.never_acknowledged;
   const verdict = !extent_known ? "loss not known yet" : `${plural(lost, "acknowledged write")} lost`;
   const remark = !extent_known
     ? `When ${waits_for === null ? "the old primary" : `n${waits_for}`} returns, it reports the writes that only it had.`
     : unacknowledged > 0 && `${plural(unacknowledged, "other write was", "other writes were")} never acknowledged.`;
+
   return el(
     "li.certificate",
     { "data-group": group, "data-lost": lost },
@@ -109,6 +93,7 @@ function certificate(record, { time_ms, cluster }) {
 /** The entries that the page has loaded, by certificate. */
 const loaded = new Map();
 
+/** The keys of a certificate's lost entries. The first call starts to load them. */
 function entries(record) {
   const total = record.acknowledged_lost + record.never_acknowledged;
   const id = `${record.group}/${record.new_epoch}/${record.at_ms}/${total}`;
@@ -116,6 +101,7 @@ function entries(record) {
     loaded.set(id, { entries: [], next: 0, pages: 0, error: null, busy: false });
     loadPage(record, loaded.get(id));
   }
+
   const pages = loaded.get(id);
   const [shown, more] = shortened(`entries/${id}`, pages.entries, 8);
   const chip = ({ acknowledged, index, writes, write_count }) => {
@@ -123,6 +109,7 @@ function entries(record) {
     const title = `index ${index}, ${plural(write_count, "key")}, ${acknowledged ? "acknowledged" : "never acknowledged"}`;
     return el("li", { class: !acknowledged && "never", title }, keys);
   };
+
   const incomplete = pages.error || (shown === pages.entries && pages.next < pages.pages);
   return el(
     "div.entries",
@@ -137,6 +124,7 @@ function entries(record) {
 async function loadPage({ group, new_epoch }, pages) {
   if (pages.busy) return;
   pages.busy = true;
+
   try {
     const page = await get(`certificates/${group}`, { epoch: new_epoch, page: pages.next });
     Object.assign(pages, {
@@ -148,6 +136,7 @@ async function loadPage({ group, new_epoch }, pages) {
   } catch (error) {
     pages.error = error.message;
   }
+
   pages.busy = false;
   change();
 }

@@ -6,7 +6,7 @@ const integers = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 
 export const number = (value) => integers.format(value);
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
-export const sum = (items, of) => items.reduce((total, item) => total + (of(item) ?? 0), 0);
+export const sum = (items, valueOf) => items.reduce((total, item) => total + (valueOf(item) ?? 0), 0);
 export const nodeNames = (ids) => list(ids.toSorted((a, b) => a - b).map((id) => `n${id}`));
 /** With etcd, the id of a group is its number followed by 9 random digits. */
 export const groupName = (id) => `g${id < 1e9 ? id : Math.floor(id / 1e9)}`;
@@ -22,7 +22,8 @@ export function duration(ms) {
   if (ms >= 100_000) return age(ms);
   if (ms >= 999.5) return `${(ms / 1000).toFixed(ms < 9995 ? 2 : 1)} s`;
   if (ms === 0) return "0 ms";
-  return `${ms.toFixed(ms < 0.095 ? 2 : ms < 9.95 ? 1 : 0)} ms`;
+  if (ms < 0.095) return `${ms.toFixed(2)} ms`;
+  return `${ms.toFixed(ms < 9.95 ? 1 : 0)} ms`;
 }
 
 /** A round duration in milliseconds, without trailing zeros. */

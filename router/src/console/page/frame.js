@@ -1,13 +1,14 @@
-// What surrounds the cards: the bar at the top, the glossary, the login form, and the error of a control.
+// What surrounds the cards: the bar at the top, the glossary, and the login form.
 
-import { hasToken, useToken } from "./api.js";
+import { hasToken, isTokenRejected, useToken } from "./api.js";
 import { card, el, icon, select } from "./dom.js";
 import { age } from "./format.js";
 import { showLive } from "./timeline.js";
 import { change, view } from "./view.js";
 
-/** The value of the keyspace filter while it follows a scenario. No keyspace can have this name. */
-const OF_SCENARIO = " ";
+/** The value of the keyspace filter while `view.focus` replaces it. No keyspace can have this name. */
+const FOCUS = " ";
+const THEME_ICON = "M10 3.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13v13M12 4.5v11M14 5.5v9";
 
 /** Applies the theme that the user chose earlier. Without a choice, the page follows the system. */
 export function restoreTheme() {
@@ -32,62 +33,60 @@ function brand(level) {
   );
 }
 
-export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
-  const sections = [
-    ["replicas", "Replicas"],
-    lab && ["diagram", "Messages"],
-    lab && ["catalogue", "Scenarios"],
-    !lab && ["costs", "Costs"],
-    !lab && ["failovers", "Failovers"],
-    lab && ["faults", "Faults"],
-    lab && ["ring", "Ring"],
-    lab && ["tradeoff", "Trade-off"],
-    cluster.values && ["keys", "Keys"],
-    ["terms", "Terms"],
-  ];
-  const names = new Set([...keyspaces.map(({ name }) => name), view.keyspace].filter(Boolean));
-  const options = [["", "All keyspaces"], ...[...names].map((name) => [name, name])];
-  if (view.followsScenario) options.push([OF_SCENARIO, "Scenario's keyspaces"]);
-  const choose = (keyspace) => keyspace !== OF_SCENARIO && change({ keyspace, followsScenario: false });
+/** `lost` is null while events arrive. */
+export function topBar({ cluster, headline, keyspaces, time_ms }, layout, lost) {
   const theme = {
     id: "theme",
     "aria-label": "Switch between light and dark",
     title: "Light or dark",
     onclick: switchTheme,
   };
+  const tools = [
+    el("button.quiet.back", { id: "back-to-live", hidden: view.moment === null, onclick: showLive }, "Back to live"),
+    keyspaceFilter(keyspaces),
+    freshness(time_ms, lost),
+    el("button.icon", theme, icon(THEME_ICON)),
+    hasToken() && el("button.quiet", { onclick: () => useToken(null) }, "Sign out"),
+  ];
+
   return el(
     "header.top",
     { class: view.moment !== null && "past" },
     el("a.skip", { href: "#main" }, "Skip to content"),
     brand(headline.level),
-    lab
-      ? el("span.armed", null, "Lab", el("span", null, ": a test cluster that you can break"))
-      : el("span.cluster", null, `cluster ${cluster.id}`),
-    el(
-      "nav",
-      { "aria-label": "Sections" },
-      sections.filter(Boolean).map(([id, text]) => el("a", { href: `#${id}` }, text)),
-    ),
-    el(
-      "div.tools",
-      null,
-      el("button.quiet.back", { id: "back-to-live", hidden: view.moment === null, onclick: showLive }, "Back to live"),
-      select("filter", "Keyspace filter", options, view.followsScenario ? OF_SCENARIO : view.keyspace, choose),
-      el(
-        "span.live",
-        { id: "live", class: lost ? "lost" : view.moment !== null && "past" },
-        el("i"),
-        el("span", null, liveText(time_ms, lost)),
-      ),
-      el("button.icon", theme, icon("M10 3.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13v13M12 4.5v11M14 5.5v9")),
-      hasToken() && el("button.quiet", { onclick: () => useToken(null) }, "Sign out"),
-    ),
+    layout.badge(cluster),
+    navigation(layout, cluster),
+    el("div.tools", null, tools),
   );
 }
 
-function liveText(now, lost) {
-  if (lost) return `${age(lost.ageMs)} old`;
-  return view.moment === null ? "Live" : `${age(now - view.moment)} ago`;
+function navigation(layout, cluster) {
+  const sections = Object.entries(layout.sections);
+  if (cluster.values) sections.push(["keys", "Keys"]);
+  sections.push(["terms", "Terms"]);
+
+  const links = sections.map(([id, text]) => el("a", { href: `#${id}` }, text));
+  return el("nav", { "aria-label": "Sections" }, links);
+}
+
+function keyspaceFilter(keyspaces) {
+  // The chosen keyspace stays in the list after it was dropped.
+  const names = new Set([...keyspaces.map(({ name }) => name), view.keyspace].filter(Boolean));
+  const options = [["", "All keyspaces"], ...[...names].map((name) => [name, name])];
+  if (view.focus) options.push([FOCUS, view.focus.label]);
+
+  const choose = (keyspace) => {
+    if (keyspace !== FOCUS) change({ keyspace, focus: null });
+  };
+  return select("filter", "Keyspace filter", options, view.focus ? FOCUS : view.keyspace, choose);
+}
+
+/** Says whether the page is live, shows a past moment, or has lost its router. */
+function freshness(now, lost) {
+  const indicator = (look, text) => el("span.live", { id: "live", class: look }, el("i"), el("span", null, text));
+  if (lost) return indicator("lost", `${age(lost.ageMs)} old`);
+  if (view.moment !== null) return indicator("past", `${age(now - view.moment)} ago`);
+  return indicator(null, "Live");
 }
 
 const TERMS = [
@@ -116,19 +115,9 @@ export const terms = card(
   ),
 );
 
-/** The error of a control. It floats at the bottom of the window, so that it moves nothing. */
-export function notices() {
-  const dismiss = el("button.quiet", { onclick: () => change({ error: null }) }, "Dismiss");
-  return el(
-    "div.notices",
-    { role: "alert" },
-    view.error && el("p.notice", null, el("span.bad", null, view.error), dismiss),
-  );
-}
-
 /** The page without data: it waits for the router, or asks for a token. */
 export function gate(error) {
-  const rejected = error?.status === 401 || error?.status === 403;
+  const rejected = isTokenRejected(error);
   const waiting = el(
     "p",
     { role: "status" },
@@ -148,6 +137,7 @@ function login(error) {
     event.preventDefault();
     useToken(document.getElementById("token").value.trim());
   };
+
   // The field has no name, so the token can never become part of an address.
   const input = {
     id: "token",
@@ -157,6 +147,7 @@ function login(error) {
     autocomplete: "off",
     autofocus: true,
   };
+
   return el(
     "form",
     { onsubmit },

@@ -14,6 +14,7 @@ export function health(state, samples, lost) {
   const summary = lost
     ? `This page shows data that is ${age(lost.ageMs)} old, and reconnects every second. Last state: ${headline(state)}.`
     : problems.length < 3 && summaryOf(state);
+
   return el(
     "section.health",
     { "aria-labelledby": "headline" },
@@ -26,13 +27,14 @@ export function health(state, samples, lost) {
       el(
         "ul",
         { id: "problems" },
-        problems.map((one, index) => problem(one, index === problems.length - 1 && more)),
+        problems.map((entry, index) => problem(entry, index === problems.length - 1 && more)),
         !problems.length && !lost && el("li.fine", null, el("span", null, CHECKED)),
       ),
     ),
   );
 }
 
+/** The router's headline, or one for the keyspace in the filter. */
 function headline({ headline, groups }) {
   if (!view.keyspace) return headline.text;
   const paused = groups.filter((group) => !group.writable).length;
@@ -70,11 +72,13 @@ function problem({ id, severity, what, effect, command, runbook }, more) {
   );
 }
 
+/** The request rate, the write latency or the current pause, and the lost writes. */
 function facts(state, samples) {
   const paused = state.groups.filter((group) => group.paused_since_ms !== null);
   const pause = state.time_ms - Math.min(...paused.map((group) => group.paused_since_ms));
   const p99Of = (level) => state.costs.find((row) => row.level === level)?.p99_ms;
   const p99 = view.keyspace ? (p99Of("write") ?? p99Of("transaction")) : state.sample.write_p99_ms;
+
   const lost = sum(state.keyspaces, (keyspace) => keyspace.lost);
   const unknown = state.keyspaces.some((keyspace) => keyspace.lost_unknown);
   const known = view.moment === null ? " known so far" : " known at that time";

@@ -20,7 +20,8 @@ export class History {
   apply(name, data) {
     if (name === "state") this.#record(ordered(data));
     else if (name === "change" && this.live) {
-      const [nodes, groups] = [merged(this.live.nodes, data.nodes), merged(this.live.groups, data.groups)];
+      const nodes = merged(this.live.nodes, data.nodes);
+      const groups = merged(this.live.groups, data.groups);
       this.#record(ordered({ ...this.live, ...data, nodes, groups }));
     }
   }
@@ -32,13 +33,19 @@ export class History {
 
   #record(state) {
     const time = state.time_ms;
+
+    // Another cluster, or a clock that went back, makes the history meaningless.
     if (this.live && (time < this.live.time_ms || state.cluster.id !== this.live.cluster.id)) {
-      [this.states, this.samples, this.outages] = [[], [], []];
+      this.states = [];
+      this.samples = [];
+      this.outages = [];
     }
+
     this.live = state;
     const spacing = (HISTORY_MS * state.groups.length) / GROUP_BUDGET;
     if (time - (this.states.at(-1)?.time_ms ?? -Infinity) >= spacing) this.states.push(state);
     if (state.sample.seconds > 0) this.samples.push({ time_ms: time, ...state.sample });
+
     for (const entries of [this.states, this.samples]) {
       while (entries[0]?.time_ms < time - HISTORY_MS) entries.shift();
     }
@@ -49,8 +56,11 @@ export class History {
     const silent = nodes.filter((node) => !node.reachable);
     const current = new Map(silent.map((node) => [`n${node.id} no answer`, node.down_since_ms ?? time_ms]));
     if (!cluster.metadata) current.set("metadata store no answer", time_ms);
-    for (const outage of this.outages) {
-      if (outage.to_ms === null && !current.delete(outage.label)) outage.to_ms = time_ms;
+
+    // End the outages that are over. Those that remain in `current` are new.
+    for (const outage of this.outages.filter(({ to_ms }) => to_ms === null)) {
+      if (current.has(outage.label)) current.delete(outage.label);
+      else outage.to_ms = time_ms;
     }
     for (const [label, from_ms] of current) this.outages.push({ label, from_ms, to_ms: null });
     this.outages = this.outages.filter((outage) => (outage.to_ms ?? time_ms) > time_ms - HISTORY_MS);
@@ -76,7 +86,7 @@ export function filtered(state, names) {
   const isChosen = (name) => names.includes(name);
   return {
     ...state,
-    ...Object.fromEntries(lists.map((list) => [list, state[list].filter((one) => isChosen(one.keyspace))])),
+    ...Object.fromEntries(lists.map((list) => [list, state[list].filter((entry) => isChosen(entry.keyspace))])),
     keyspaces: state.keyspaces.filter((keyspace) => isChosen(keyspace.name)),
     problems: state.problems.filter(({ keyspaces }) => !keyspaces.length || keyspaces.some(isChosen)),
   };

@@ -1,9 +1,10 @@
 // The key browser. It reads only when the user asks, and shows the receipt of each read or write.
 
-import { get, post } from "./api.js";
+import { get } from "./api.js";
 import { card, el, select } from "./dom.js";
 import { duration, groupName, nodeNames, number, plural, printable, size } from "./format.js";
-import { change } from "./view.js";
+import { filtered } from "./history.js";
+import { change, chosenKeyspaces } from "./view.js";
 
 const PAGE_SIZE = 8;
 
@@ -34,40 +35,39 @@ const browser = {
 
 const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 
-/** `keyspaces` are those of the live state that pass the filter. With `writable`, the card has the lab's write form. */
-export function keys(keyspaces, writable) {
+/** The card, unless the console hides values. With the function `sendWrite`, it also has a form for writes. */
+export function keys(live, sendWrite = null) {
+  if (!live.cluster.values) return null;
+
+  // The card ignores `view.focus`, because its reads would disturb what the page observes there.
+  const { keyspaces } = filtered(live, chosenKeyspaces());
   const keyspace = keyspaces.find(({ name }) => name === browser.keyspace) ?? keyspaces[0];
   if (!keyspace) return card("keys", { title: "Keys" }, el("p.none", null, "No keyspace exists yet."));
   if (keyspace.name !== browser.keyspace) open(keyspace);
+
+  const left = el("div", null, searchForm(), keyList());
+  const right = el("div", null, slip(), sendWrite && writeForm(sendWrite));
+  const note = "each read returns a receipt that states its guarantee";
+  return card("keys", { title: "Keys", note, tools: tools(keyspaces, keyspace) }, el("div.browser", null, left, right));
+}
+
+function tools(keyspaces, chosen) {
   const choose = (name) => {
-    open(keyspaces.find((one) => one.name === name));
+    open(keyspaces.find((keyspace) => keyspace.name === name));
     change();
   };
-  const tools = el(
+  const names = keyspaces.map(({ name }) => [name, name]);
+  const levels = chosen.levels.map((level) => [level, level]);
+
+  return el(
     "div.tools",
     null,
-    select(
-      "keys-keyspace",
-      "Keyspace to browse",
-      keyspaces.map(({ name }) => [name, name]),
-      keyspace.name,
-      choose,
-    ),
-    select(
-      "keys-level",
-      "Read level",
-      keyspace.levels.map((level) => [level, level]),
-      browser.level,
-      setLevel,
-    ),
-  );
-  return card(
-    "keys",
-    { title: "Keys", note: "each read returns a receipt that states its guarantee", tools },
-    el("div.browser", null, el("div", null, searchForm(), keyList()), el("div", null, slip(), writable && writeForm())),
+    select("keys-keyspace", "Keyspace to browse", names, chosen.name, choose),
+    select("keys-level", "Read level", levels, browser.level, setLevel),
   );
 }
 
+/** Shows the first keys of a keyspace, and ignores the responses for the previous one. */
 function open({ name, levels, default_level }) {
   const level = levels.includes(default_level) ? default_level : levels[0];
   Object.assign(browser, { keyspace: name, level, prefix: "", page: null, key: null, result: null });
@@ -103,9 +103,9 @@ function read(key) {
   request("result", get("value", { keyspace: browser.keyspace, level: browser.level, key: key.base64 }));
 }
 
-async function write(key, value) {
+async function write(sendWrite, key, value) {
   Object.assign(browser, { key: { text: key, base64: base64(key) }, result: null });
-  const written = post("write", { keyspace: browser.keyspace, key, value });
+  const written = sendWrite({ keyspace: browser.keyspace, key, value });
   const result = written.then(({ receipt }) => ({ receipt, value: { text: value }, written: true }));
   if (await request("result", result)) list(browser.cursors);
 }
@@ -138,9 +138,14 @@ function searchForm() {
   return form("search", search, field("prefix", "Key prefix"), el("button.quiet", { type: "submit" }, "List"));
 }
 
-function writeForm() {
+function writeForm(sendWrite) {
   const fields = [field("key", "Key", true), field("value", "Value")];
-  return form("write", ({ key, value }) => write(key, value), fields, el("button.quiet", { type: "submit" }, "Write"));
+  return form(
+    "write",
+    ({ key, value }) => write(sendWrite, key, value),
+    fields,
+    el("button.quiet", { type: "submit" }, "Write"),
+  );
 }
 
 function keyList() {
@@ -148,6 +153,7 @@ function keyList() {
   if (!page) return el("p.none", null, "Reading.");
   if (page.error) return el("p.bad", null, page.error);
   if (!page.rows.length) return el("p.none", null, "No key found.");
+
   const entry = ({ key, value, siblings }) => {
     const preview = siblings ? plural(siblings.length, "sibling") : value && printable(value);
     const attributes = { "aria-current": key.base64 === browser.key?.base64 && "true", onclick: () => read(key) };
@@ -164,21 +170,27 @@ function keyList() {
   ];
 }
 
+/** The value of the chosen key, with the receipt of its read or write. */
 function slip() {
-  const { key, result } = browser;
-  const content = () => {
-    if (!key) return el("p", null, "Choose a key to see its value and the receipt of the read.");
-    if (!result) return [el("div.subject", null, printable(key)), el("p", null, "Waiting for the response.")];
-    if (result.error) return [el("div.subject", null, printable(key)), el("p.bad", null, result.error)];
-    const { value, siblings, receipt, written } = result;
-    const box = (one, index) => {
-      const label = siblings ? `Sibling ${index + 1}` : "Value";
-      return el("div.value", { tabindex: 0, role: "group", "aria-label": label }, one ? printable(one) : "no value");
-    };
-    const shown = (siblings ?? [value]).map(box);
-    return [el("div.subject", null, printable(key)), shown, receiptLines(receipt, value, written)];
+  return el("div.slip", { id: "receipt", "aria-live": "polite" }, slipContent(browser));
+}
+
+function slipContent({ key, result }) {
+  if (!key) return el("p", null, "Choose a key to see its value and the receipt of the read.");
+  const subject = el("div.subject", null, printable(key));
+  if (!result) return [subject, el("p", null, "Waiting for the response.")];
+  if (result.error) return [subject, el("p.bad", null, result.error)];
+
+  const { value, siblings, receipt, written } = result;
+  const box = (content, index) => {
+    const label = siblings ? `Sibling ${index + 1}` : "Value";
+    return el(
+      "div.value",
+      { tabindex: 0, role: "group", "aria-label": label },
+      content ? printable(content) : "no value",
+    );
   };
-  return el("div.slip", { id: "receipt", "aria-live": "polite" }, content());
+  return [subject, (siblings ?? [value]).map(box), receiptLines(receipt, value, written)];
 }
 
 function receiptLines(receipt, value, written) {
@@ -188,11 +200,13 @@ function receiptLines(receipt, value, written) {
       null,
       pairs.filter(([, text]) => text).map(([term, text]) => [el("dt", null, term), el("dd", null, text)]),
     );
+
   const { quorum } = receipt;
   const staleness = receipt.staleness_us == null ? "not bounded" : duration(receipt.staleness_us / 1000);
   const total = written
     ? [receipt.durable ? "on disk at" : "in memory at", nodeNames(receipt.acknowledged_by)]
     : ["stale at most", staleness];
+
   return [
     lines("dl", [
       ["size", value?.truncated && size(value.length)],

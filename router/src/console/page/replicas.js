@@ -1,8 +1,7 @@
 // The matrix of nodes and groups, and the explanation of the chosen group.
 
 import { card, el, icon } from "./dom.js";
-import { controlNames, nodeControls } from "./faults.js";
-import { age, groupName, hue, keyspaceLabel, nodeNames, number, plural, sum, writesWaitFor } from "./format.js";
+import { groupName, hue, keyspaceLabel, nodeNames, number, plural, sum, writesWaitFor } from "./format.js";
 import { change, view } from "./view.js";
 
 /** With more groups, cells are squares without text. */
@@ -13,6 +12,16 @@ const MAX_COLUMNS = 200;
 const VISIBLE_LAG = 10;
 /** A leaderless replica shows its repair backlog from this age. Repair confirms a write within a few seconds. */
 const VISIBLE_BACKLOG_MS = 5000;
+/** Widths in pixels: a card whose nodes need rows of their own, a cell with its whole text, and a square cell. */
+const WIDTH = { narrowCard: 560, textCell: 56, squareCell: 11 };
+
+/** The first column of the matrix. The lab replaces it with one that has faults and controls. */
+const PLAIN_COLUMN = {
+  width: 120,
+  heading: el("span", null, "Group"),
+  /** Returns the `fault` of a node, the offset of its `clock`, and its `controls`. */
+  describe: () => ({}),
+};
 
 /** The style of a cell, its text in narrow cells, and its meaning. */
 const LEGEND = [
@@ -34,8 +43,8 @@ const STATES = {
   waiting: "Its writes wait for a silent replica.",
 };
 
-/** `width` is the room inside the card in pixels. `locked` disables the controls of the lab. */
-export function replicas(state, width, locked) {
+/** `width` is the room inside the card in pixels. */
+export function replicas(state, width, nodeColumn = PLAIN_COLUMN) {
   const legend = el(
     "ul.legend",
     null,
@@ -45,27 +54,36 @@ export function replicas(state, width, locked) {
     title: "Replicas",
     note: "A keyspace splits its keys into groups (columns), with copies on several nodes (rows).",
   };
+
   const summarised = state.groups.length > MAX_COLUMNS;
   const groups = summarised ? state.groups.filter(hasProblem).slice(0, MAX_COLUMNS) : state.groups;
   const columns = state.keyspaces.flatMap(({ name }) => groups.filter((group) => group.keyspace === name));
   const chosen = columns.find((group) => group.id === view.group) ?? columns[0];
   const step = (by) => change({ group: columns.at((columns.indexOf(chosen) + by) % columns.length).id });
-  const room = width < 560 ? width : width - (state.lab ? 248 : 120);
-  const dense = columns.length > MAX_LABELLED;
-  const look = !chosen ? "nodes-only" : dense ? "dense" : room / columns.length < 56 ? "brief" : "";
-  const tables = chunks(columns, dense ? Math.floor(room / 11) : MAX_LABELLED);
+
   return card(
     "replicas",
     header,
     el("div.counts", { hidden: !summarised }, summarised && counts(state)),
-    el(
-      "div.matrix",
-      { class: look },
-      tables.map((part) => table(state, part, tables[0].length, view.group, locked, room)),
-    ),
+    matrix(state, columns, width, nodeColumn),
     chosen && legend,
     el("div.detail", null, chosen ? detail(chosen, step) : el("p", null, empty(summarised))),
   );
+}
+
+/** Draws one table, or several if the columns do not fit side by side. */
+function matrix(state, columns, width, nodeColumn) {
+  const room = width < WIDTH.narrowCard ? width : width - nodeColumn.width;
+  const look = matrixLook(columns.length, room);
+  const parts = chunks(columns, look === "dense" ? Math.floor(room / WIDTH.squareCell) : MAX_LABELLED);
+  const tables = parts.map((part) => table(state, part, { fullLength: parts[0].length, nodeColumn, room }));
+  return el("div.matrix", { class: look }, tables);
+}
+
+function matrixLook(count, room) {
+  if (count === 0) return "nodes-only";
+  if (count > MAX_LABELLED) return "dense";
+  return room / count < WIDTH.textCell ? "brief" : "";
 }
 
 function empty(summarised) {
@@ -97,10 +115,11 @@ function counts({ keyspaces, groups }) {
 const nameWidth = ({ name }) => name.length * 8.5 + 12;
 
 /** One row per node. Every row has the same sets of columns, one set per keyspace, so that they line up. */
-function table(state, columns, fullLength, chosen, locked, room) {
+function table(state, columns, { fullLength, nodeColumn, room }) {
   const sets = state.keyspaces
     .map((keyspace) => ({ keyspace, groups: columns.filter((group) => group.keyspace === keyspace.name) }))
     .filter(({ groups }) => groups.length);
+
   // A set of few columns is still as wide as its name, if the names leave enough room for the other columns.
   const namesFit = sum(sets, ({ keyspace }) => nameWidth(keyspace)) <= room * 0.9;
   const widthOf = ({ keyspace, groups }) => ({
@@ -115,72 +134,69 @@ function table(state, columns, fullLength, chosen, locked, room) {
       sets.map((set) => el("div.set", { class: hue(set.keyspace.mode), ...widthOf(set) }, content(set))),
       columns.length < fullLength && el("div.set", { "--columns": fullLength - columns.length }),
     );
-  const corner = (...content) => el("span.corner", { role: "columnheader" }, content);
-  const heading = ({ keyspace, groups }) =>
-    el(
-      "span.over",
-      { role: "columnheader", "aria-colspan": groups.length },
-      keyspaceLabel(keyspace),
-      writesWaitFor(keyspace.mode) && el("small", null, `writes wait for ${writesWaitFor(keyspace.mode)}`),
-      keyspace.primary_zone && el("small", null, `primary zone ${keyspace.primary_zone}`),
-    );
-  const name = (group) =>
-    el(
-      "span.name",
-      { role: "columnheader", class: !group.writable && "bad" },
-      el("span", null, groupName(group.id)),
-    );
-  const cells = (node) => (set) => set.groups.map((group) => cell(group, node.id, group.id === chosen));
+
+  const headings = [
+    row({ class: "keyspaces" }, corner(el("span", null, "Keyspace")), keyspaceHeading),
+    row({ class: "names" }, corner(nodeColumn.heading), ({ groups }) => groups.map(groupHeading)),
+  ];
+  const nodes = state.nodes.map((node) => {
+    const header = nodeHeader(node, nodeColumn.describe(node), columns.length ? "" : "answers");
+    const cells = ({ groups }) => groups.map((group) => cell(group, node.id, group.id === view.group));
+    return row({ "data-node": node.id }, header, cells);
+  });
   return el(
     "div.table",
     { role: "table", "aria-label": "Replicas by node and group" },
-    columns.length > 0 && row({ class: "keyspaces" }, corner(el("span", null, "Keyspace")), heading),
-    columns.length > 0 &&
-      row(
-        { class: "names" },
-        corner(el("span", null, state.lab ? "Node" : "Group"), state.lab && controlNames()),
-        ({ groups }) => groups.map(name),
-      ),
-    state.nodes.map((node) =>
-      row({ "data-node": node.id }, nodeHeader(node, state.lab, locked, columns.length ? "" : "answers"), cells(node)),
-    ),
+    columns.length > 0 && headings,
+    nodes,
   );
 }
 
-/** `fallback` follows the name of a node about which nothing else is known. */
-function nodeHeader(node, lab, locked, fallback) {
-  const faults = lab?.nodes.find(({ id }) => id === node.id);
+const corner = (content) => el("span.corner", { role: "columnheader" }, content);
+
+function keyspaceHeading({ keyspace, groups }) {
+  return el(
+    "span.over",
+    { role: "columnheader", "aria-colspan": groups.length },
+    keyspaceLabel(keyspace),
+    writesWaitFor(keyspace.mode) && el("small", null, `writes wait for ${writesWaitFor(keyspace.mode)}`),
+    keyspace.primary_zone && el("small", null, `primary zone ${keyspace.primary_zone}`),
+  );
+}
+
+function groupHeading(group) {
+  return el(
+    "span.name",
+    { role: "columnheader", class: !group.writable && "bad" },
+    el("span", null, groupName(group.id)),
+  );
+}
+
+/** The name of a node and the most important fact about it, or else `fallback`. */
+function nodeHeader(node, { fault, clock, controls }, fallback) {
   const words = [
-    { down: "killed", paused: "paused" }[faults?.state],
-    lab && separation(node, lab),
+    fault,
     !node.reachable && "no answer",
     node.disk_healthy === false && "disk failed",
-    faults?.clock_s && `${faults.clock_s < 0 ? "−" : "+"}${age(Math.abs(faults.clock_s) * 1000)}`,
+    clock,
     node.draining && "draining",
     node.metadata_problem && "no etcd",
     node.zone && `zone ${node.zone}`,
   ].find(Boolean);
+
   return el(
     "div.node",
     { role: "rowheader", class: !node.reachable && "down" },
     el("b", { title: node.error || node.metadata_problem || node.address }, `n${node.id}`),
     el("span.zone", null, words || fallback),
-    faults && nodeControls(faults, locked),
+    controls,
   );
 }
 
-/** Names the fault that separates a node from all others, if there is one. */
-function separation({ id, zone }, { nodes, links, faults }) {
-  const inEffect = (label) => faults.some((fault) => fault.to_ms === null && fault.label === label);
-  if (inEffect(`zone ${zone} lost`)) return "zone lost";
-  const isCut = (end) => links.filter((link) => link.cut && link[end] === id).length === nodes.length - 1;
-  if (inEffect(`zone ${zone} cut off`) || (isCut("from") && isCut("to"))) return "cut off";
-  return isCut("from") ? "cannot send" : isCut("to") && "cannot hear";
-}
-
 function cell(group, node, chosen) {
-  const replica = group.replicas.find((one) => one.node === node);
+  const replica = group.replicas.find((candidate) => candidate.node === node);
   if (!replica) return el("span.cell.none", { role: "cell" });
+
   const { look, text, epoch, brief, meaning } = appearance(group, replica);
   const attributes = {
     role: "cell",
@@ -199,6 +215,7 @@ function appearance(group, replica) {
   const { node, role, epoch, reachable, silent, lag_entries } = replica;
   const leads = group.primary === node;
   const behind = { text: `lag ${number(lag_entries)}`, meaning: `${plural(lag_entries, "entry", "entries")} behind` };
+
   if (!reachable) return { look: leads ? "gone failed" : "gone", text: "down", brief: "×", meaning: "no answer" };
   if (leads && group.ready) {
     return {
@@ -218,6 +235,7 @@ function appearance(group, replica) {
       meaning: `primary of epoch ${epoch}, does not serve`,
     };
   }
+
   if (!group.ready) return { look: "backup waiting", text: "waits", brief: "…", meaning: "waits for a primary" };
   if (silent) return { look: "gone", text: "silent", brief: "?", meaning: "does not answer its primary" };
   if (!group.in_sync.includes(node)) return { look: "learner", ...behind, meaning: `catching up, ${behind.meaning}` };

@@ -29,16 +29,8 @@ const PROMISES = {
 const levelName = (level) => level.split(":")[0];
 
 function table(name, columns, rows) {
-  const head = el(
-    "thead",
-    null,
-    el(
-      "tr",
-      null,
-      columns.map((column) => el("th", { scope: "col" }, column)),
-    ),
-  );
-  return el("table", { class: name }, head, el("tbody", null, rows));
+  const headings = columns.map((column) => el("th", { scope: "col" }, column));
+  return el("table", { class: name }, el("thead", null, el("tr", null, headings)), el("tbody", null, rows));
 }
 
 function row(title, cells, attributes) {
@@ -51,44 +43,39 @@ function row(title, cells, attributes) {
 }
 
 /** One row per keyspace, with columns for writes, for transactions once there are any, and for each read level. */
-export function costs(state) {
+export function costs(state, remark) {
   const header = {
     title: "What each choice costs",
     note: "latency and rate of the last 5 s; success and staleness of the last minute",
   };
   if (!state.keyspaces.length) return card("costs", header, el("p.none", null, "No keyspace exists yet."));
+
+  // The keyspace with the most levels decides their order.
   const widestFirst = state.keyspaces.toSorted((a, b) => b.levels.length - a.levels.length);
   const levels = [...new Set(widestFirst.flatMap((keyspace) => keyspace.levels.map(levelName)))];
   const [keyspaces, more] = shortened("costs", state.keyspaces, 8);
-  const hasTransactions = state.costs.some((one) => one.level === "transaction");
+  const hasTransactions = state.costs.some(({ level }) => level === "transaction");
   const columns = ["write", ...(hasTransactions ? ["transaction"] : []), ...levels];
   const title = (level) => TITLES[level] ?? `${sentence(level)} reads`;
+
   const rows = keyspaces.map((keyspace) => {
     const cells = columns.map((level) => {
-      const measured = state.costs.find((one) => one.keyspace === keyspace.name && one.level === level);
+      const measured = state.costs.find((entry) => entry.keyspace === keyspace.name && entry.level === level);
       return el("td", { "data-label": title(level) }, cost(keyspace, level, measured));
     });
     const zones = primaryZones(state, keyspace.name);
     const where = zones.length > 0 && el("small", null, `primaries in ${list(zones)}`);
     return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace), where), cells);
   });
+
   const heading = (level) => [title(level), el("small", null, PROMISES[level])];
-  return card("costs", header, table("costs", ["Keyspace", ...columns.map(heading)], rows), more, comparison(state));
+  return card("costs", header, table("costs", ["Keyspace", ...columns.map(heading)], rows), more, remark);
 }
 
 /** The zones that have a primary of the keyspace `name`. */
-function primaryZones({ groups, nodes }, name) {
+export function primaryZones({ groups, nodes }, name) {
   const primaries = new Set(groups.filter(({ keyspace }) => keyspace === name).map(({ primary }) => primary));
   return [...new Set(nodes.filter(({ id, zone }) => zone && primaries.has(id)).map(({ zone }) => zone))].sort();
-}
-
-/** Says whether the lab's rows compare the modes. The distance to a primary can cost more than its mode. */
-function comparison(state) {
-  if (!state.lab) return null;
-  const zones = new Set(state.keyspaces.flatMap(({ name }) => primaryZones(state, name)));
-  if (zones.size <= 1) return el("p.note", null, "The clients are in zone a. The rows differ only by their mode.");
-  const text = "The primaries are in different zones, so the rows do not compare the modes.";
-  return el("p.note.bad", null, `${text} “Heal everything” moves them back.`);
 }
 
 function cost(keyspace, level, measured) {
@@ -97,9 +84,11 @@ function cost(keyspace, level, measured) {
     `${number(keyspace.lost)} ${keyspace.lost_unknown ? "known lost so far" : "lost in total"}`,
     keyspace.lost > 0,
   );
+
   const isRead = !(level in TITLES);
   if (isRead && !keyspace.levels.map(levelName).includes(level)) return el("span.none", null, "not offered");
   if (measured?.answered == null) return [el("span.none", null, "no requests"), level === "write" && losses];
+
   const { rate, p50_ms, p99_ms, answered, stale_ms } = measured;
   return [
     el("div", null, p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")]),
@@ -129,6 +118,7 @@ export function inDoubt(state) {
       el("p.note", null, sentences.filter(Boolean).join(" ")),
     );
   };
+
   return card(
     "in-doubt",
     { title: "Transactions in doubt", note: "hold locks until commit or abort is known" },
@@ -139,20 +129,24 @@ export function inDoubt(state) {
 
 /** Scales in progress, retired groups and hot slots. The card is absent if there are none. */
 export function slots(state) {
-  const notable = state.keyspaces.filter((one) => one.scale || one.retired.length || one.hot_slots.length);
+  const notable = state.keyspaces.filter(
+    (keyspace) => keyspace.scale || keyspace.retired.length || keyspace.hot_slots.length,
+  );
   const [keyspaces, more] = shortened("slots", notable, 4);
   const note = (text) => el("p.note", null, text);
   const hotSlot = ({ slot, share, requests, bytes }) =>
     note(`Slot ${slot} gets ${percent(share)} of the requests: ${number(requests)}/s, ${size(bytes)}/s.`);
-  const entry = (one) =>
+  const entry = (keyspace) =>
     el(
       "li",
-      { class: hue(one.mode) },
-      el("div.line", null, keyspaceLabel(one), one.scale && el("time", null, percent(one.scale.done))),
-      one.scale && [el("div.progress", { "--done": one.scale.done }), note(scaleText(one.scale))],
-      one.retired.length > 0 && note(`${plural(one.retired.length, "retired group")} without slots will be removed.`),
-      one.hot_slots.map(hotSlot),
+      { class: hue(keyspace.mode) },
+      el("div.line", null, keyspaceLabel(keyspace), keyspace.scale && el("time", null, percent(keyspace.scale.done))),
+      keyspace.scale && [el("div.progress", { "--done": keyspace.scale.done }), note(scaleText(keyspace.scale))],
+      keyspace.retired.length > 0 &&
+        note(`${plural(keyspace.retired.length, "retired group")} without slots will be removed.`),
+      keyspace.hot_slots.map(hotSlot),
     );
+
   const header = { title: "Scaling and hot slots" };
   return notable.length > 0 && card("slots", header, el("ul.records", null, keyspaces.map(entry)), more);
 }
@@ -165,14 +159,15 @@ function scaleText({ from_groups, to_groups, cancelled, time_left_ms, waiting })
 
 export function sizes(state) {
   const [keyspaces, more] = shortened("sizes", state.keyspaces, 8);
-  const keyspaceRow = (one) =>
-    row(keyspaceLabel(one), [number(one.groups.length), number(one.keys), size(one.bytes)], {
-      "data-keyspace": one.name,
+  const keyspaceRow = (keyspace) =>
+    row(keyspaceLabel(keyspace), [number(keyspace.groups.length), number(keyspace.keys), size(keyspace.bytes)], {
+      "data-keyspace": keyspace.name,
     });
   const nodeRow = ({ id, primaries, replicas, disk }) =>
     row(el("b", null, `n${id}`), [number(primaries), number(replicas), disk ? size(disk.free_bytes) : "–"], {
       "data-node": id,
     });
+
   return card(
     "sizes",
     { title: "Size", note: "without the copies on backups" },

@@ -20,6 +20,12 @@ const MIN_LENGTH_MS = 20_000;
 const STEP_MS = 250;
 /** A shorter pause without a failover gets a mark but no label. */
 const LABELLED_PAUSE_MS = 600;
+/** Pauses that are at most this far apart count as one. */
+const PAUSE_SLACK_MS = 300;
+/** A curve is interrupted where samples are missing for this long. */
+const CURVE_GAP_MS = 1500;
+/** A chart of fewer pixels has less text. */
+const NARROW = 560;
 
 /** Shows a past moment on the whole page. The chart stands still meanwhile, and grows if it lacks the moment. */
 export function showMoment(moment, history) {
@@ -30,14 +36,15 @@ export function showMoment(moment, history) {
 
 export const showLive = () => change({ moment: null, chartEnd: null });
 
-/** `width` is the room inside the card in pixels. */
-export function timeline(state, history, width) {
+/** `width` is the room inside the card in pixels. The chart marks the times of `faults`. */
+export function timeline(state, history, width, faults = history.outages) {
   const end = view.chartEnd ?? history.live.time_ms;
   // The chart grows with the history, so that a new page is not mostly empty.
   const recorded = Math.ceil((end - history.states[0].time_ms) / STEP_MS) * STEP_MS;
   const length = Math.min(view.chartMs, Math.max(MIN_LENGTH_MS, recorded));
   const start = end - length;
   const x = (time) => Math.round(Math.max(0, Math.min(1, (time - start) / length)) * width * 10) / 10;
+
   const spans = [
     [60_000, "1 min"],
     [HISTORY_MS, "10 min"],
@@ -54,7 +61,7 @@ export function timeline(state, history, width) {
       note: "per second, at this router; grey marks faults",
       tools,
     },
-    chart(state, history, { start, end, width, x }),
+    chart(state, history, faults, { start, end, width, x }),
     slider(history, end, length),
   );
 }
@@ -63,6 +70,7 @@ function slider(history, end, length) {
   const value = view.moment === null ? 0 : view.moment - end;
   const move = ({ target }) =>
     Number(target.value) === 0 ? showLive() : showMoment(end + Number(target.value), history);
+
   return el("input", {
     id: "moment",
     type: "range",
@@ -77,14 +85,15 @@ function slider(history, end, length) {
   });
 }
 
-function chart(state, history, scale) {
+function chart(state, history, faults, scale) {
   const { start, end, width, x } = scale;
   const samples = history.samples.filter((sample) => sample.time_ms >= start && sample.time_ms <= end);
   const keyspaces = busiest(state.keyspaces, samples);
   const height = keyspaces.length > 2 ? 27 : 58;
   const bottom = TOP + Math.max(1, keyspaces.length) * (height + GAP);
   const omitted = state.keyspaces.length - keyspaces.length;
-  const faults = (history.live.lab?.faults ?? history.outages).map((fault) => ({
+
+  const faultSpans = faults.map((fault) => ({
     from: fault.from_ms,
     to: fault.to_ms ?? history.live.time_ms,
     label: fault.label,
@@ -93,6 +102,7 @@ function chart(state, history, scale) {
     const base = TOP + (index + 1) * (height + GAP);
     return lane(keyspace, samples, pauses(keyspace.name, samples, history.live), { ...scale, base, height });
   });
+
   const drawing = el(
     "svg",
     {
@@ -100,7 +110,7 @@ function chart(state, history, scale) {
       role: "img",
       "aria-label": "Acknowledged requests per second by keyspace",
     },
-    el("g", null, bands(faults, scale, bottom)),
+    el("g", null, bands(faultSpans, scale, bottom)),
     el("path.cursor", { d: view.moment !== null && `M${x(view.moment)} ${TOP}V${bottom + 4}` }),
     el("g", null, lanes),
     el("g", null, axis(scale, history.live.time_ms, bottom + 17)),
@@ -112,7 +122,9 @@ function chart(state, history, scale) {
 /** The keyspaces with the most requests, in their usual order. */
 function busiest(keyspaces, samples) {
   if (keyspaces.length <= MAX_LANES) return keyspaces;
-  const totals = new Map(keyspaces.map((one) => [one, sum(samples, (sample) => sample.keyspaces[one.name]?.ok)]));
+  const totals = new Map(
+    keyspaces.map((keyspace) => [keyspace, sum(samples, (sample) => sample.keyspaces[keyspace.name]?.ok)]),
+  );
   const top = keyspaces.toSorted((a, b) => totals.get(b) - totals.get(a)).slice(0, MAX_LANES);
   return keyspaces.filter((keyspace) => top.includes(keyspace));
 }
@@ -139,8 +151,9 @@ function labels(name, spans, y, left, { width, x }) {
   return spans.toReversed().map(({ from, texts, bad }) => {
     const start = Math.max(left, x(from));
     const room = right - (right === width ? left : start);
-    const text = texts.find((one) => one.length * CHARACTER <= room);
+    const text = texts.find(({ length }) => length * CHARACTER <= room);
     if (!text) return null;
+
     const at = Math.min(start, width - text.length * CHARACTER);
     right = at - 10;
     const place = at < start ? { x: width, "text-anchor": "end" } : { x: at };
@@ -148,6 +161,7 @@ function labels(name, spans, y, left, { width, x }) {
   });
 }
 
+/** The grey bands of the faults, with their labels. */
 function bands(faults, { start, end, width, x }, bottom) {
   const visible = joined(
     faults.filter(({ from, to }) => to > start && from < end),
@@ -158,6 +172,7 @@ function bands(faults, { start, end, width, x }, bottom) {
     const short = names.length > 1 ? `${names[0]}, …` : names[0];
     return { ...span, names, texts: [names.length > 3 ? short : names.join(", "), short] };
   });
+
   const band = ({ from, to, names }) => {
     const box = { x: x(from), y: TOP - 2, width: Math.max(2, x(to) - x(from)), height: bottom - TOP + 2 };
     return el("rect.fault", box, el("title", null, names.join(", ")));
@@ -182,31 +197,40 @@ function pauses(name, samples, { failovers, certificates }) {
       groups: [failover.group],
       failover,
     }));
-  return joined([...polled, ...recorded], 300).map(({ from, to, parts }) => {
-    const groups = [...new Set(parts.flatMap((part) => part.groups))].sort((a, b) => a - b);
-    const ended = parts.map((part) => part.failover).filter(Boolean);
-    const losses = certificates.filter((one) =>
-      ended.some(({ group, epoch }) => one.group === group && one.new_epoch === epoch),
-    );
-    const lost = sum(losses, (certificate) => certificate.acknowledged_lost);
-    const unknown = losses.some((certificate) => !certificate.extent_known);
-    const continues = to === samples.at(-1)?.time_ms;
-    const verdict = lost ? `${plural(lost, "write")} lost` : "no write lost";
-    const loss = unknown ? ", unknown loss" : ended.length && !continues ? `, ${verdict}` : "";
-    // A failover is measured exactly. The polls add up to one interval, so they count only if they show much more.
-    const longest = Math.max(0, ...ended.map((failover) => failover.pause_ms));
-    const ms = ended.length && to - from < longest + 1000 ? longest : to - from;
-    const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map(groupName));
-    const seconds = `${(ms / 1000).toFixed(1)} s`;
-    const texts = [
-      `${subject} paused ${seconds}${loss}${loss && " in this failover"}`,
-      `${subject} paused ${seconds}${loss}`,
-      `paused ${seconds}${loss}`,
-      `${seconds}${loss}`,
-      seconds,
-    ];
-    return { from, to, texts, bad: lost > 0, labelled: ended.length > 0 || ms >= LABELLED_PAUSE_MS };
-  });
+
+  return joined([...polled, ...recorded], PAUSE_SLACK_MS).map((pause) => describePause(pause, samples, certificates));
+}
+
+/** Adds the texts for the label of a pause, from the longest to the shortest. */
+function describePause({ from, to, parts }, samples, certificates) {
+  const groups = [...new Set(parts.flatMap((part) => part.groups))].sort((a, b) => a - b);
+  const ended = parts.map((part) => part.failover).filter(Boolean);
+  const losses = certificates.filter((certificate) =>
+    ended.some(({ group, epoch }) => certificate.group === group && certificate.new_epoch === epoch),
+  );
+
+  const lost = sum(losses, (certificate) => certificate.acknowledged_lost);
+  const unknown = losses.some((certificate) => !certificate.extent_known);
+  const continues = to === samples.at(-1)?.time_ms;
+  const verdict = lost ? `${plural(lost, "write")} lost` : "no write lost";
+  let loss = "";
+  if (unknown) loss = ", unknown loss";
+  else if (ended.length && !continues) loss = `, ${verdict}`;
+
+  // A failover is measured exactly. The polls add up to one interval, so they count only if they show much more.
+  const longest = Math.max(0, ...ended.map((failover) => failover.pause_ms));
+  const ms = ended.length && to - from < longest + 1000 ? longest : to - from;
+
+  const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map(groupName));
+  const seconds = `${(ms / 1000).toFixed(1)} s`;
+  const texts = [
+    `${subject} paused ${seconds}${loss}${loss && " in this failover"}`,
+    `${subject} paused ${seconds}${loss}`,
+    `paused ${seconds}${loss}`,
+    `${seconds}${loss}`,
+    seconds,
+  ];
+  return { from, to, texts, bad: lost > 0, labelled: ended.length > 0 || ms >= LABELLED_PAUSE_MS };
 }
 
 /** The mean rates of equal time spans, as runs of points. A new run begins where the page received no events. */
@@ -215,9 +239,11 @@ function curves(name, samples, length) {
   const runs = [];
   let previous = -Infinity;
   for (const { time_ms, seconds, keyspaces } of samples) {
-    if (time_ms - seconds * 1000 > previous + 1500) runs.push([]);
+    if (time_ms - seconds * 1000 > previous + CURVE_GAP_MS) runs.push([]);
     previous = time_ms;
-    const [run, slot] = [runs.at(-1), Math.floor(time_ms / span)];
+
+    const run = runs.at(-1);
+    const slot = Math.floor(time_ms / span);
     if (run.at(-1)?.slot !== slot) run.push({ slot, requests: 0, seconds: 0 });
     const point = run.at(-1);
     point.requests += (keyspaces[name]?.ok ?? 0) * seconds;
@@ -233,18 +259,21 @@ function ceiling(rates) {
   return busy.length ? Math.min(busy.at(-1), 1.5 * busy[Math.floor(busy.length * 0.9)]) : 1;
 }
 
+/** The curve of one keyspace, with its title and its pauses. `base` is the position of the rate 0. */
 function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, height }) {
   const runs = curves(name, samples, end - start);
   const top = ceiling(runs.flat().map((point) => point.rate));
   const level = (rate) => (base - Math.min(1, rate / top) * (height - 2)).toFixed(1);
   const points = (run) => run.map(({ time, rate }) => `${x(time)} ${level(rate)}`).join("L");
+
   const visible = allPauses.filter(({ from, to }) => to > start && from < end);
   const y = base - height - 4;
   const shown = runs.flat().findLast((point) => point.time <= (view.moment ?? end));
-  const rate = width < 560 ? "" : `, ${number(shown?.rate ?? 0)}/s`;
+  const rate = width < NARROW ? "" : `, ${number(shown?.rate ?? 0)}/s`;
   const titleEnd = (name.length + mode.length + rate.length + 3) * CHARACTER;
   const mark = ({ from, to, texts }) =>
     el("path.pause", { d: `M${x(from)} ${base}H${Math.max(x(to), x(from) + 2)}` }, el("title", null, texts[0]));
+
   return el(
     "g",
     { class: hue(mode), "data-lane": name },
@@ -265,7 +294,7 @@ function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, 
 
 function axis({ start, end, width, x }, now, y) {
   const steps = [5000, 15_000, 30_000, 60_000, 120_000, 300_000];
-  const step = steps.find((ms) => (end - start) / ms <= (width < 560 ? 3 : 6)) ?? HISTORY_MS;
+  const step = steps.find((ms) => (end - start) / ms <= (width < NARROW ? 3 : 6)) ?? HISTORY_MS;
   return Array.from({ length: Math.floor((end - start) / step) + 1 }, (_, index) => {
     const time = end - index * step;
     const anchor = index === 0 ? "end" : x(time) < 30 ? "start" : "middle";

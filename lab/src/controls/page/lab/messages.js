@@ -34,23 +34,46 @@ export function messagesOf(events, groups, lengthUs) {
   const isUnnamed = (party) => names.size > 0 && party.startsWith("router") && !names.has(party);
   const crashed = new Set();
   let faults = { labels: [], killed: [], cut: [] };
-  events.forEach((event, id) => {
-    if (event.type === "faults") faults = event;
-    else if (event.type === "crashed") crashed.add(event.at);
-    else if (event.type === "replica" && groups.includes(event.group)) {
-      replicas.set(laneId(event.at, event.group), event);
-    } else if (event.type === "sent" && groups.includes(event.group)) {
-      const cause = messages.get(event.request);
-      const isLost = isBlocked(event, faults) || crashed.has(event.to) || lengthUs - event.at_us > LOST_AFTER_US;
-      const message = { ...event, id, cause, fate: isLost ? "lost" : "in flight", ...lanesOf(event, cause, replicas) };
-      if (cause) cause.response = message;
-      if (isRoutine(message, replicas)) message.traffic = "heartbeat";
-      if (message.traffic === "foreground" && isUnnamed(event.from)) message.traffic = "workload";
-      messages.set(id, message);
-    } else if (event.type === "arrived" && messages.has(event.message)) {
-      Object.assign(messages.get(event.message), { arrival: event, fate: event.is_rejected ? "rejected" : "arrived" });
+
+  for (const [id, event] of events.entries()) {
+    switch (event.type) {
+      case "faults":
+        faults = event;
+        break;
+      case "crashed":
+        crashed.add(event.at);
+        break;
+      case "replica":
+        if (groups.includes(event.group)) replicas.set(laneId(event.at, event.group), event);
+        break;
+
+      // Until its arrival appears, the fate of a message is a guess from the faults at this time.
+      case "sent": {
+        if (!groups.includes(event.group)) break;
+        const cause = messages.get(event.request);
+        const isLost = isBlocked(event, faults) || crashed.has(event.to) || lengthUs - event.at_us > LOST_AFTER_US;
+        const message = {
+          ...event,
+          id,
+          cause,
+          fate: isLost ? "lost" : "in flight",
+          ...lanesOf(event, cause, replicas),
+        };
+        if (cause) cause.response = message;
+        if (isRoutine(message, replicas)) message.traffic = "heartbeat";
+        if (message.traffic === "foreground" && isUnnamed(event.from)) message.traffic = "workload";
+        messages.set(id, message);
+        break;
+      }
+
+      case "arrived": {
+        const message = messages.get(event.message);
+        if (!message) break;
+        message.arrival = event;
+        message.fate = event.is_rejected ? "rejected" : "arrived";
+      }
     }
-  });
+  }
   return messages;
 }
 
@@ -60,16 +83,20 @@ function isRoutine({ kind, epoch, fromLane, toLane }, replicas) {
   return kind === "stale" && replicas.get(toLane)?.epoch >= epoch;
 }
 
+/** Whether a fault keeps a message from its recipient. */
 function isBlocked({ from, to }, { labels, killed, cut }) {
   if (to === "store") return labels.includes(STORE_DOWN) || labels.includes(`${from} cut off`);
   return killed.some((id) => `n${id}` === to) || cut.some(([a, b]) => `n${a}` === from && `n${b}` === to);
 }
 
+/** The lines between which a message travels. */
 function lanesOf({ from, to, group, kind }, cause, replicas) {
   if (cause) return { fromLane: cause.toLane, toLane: cause.fromLane };
   const toLane = laneId(to, group);
   const isCall = isNode(from) && CALLS.has(kind) && replicas.get(toLane)?.mode !== "leaderless";
   if (!isCall) return { fromLane: laneId(from, group), toLane };
+
+  // A call does not name the caller's group. It most likely comes from a primary on that node.
   const own = [...replicas.values()].filter((replica) => replica.at === from && replica.group !== group);
   const caller = own.find((replica) => replica.role === "primary") ?? own[0];
   return { fromLane: laneId(from, caller?.group ?? "other"), toLane };
@@ -78,6 +105,7 @@ function lanesOf({ from, to, group, kind }, cause, replicas) {
 /** Decides about each message, in the order of sending. `options` has `replication`, `heartbeats` and `workload`. */
 export class MessageFilter {
   #options;
+  /** The last message that may repeat, by route. */
   #last = new Map();
 
   constructor(options) {
@@ -92,13 +120,18 @@ export class MessageFilter {
   shows(message) {
     const { traffic, kind, fate, cause, response } = message;
     if (cause) return cause.isShown;
+
+    // The options hide whole classes of messages.
     if (!this.#options.replication && (isReplication(message) || response?.text === "NOT_PRIMARY")) return false;
     if (traffic === "heartbeat" && this.#options.heartbeats) return true;
     if (traffic === "workload" && this.#options.workload) return true;
     if (traffic !== "foreground" && fate !== "rejected") return false;
+
+    // Of the other messages, only repetitions are hidden.
     const index = message.entries?.at(-1)[0].index ?? (kind === "acknowledge" ? message.position?.index : undefined);
     const hasFailed = fate === "lost" || fate === "rejected" || response?.kind === "error";
     if (this.#options.heartbeats || !(hasFailed || REPEATED.has(kind) || index)) return true;
+
     const route = [message.fromLane, message.toLane, kind, message.text].join();
     const content = [fate, message.epoch, index, response?.text].join();
     const last = this.#last.get(route);

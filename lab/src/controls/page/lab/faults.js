@@ -1,8 +1,9 @@
 // The lab's controls for nodes, links, the metadata store, the coordinator and the workload.
 
-import { card, el, icon, segments, select } from "./dom.js";
-import { limit, list } from "./format.js";
-import { change, control } from "./view.js";
+import { card, el, icon, segments, select } from "../dom.js";
+import { age, limit, list } from "../format.js";
+import { change } from "../view.js";
+import { control } from "./controls.js";
 
 const ICONS = {
   kill: "M10 3v6M6 5.2a6.2 6.2 0 1 0 8 0",
@@ -20,19 +21,43 @@ const CLIENTS = [
 /** What a click on a link does. */
 const linkOptions = { delayMs: 40, both: false };
 
-/** The captions above the buttons of the nodes. */
-export const controlNames = () =>
-  el(
-    "span.captions",
-    { "aria-hidden": "true" },
-    ["kill", "pause", "cut", "clock"].map((name) => el("span", null, name)),
-  );
+/** The first column of the console's matrix of replicas, with the faults and the controls of each node. */
+export function nodeColumn(lab, locked) {
+  const captions = ["kill", "pause", "cut", "clock"].map((name) => el("span", null, name));
+  return {
+    width: 248,
+    heading: [el("span", null, "Node"), el("span.captions", { "aria-hidden": "true" }, captions)],
+    describe: (node) => describeNode(node, lab, locked),
+  };
+}
+
+function describeNode(node, lab, locked) {
+  const own = lab.nodes.find(({ id }) => id === node.id);
+  if (!own) return { fault: separation(node, lab) };
+
+  const { state, clock_s } = own;
+  return {
+    fault: { down: "killed", paused: "paused" }[state] ?? separation(node, lab),
+    clock: clock_s && `${clock_s < 0 ? "−" : "+"}${age(Math.abs(clock_s) * 1000)}`,
+    controls: nodeControls(own, locked),
+  };
+}
+
+/** Names the fault that separates a node from all others, if there is one. */
+function separation({ id, zone }, { nodes, links, faults }) {
+  const inEffect = (label) => faults.some((fault) => fault.to_ms === null && fault.label === label);
+  if (inEffect(`zone ${zone} lost`)) return "zone lost";
+  const isCut = (end) => links.filter((link) => link.cut && link[end] === id).length === nodes.length - 1;
+  if (inEffect(`zone ${zone} cut off`) || (isCut("from") && isCut("to"))) return "cut off";
+  return isCut("from") ? "cannot send" : isCut("to") && "cannot hear";
+}
 
 /** The buttons beside the name of a node. */
-export function nodeControls({ id, state, clock_s }, locked) {
+function nodeControls({ id, state, clock_s }, locked) {
   const send = (body) => ({ off: locked, onclick: () => control(`nodes/${id}`, body) });
   const button = (name, label, body) =>
     el("button.icon", { title: label, "aria-label": label, ...send(body) }, icon(ICONS[name]));
+
   if (state !== "up") {
     const verb = state === "paused" ? "Resume" : "Restart";
     return el(
@@ -41,6 +66,7 @@ export function nodeControls({ id, state, clock_s }, locked) {
       el("button.quiet", { "aria-label": `${verb} n${id}`, ...send({ do: "restart" }) }, verb),
     );
   }
+
   return el(
     "span.controls",
     null,
@@ -51,6 +77,7 @@ export function nodeControls({ id, state, clock_s }, locked) {
   );
 }
 
+/** The card with the faults that concern more than one node. `locked` disables its controls. */
 export function faults(lab, locked) {
   const heal = el(
     "div.tools",
@@ -63,6 +90,7 @@ export function faults(lab, locked) {
   };
   const delays = DELAYS_MS.map((ms) => [String(ms), limit(ms)]);
   const setting = (name, input) => el("div.setting", null, el("span", null, name), input);
+
   return card(
     "faults",
     { title: "Faults", tools: heal },
@@ -97,6 +125,7 @@ function zones(lab, locked) {
     const nodes = list(lab.nodes.filter((node) => node.zone === id).map((node) => `n${node.id}`));
     return toggle(`Zone ${id} is up (${nodes})`, !lost, () => control(`zones/${id}`, { up: lost }), locked);
   };
+
   return el(
     "div.zones",
     null,
@@ -119,15 +148,19 @@ function toggle(label, on, onclick, off) {
   );
 }
 
+/** The look of a link with this fault, and what a click does. Clicks cycle through slow, cut and open. */
+function linkState(fault) {
+  if (!fault) return { look: "open", text: "", verb: "Slow", next: { delay_ms: linkOptions.delayMs } };
+  if (fault.cut) return { look: "cut", text: "cut", verb: "Heal", next: {} };
+  return { look: "slow", text: limit(fault.delay_ms), verb: "Cut", next: { cut: true } };
+}
+
+/** A grid with one button for each direction between two nodes. */
 function links(lab, locked) {
   const ids = lab.nodes.map((node) => node.id);
   const link = (from, to) => {
-    const fault = lab.links.find((one) => one.from === from && one.to === to);
-    const [look, text, verb, next] = fault?.cut
-      ? ["cut", "cut", "Heal", {}]
-      : fault
-        ? ["slow", limit(fault.delay_ms), "Cut", { cut: true }]
-        : ["open", "", "Slow", { delay_ms: linkOptions.delayMs }];
+    const fault = lab.links.find((entry) => entry.from === from && entry.to === to);
+    const { look, text, verb, next } = linkState(fault);
     const label = `${verb} the link from n${from} to n${to}${text && `, now ${text}`}`;
     const onclick = () => control("links", { from, to, both: linkOptions.both, ...next });
     return el("button", { class: look, title: label, "aria-label": label, off: locked, onclick }, text);

@@ -3,16 +3,17 @@
 // `recording.js` loads the events. `messages.js` and `steps.js` select and order them, `captions.js` explains them,
 // and `drawing.js` draws them.
 
-import { hasLabKey } from "./api.js";
-import { card, el, icon, remembered, segments } from "./dom.js";
+import { card, el, icon, remembered, segments } from "../dom.js";
+import { list, number } from "../format.js";
+import { change, view } from "../view.js";
+import { control, hasLabKey } from "./controls.js";
 import { drawing, lastVisible, layOut } from "./drawing.js";
-import { list, number } from "./format.js";
 import { follow, recording } from "./recording.js";
 import { stepsOf } from "./steps.js";
-import { change, control, view } from "./view.js";
 
 /** How long slow motion shows a step with a sentence in the margin, and any other step. */
-const [MAJOR_MS, MINOR_MS] = [1800, 500];
+const MAJOR_MS = 1800;
+const MINOR_MS = 500;
 /** The `scroll-padding-top` of base.css. */
 const SCROLL_PADDING = 72;
 const ICONS = {
@@ -30,7 +31,9 @@ const OPTIONS = {
 
 /** What the user has chosen for the recording `id`. `current` is null until the user selects a step. */
 let replay = { id: null };
+/** The last layout, and the inputs from which it was computed. */
 let cached = { key: null, layout: null };
+/** Set while slow motion plays. */
 let timer = null;
 const rememberDrawing = remembered();
 
@@ -63,6 +66,7 @@ export function diagram(state, width, busy) {
     pause();
     replay = { id: summary.id, tab: 0, first: 0, current: null, options: {} };
   }
+
   const groups = summary.diagrams[replay.tab];
   const layout = groups && layoutOf(groups, summary, width);
   const group = state.groups.find(({ id }) => id === view.group) ?? state.groups[0];
@@ -100,8 +104,10 @@ function layoutOf(groups, summary, width) {
   const options = { ...optionsOf(summary), marks: replay.tab === 0 };
   const key = JSON.stringify([recording.id, recording.events.length, groups, options, width]);
   if (cached.key === key) return cached.layout;
+
   const lengthUs = summary.is_running ? (recording.events.at(-1)?.at_us ?? 0) : summary.length_us;
   const layout = layOut(stepsOf(recording.events, groups, lengthUs, options), width, options.lamport);
+
   // Other options give the steps other numbers, so the replay keeps its times.
   const moved = (index) =>
     Math.max(
@@ -111,15 +117,19 @@ function layoutOf(groups, summary, width) {
   if (replay.current !== null && cached.layout.rows[replay.current]?.at_us !== layout.rows[replay.current]?.at_us) {
     Object.assign(replay, { first: moved(replay.first), current: moved(replay.current) });
   }
+
   cached = { key, layout };
   return layout;
 }
 
 /** The first visible step and the marked step. Without a choice, they follow a running recording. */
 function position(layout, isRunning) {
-  const [last, height] = [layout.rows.length - 1, rowsHeight()];
+  const last = layout.rows.length - 1;
+  const height = rowsHeight();
   const opening = isRunning ? last : (layout.conclusion ?? lastVisible(layout, layout.moment, height));
   const current = Math.min(last, replay.current ?? opening);
+
+  // Scroll just far enough to show the marked step.
   let first = Math.min(current, replay.current === null && !isRunning ? layout.moment : replay.first);
   while (layout.rows[current].bottom - layout.rows[first].top > height && first < current) first++;
   replay.first = first;
@@ -152,15 +162,38 @@ export function showScenarioStep(number) {
   Object.assign(replay, { first: row.index, current });
 }
 
+function goTo(index) {
+  pause();
+  select(index);
+}
+
+/** The drawing, the caption of the marked step, and the controls of the replay. */
 function figure(layout, summary) {
   const { first, current, height } = position(layout, summary.is_running);
   const last = layout.rows.length - 1;
-  const go = (index) => (pause(), select(index));
+
   // Before the first choice, slow motion plays the steps that lead to the marked one.
   const start = replay.current === null || current === last ? Math.min(first, layout.moment) : current;
-  const toggle = () => (timer ? go(current) : play(start));
+  const toggle = () => (timer ? goTo(current) : play(start));
   const page = lastVisible(layout, first, height) - first || 1;
-  const targets = {
+  const onkeydown = (event) => handleKey(event, { current, last, page, toggle });
+
+  return [
+    el(
+      "div.figure",
+      { tabindex: 0, role: "group", "aria-label": "Space-time diagram. The arrow keys move by one step.", onkeydown },
+      rememberDrawing([layout, first, current, height], () =>
+        drawing(layout, { first, current, height, select: goTo }),
+      ),
+    ),
+    el("p", { id: "caption", "aria-live": summary.is_running ? "off" : "polite" }, layout.rows[current].text),
+    replayControls(current, last, toggle),
+  ];
+}
+
+/** The space bar toggles slow motion. Other keys move the marked step. */
+function handleKey(event, { current, last, page, toggle }) {
+  const distances = {
     ArrowLeft: -1,
     ArrowUp: -1,
     ArrowRight: 1,
@@ -170,34 +203,30 @@ function figure(layout, summary) {
     Home: -last,
     End: last,
   };
-  const onkeydown = (event) => {
-    if (event.altKey || event.ctrlKey || event.metaKey || !(event.key in targets || event.key === " ")) return;
-    event.preventDefault();
-    if (event.key === " ") toggle();
-    else go(current + targets[event.key]);
-  };
+  if (event.altKey || event.ctrlKey || event.metaKey || !(event.key in distances || event.key === " ")) return;
+
+  event.preventDefault();
+  if (event.key === " ") toggle();
+  else goTo(current + distances[event.key]);
+}
+
+function replayControls(current, last, toggle) {
   const button = (name, label, off, onclick) =>
     el("button.icon", { "aria-label": label, title: label, off, onclick }, icon(ICONS[name]));
   const slider = { id: "step", type: "range", "aria-label": "Step", min: 0, max: last, value: String(current) };
-  return [
-    el(
-      "div.figure",
-      { tabindex: 0, role: "group", "aria-label": "Space-time diagram. The arrow keys move by one step.", onkeydown },
-      rememberDrawing([layout, first, current, height], () => drawing(layout, { first, current, height, select: go })),
-    ),
-    el("p", { id: "caption", "aria-live": summary.is_running ? "off" : "polite" }, layout.rows[current].text),
-    el(
-      "div.replay",
-      null,
-      button("back", "Previous step", current === 0, () => go(current - 1)),
-      button("forward", "Next step", current === last, () => go(current + 1)),
-      el("button.quiet", { onclick: toggle }, icon(ICONS[timer ? "pause" : "play"]), timer ? "Pause" : "Slow motion"),
-      el("input", { ...slider, oninput: (event) => go(Number(event.target.value)) }),
-      el("span.note", null, `step ${number(current + 1)} of ${number(last + 1)}`),
-    ),
-  ];
+
+  return el(
+    "div.replay",
+    null,
+    button("back", "Previous step", current === 0, () => goTo(current - 1)),
+    button("forward", "Next step", current === last, () => goTo(current + 1)),
+    el("button.quiet", { onclick: toggle }, icon(ICONS[timer ? "pause" : "play"]), timer ? "Pause" : "Slow motion"),
+    el("input", { ...slider, oninput: (event) => goTo(Number(event.target.value)) }),
+    el("span.note", null, `step ${number(current + 1)} of ${number(last + 1)}`),
+  );
 }
 
+/** One button for each diagram of the recording. */
 function tabs({ diagrams }) {
   const name = (ids) => {
     const replica = recording.events.find(({ type, group }) => type === "replica" && group === ids[0]);
@@ -208,6 +237,7 @@ function tabs({ diagrams }) {
     Object.assign(replay, { tab, current: null });
     change();
   };
+
   return (
     diagrams.length > 0 &&
     segments(

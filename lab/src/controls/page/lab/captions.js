@@ -2,7 +2,7 @@
 //
 // A caption that is `major` also appears in the margin of the picture.
 
-import { list, nodeNames, plural, sentence } from "./format.js";
+import { list, nodeNames, plural, sentence } from "../format.js";
 import { isVoting } from "./messages.js";
 import { epochAt } from "./steps.js";
 
@@ -42,10 +42,11 @@ export const dot = ({ actor, counter }, { actors }) => `${actors.get(actor) ?? "
 /** The values of the key that was written last. */
 export const newestValues = ({ values }) => values.filter(({ key }) => key === values[0].key);
 
+/** The caption of a step, by its type. `who` names the party of the step, and `own` is the state of its replica. */
 const BY_TYPE = {
   band({ title, began, ended, world }) {
     if (title) return minor(title, `Next step of the scenario: ${title.replaceAll("`", "")}.`);
-    const label = [...began, ...ended.map((one) => `end of: ${one}`)].join(", ");
+    const label = [...began, ...ended.map((fault) => `end of: ${fault}`)].join(", ");
     const victim = /^(n\d+) (killed|paused|cut off)$/.exec(began[0] ?? "");
     const led = [...world.replicas.values()].find(({ at, role }) => at === victim?.[1] && role === "primary");
     if (led) return major(label, `${led.at}, the primary of epoch ${led.epoch}, is ${victim[2]}. Its heartbeats stop.`);
@@ -99,11 +100,12 @@ const BY_TYPE = {
   state: ({ change, before, state }, context) => CHANGED[change](before, state, context),
 };
 
+/** The caption of a message that `who` sends to the parties `to`, by its kind. */
 const SENT = {
   heartbeat: (_, { who, to }) => minor("heartbeat", `${who} sends a heartbeat to ${to}.`),
 
   append({ position, entries = [], epoch, text }, { who, to, diagram }) {
-    const [[at, kind] = [position]] = entries;
+    const [at, kind] = entries[0] ?? [position];
     const range = entries.length > 1 ? `${at.index} to ${entries.at(-1)[0].index}` : at.index;
     const label = `append ${range}`;
     if (text === "no-op" && at.epoch === epoch) {
@@ -112,6 +114,7 @@ const SENT = {
         `${who} announces itself with the empty entry ${range}. Its commit will also commit all entries of earlier epochs.`,
       );
     }
+
     const isStep = entries.length === 1 && kind !== "write" && kind !== "other";
     const content = isStep ? withText(kind, text) : text;
     const what = `${entries.length > 1 ? "entries" : "entry"} ${range}${content && ` (${content})`}`;
@@ -155,6 +158,7 @@ const SENT = {
     return major("compare-and-swap", `${who} proposes epoch ${epoch} with ${text}. Only the first proposal can win.`);
   },
 
+  // Catching up, and the transfer of the primary's role.
   mismatch: ({ position }, { who }) =>
     major("mismatch", `The entries do not fit the log of ${who}. It asks for those after entry ${position.index}.`),
   stale: ({ epoch }, { who, to }) => major(`epoch is ${epoch}`, `${who} tells ${to} about the group's epoch ${epoch}.`),
@@ -162,9 +166,13 @@ const SENT = {
   fetch: (_, { who, to }) => major("fetch", `${who} has won, but asks ${to} for the entries that it lacks.`),
   fetched: (_, { who, to }) => minor("entries", `${who} sends ${to} the entries that it lacks.`),
   take_over: (_, { who, to }) => major("take over", `${who} gives up its role, and asks ${to} to take over.`),
+
+  // Leaderless replication.
   store: (message, { who, to }) => major(`store ${carried(message)}`, `${who} passes the write on to ${to}.`),
   repair: (message, { who, to }) =>
     major(`repair ${carried(message)}`, `${who} sends its values to ${to}, which missed a write.`),
+
+  // Requests of clients, and the steps of transactions.
   read: ({ text }, { who, to }) => major(`read ${text.replace(/ \(.*/, "")}`, `${who} reads ${text} at ${to}.`),
   write: ({ text }, { who, to }) => major(`write ${text}`, `${who} sends a write to ${to}: ${text}.`),
   transact: ({ text, group }, { who }) =>
@@ -184,6 +192,7 @@ const SENT = {
   look_up: ({ group }, { who }) => major("decision?", `${who} asks the home group g${group} for the decision.`),
   resolve: ({ text, group }, { who }) => major("resolve", `Phase 2: ${who} tells g${group} the decision: ${text}.`),
   forget: ({ group }, { who }) => minor("forget", `${who} tells g${group} that every group knows the decision.`),
+
   move: ({ text, group }, { who }) =>
     major(`move: ${text}`, `${who} asks g${group} for the step “${text}” of a slot move.`),
   reply: answer,
@@ -193,9 +202,12 @@ const SENT = {
 
 const carried = ({ values = [] }) => values.map(({ text }) => text).join(", ");
 
+/** The caption of a response, which depends on the request that is its `cause`. */
 function answer({ kind, text, cause, group }, { who, to }) {
   if (kind === "error") return major(inWords(text), `${who} answers ${to} with an error: ${inWords(text)}.`);
-  const [label, asked] = [text.split(":")[0] || "reply", cause?.kind];
+
+  const label = text.split(":")[0] || "reply";
+  const asked = cause?.kind;
   if (asked === "prepare" && text === "yes") return major(label, `Group g${group} votes yes, and awaits the decision.`);
   if (asked === "prepare") return major(label, `Group g${group} votes ${inWords(text)}.`);
   if (asked === "commit" && text === "committed") {
@@ -205,6 +217,7 @@ function answer({ kind, text, cause, group }, { who, to }) {
     const outcome = inWords(text.replace(/^no:/, "aborted:"));
     return major(label, `Group g${group} answers that the transaction is ${outcome}.`);
   }
+
   if (asked === "compare_and_swap") {
     const isWon = text === "won";
     return minor(isWon ? "stored" : "too late", `${who} ${isWon ? "accepts" : "rejects"} the proposal of ${to}.`);
@@ -216,6 +229,7 @@ function answer({ kind, text, cause, group }, { who, to }) {
 
 const COMMITTED_WHEN = { sync: "is on all in-sync replicas", async: "is on the primary's disk" };
 
+/** The caption of a replica's change between two states, by the name of the change. */
 const CHANGED = {
   restart: (_, __, { who }) => major("restarts", `${who} restarts with the data on its disk.`),
 
@@ -264,11 +278,13 @@ const CHANGED = {
     const texts = values.map(({ text }) => text);
     const label = `${texts.join(" | ") || "no value"} ${vectorClock(state, diagram)}`;
     const isReplaced = (old) =>
-      old.key === values[0]?.key && !values.some((one) => dot(one, diagram) === dot(old, diagram));
+      old.key === values[0]?.key && !values.some((value) => dot(value, diagram) === dot(old, diagram));
     const replaced = before.values.filter(isReplaced).map(({ text }) => text);
+
     if (values.length > 1)
       return major(label, `Neither write has seen the other, so ${who} keeps ${list(texts)} as siblings.`);
     if (!values.length) return minor(label, `${who} has no value of the key any more.`);
+
     const [value] = values;
     const isOwn = diagram.actors.get(value.actor) === state.at;
     const action = isOwn ? `stores ${value.text} as its write ${dot(value, diagram)}` : `stores ${value.text}`;

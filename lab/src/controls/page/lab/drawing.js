@@ -3,38 +3,59 @@
 // Rows have the height that their words need, so the picture shows the order of events and not their durations.
 
 import { caption, dot, newestValues, vectorClock } from "./captions.js";
-import { el } from "./dom.js";
-import { duration, epochHue, sum } from "./format.js";
+import { el } from "../dom.js";
+import { duration, epochHue, sum } from "../format.js";
 import { isVoting, STORE_DOWN } from "./messages.js";
 import { epochAt } from "./steps.js";
 
 /** Heights in pixels: the states above and below the lines, a line of the margin, and a pause between two steps. */
-const [STATE, LINE, PAUSE] = [78, 16, 18];
-const ROW = { band: 28, state: 26, text: 22, client: 22, send: 21, arrive: 11 };
+const STATE_HEIGHT = 78;
+const LINE_HEIGHT = 16;
+const PAUSE_HEIGHT = 18;
+const ROW_HEIGHT = { band: 28, state: 26, text: 22, client: 22, send: 21, arrive: 11 };
 /** Steps that are further apart get a note of the time between them. */
 const PAUSE_US = 150_000;
 /** Widths in pixels: the column of the times, the least room of a replica, a log entry, and an average character. */
-const [GUTTER, LANE_MIN, BOX, CHARACTER] = [66, 112, 29, 7];
+const GUTTER = 66;
+const LANE_MIN = 112;
+const ENTRY_WIDTH = 29;
+const CHARACTER = 7;
+/** A narrower margin is omitted. */
+const MARGIN_MIN = 260;
+/** The drawing includes the arrows that began up to so many rows above it. */
+const EARLIER_ROWS = 200;
+
 /** The room of a line, relative to that of a replica. */
-const share = ({ id, group }) => (id === "store" ? 1.15 : group ? 1 : 0.85);
+function share({ id, group }) {
+  if (id === "store") return 1.15;
+  return group ? 1 : 0.85;
+}
 
 /** Places the lines and the rows of `diagram` in `room` pixels of width. */
 export function layOut(diagram, room, showsLamport) {
   const { lanes, steps } = diagram;
+
+  // The lines get their least room first, then the margin, and then the lines get the rest.
   const shares = sum(lanes, share);
   const wanted = Math.min(lanes.length > 3 ? 370 : 390, room - GUTTER - shares * LANE_MIN);
-  const margin = wanted < 260 ? 0 : wanted;
+  const margin = wanted < MARGIN_MIN ? 0 : wanted;
   const gap = Math.max(LANE_MIN, (room - GUTTER - margin) / shares);
   const right = GUTTER + gap * shares;
   const middle = (lane, index) => GUTTER + gap * (sum(lanes.slice(0, index), share) + share(lane) / 2);
   const xs = new Map(lanes.map((lane, index) => [lane.id, Math.round(middle(lane, index))]));
+
+  // Each row is as high as its words need.
   let top = 0;
   const rows = steps.map((step, index) => {
     const words = caption(step, diagram);
     const lines = margin && words.major ? wrap(words.text, (margin - 16) / CHARACTER) : [];
     const waitUs = step.at_us - (steps[index - 1] ?? step).at_us;
-    const pause = waitUs >= PAUSE_US ? PAUSE : 0;
-    const height = Math.max(words.label || showsLamport ? ROW.send : 0, ROW[step.type], lines.length * LINE + 5);
+    const pause = waitUs >= PAUSE_US ? PAUSE_HEIGHT : 0;
+    const height = Math.max(
+      words.label || showsLamport ? ROW_HEIGHT.send : 0,
+      ROW_HEIGHT[step.type],
+      lines.length * LINE_HEIGHT + 5,
+    );
     const row = {
       ...step,
       ...words,
@@ -45,18 +66,18 @@ export function layOut(diagram, room, showsLamport) {
       top,
       y: top + pause + height / 2 + (step.type === "send" ? 2 : 0),
     };
-    row.bottom = top += pause + height;
+    top += pause + height;
+    row.bottom = top;
     return row;
   });
   return { ...diagram, rows, xs, gap, right, showsLamport, width: Math.floor(right + margin) };
 }
 
+/** Breaks a text into lines of about `limit` characters. Numbers stay with their nouns. */
 function wrap(text, limit) {
+  const joined = text.replace(/(epoch|entry) (?=\d)/gi, "$1\u00a0").replaceAll(" = ", "\u00a0=\u00a0");
   const lines = [];
-  for (const word of text
-    .replace(/(epoch|entry) (?=\d)/gi, "$1\u00a0")
-    .replaceAll(" = ", "\u00a0=\u00a0")
-    .split(" ")) {
+  for (const word of joined.split(" ")) {
     if (lines.length && lines.at(-1).length + word.length < limit) lines[lines.length - 1] += ` ${word}`;
     else lines.push(word);
   }
@@ -74,46 +95,38 @@ export function lastVisible({ rows }, first, height) {
 export function drawing(layout, { first, current, height, select }) {
   const { rows, lanes, width, right } = layout;
   const visible = rows.slice(first, lastVisible(layout, first, height) + 1);
-  const shift = STATE + 8 - rows[first].top;
-  const bottom = STATE + 16 + Math.min(height, rows.at(-1).bottom);
+  const shift = STATE_HEIGHT + 8 - rows[first].top;
+  const bottom = STATE_HEIGHT + 16 + Math.min(height, rows.at(-1).bottom);
   const frame = { ...layout, first, current, shift, bottom };
+
   const isVisible = (message) => (message.arrivalStep ?? -1) >= first;
-  const earlier = rows.slice(Math.max(0, first - 200), first).filter((row) => row.messages?.some(isVisible));
+  const earlier = rows.slice(Math.max(0, first - EARLIER_ROWS), first).filter((row) => row.messages?.some(isVisible));
   const before = rows[first - 1]?.world ?? { ...rows[0].world, replicas: new Map() };
+  const arrows = [...earlier, ...visible].flatMap(
+    (row) => row.messages?.map((message) => arrow(row, message, frame)) ?? [],
+  );
+
+  // The layers, from back to front. The inner drawing clips the arrows.
+  const layer = (name, items, describe) => el(name, null, items.map(describe));
   const heading = (y, text) => el("text.heading", { x: right + 16, y }, text);
   return el(
     "svg",
-    { width, height: bottom + STATE, "aria-hidden": "true" },
-    el(
-      "g",
-      null,
-      visible.map((row) => background(row, frame, select)),
-    ),
-    el(
-      "g",
-      null,
-      lanes.map((lane) => lifeline(lane, visible, before, frame)),
-    ),
+    { width, height: bottom + STATE_HEIGHT, "aria-hidden": "true" },
+    layer("g", visible, (row) => background(row, frame, select)),
+    layer("g", lanes, (lane) => lifeline(lane, visible, before, frame)),
     el(
       "svg",
-      { y: STATE, width, height: bottom - STATE, viewBox: `0 ${STATE} ${width} ${bottom - STATE}` },
-      [...earlier, ...visible].flatMap((row) => row.messages?.map((message) => arrow(row, message, frame)) ?? []),
+      {
+        y: STATE_HEIGHT,
+        width,
+        height: bottom - STATE_HEIGHT,
+        viewBox: `0 ${STATE_HEIGHT} ${width} ${bottom - STATE_HEIGHT}`,
+      },
+      arrows,
     ),
-    el(
-      "g",
-      null,
-      visible.map((row) => foreground(row, frame)),
-    ),
-    el(
-      "g.before",
-      null,
-      lanes.map((lane) => state(lane, before, 0, frame)),
-    ),
-    el(
-      "g.after",
-      null,
-      lanes.map((lane) => state(lane, rows[current].world, bottom + 4, frame)),
-    ),
+    layer("g", visible, (row) => foreground(row, frame)),
+    layer("g.before", lanes, (lane) => state(lane, before, 0, frame)),
+    layer("g.after", lanes, (lane) => state(lane, rows[current].world, bottom + 4, frame)),
     width > right + 1 && [heading(16, "State before these steps"), heading(bottom + 20, "State after the marked step")],
   );
 }
@@ -132,9 +145,12 @@ function background(row, { shift, width, current, first }, select) {
 /** The role, the epoch and the health of a line in a world. */
 function condition({ id, node }, { replicas, faults, crashed }, { initial, campaigns }) {
   const replica = replicas.get(id) ?? initial.get(id);
-  const isKilled = faults.killed.includes(node) || crashed.includes(id);
-  const isDown = id === "store" && faults.labels.includes(STORE_DOWN);
-  const fault = (isKilled && "killed") || (isDown && "down") || (faults.paused.includes(node) && "paused") || null;
+
+  let fault = null;
+  if (faults.killed.includes(node) || crashed.includes(id)) fault = "killed";
+  else if (id === "store" && faults.labels.includes(STORE_DOWN)) fault = "down";
+  else if (faults.paused.includes(node)) fault = "paused";
+
   const campaignsNow = replica?.role === "backup" && campaigns.has(`${id}/${replica.epoch}`);
   return { replica, fault, role: campaignsNow ? "candidate" : replica?.role };
 }
@@ -147,21 +163,28 @@ function lifeline(lane, visible, before, frame) {
     if (fault) return "stopped";
     return replica?.epoch ? `${epochHue(replica.epoch)} ${role === "primary" ? "leads" : ""}` : "";
   };
-  const parts = [{ y: STATE, look: lookOf(before) }];
+
+  // A new part begins wherever the look changes.
+  const parts = [{ y: STATE_HEIGHT, look: lookOf(before) }];
   for (const row of visible) {
     const look = lookOf(row.world);
     if (look !== parts.at(-1).look) parts.push({ y: row.y + frame.shift, look });
   }
+
   const line = ({ y, look }, index) =>
     el("path.life", { class: look, d: `M${x} ${y}V${parts[index + 1]?.y ?? frame.bottom}` });
   return el("g", null, parts.map(line));
 }
 
 function arrow(row, message, { rows, xs, shift, current, showsLamport }) {
-  const [x, y, target] = [xs.get(row.lane), row.y + shift, xs.get(message.toLane)];
+  const x = xs.get(row.lane);
+  const y = row.y + shift;
+  const target = xs.get(message.toLane);
   const end = rows[message.arrivalStep];
   // A message that does not arrive ends before the line of its recipient.
-  const [x2, y2] = end ? [target, end.y + shift] : [target - Math.sign(target - x) * 22, y + 13];
+  const x2 = end ? target : target - Math.sign(target - x) * 22;
+  const y2 = end ? end.y + shift : y + 13;
+
   const angle = (Math.atan2(y2 - y, x2 - x) * 180) / Math.PI;
   const isNow = current === row.index || current === end?.index;
   const look = [message.fate.replace(" ", "-"), message.traffic, row.index > current && "future", isNow && "now"];
@@ -172,6 +195,7 @@ function arrow(row, message, { rows, xs, shift, current, showsLamport }) {
           d: `M${showsLamport ? -9 : -3} 0l-9-3.6v7.2z`,
           transform: `translate(${x2} ${y2}) rotate(${angle.toFixed(1)})`,
         });
+
   return el(
     "g.message",
     { class: look.filter(Boolean).join(" "), "data-kind": message.kind },
@@ -180,12 +204,15 @@ function arrow(row, message, { rows, xs, shift, current, showsLamport }) {
   );
 }
 
+/** The time of a row, its mark, and its sentence in the margin. */
 function foreground(row, frame) {
   const { xs, shift, right, current, showsLamport } = frame;
-  const [x, y] = [xs.get(row.lane), row.y + shift];
+  const x = xs.get(row.lane);
+  const y = row.y + shift;
   const margin = row.lines.map((line, index) =>
-    el("text.margin", { x: right + 16, y: y + 4.5 + (index - (row.lines.length - 1) / 2) * LINE }, line),
+    el("text.margin", { x: right + 16, y: y + 4.5 + (index - (row.lines.length - 1) / 2) * LINE_HEIGHT }, line),
   );
+
   const isTimed = row.major || row.type === "band" || row.index === current;
   return el(
     "g.marks",
@@ -200,7 +227,8 @@ function foreground(row, frame) {
 }
 
 const point = (x, y) => el("circle.point", { cx: x, cy: y, r: 3 });
-const cut = (text, pixels) => (text.length * 6.4 > pixels ? `${text.slice(0, Math.max(3, pixels / 6.4 - 1))}…` : text);
+const truncate = (text, pixels) =>
+  text.length * 6.4 > pixels ? `${text.slice(0, Math.max(3, pixels / 6.4 - 1))}…` : text;
 
 /** The side of a line that has room for a label. The margin begins to the right of the last line. */
 const freeSide = (x, { right, gap }) => (x + gap > right ? -1 : 1);
@@ -222,28 +250,34 @@ function pill(text, center, y, look, right) {
   );
 }
 
+/** Draws the mark of a step at `x` and `y`, by the type of the step. */
 const MARKS = {
   band({ label, title, began }, _, y, { right, lanes, xs }) {
-    const text = cut(label.replaceAll("`", ""), right - GUTTER - 60);
+    const text = truncate(label.replaceAll("`", ""), right - GUTTER - 60);
     const look = title ? "title" : began.length ? "fault" : "plain";
     const victim = began?.length === 1 && lanes.find(({ name }) => label.startsWith(`${name} `));
     const x = victim && label === began[0] ? xs.get(victim.id) : (GUTTER + right) / 2;
     return [el("path.rule", { d: `M${GUTTER} ${y}H${right}`, class: look }), pill(text, x, y, look, right)];
   },
+
   state({ label, change, state }, x, y, { gap, right }) {
     const look = change === "values" && newestValues(state).length > 1 ? "siblings" : change === "primary" && "leads";
-    return pill(cut(label, gap * 1.7), x, y, `${epochHue(state.epoch)} ${look || ""}`, right);
+    return pill(truncate(label, gap * 1.7), x, y, `${epochHue(state.epoch)} ${look || ""}`, right);
   },
+
   text: ({ label, isConclusion }, x, y, { right }) =>
-    pill(cut(label, right - GUTTER - 30), x, y, isConclusion ? "conclusion" : "plain", right),
+    pill(truncate(label, right - GUTTER - 30), x, y, isConclusion ? "conclusion" : "plain", right),
+
   arrive: (row, x, y, frame) => [
     point(x, y),
     row.label && label(row.label, x, y + 4, freeSide(x, frame), row.votes ? "votes" : "bad"),
   ],
+
   send({ messages, label: text }, x, y, { xs, gap }) {
     const { toLane } = messages.find(({ fate }) => fate !== "lost") ?? messages[0];
-    return [point(x, y), label(cut(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1)];
+    return [point(x, y), label(truncate(text, gap * 1.4), x, y - 3, Math.sign(xs.get(toLane) - x) || 1)];
   },
+
   // A client of a scenario runs beside the node that it uses, so its arrow is short.
   client({ message, label: text }, x, y, frame) {
     const { gap, showsLamport } = frame;
@@ -253,7 +287,11 @@ const MARKS = {
     const [from, to] = message.to === "client" ? [near, far] : [far, near];
     const head = `M${to} ${y}l${Math.sign(from - to) * 8} -3.4v6.8z`;
     const stub = el("g.message.arrived", null, el("path", { d: `M${from} ${y}H${to}` }), el("path.tip", { d: head }));
-    return [stub, point(x, y), label(cut(text, gap), x + side * 19, y + 4, side, message.kind === "error" && "bad")];
+    return [
+      stub,
+      point(x, y),
+      label(truncate(text, gap), x + side * 19, y + 4, side, message.kind === "error" && "bad"),
+    ];
   },
 };
 
@@ -267,6 +305,7 @@ function state(lane, world, top, frame) {
   const name = frame.groups.length > 1 && lane.group ? `g${lane.group} · ${lane.name}` : lane.name;
   // Above the lines, a name without a log moves down to its line.
   if (!replica && top === 0) top = fault ? 36 : 52;
+
   const isPeer = replica?.mode === "leaderless";
   const summary = isPeer ? `clock ${vectorClock(replica, frame)}` : replica && describeRole(role, replica);
   return el(
@@ -280,15 +319,18 @@ function state(lane, world, top, frame) {
 
 /** The last entries of a log. The replicas of a group show the same indexes, unless one is far behind. */
 function log(replica, x, y, world, { gap, entries }) {
-  const count = Math.min(6, Math.floor((gap - 8) / BOX));
+  const count = Math.min(6, Math.floor((gap - 8) / ENTRY_WIDTH));
   const peers = [...world.replicas.values()].filter(({ group }) => group === replica.group);
   const longest = Math.max(replica.last, ...peers.map(({ last }) => last));
   const first = Math.max(1, (longest - replica.last < count ? longest : replica.last) - count + 1);
+
   return Array.from({ length: count }, (_, offset) => {
-    const [index, left] = [first + offset, x + (offset - count / 2) * BOX + 1];
+    const index = first + offset;
+    const left = x + (offset - count / 2) * ENTRY_WIDTH + 1;
     const epoch = epochAt(replica, index);
-    const box = el("rect", { x: left, y, width: BOX - 2, height: 30, rx: 4 });
+    const box = el("rect", { x: left, y, width: ENTRY_WIDTH - 2, height: 30, rx: 4 });
     if (epoch === undefined) return el("g.entry.none", null, box);
+
     const known = entries.get(`${replica.group}/${index}/${epoch}`);
     const isCommitted = index <= replica.commit;
     const title = `entry ${index} of epoch ${epoch}, ${isCommitted ? "" : "not "}committed${known ? `: ${known.text}` : ""}`;
@@ -297,8 +339,8 @@ function log(replica, x, y, world, { gap, entries }) {
       { class: `${epochHue(epoch)} ${isCommitted ? "committed" : ""}` },
       el("title", null, title),
       box,
-      el("text", { x: left + BOX / 2 - 1, y: y + 14 }, index < 1000 ? index : `…${String(index).slice(-2)}`),
-      el("text.epoch", { x: left + BOX / 2 - 1, y: y + 25.5 }, `e${epoch}`),
+      el("text", { x: left + ENTRY_WIDTH / 2 - 1, y: y + 14 }, index < 1000 ? index : `…${String(index).slice(-2)}`),
+      el("text.epoch", { x: left + ENTRY_WIDTH / 2 - 1, y: y + 25.5 }, `e${epoch}`),
     );
   });
 }
@@ -313,7 +355,7 @@ function siblings(replica, x, y, _, frame) {
       "g.entry.value",
       { class: values.length > 1 ? "siblings" : epochHue(0) },
       el("rect", { x: left + 1, y, width: width - 2, height: 30, rx: 4 }),
-      el("text", { x: left + width / 2, y: y + 14 }, cut(value.text, width - 8)),
+      el("text", { x: left + width / 2, y: y + 14 }, truncate(value.text, width - 8)),
       el("text.epoch", { x: left + width / 2, y: y + 25.5 }, `write ${dot(value, frame)}`),
     );
   });

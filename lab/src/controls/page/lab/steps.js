@@ -15,6 +15,7 @@ export function stepsOf(events, groups, lengthUs, options) {
   return builder.finish(namesOf(events));
 }
 
+/** Turns the events of a recording into steps, in their order. */
 class StepBuilder {
   steps = [];
   momentUs = 0;
@@ -70,6 +71,7 @@ class StepBuilder {
     if (isCaused && this.steps.length) this.steps.at(-1).world = this.world;
   }
 
+  /** Adds a step across all lines: a fault, or a step of the scenario. */
   band(event, step) {
     this.filter.reset("read", "write");
     this.push(event, { type: "band", ...step });
@@ -83,9 +85,12 @@ class StepBuilder {
     this.update({ faults: event });
   }
 
+  /** Adds a remark of the scenario, or a lost connection. */
   text(event) {
     const step = { type: "text", text: event.text, peer: event.peer, isConclusion: event.is_conclusion };
     if (!isNode(event.at)) return this.push(event, { ...step, lane: event.at });
+
+    // A node can have several lines. A lost connection matters only where the peer is the primary.
     const lanes = this.groups.map((group) => laneId(event.at, group)).filter((id) => this.world.replicas.has(id));
     const suspects = (lane) => this.world.replicas.get(laneId(event.peer, lane.split("/")[0]))?.role === "primary";
     const leads = (lane) => this.world.replicas.get(lane).role === "primary";
@@ -98,11 +103,17 @@ class StepBuilder {
     if (message.kind === "probe") this.votes.delete(message.fromLane);
     message.isShown = this.filter.shows(message);
     if (!message.isShown) return;
+
+    // A client has no line. Its request gets a step on arrival, and the result of a read joins that step.
     const last = this.steps.at(-1);
-    if (message.to === "client" && message.is_read && last?.message === message.cause) last.response = message;
-    else if (message.to === "client") this.push(message, { type: "client", lane: message.fromLane, message });
-    else if (message.from === "client") return;
-    else if (last?.type === "send" && isSameBroadcast(last.messages, message)) last.messages.push(message);
+    if (message.to === "client") {
+      if (message.is_read && last?.message === message.cause) last.response = message;
+      else this.push(message, { type: "client", lane: message.fromLane, message });
+      return;
+    }
+    if (message.from === "client") return;
+
+    if (last?.type === "send" && isSameBroadcast(last.messages, message)) last.messages.push(message);
     else this.push(message, { type: "send", lane: message.fromLane, messages: [message] });
   }
 
@@ -123,10 +134,12 @@ class StepBuilder {
     return voters[kind].add(fromLane).size;
   }
 
+  /** Applies a new state of a replica, and adds a step if the change is important. */
   replica(state) {
     const lane = laneId(state.at, state.group);
     const before = this.world.replicas.get(lane);
     if (!before) this.initial.set(lane, state);
+
     // A restarted node works before the lab ends its fault.
     const killed = this.world.faults.killed.filter((id) => `n${id}` !== state.at);
     const isRestart = killed.length < this.world.faults.killed.length;
@@ -134,6 +147,7 @@ class StepBuilder {
     if (change) this.push(state, { type: "state", lane, change, before, state });
     if (isRestart) this.update({ faults: { ...this.world.faults, killed } });
     if (change === "primary") this.filter.reset("probe", "probe_reply");
+
     const last = this.steps.at(-1);
     const followsArrival = last?.message && last.lane === lane && last.world === this.world;
     this.update({ replicas: new Map(this.world.replicas).set(lane, state) }, Boolean(change || followsArrival));
@@ -144,12 +158,15 @@ class StepBuilder {
     const leads = state.role === "primary";
     const changesLocks = leads && Boolean(before.locked_keys) !== Boolean(state.locked_keys);
     if (!this.options.replication) return changesLocks ? "locks" : null;
+
     if (leads && (before.role !== "primary" || before.epoch !== state.epoch)) return "primary";
     if (state.epoch > before.epoch && this.campaigns.has(`${lane}/${state.epoch}`)) return "candidate";
     if (before.role === "primary" && !leads) return "demoted";
     if (epochAt(before, before.last) !== epochAt(state, before.last)) return "truncated";
     if (state.epoch > before.epoch) return "epoch";
     if (JSON.stringify(before.values) !== JSON.stringify(state.values)) return "values";
+
+    // Only the primary's line shows the remaining changes.
     if (!leads) return null;
     if (String(before.in_sync) !== String(state.in_sync)) return "in sync";
     if (changesLocks) return "locks";
@@ -161,6 +178,8 @@ class StepBuilder {
 
   finish(names) {
     const { steps, initial, entries, campaigns, groups } = this;
+
+    // Only the parties of a shown step or replica get a line.
     const shown = [...this.messages.values()].filter((message) => message.isShown);
     const used = new Set([
       ...[...initial.keys()].filter((id) => this.options.replication || initial.get(id).role === "primary"),
@@ -169,11 +188,13 @@ class StepBuilder {
     ]);
     used.delete("client");
     const lanes = [...used].map((id) => lane(id, shown, names));
-    const rank = (one) => rankOf(one, groups, initial.get(one.id)?.role === "primary");
+    const rank = (party) => rankOf(party, groups, initial.get(party.id)?.role === "primary");
     lanes.sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
+
     // The id of an actor is random. The diagram names an actor after the replica that used it.
     const actors = new Map();
     for (const { world } of steps) for (const { actor, at } of world.replicas.values()) actors.set(actor, at);
+
     const earlier = steps.filter(({ at_us }) => at_us < this.momentUs).length;
     const moment = Math.max(0, Math.min(earlier, steps.length - 1));
     const concluding = steps.findIndex((step) => step.isConclusion);
@@ -185,7 +206,7 @@ class StepBuilder {
 function isSameBroadcast(sent, message) {
   const [first] = sent;
   const isEqual = ["fromLane", "kind", "text", "epoch"].every((field) => first[field] === message[field]);
-  return isEqual && !message.cause && isNode(message.from) && !sent.some((one) => one.toLane === message.toLane);
+  return isEqual && !message.cause && isNode(message.from) && !sent.some(({ toLane }) => toLane === message.toLane);
 }
 
 /** Orders the lines. A coordinator stands between the primaries of the first two groups, so that few arrows cross. */
@@ -194,6 +215,7 @@ function rankOf({ id, name, group, caller }, groups, isPrimary) {
   if (caller !== undefined) return caller === 0 ? -1 : groups.length;
   if (id === "store") return groups.length;
   if (name === "coordinator" && groups.length > 1) return 0.5;
+
   const place = groups.indexOf(group);
   if (!isPrimary || groups.length === 1) return place;
   return place === 0 ? 0.25 : place - 0.25;

@@ -1,8 +1,8 @@
 // The trade-off matrix: one column per mode, with bars for the latencies of a near and a far client.
 
-import { card, el } from "./dom.js";
-import { hue, sentence } from "./format.js";
-import { control } from "./view.js";
+import { card, el } from "../dom.js";
+import { hue, sentence } from "../format.js";
+import { control } from "./controls.js";
 
 const INTRODUCTION =
   "Sends the same workload to every mode on a second cluster in three regions, and causes two faults. " +
@@ -10,12 +10,7 @@ const INTRODUCTION =
 
 /** `busy` disables the start of a measurement. */
 export function tradeoff({ tradeoff: run }, busy) {
-  const label = run?.running
-    ? `Measuring ${Math.min(run.steps_done + 1, run.steps)} of ${run.steps}`
-    : run
-      ? "Measure again"
-      : "Measure";
-  const button = el("button.quiet", { id: "measure", off: busy, onclick: () => control("tradeoff") }, label);
+  const button = el("button.quiet", { id: "measure", off: busy, onclick: () => control("tradeoff") }, buttonText(run));
   const tools = el("div.tools", null, el("code", null, "fulcrum tradeoff"), button);
   return card(
     "tradeoff",
@@ -25,6 +20,12 @@ export function tradeoff({ tradeoff: run }, busy) {
   );
 }
 
+function buttonText(run) {
+  if (!run) return "Measure";
+  return run.running ? `Measuring ${Math.min(run.steps_done + 1, run.steps)} of ${run.steps}` : "Measure again";
+}
+
+/** The table of a measurement. All bars have one scale. */
 function picture({ caption, modes, sections, notes }) {
   const cells = sections.flatMap(({ rows }) => rows).flatMap((row) => row.cells);
   const longest = Math.max(1, ...cells.flatMap(({ latency }) => [latency?.near_ms ?? 0, latency?.far_ms ?? 0]));
@@ -36,9 +37,11 @@ function picture({ caption, modes, sections, notes }) {
       { class: is_cost ? "cost" : hue(modes[index]) },
       latency ? [bar("a", latency.near_ms), bar("c", latency.far_ms)] : text,
     );
+
   const row = ({ label, cells }) => el("tr", null, el("th.label", { scope: "row" }, label), cells.map(cell));
   const heading = (title) => el("th.section", { scope: "rowgroup", colspan: modes.length + 1 }, sentence(title));
   const section = ({ title, rows }) => el("tbody", null, el("tr", null, heading(title)), rows.map(row));
+
   const corner = el("th.label", { scope: "col" }, el("span.unseen", null, "Measure"));
   const columns = modes.map((mode) => el("th.mode", { scope: "col", class: hue(mode) }, mode));
   return [

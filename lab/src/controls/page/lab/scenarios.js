@@ -1,9 +1,10 @@
 // The lab's scenarios: the chosen one with its steps and result, and the list of all.
 
+import { card, el, icon, remembered } from "../dom.js";
+import { showMoment } from "../timeline.js";
+import { change, view } from "../view.js";
+import { control } from "./controls.js";
 import { showDiagram, showScenarioStep } from "./diagram.js";
-import { card, el, icon, remembered } from "./dom.js";
-import { showMoment } from "./timeline.js";
-import { change, control, view } from "./view.js";
 
 const PLAY = "M6 4l10 6-10 6z";
 const VERDICTS = {
@@ -12,12 +13,18 @@ const VERDICTS = {
   guarantee_broken: "A guarantee was broken",
 };
 
+/** The problems that summarise the last minute. */
 const ABOUT_LAST_MINUTE = ["request-errors", "latency-budget-burns"];
+/** Makes the page show only the keyspaces of the scenario that it has started. */
+const FOCUS = { label: "Scenario's keyspaces", keyspaces: scenarioKeyspaces };
+
+/** The id of the scenario that the user has chosen. */
+let chosenId = null;
 
 export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
 
 /** The keyspaces of the groups that the recording draws. */
-export function scenarioKeyspaces({ lab, groups }) {
+function scenarioKeyspaces({ lab, groups }) {
   const drawn = lab.recording.diagrams.flat();
   return groups.filter(({ id }) => drawn.includes(id)).map(({ keyspace }) => keyspace);
 }
@@ -32,17 +39,19 @@ const showsNotes = () => Boolean(view.expanded.notes);
 const toggleNotes = () => change({ expanded: { ...view.expanded, notes: !showsNotes() } });
 
 function chosenScenario(lab) {
-  const id = isPlaying(lab) ? lab.run.id : (view.scenario ?? lab.run?.id);
+  const id = isPlaying(lab) ? lab.run.id : (chosenId ?? lab.run?.id);
   return lab.scenarios.find((scenario) => scenario.id === id) ?? lab.scenarios[0];
 }
 
 function choose(id) {
-  change({ scenario: id });
+  chosenId = id;
+  change();
   document.getElementById("scenario").scrollIntoView({ block: "nearest" });
 }
 
 function play(id) {
-  change({ scenario: id, moment: null, chartEnd: null, keyspace: "", followsScenario: true });
+  chosenId = id;
+  change({ moment: null, chartEnd: null, keyspace: "", focus: FOCUS });
   showDiagram();
   control(`scenarios/${id}`);
 }
@@ -59,51 +68,40 @@ export function scenario(history, busy) {
   const next = lab.scenarios[position];
   const run = lab.run?.id === id ? lab.run : null;
   const playing = isPlaying(lab);
-  const button = el(
-    "button.play",
-    { off: busy, onclick: () => play(id) },
-    icon(PLAY),
-    playing ? "Playing" : run ? "Play again" : "Play",
-  );
-  const outcome = run?.outcome;
+
+  const label = run ? "Play again" : "Play";
+  const start = [
+    el("button.play", { off: busy, onclick: () => play(id) }, icon(PLAY), playing ? "Playing" : label),
+    el("button.quiet", { off: playing || !next, title: next?.title, onclick: () => choose(next.id) }, "Next"),
+    el("code", null, `fulcrum lab run ${id}`),
+  ];
+  const status = [
+    playing && !run.steps.length && el("p.note", null, "The lab first heals all faults."),
+    run?.outcome && result(run.outcome),
+  ];
+  const items = steps.map((step, index) => stepOf(step, index, run, history));
+
   return el(
     "section.card",
     { id: "scenario", key: "scenario", "data-scenario": id },
     el("p.chapter", null, `${position} of ${lab.scenarios.length} · ${chapter}`),
     el("header", null, el("h2", null, title), el("span.concept", null, concept)),
     el("p.story", null, withCode(text)),
-    el(
-      "div.start",
-      null,
-      button,
-      el("button.quiet", { off: playing || !next, title: next?.title, onclick: () => choose(next.id) }, "Next"),
-      el("code", null, `fulcrum lab run ${id}`),
-    ),
-    el(
-      "div",
-      { role: "status" },
-      playing && !run.steps.length && el("p.note", null, "The lab first heals all faults."),
-      outcome &&
-        el(
-          "p.result",
-          { "data-verdict": outcome.verdict },
-          el("b", null, `${VERDICTS[outcome.verdict]}: `),
-          withCode(outcome.text),
-        ),
-    ),
-    el(
-      "ol.steps",
-      null,
-      steps.map((step, index) => stepOf(step, index, run, history)),
-    ),
+    el("div.start", null, start),
+    el("div", { role: "status" }, status),
+    el("ol.steps", null, items),
     id === "add-a-group" && el("a.link.more", { href: "#ring" }, "See the ring"),
-    run &&
-      el(
-        "button.link.more",
-        { onclick: toggleNotes, "aria-expanded": String(showsNotes()) },
-        `${showsNotes() ? "Hide" : "Show"} measurements`,
-      ),
+    run && notesButton(),
   );
+}
+
+function result({ verdict, text }) {
+  return el("p.result", { "data-verdict": verdict }, el("b", null, `${VERDICTS[verdict]}: `), withCode(text));
+}
+
+function notesButton() {
+  const text = `${showsNotes() ? "Hide" : "Show"} measurements`;
+  return el("button.link.more", { onclick: toggleNotes, "aria-expanded": String(showsNotes()) }, text);
 }
 
 /** Shows the parts of a text between backticks as code, and keeps numbers on one line with their units. */
@@ -115,6 +113,7 @@ function withCode(text) {
 function stepOf(text, index, run, history) {
   const begun = run?.steps[index];
   if (!begun) return el("li", null, el("div", null, withCode(text)));
+
   const current = !run.outcome && index === run.steps.length - 1;
   const seconds = `at ${(begun.at_ms / 1000).toFixed(1)} s`;
   // The effect of a step is visible at its end.
@@ -124,6 +123,7 @@ function stepOf(text, index, run, history) {
     showScenarioStep(index);
     showMoment(end, history);
   };
+
   return el(
     "li",
     { class: current ? "current" : "done", "aria-current": current && "step" },
@@ -137,7 +137,7 @@ const rememberCatalogue = remembered();
 /** All scenarios, by chapter, in the order of the course. */
 export function catalogue(lab, busy) {
   const chosen = chosenScenario(lab);
-  const numbered = lab.scenarios.map((one, index) => ({ ...one, title: `${index + 1}. ${one.title}` }));
+  const numbered = lab.scenarios.map((item, index) => ({ ...item, title: `${index + 1}. ${item.title}` }));
   const entry = ({ id, title, concept }) =>
     el(
       "li",
@@ -149,8 +149,9 @@ export function catalogue(lab, busy) {
         icon(PLAY),
       ),
     );
+
   const section = (name) =>
-    el("div", null, el("h3", null, name), el("ol", null, numbered.filter((one) => one.chapter === name).map(entry)));
+    el("div", null, el("h3", null, name), el("ol", null, numbered.filter((item) => item.chapter === name).map(entry)));
   const chapters = [...new Set(numbered.map(({ chapter }) => chapter))];
   return rememberCatalogue([chosen.id, busy, isPlaying(lab)], () =>
     card("catalogue", { title: "All scenarios" }, el("div.chapters", null, chapters.map(section))),

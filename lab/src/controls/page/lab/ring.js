@@ -2,10 +2,10 @@
 //
 // The lab computes every placement with the production code. This module only draws the result.
 
-import { hasLabKey, post } from "./api.js";
-import { card, el, remembered, select } from "./dom.js";
-import { groupHue, number } from "./format.js";
-import { change } from "./view.js";
+import { hasLabKey, post } from "./controls.js";
+import { card, el, remembered, select } from "../dom.js";
+import { groupHue, number } from "../format.js";
+import { change } from "../view.js";
 
 const ADDED_MAX = 3;
 /** Radii in pixels: both edges of the tracks, the example keys, and the whole drawing. */
@@ -32,6 +32,8 @@ async function load({ name, groups, scale }, hasMetadata) {
   const request = JSON.stringify([body, groups, scale?.done, hasMetadata]);
   if (request === loaded.request) return;
   loaded.request = request;
+
+  // Only the response to the newest request counts.
   const response = await post("ring", body).then(
     (ring) => ({ ring: { ...ring, added: body.added }, error: null }),
     (error) => ({ error: error.message }),
@@ -44,6 +46,7 @@ async function load({ name, groups, scale }, hasMetadata) {
 export function ring({ keyspaces, lab }) {
   const keyspace = keyspaces.find(({ name }) => name === query.keyspace) ?? keyspaces[0];
   if (keyspace && hasLabKey()) load(keyspace, lab.metadata);
+
   const names = keyspaces.map(({ name }) => name);
   return rememberCard([query, loaded.ring, loaded.error, String(names)], () =>
     card(
@@ -66,7 +69,7 @@ export function ring({ keyspaces, lab }) {
 
 function tools(names, name) {
   const input = { id: "ring-key", value: query.key, maxlength: 200, autocomplete: "off", spellcheck: "false" };
-  const options = names.map((one) => [one, one]);
+  const options = names.map((keyspace) => [keyspace, keyspace]);
   return el(
     "div.tools",
     null,
@@ -95,6 +98,7 @@ function placement(method, title, { [method]: { before, after }, groups, key, ex
     const slots = `${added ? `${count(before, group)} → ` : ""}${count(after, group)} slots`;
     return el("li", { class: hue(group) }, el("i.dot"), el("b", null, `g${group}:`), ` ${slots}`);
   };
+
   const whereIs = (slot) =>
     moves(slot) ? `moves from g${before[slot]} to g${after[slot]}` : `${added ? "stays" : "is"} in g${after[slot]}`;
   const chip = ({ key, slot }) =>
@@ -104,6 +108,7 @@ function placement(method, title, { [method]: { before, after }, groups, key, ex
       key,
     );
   const moved = examples.filter(({ slot }) => moves(slot)).length;
+
   return el(
     "div.placement",
     { "data-method": method },
@@ -133,6 +138,7 @@ function circle({ after, groups, key, examples, added, moves, hue }) {
     const angle = (2 * Math.PI * slot) / slots.length;
     return [Math.sin(angle), -Math.cos(angle)].map((part) => (part * radius).toFixed(2));
   };
+
   // Slots are narrower than a pixel. On a common track, the colours of their groups would blend.
   const pitch = (RADIUS.outer - RADIUS.inner) / groups.length;
   const track = (group, position) => {
@@ -149,16 +155,20 @@ function circle({ after, groups, key, examples, added, moves, hue }) {
       el("path.slots", { d: owned.filter(moves).map(tick).join("") }),
     );
   };
+
+  // A dot marks each example key, and a needle the user's key.
   const dot = ({ slot, row }) => {
     const [cx, cy] = at(slot + 0.5, RADIUS.keys + (row - 0.5) * 11);
     return el("circle.example", { cx, cy, r: 4.5, class: `${hue(after[slot])} ${moves(slot) ? "moves" : ""}` });
   };
   const [x, y] = at(key.slot + 0.5, RADIUS.inner - 23);
   const [cx, cy] = at(key.slot + 0.5, RADIUS.inner + (groups.indexOf(after[key.slot]) + 0.41) * pitch);
+
+  // The figure in the centre.
   const moved = slots.filter(moves);
-  const [figure, unit] = added
-    ? [`${Math.round((100 * moved.length) / slots.length)} %`, "of the keys move"]
-    : [number(slots.length), "slots"];
+  const figure = added ? `${Math.round((100 * moved.length) / slots.length)} %` : number(slots.length);
+  const unit = added ? "of the keys move" : "slots";
+
   const { all } = RADIUS;
   return el(
     "svg",

@@ -1,7 +1,7 @@
 // Loads the events of the lab's recording, and keeps them for the diagram.
 
-import { post } from "./api.js";
-import { change } from "./view.js";
+import { post } from "./controls.js";
+import { change } from "../view.js";
 
 /** The events that have been loaded. The position of an event of type `sent` is the id of its message. */
 export const recording = { id: 0, events: [], error: null };
@@ -11,6 +11,7 @@ let isLoading = false;
 export async function follow(summary) {
   if (summary.id !== recording.id) Object.assign(recording, { id: summary.id, events: [], error: null });
   if (isLoading || recording.events.length >= summary.events) return;
+
   isLoading = true;
   try {
     while (recording.id === summary.id && recording.events.length < summary.events) {
@@ -18,6 +19,7 @@ export async function follow(summary) {
       if (page.id !== summary.id || recording.id !== summary.id || !page.events.length) return;
       recording.events.push(...page.events);
     }
+
     recording.error = null;
     // A running recording is drawn with the next event of the router.
     if (!summary.is_running) change();

@@ -1,0 +1,84 @@
+// The entry point of the lab's page: the cards of the console, arranged with those of the lab.
+//
+// Imports from `..` are files of the console, in `router/src/console/page`. Its `operations.js` describes a layout.
+
+import { start } from "../app.js";
+import { el } from "../dom.js";
+import { certificates, failovers } from "../failovers.js";
+import { terms } from "../frame.js";
+import { keys } from "../keys.js";
+import { replicas } from "../replicas.js";
+import { costs, inDoubt, primaryZones, sizes } from "../tables.js";
+import { timeline } from "../timeline.js";
+import { change, view } from "../view.js";
+import { hasLabKey, notices, post, takeLabKey } from "./controls.js";
+import { diagram, keepingDiagramInView } from "./diagram.js";
+import { faults, nodeColumn } from "./faults.js";
+import { ring } from "./ring.js";
+import { catalogue, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
+import { tradeoff } from "./tradeoff.js";
+
+const NO_KEY = "The controls need the key of this lab. Open the whole address that fulcrum lab printed.";
+
+function cards({ state, history, width, lost }) {
+  const { live } = history;
+  const { lab } = live;
+  const busy = Boolean(lost || !hasLabKey() || isPlaying(lab) || lab.tradeoff?.running);
+  // At a past moment, the controls show past faults.
+  const locked = busy || view.moment !== null;
+  const write = hasLabKey() ? (body) => post("write", body) : null;
+
+  const stage = [
+    replicas(state, width, nodeColumn(state.lab, locked)),
+    timeline(state, history, width, lab.faults),
+    diagram(live, width, busy),
+  ];
+  const records = el("div.pair", null, failovers(state), certificates(state));
+  return [
+    el("p.notice", { hidden: hasLabKey() }, NO_KEY),
+    columns(stage, scenario(history, busy), view.focus && "followed"),
+    columns(
+      [catalogue(lab, busy), costs(state, comparison(state)), records],
+      [faults(state.lab, locked), inDoubt(state)],
+    ),
+    ring(live),
+    tradeoff(lab, busy),
+    el("div.columns", null, keys(live, write), sizes(state)),
+    terms,
+    notices(),
+  ];
+}
+
+function columns(wide, rail, look) {
+  return el("div.columns.lab", { class: look }, el("div.wide", null, wide), el("div.rail", null, rail));
+}
+
+/** Says whether the lab's rows compare the modes. The distance to a primary can cost more than its mode. */
+function comparison(state) {
+  const zones = new Set(state.keyspaces.flatMap(({ name }) => primaryZones(state, name)));
+  if (zones.size <= 1) return el("p.note", null, "The clients are in zone a. The rows differ only by their mode.");
+  const text = "The primaries are in different zones, so the rows do not compare the modes.";
+  return el("p.note.bad", null, `${text} “Heal everything” moves them back.`);
+}
+
+takeLabKey();
+addEventListener("hashchange", () => {
+  takeLabKey();
+  change();
+});
+
+start({
+  badge: () => el("span.armed", null, "Lab", el("span", null, ": a test cluster that you can break")),
+  sections: {
+    replicas: "Replicas",
+    diagram: "Messages",
+    catalogue: "Scenarios",
+    faults: "Faults",
+    ring: "Ring",
+    tradeoff: "Trade-off",
+  },
+  footer: "This cluster exists only while the lab runs.",
+  prepare: withoutEarlierWarnings,
+  redraw: keepingDiagramInView,
+  cards,
+});

@@ -1,0 +1,186 @@
+//! The routes below `lab/`, with one handler for each control of the page.
+//!
+//! Most controls respond with an empty object. The page sees their effect in the next event of the console.
+
+use super::request::{
+    ADDED, CLIENTS, CLOCK_S, EventsBody, JsonBody, LinksBody, LoadBody, NodeAction, NodeBody, RecordBody, RingBody,
+    TopologyBody, UpBody, WriteBody, check_range,
+};
+use super::{Controls, return_primaries};
+use crate::lab::LabError;
+use crate::local_cluster::ZoneFault;
+use crate::ring::Ring;
+use crate::{lock, scenarios};
+use axum::extract::{Path, Request, State};
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use axum::routing::post;
+use axum::{Json, Router};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_router::console::json::receipt;
+use fulcrum_router::console::reply::{HttpError, JsonResult};
+use fulcrum_types::NodeId;
+use serde_json::json;
+use tokio_util::task::AbortOnDropHandle;
+
+pub(super) fn all(controls: Controls) -> Router {
+    Router::new()
+        .route("/nodes/{number}", post(change_node))
+        .route("/links", post(set_links))
+        .route("/metadata", post(set_metadata))
+        .route("/zones/{zone}", post(set_zone))
+        .route("/topology", post(set_topology))
+        .route("/coordinator", post(kill_coordinator))
+        .route("/load", post(set_load))
+        .route("/heal", post(heal))
+        .route("/record", post(record))
+        .route("/events", post(recorded_events))
+        .route("/write", post(write))
+        .route("/ring", post(preview_ring))
+        .route("/scenarios/{id}", post(start_scenario))
+        .route("/tradeoff", post(start_tradeoff))
+        .fallback(async || not_found())
+        .layer(from_fn_with_state(controls.clone(), authorize_and_run))
+        .with_state(controls)
+}
+
+/// Checks the key, and runs the handler on the lab's runtime. It then finishes even if the browser disconnects.
+async fn authorize_and_run(controls: State<Controls>, request: Request, next: Next) -> Result<Response, HttpError> {
+    controls.key.check(&request)?;
+    let response = controls.runtime.spawn(next.run(request)).await;
+    Ok(response.map_err(|error| LabError(format!("the control may have been applied: {error}")))?)
+}
+
+async fn change_node(
+    controls: State<Controls>,
+    Path(number): Path<String>,
+    JsonBody(body): JsonBody<NodeBody>,
+) -> JsonResult {
+    let lab = &controls.lab;
+    let node = NodeId(number.parse().map_err(|_| not_found())?);
+    if !lab.nodes().contains(&node) {
+        return Err(not_found());
+    }
+
+    let _shared = controls.shared()?;
+    match body {
+        NodeBody::Do(NodeAction::Kill) => lab.kill(node).await,
+        NodeBody::Do(NodeAction::Pause) => lab.pause(node),
+        NodeBody::Do(NodeAction::Restart) => lab.restart(node).await?,
+        NodeBody::Do(NodeAction::Isolate) => lab.isolate(node),
+        NodeBody::ClockS(seconds) => lab.set_clock(node, check_range("clock_s", seconds, &CLOCK_S)?),
+        NodeBody::Metadata(up) => lab.set_node_metadata(node, up),
+    }
+    done()
+}
+
+async fn set_links(controls: State<Controls>, JsonBody(body): JsonBody<LinksBody>) -> JsonResult {
+    let state = body.new_state()?;
+    let links = body.selected_links(&controls.lab.nodes())?;
+    let _shared = controls.shared()?;
+    controls.lab.set_links(links, state);
+    done()
+}
+
+async fn set_metadata(controls: State<Controls>, JsonBody(body): JsonBody<UpBody>) -> JsonResult {
+    let _shared = controls.shared()?;
+    controls.lab.set_metadata(body.up);
+    done()
+}
+
+async fn set_zone(controls: State<Controls>, Path(zone): Path<String>, JsonBody(body): JsonBody<UpBody>) -> JsonResult {
+    let zone = zone.parse().map_err(|_| not_found())?;
+    let fault = if body.up { None } else { Some(ZoneFault::Lost) };
+    let _shared = controls.shared()?;
+    controls.lab.set_zone(zone, fault);
+    done()
+}
+
+async fn set_topology(controls: State<Controls>, JsonBody(body): JsonBody<TopologyBody>) -> JsonResult {
+    let _shared = controls.shared()?;
+    controls.lab.set_topology(body.id);
+    done()
+}
+
+async fn kill_coordinator(controls: State<Controls>) -> JsonResult {
+    let _shared = controls.shared()?;
+    controls.lab.kill_busy_coordinator().await?;
+    done()
+}
+
+async fn set_load(controls: State<Controls>, JsonBody(body): JsonBody<LoadBody>) -> JsonResult {
+    let clients = check_range("clients", body.clients, &CLIENTS)?;
+    let _shared = controls.shared()?;
+    controls.lab.set_load(clients);
+    done()
+}
+
+async fn heal(controls: State<Controls>) -> JsonResult {
+    let _shared = controls.shared()?;
+    controls.lab.heal().await?;
+    let task = tokio::spawn(return_primaries(controls.lab.clone()));
+    *lock(&controls.returning) = Some(AbortOnDropHandle::new(task));
+    done()
+}
+
+/// Starts a new recording of a group, or stops recording.
+async fn record(controls: State<Controls>, JsonBody(body): JsonBody<RecordBody>) -> JsonResult {
+    let _shared = controls.shared()?;
+    let recorder = controls.lab.recorder();
+    if let Some(group) = body.group {
+        recorder.begin();
+        recorder.draw(&[group]);
+    } else {
+        recorder.finish();
+    }
+    done()
+}
+
+async fn recorded_events(controls: State<Controls>, JsonBody(body): JsonBody<EventsBody>) -> JsonResult {
+    Ok(Json(controls.lab.recorder().page(body.from)))
+}
+
+async fn write(controls: State<Controls>, JsonBody(body): JsonBody<WriteBody>) -> JsonResult {
+    let keyspace = controls.lab.client().keyspace(body.keyspace);
+    let written = keyspace.put(body.key, body.value).await.map_err(|error| write_failed(&error))?;
+    Ok(Json(json!({ "receipt": receipt(&written.receipt) })))
+}
+
+async fn preview_ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> JsonResult {
+    let added = check_range("added", body.added, &ADDED)?;
+    let map = controls.lab.map().await?;
+    match Ring::preview(ClusterMap::clone(&map), &body.keyspace, body.key, added) {
+        Ok(ring) => Ok(Json(json!(ring))),
+        Err(error) => Err(HttpError::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", error.to_string())),
+    }
+}
+
+async fn start_scenario(controls: State<Controls>, Path(id): Path<String>) -> JsonResult {
+    let scenario = scenarios::find(&id).ok_or_else(not_found)?;
+    let exclusive = controls.exclusive()?;
+    tokio::spawn(async move { controls.play(scenario, exclusive).await });
+    done()
+}
+
+async fn start_tradeoff(controls: State<Controls>) -> JsonResult {
+    let exclusive = controls.exclusive()?;
+    tokio::spawn(async move { controls.measure(exclusive).await });
+    done()
+}
+
+fn done() -> JsonResult {
+    Ok(Json(json!({})))
+}
+
+fn not_found() -> HttpError {
+    HttpError::new(StatusCode::NOT_FOUND, "NOT_FOUND", "the lab has no such control")
+}
+
+fn write_failed(error: &fulcrum_client::Error) -> HttpError {
+    let status = match error.action() {
+        fulcrum_types::ErrorAction::FixRequest => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    HttpError::new(status, error.code(), error.to_string())
+}

@@ -1,0 +1,28 @@
+// The layout of the operations page. The layout of an extension has the same members.
+
+import { el } from "./dom.js";
+import { certificates, failovers } from "./failovers.js";
+import { terms } from "./frame.js";
+import { keys } from "./keys.js";
+import { replicas } from "./replicas.js";
+import { costs, inDoubt, sizes, slots } from "./tables.js";
+import { timeline } from "./timeline.js";
+
+export const operations = {
+  /** What follows the logo. */
+  badge: (cluster) => el("span.cluster", null, `cluster ${cluster.id}`),
+  /** The links in the bar at the top, by the ids of their cards. */
+  sections: { replicas: "Replicas", costs: "Costs", failovers: "Failovers" },
+  footer: "This page cannot change the cluster.",
+  /** Adjusts a state before the page shows it. */
+  prepare: (state) => state,
+  /** Runs an update of the document. */
+  redraw: (update) => update(),
+
+  /** Everything below the headline. `width` is the room inside a wide card, in pixels. */
+  cards({ state, history, width }) {
+    const wide = [replicas(state, width), timeline(state, history, width), costs(state), keys(history.live)];
+    const rail = [slots(state), failovers(state), certificates(state), inDoubt(state), sizes(state)];
+    return [el("div.columns", null, el("div.wide", null, wide), el("div.rail", null, rail)), terms];
+  },
+};
