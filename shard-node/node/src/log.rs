@@ -26,7 +26,7 @@ pub(crate) use run::durability;
 use failover::Failover;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{
-    Answered, Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadId, ReadWanted, Replica, Restored,
+    Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadAnswer, ReadId, ReadWanted, Replica, Restored,
 };
 use fulcrum_storage::{Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
 use fulcrum_types::{
@@ -64,7 +64,7 @@ pub(crate) enum LogEvent {
     /// Unacknowledged proposals up to and including `through` have an unknown outcome.
     Abandoned { through: Index, reason: &'static str },
     /// A read permit, or the reason why there is none.
-    Read { id: ReadId, answer: Answered },
+    Read { id: ReadId, answer: ReadAnswer },
     /// Entries from this index on were removed before they were applied.
     Truncated { from: Index },
     /// The state was replaced, so the service must open the state machine again. The log has discarded its unapplied

@@ -1,4 +1,6 @@
 //! The contract between a protocol core and its runner.
+//!
+//! The runner passes each event to [`Replica::step`] as an [`Input`], and executes the resulting [`Effect`]s.
 
 mod effect;
 mod input;
@@ -7,7 +9,7 @@ mod options;
 mod quiescence;
 mod status;
 
-pub use effect::{Answered, Divergence, Effect, LogChange, ProposalError, ReadError, ReadPermit};
+pub use effect::{Divergence, Effect, LogChange, ProposalError, ReadAnswer, ReadError, ReadPermit};
 pub use input::{
     CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, Restored, SnapshotChunk, SnapshotMeta,
     TransferId,
@@ -22,6 +24,9 @@ use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};
 /// One replica of one group, under any replication protocol.
 pub trait Replica {
     /// Processes one input and appends the resulting effects to `effects`. The runner must execute them in order.
+    ///
+    /// # Panics
+    /// Panics if the step has broken an invariant that holds for any input. All builds check that, in constant time.
     fn step(&mut self, now: Now, input: Input, effects: &mut Vec<Effect>);
 
     /// The replica's view of itself and its group. Used for metrics, `fulcrum status` and routing.
@@ -44,7 +49,7 @@ pub trait Replica {
     /// ticks, and exchange [`NodeHeartbeat`]s for the replica.
     fn idle(&self, now: Now) -> Option<Idle>;
 
-    /// Checks every invariant that one replica can check alone.
+    /// Checks the invariants that take longer, or that assume correct peers. Tests and debug builds call this.
     ///
     /// # Errors
     /// Describes the broken invariant.

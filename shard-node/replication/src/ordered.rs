@@ -2,13 +2,13 @@
 //!
 //! `sync` and `async` use primary/backup replication based on PacificA, with Kafka's in-sync set. The following text
 //! describes these two modes. `raft` and `paxos` share most of the code, but elect the primary and commit entries by
-//! votes. The module `voting` describes the differences.
+//! votes. See [Voting](#voting).
 //!
 //! # Guarantees
 //! - `sync`: an acknowledged write is durable on every member of the in-sync set. It survives as long as one of them
 //!   does. Reads at the primary are linearizable.
 //! - `async`: an acknowledged write is durable on the primary. A failover can lose writes that no other member has
-//!   received. A loss certificate lists them (see `certificate`).
+//!   received. A loss certificate lists them (see `backup::certificate`).
 //! - Both: each epoch has one primary, and two primaries never serve or acknowledge at once. This requires that clock
 //!   rates differ by no more than the drift bound.
 //!
@@ -37,6 +37,15 @@
 //!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule
 //!    "data id"). Kafka KIP-966 does the same with eligible leader replicas.
 //!
+//! # Voting
+//! `raft` and `paxos` differ in four ways:
+//!
+//! - A majority of the voters elects the primary (`replica::voting`) and commits entries (`primary::quorum`). The
+//!   metadata store is needed only to create a group, and to change the list of nodes that should hold a replica.
+//! - The primary changes the voters one at a time, without a compare-and-swap (`primary::voters`).
+//! - In `paxos`, a candidate can lack entries. It then fetches them from its voters before it leads (`backup::fetch`).
+//! - A change to `sync` returns the elections to the metadata store (`primary::to_sync`).
+//!
 //! # Rules
 //! `docs/design/replication.md` and `mode-changes.md` state the rules that comments cite by name.
 //!
@@ -59,17 +68,15 @@
 //! boot id and data id (rule "stale acknowledgements"). The receiver ignores the content of a message of an older epoch
 //! and answers with the newer configuration.
 //!
-//! # Files
-//! - All roles: `core` (fields, dispatch of inputs), `log`, `durability`, `disconnect` (closed connections).
-//! - Primary: `primary`, `replicate`, `progress` (state per peer), `quorum`, `pace` (slow disks), `hand_over`, `window`.
-//! - Other replicas: `backup`, `campaign`, `staleness`.
-//! - Elections and changes of the members: `in_sync` for `sync` and `async`, `voting` for `raft` and `paxos`.
-//! - Idle groups: `quiescence`.
-//! - Changes between the modes: `mode_change`.
-//! - Clocks and reads: `lease`, `round_trip`, `reads`, `replicated_time`, `wall`.
-//! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks), `restart` (elections after
-//!   a restart).
-//! - Tests: `invariants` runs after every step.
+//! # Structure
+//! | module | type | owns |
+//! | --- | --- | --- |
+//! | `replica` | [`OrderedReplica`] | the three types below; the dispatch of inputs; changes of epoch and role |
+//! | `local` | `LocalState` | what every role has: hard state, log, indexes, the view of the metadata store |
+//! | `primary` | `Primary` | the progress of the peers, proposals, lease, reads, changes of the members |
+//! | `backup` | `Backup` | promises, staleness proofs, campaigns, loss certificates |
+//!
+//! Both roles borrow `LocalState`, and neither knows the other. The remaining modules are their building blocks.
 //!
 //! # Limitations
 //! - A group in `sync` or `async` cannot change its configuration while the metadata store is unavailable. A group that
@@ -83,34 +90,17 @@
 
 mod backup;
 mod body;
-mod campaign;
-mod certificate;
-mod compaction;
-mod core;
-mod disconnect;
-mod durability;
-mod hand_over;
-mod in_sync;
-mod invariants;
-mod lease;
+mod failover_backoff;
+mod limits;
+mod local;
 mod log;
-mod mode_change;
 mod pace;
 mod primary;
-mod progress;
-mod quiescence;
-mod quorum;
-mod reads;
-mod replicate;
+mod replica;
 mod replicated_time;
-mod restart;
-mod reverted;
-mod round_trip;
 mod snapshot;
-mod staleness;
-mod voting;
 mod wall;
 mod window;
 
 pub use body::{Body, HeartbeatClocks, LogExtent};
-pub use core::OrderedReplica;
+pub use replica::OrderedReplica;

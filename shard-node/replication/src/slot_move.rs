@@ -11,11 +11,10 @@
 
 mod batch;
 mod burst;
+mod cleanup;
 mod contract;
 mod driver;
 mod growth;
-mod leaderless;
-mod responses;
 #[cfg(test)]
 mod tests;
 mod times;

@@ -13,7 +13,7 @@ use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_BATCH_BYTES;
-use fulcrum_replication::{Answered as Permitted, ReadError, ReadId, ReadPermit, ReadWanted};
+use fulcrum_replication::{ReadAnswer, ReadError, ReadId, ReadPermit, ReadWanted};
 use fulcrum_storage::{BYTES_PER_WORK, StorageError};
 use fulcrum_types::{
     Answer, Answered, Index, Level, LogPosition, Mono, Now, Query, RecordedOutcome, RequestError, StalenessBasis,
@@ -77,14 +77,14 @@ impl KeyValueService {
         &mut self,
         node: &mut NodeContext,
         id: RequestId,
-        answer: Permitted,
+        answer: ReadAnswer,
     ) -> Result<(), ReplicaFault> {
         let Some(mut read) = self.reads.waiting.remove(id) else {
             return Ok(());
         };
         match answer {
-            Permitted::Rejected(reason) => self.reject_read(node, id, &read, &reason),
-            Permitted::Permit(permit) => {
+            ReadAnswer::Rejected(reason) => self.reject_read(node, id, &read, &reason),
+            ReadAnswer::Permit(permit) => {
                 read.rounds += permit.rounds;
                 let ready = permit.at <= self.applied().index;
                 if ready && node.allows_work(self.reads.work, WORK_PER_ITERATION) {

@@ -9,7 +9,7 @@
 //! until then. If its disk turns out to be older, its replicas take new data ids at that moment.
 //!
 //! The version cannot detect a disk copy made after the last increment. Peers detect such a copy, or report
-//! what it has lost (`shard-node/replication/src/ordered/restart.rs`).
+//! what it has lost (`shard-node/replication/src/ordered/local/restart.rs`).
 
 use super::{Node, NodeContext};
 use crate::event::Output;

@@ -11,7 +11,7 @@
 //! **Retained replicas.** Some replicas belong elsewhere, but their group still needs them:
 //! - In `async`, a former primary may be the only replica that knows which writes a failover lost. It stays until it
 //!   has queried the group's current primary and recorded the lost writes
-//!   (`shard-node/replication/src/ordered/certificate.rs`). It is not in the in-sync set, so no read or write waits for
+//!   (`replication/src/ordered/backup/certificate.rs`). It is not in the in-sync set, so no read or write waits for
 //!   it.
 //! - In `raft` and `paxos`, a voter stays until it learns that the group has removed it. These groups change their
 //!   voters themselves, and the metadata store is updated afterwards. The store can lag, especially after a restore

@@ -42,10 +42,12 @@ impl Divergence {
     /// because the log was compacted.
     #[must_use]
     pub fn acknowledged_lost(&self) -> u64 {
-        let shown = self.entries.iter().filter(|entry| self.may_be_acknowledged(entry)).count() as u64;
-        let first = self.entries.first().map_or(Index(u64::MAX), |entry| entry.position.index);
-        let unseen = self.acknowledged_through.min(first.prev()).0;
-        shown + unseen.saturating_sub(self.common.index.0)
+        let listed = self.entries.iter().filter(|entry| self.may_be_acknowledged(entry)).count() as u64;
+        let last_unlisted = match self.entries.first() {
+            Some(first) => self.acknowledged_through.min(first.position.index.prev()),
+            None => self.acknowledged_through,
+        };
+        listed + last_unlisted.0.saturating_sub(self.common.index.0)
     }
 }
 
@@ -165,7 +167,7 @@ pub enum ReadError {
 
 /// The core's answer to a read request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answered {
+pub enum ReadAnswer {
     /// The runner may evaluate the read.
     Permit(ReadPermit),
     /// The replica cannot serve the read.
@@ -265,7 +267,7 @@ pub enum Effect {
         /// The read.
         id: ReadId,
         /// The answer.
-        answer: Answered,
+        answer: ReadAnswer,
     },
     /// Change the group's configuration in the metadata store by compare-and-swap. The runner reports the result with
     /// [`super::Input::CasOutcome`].

@@ -3,6 +3,9 @@
 use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 
+/// Clock drift is given in parts per million.
+const MILLION: u32 = 1_000_000;
+
 /// Limits for slow disks. A replica's delay is how much longer it takes to persist an entry than the fastest quorum
 /// does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +32,7 @@ impl Default for SlowLimits {
     }
 }
 
-/// Options of a core. Only [`super::Input::Alter`] changes them while the core runs.
+/// Options of a core. Only [`super::Input::Alter`] and [`super::Input::Retain`] change them while the core runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The group.
@@ -47,6 +50,7 @@ pub struct Options {
     /// Whether a restarted replica waits without a time limit until enough other members have reported their logs,
     /// before it takes part in an election. Has no effect in `async`.
     pub wait_after_restart: bool,
+
     /// Interval between two heartbeats of the primary.
     pub heartbeat: Duration,
     /// The longest lease that an acknowledgement gives the primary, counted from when the heartbeat was sent.
@@ -57,6 +61,7 @@ pub struct Options {
     pub grace: Duration,
     /// Maximum difference between the rates of any two clocks, in parts per million.
     pub drift_ppm: u32,
+
     /// The primary removes a backup from the in-sync set if the backup has not acknowledged a heartbeat for this long.
     pub silent_after: Duration,
     /// The primary also removes a backup that makes no progress for this long. In `async`, it removes a backup that has
@@ -68,6 +73,7 @@ pub struct Options {
     /// Limits for slow disks. A backup that exceeds them leaves the in-sync set (`sync`), and a primary that exceeds
     /// them hands over.
     pub slow: SlowLimits,
+
     /// How long writes in flight wait for the in-sync set to grow back to `min_in_sync`. After this time, they are
     /// answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
     pub acknowledge_within: Duration,
@@ -79,6 +85,7 @@ pub struct Options {
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,
+
     /// Maximum size of the entries in one message, in bytes. A larger single entry is sent alone.
     pub append_bytes: usize,
     /// Limit for the total size of the entries that were sent to one peer and not acknowledged, in bytes. The limit is
@@ -92,6 +99,7 @@ pub struct Options {
     /// For a peer that has been silent for up to 5 minutes, the log may grow to this size or to 8 times `retain_bytes`.
     /// With 0, the replica keeps neither entries nor snapshots for silent peers, and less for slow ones.
     pub catch_up_bytes: usize,
+
     /// Maximum difference between the wall clocks of two nodes. If a node's clock differs from those of most peers by
     /// more than this, the node lets other replicas campaign first (rule "replicated time").
     pub wall_skew_max: Duration,
@@ -117,22 +125,27 @@ impl Options {
                 Mode::Async | Mode::Leaderless => 1,
             },
             wait_after_restart: false,
+
             heartbeat: Duration::from_millis(100),
             lease: Duration::from_millis(1000),
             grace: Duration::from_millis(1300),
             drift_ppm: 10_000,
+
             silent_after: Duration::from_millis(1000),
             lag_after: Duration::from_secs(2),
             lag_entries: 20_000,
             slow: SlowLimits::default(),
+
             acknowledge_within: Duration::from_secs(2),
             retry_after: Duration::from_millis(200),
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
+
             append_bytes: 512 * 1024,
             in_flight_bytes: 4 * 1024 * 1024,
             retain_bytes: RETAIN_BYTES,
             catch_up_bytes: 0,
+
             wall_skew_max: Duration::from_secs(10),
             waiting_max: 10_000,
         }
@@ -141,14 +154,23 @@ impl Options {
     /// The longest time that can pass on this node's clock while `duration` passes on another node's clock.
     #[must_use]
     pub fn stretched(&self, duration: Duration) -> Duration {
-        duration + duration * self.drift_ppm / 1_000_000
+        duration + duration * self.drift_ppm / MILLION
+    }
+
+    /// The inverse of [`Self::stretched`].
+    pub(crate) fn unstretched(&self, duration: Duration) -> Duration {
+        let million = u128::from(MILLION);
+        let nanos = duration.as_nanos() * million / (million + u128::from(self.drift_ppm));
+        Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
     /// The length of a backup's promise in a group with this round-trip time, except in `async`. The resulting lease
     /// outlasts one lost heartbeat and a round trip that has doubled.
     #[must_use]
     pub fn promise(&self, round_trip: Duration) -> Duration {
-        (self.heartbeat * 9 / 4 + round_trip.min(self.grace) * 2).min(self.grace)
+        // The next heartbeat can leave one tick late, which is a quarter of an interval.
+        let two_heartbeats = self.heartbeat * 2 + self.heartbeat / 4;
+        (two_heartbeats + round_trip.min(self.grace) * 2).min(self.grace)
     }
 
     /// The lease that a promise gives the primary. The lease ends first, even if the backup's clock runs faster.
@@ -169,12 +191,14 @@ impl Options {
                 self.stretched(self.lease)
             ));
         }
+
         if self.lease < self.heartbeat * 2 {
             return Err(format!(
                 "lease ({:?}) must be at least two heartbeats ({:?} each)",
                 self.lease, self.heartbeat
             ));
         }
+
         if self.min_in_sync == 0 {
             return Err("min_in_sync must be at least 1, because the primary counts as an in-sync replica".into());
         }
@@ -184,5 +208,5 @@ impl Options {
 
 /// The shortest time that can pass on this node's clock while `duration` passes on another node's clock.
 pub(super) fn without_drift(duration: Duration, drift_ppm: u32) -> Duration {
-    duration.saturating_sub(duration.saturating_mul(drift_ppm) / 1_000_000)
+    duration.saturating_sub(duration.saturating_mul(drift_ppm) / MILLION)
 }

@@ -50,13 +50,20 @@ impl Idle {
     /// primary, a peer also counts as silent when its promise no longer gives a lease.
     #[must_use]
     pub fn is_silent(&self, now: Mono, contact: Option<&Contact>) -> bool {
-        let renewed = contact.and_then(|contact| {
-            if contact.from == self.primary {
-                return Some(contact.received + self.silent_after);
-            }
-            Some(contact.returned? + self.silent_after.min(without_drift(contact.promise, self.drift_ppm)))
-        });
-        now >= renewed.unwrap_or_default().max(self.silent_at)
+        let renewed_until = contact.and_then(|contact| self.renewed_until(contact));
+        now >= self.silent_at && renewed_until.is_none_or(|until| now >= until)
+    }
+
+    /// Until when a message keeps its sender from counting as silent.
+    fn renewed_until(&self, contact: &Contact) -> Option<Mono> {
+        if contact.from == self.primary {
+            return Some(contact.received + self.silent_after);
+        }
+
+        // Like a lease, an acknowledgement counts from when its heartbeat was sent.
+        let sent = contact.returned?;
+        let lease = without_drift(contact.promise, self.drift_ppm);
+        Some(sent + self.silent_after.min(lease))
     }
 }
 

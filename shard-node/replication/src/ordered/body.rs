@@ -1,4 +1,6 @@
-//! Messages between the replicas of a group.
+//! Messages between the replicas of a group. [The module above](super) shows which role sends each of them.
+//!
+//! The order of the variants and of their fields is part of the encoding.
 
 use crate::contract::{NodeHeartbeat, SnapshotChunk, TransferId};
 use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
@@ -85,9 +87,7 @@ pub enum Body {
     Acknowledge {
         /// Highest index that is durable on the backup and matches the primary's log of this epoch.
         persisted: Index,
-        /// Highest index that every member of the in-sync set has on disk. No replica compacts its log beyond this
-        /// index. Replicas thus keep every entry that a later primary might lack, and can list those entries in a loss
-        /// certificate.
+        /// Highest index up to which the backup's log matches the primary's log of this epoch.
         matched: Index,
         /// Last applied index.
         applied: Index,

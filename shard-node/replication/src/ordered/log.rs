@@ -15,16 +15,37 @@ use std::collections::VecDeque;
 /// Evicted entries are released in ranges of at least this many bytes, or all at once.
 const RANGE_BYTES: usize = 256 * 1024;
 
+/// Orders log positions by epoch first, then by index.
+pub(super) fn log_order(position: LogPosition) -> (Epoch, Index) {
+    (position.epoch, position.index)
+}
+
+/// The log of one replica.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Log {
-    /// The ranges of evicted entries, each with the index before it and its size. The last one ends at `compacted`.
-    evicted: VecDeque<(Index, usize)>,
+pub(crate) struct Log {
+    /// Consecutive ranges of evicted entries. The last one ends at `compacted`.
+    evicted: VecDeque<EvictedRange>,
+    /// Total size of `evicted`.
     evicted_bytes: usize,
+
+    /// Position of the last entry that has left the memory.
     compacted: LogPosition,
     compacted_time: ReplicatedTime,
+
+    /// The entries after `compacted`.
     entries: VecDeque<Entry>,
+    /// Total size of `entries`.
     bytes: usize,
+    /// The first index of each epoch, in ascending order.
     starts: Vec<(Epoch, Index)>,
+}
+
+/// Evicted entries that are released together.
+#[derive(Clone, Copy, Debug)]
+struct EvictedRange {
+    /// The index before the first entry.
+    after: Index,
+    bytes: usize,
 }
 
 impl Log {
@@ -41,9 +62,12 @@ impl Log {
             starts: starts.iter().copied().filter(|(_, first)| *first <= compacted.index).collect(),
             ..Self::default()
         };
+
+        // The stored table can be older than the compaction.
         if compacted.index > Index::ZERO && log.epoch_at(compacted.index) != Some(compacted.epoch) {
             log.starts.push((compacted.epoch, compacted.index));
         }
+
         for entry in entries {
             if entry.position.index == log.last().index.next() {
                 log.append(entry);
@@ -62,7 +86,7 @@ impl Log {
 
     /// The index before the evicted entries, if there are any.
     pub(super) fn evicted_after(&self) -> Option<Index> {
-        self.evicted.front().map(|(after, _)| *after)
+        self.evicted.front().map(|range| range.after)
     }
 
     /// A peer can get all entries after this index, from memory or from the disk.
@@ -85,13 +109,18 @@ impl Log {
         &self.starts
     }
 
+    /// The starts of the epochs in the history up to `end`.
+    pub(super) fn starts_through(&self, end: Index) -> Vec<(Epoch, Index)> {
+        self.starts.iter().copied().filter(|(_, first)| *first <= end).collect()
+    }
+
     pub(super) fn last(&self) -> LogPosition {
-        self.entries.back().map_or(self.compacted, |e| e.position)
+        self.entries.back().map_or(self.compacted, |entry| entry.position)
     }
 
     /// Replicated time of the last entry. New entries are never stamped with an earlier time (rule "replicated time").
     pub(super) fn last_time(&self) -> ReplicatedTime {
-        self.entries.back().map_or(self.compacted_time, |e| e.time)
+        self.entries.back().map_or(self.compacted_time, |entry| entry.time)
     }
 
     /// Epoch of the entry at `index`, even if it was compacted. 0 at index 0, None beyond the end of the log.
@@ -102,14 +131,16 @@ impl Log {
         if index > self.last().index {
             return None;
         }
-        let after = self.starts.partition_point(|(_, first)| *first <= index);
-        after.checked_sub(1).map(|i| self.starts[i].0)
+
+        let begun = self.starts.partition_point(|(_, first)| *first <= index);
+        self.starts[..begun].last().map(|(epoch, _)| *epoch)
     }
 
     pub(super) fn position_at(&self, index: Index) -> Option<LogPosition> {
         self.epoch_at(index).map(|epoch| LogPosition { epoch, index })
     }
 
+    /// Whether the history contains this position, even if it was compacted.
     pub(super) fn holds(&self, position: LogPosition) -> bool {
         self.epoch_at(position.index) == Some(position.epoch)
     }
@@ -118,8 +149,8 @@ impl Log {
     /// `epoch` at `index`, the two logs cannot match beyond the returned position.
     pub(super) fn last_within(&self, index: Index, epoch: Epoch) -> LogPosition {
         let index = index.min(self.last().index);
-        let reach = match self.starts.iter().find(|(e, _)| *e > epoch) {
-            Some((_, first)) => index.min(first.prev()),
+        let reach = match self.end_of(epoch) {
+            Some(first) => index.min(first.prev()),
             None => index,
         };
         self.position_at(reach).unwrap_or_default()
@@ -127,13 +158,39 @@ impl Log {
 
     /// First index of the first epoch after `epoch`, if the log contains one.
     pub(super) fn end_of(&self, epoch: Epoch) -> Option<Index> {
-        self.starts.iter().find(|(e, _)| *e > epoch).map(|(_, first)| *first)
+        self.starts.iter().find(|(other, _)| *other > epoch).map(|(_, first)| *first)
+    }
+
+    /// Returns the first index at which this log has an entry that another history lacks, if any. `end` is that
+    /// history's last entry, and `epoch_starts` holds the first index of each of its epochs.
+    pub(super) fn first_outside(&self, end: LogPosition, epoch_starts: &[(Epoch, Index)]) -> Option<Index> {
+        // The histories match up to the last entry that has the same epoch in both.
+        let mut common = Index::ZERO;
+        for (number, &(epoch, first)) in epoch_starts.iter().enumerate() {
+            let their_last = match epoch_starts.get(number + 1) {
+                Some((_, next_first)) => next_first.prev().min(end.index),
+                None => end.index,
+            };
+            let own_last = self.last_within(their_last, epoch);
+            if own_last.epoch == epoch && own_last.index >= first {
+                common = own_last.index;
+            }
+        }
+
+        if common < self.last().index { Some(common.next()) } else { None }
+    }
+
+    /// The rest of `entries`, from the first one that this log does not hold.
+    pub(super) fn missing_of<'a>(&self, entries: &'a [Entry]) -> &'a [Entry] {
+        let known = entries.iter().take_while(|entry| self.holds(entry.position)).count();
+        &entries[known..]
     }
 
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
         assert_eq!(entry.position.index, last.index.next(), "a new entry must follow the last one without a gap");
         assert!(entry.position.epoch >= last.epoch, "a new entry must not have an older epoch than the last one");
+
         if self.starts.last().is_none_or(|(epoch, _)| *epoch < entry.position.epoch) {
             self.starts.push((entry.position.epoch, entry.position.index));
         }
@@ -144,12 +201,12 @@ impl Log {
     /// Retained entries from `from` on.
     pub(super) fn entries_from(&self, from: Index) -> impl Iterator<Item = &Entry> {
         let skip = from.0.saturating_sub(self.compacted.index.0 + 1);
-        self.entries.range(usize::try_from(skip).unwrap_or(usize::MAX).min(self.entries.len())..)
+        let start = usize::try_from(skip).unwrap_or(usize::MAX).min(self.entries.len());
+        self.entries.range(start..)
     }
 
-    /// Returns the entries after `previous`, and their total size. The batch has as many entries as fit into `bytes`,
-    /// but at least one if any exists.
-    pub(super) fn batch(&self, previous: Index, bytes: usize) -> (Vec<Entry>, usize) {
+    /// Returns the entries after `previous`: as many as fit into `bytes`, but at least one if any exists.
+    pub(super) fn batch(&self, previous: Index, bytes: usize) -> Vec<Entry> {
         let mut size = 0;
         let mut batch = Vec::new();
         for entry in self.entries_from(previous.next()) {
@@ -159,13 +216,13 @@ impl Log {
             size += entry.size();
             batch.push(entry.clone());
         }
-        (batch, size)
+        batch
     }
 
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(from > self.compacted.index, "compacted entries cannot be truncated");
-        while self.entries.back().is_some_and(|e| e.position.index >= from) {
-            self.bytes -= self.entries.pop_back().map_or(0, |e| e.size());
+        while let Some(entry) = self.entries.pop_back_if(|entry| entry.position.index >= from) {
+            self.bytes -= entry.size();
         }
         self.starts.retain(|(_, first)| *first < from);
     }
@@ -187,57 +244,60 @@ impl Log {
 
     /// Evicts the entries through a position, and returns its replicated time.
     pub(super) fn evict(&mut self, through: LogPosition) -> ReplicatedTime {
-        let (after, before) = (self.compacted.index, self.bytes);
-        while self.entries.front().is_some_and(|e| e.position.index <= through.index) {
-            if let Some(entry) = self.entries.pop_front() {
-                self.bytes -= entry.size();
-                self.compacted = entry.position;
-                self.compacted_time = entry.time;
-            }
+        let after = self.compacted.index;
+        let mut bytes = 0;
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.position.index <= through.index) {
+            bytes += entry.size();
+            self.compacted = entry.position;
+            self.compacted_time = entry.time;
         }
-        self.add_evicted(after, before - self.bytes);
+
+        self.bytes -= bytes;
+        self.add_evicted(after, bytes);
         self.compacted_time
     }
 
     /// Records that the disk keeps a range of this size after an index. It follows the last range.
     pub(super) fn add_evicted(&mut self, after: Index, bytes: usize) {
-        match self.evicted.back_mut().filter(|(_, size)| *size < RANGE_BYTES) {
-            Some((_, size)) => *size += bytes,
-            None => self.evicted.push_back((after, bytes)),
+        match self.evicted.back_mut() {
+            Some(last) if last.bytes < RANGE_BYTES => last.bytes += bytes,
+            _ => self.evicted.push_back(EvictedRange { after, bytes }),
         }
         self.evicted_bytes += bytes;
     }
 
-    /// Whether the log can give up its oldest entry and still keep all entries after `index`.
-    pub(super) fn can_shrink_to(&self, index: Index) -> bool {
-        index > self.stored_after() && index >= self.end_of_first_range()
+    /// Whether the log may keep the entries after an index. A log above `limit` first gives up older entries, so that
+    /// the lag of one peer does not count against another.
+    pub(super) fn may_keep(&self, after: Index, limit: usize) -> bool {
+        let has_older_entries = after > self.stored_after() && after >= self.end_of_first_range();
+        self.stored_bytes() <= limit || has_older_entries
     }
 
     fn end_of_first_range(&self) -> Index {
-        self.evicted.get(1).map_or(self.compacted.index, |(after, _)| *after)
+        self.evicted.get(1).map_or(self.compacted.index, |range| range.after)
     }
 
     /// Forgets the ranges of evicted entries that end at or before `through`.
     pub(super) fn release(&mut self, through: Index) {
         while self.end_of_first_range() <= through
-            && let Some((_, bytes)) = self.evicted.pop_front()
+            && let Some(range) = self.evicted.pop_front()
         {
-            self.evicted_bytes -= bytes;
+            self.evicted_bytes -= range.bytes;
         }
     }
 
-    /// Replaces the log by an empty one that starts after a snapshot.
-    pub(super) fn reset(&mut self, position: LogPosition, time: ReplicatedTime, starts: &[(Epoch, Index)]) {
-        *self = Self::new(position, time, starts, Vec::new());
+    /// Whether the number of entries fits their indexes.
+    pub(super) fn is_contiguous(&self) -> bool {
+        self.last().index.0 == self.compacted.index.0 + self.entries.len() as u64
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
-        if self.starts.windows(2).any(|w| w[0].0 >= w[1].0 || w[0].1 >= w[1].1) {
+    /// Checks the table of epoch starts.
+    pub(super) fn check_epochs(&self) -> Result<(), String> {
+        if !self
+            .starts
+            .is_sorted_by(|(epoch, first), (next_epoch, next_first)| epoch < next_epoch && first < next_first)
+        {
             return Err(format!("the table of epoch starts is not in ascending order: {:?}", self.starts));
-        }
-        let expected = self.compacted.index.0 + self.entries.len() as u64;
-        if self.last().index.0 != expected {
-            return Err(format!("the log ends at {} but holds entries up to {expected}", self.last()));
         }
         if self.epoch_at(self.last().index) != Some(self.last().epoch) {
             return Err(format!("the last entry {} is not in the table of epoch starts", self.last()));

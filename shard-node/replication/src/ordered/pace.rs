@@ -7,13 +7,11 @@
 //! A far replica is not a slow one. Each backup therefore also measures its own disk, and reports the result. The
 //! primary counts the smaller of the two times, which excludes the network.
 
-use super::core::OrderedReplica;
-use crate::contract::{Effect, SlowLimits};
-use fulcrum_types::{Index, Mono, Now};
+use crate::contract::SlowLimits;
+use fulcrum_types::{Index, Mono};
 use std::time::Duration;
 
-/// Maximum number of doublings for two backoffs: the time that a slow replica stays out of the in-sync set, and the
-/// time that a slow primary waits after a failed hand-over.
+/// How often the time can double for which a slow replica stays out of the in-sync set.
 const MAX_DOUBLINGS: u32 = 4;
 
 /// Measurements that are further apart than this are not averaged. In a quiet group, one slow write would otherwise
@@ -22,66 +20,108 @@ const AVERAGED_WITHIN: Duration = Duration::from_millis(500);
 
 /// How fast one replica persists entries.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pace {
-    /// The entry that is being measured, and when it was sent to the replica's disk.
-    timed: Option<(Index, Mono)>,
-    /// Average time until an entry is durable, and when it was last measured.
-    average: Option<(Duration, Mono)>,
+pub(crate) struct Pace {
+    /// The measurement in progress.
+    sample: Option<Sample>,
+    average: Option<Average>,
     /// Since when the replica has delayed commits without interruption.
     slow_since: Option<Mono>,
     /// Earliest time at which the replica may rejoin the in-sync set.
-    held_until: Option<Mono>,
+    excluded_until: Option<Mono>,
     /// How many times in a row the replica became slow again soon after it was allowed to rejoin the in-sync set.
     relapses: u32,
 }
 
+/// An entry on its way to the replica's disk.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    index: Index,
+    sent: Mono,
+}
+
+/// The average time until an entry is durable.
+#[derive(Clone, Copy, Debug)]
+struct Average {
+    time: Duration,
+    updated: Mono,
+}
+
 impl Pace {
-    pub(super) fn sent(&mut self, last: Index, now: Mono) {
-        self.timed.get_or_insert((last, now));
+    /// Begins to measure an entry, unless a measurement is in progress.
+    pub(super) fn start_sample(&mut self, index: Index, now: Mono) {
+        self.sample.get_or_insert(Sample { index, sent: now });
     }
 
     /// Ends the measurement if its entry is durable. `reported` is the time that a backup has measured itself.
-    pub(super) fn persisted(&mut self, through: Index, now: Mono, reported: Option<Duration>) {
-        let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= through) else {
-            return;
+    pub(super) fn finish_sample(&mut self, through: Index, now: Mono, reported: Option<Duration>) {
+        let Some(sample) = self.sample.take_if(|sample| sample.index <= through) else { return };
+        let measured = now.since(sample.sent).min(reported.unwrap_or(Duration::MAX));
+
+        let time = match self.average {
+            Some(average) if now.since(average.updated) <= AVERAGED_WITHIN => (average.time + measured) / 2,
+            _ => measured,
         };
-        let took = now.since(since).min(reported.unwrap_or(Duration::MAX));
-        let recent = self.average.filter(|(_, at)| now.since(*at) <= AVERAGED_WITHIN);
-        let average = recent.map_or(took, |(average, _)| (average + took) / 2);
-        self.average = Some((average, now));
+        self.average = Some(Average { time, updated: now });
+    }
+
+    /// Cancels the current measurement, which would include time without a connection.
+    pub(super) fn cancel_sample(&mut self) {
+        self.sample = None;
     }
 
     /// The average time until an entry is durable, however old it is. Zero before the first measurement.
     pub(super) fn last_average(&self) -> Duration {
-        self.average.map_or(Duration::ZERO, |(average, _)| average)
-    }
-
-    /// Cancels the current measurement, which would include time without a connection.
-    pub(super) fn interrupt(&mut self) {
-        self.timed = None;
+        self.average.map_or(Duration::ZERO, |average| average.time)
     }
 
     /// Returns the average time that the replica takes to persist an entry. None if the last measurement is older than
     /// `remove_after`.
-    fn current(&self, now: Mono, limits: &SlowLimits) -> Option<Duration> {
-        let (average, measured) = self.average?;
-        (now.since(measured) < limits.remove_after).then_some(average)
+    pub(super) fn recent_average(&self, now: Mono, limits: &SlowLimits) -> Option<Duration> {
+        let average = self.average?;
+        if now.since(average.updated) < limits.remove_after { Some(average.time) } else { None }
     }
 
-    fn judge(&mut self, now: Mono, usual: Duration, limits: &SlowLimits) {
-        let delay = self.current(now, limits).map_or(Duration::ZERO, |own| own.saturating_sub(usual));
-        self.slow_since = (delay > limits.remove_above).then(|| self.slow_since.unwrap_or(now));
-        let hold = limits.return_after * (1 << self.relapses.min(MAX_DOUBLINGS));
-        match self.held_until {
-            Some(until) if now < until && delay > limits.return_below => self.held_until = Some(now + hold),
-            Some(until) if now < until => {}
-            Some(until) if self.is_slow(now, limits) => {
-                self.relapses = if now.since(until) < hold * 2 { self.relapses + 1 } else { 0 };
-                self.held_until = Some(now + limits.return_after * (1 << self.relapses.min(MAX_DOUBLINGS)));
-            }
-            None if self.is_slow(now, limits) => self.held_until = Some(now + hold),
-            _ => {}
+    /// Compares the replica with the `usual` time of its group, and decides how long it must stay out of the set.
+    pub(super) fn judge(&mut self, now: Mono, usual: Duration, limits: &SlowLimits) {
+        let delay = self.recent_average(now, limits).unwrap_or_default().saturating_sub(usual);
+        if delay > limits.remove_above {
+            self.slow_since.get_or_insert(now);
+        } else {
+            self.slow_since = None;
         }
+
+        // An excluded replica must be fast during the whole exclusion.
+        if self.is_excluded(now) {
+            if delay > limits.return_below {
+                self.excluded_until = Some(now + self.exclusion(limits));
+            }
+            return;
+        }
+
+        if self.is_slow(now, limits) {
+            let is_relapse = self.excluded_until.is_some_and(|until| now.since(until) < self.exclusion(limits) * 2);
+            if is_relapse {
+                self.relapses += 1;
+            } else if self.excluded_until.is_some() {
+                self.relapses = 0;
+            }
+            self.excluded_until = Some(now + self.exclusion(limits));
+        }
+    }
+
+    /// For how long a slow replica stays out of the in-sync set.
+    fn exclusion(&self, limits: &SlowLimits) -> Duration {
+        limits.return_after * (1 << self.relapses.min(MAX_DOUBLINGS))
+    }
+
+    /// Counts the replica as neither slow nor excluded.
+    pub(super) fn clear_verdict(&mut self) {
+        self.slow_since = None;
+        self.excluded_until = None;
+    }
+
+    pub(super) fn reset_slow_timer(&mut self) {
+        self.slow_since = None;
     }
 
     /// Whether the replica has delayed commits for longer than `remove_after`.
@@ -94,60 +134,12 @@ impl Pace {
         self.slow_since.is_some()
     }
 
-    fn is_slow_for(&self, now: Mono, time: Duration) -> bool {
+    pub(super) fn is_slow_for(&self, now: Mono, time: Duration) -> bool {
         self.slow_since.is_some_and(|since| now.since(since) >= time)
     }
 
     /// Whether the replica must still stay out of the in-sync set.
-    pub(super) fn is_held(&self, now: Mono) -> bool {
-        self.held_until.is_some_and(|until| now < until)
-    }
-}
-
-impl OrderedReplica {
-    /// Finds the replicas that delay commits. A slow primary hands over to the fastest member.
-    pub(super) fn tend_pace(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let limits = self.options.slow;
-        let usual = self.usual_pace(now.mono);
-        let backups_count = !self.is_async();
-        let Some(primary) = &mut self.primary else { return };
-        primary.pace.judge(now.mono, usual, &limits);
-        for peer in primary.peers.values_mut() {
-            if backups_count {
-                peer.pace.judge(now.mono, usual, &limits)
-            } else {
-                // In `async`, backups do not delay commits. Clear any slow state from before the change to `async`.
-                (peer.pace.slow_since, peer.pace.held_until) = (None, None)
-            }
-        }
-        // Double the wait after each hand-over attempt, because every attempt blocks writes until the successor leads.
-        // If the successor cannot take over, writes are blocked for more than one `grace`.
-        let hand_over_after = limits.remove_after * (1 << primary.slow_hand_overs.min(MAX_DOUBLINGS));
-        if !primary.pace.is_slow_for(now.mono, hand_over_after) || primary.hand_over.is_some() {
-            return;
-        }
-        primary.pace.slow_since = None;
-        let members = &self.hard.configuration.in_sync;
-        let able = primary.peers.values().filter(|p| !p.leaving && members.iter().any(|m| p.is(*m)));
-        let timed = able.filter_map(|p| Some((p.pace.current(now.mono, &limits)?, p.node)));
-        if let Some((_, fastest)) = timed.min() {
-            primary.slow_hand_overs = primary.slow_hand_overs.saturating_add(1);
-            self.on_hand_over(now, Some(fastest), effects);
-        }
-    }
-
-    /// Time that the fastest quorum needs to persist an entry. A quorum is more than half of the members, and at least
-    /// `min_in_sync`. If too few members were measured, returns `Duration::MAX`, so that no replica counts as slow.
-    fn usual_pace(&self, now: Mono) -> Duration {
-        let Some(primary) = &self.primary else {
-            return Duration::MAX;
-        };
-        let (limits, members) = (&self.options.slow, &self.hard.configuration.in_sync);
-        let listed = primary.peers.values().filter(|p| members.iter().any(|m| p.is(*m)));
-        let paces = listed.map(|p| &p.pace).chain([&primary.pace]);
-        let mut times: Vec<Duration> = paces.filter_map(|pace| pace.current(now, limits)).collect();
-        times.sort_unstable();
-        let enough = self.options.min_in_sync.max(members.len() / 2 + 1);
-        times.get(enough - 1).copied().unwrap_or(Duration::MAX)
+    pub(super) fn is_excluded(&self, now: Mono) -> bool {
+        self.excluded_until.is_some_and(|until| now < until)
     }
 }

@@ -17,8 +17,7 @@
 //!   exceeds the drift of any clock. It never goes back. It jumps forward only if it is more than [`JUMP_ABOVE`]
 //!   behind, and if a second clock confirms that.
 
-use super::core::OrderedReplica;
-use fulcrum_types::{Mono, Now, ReplicatedTime};
+use fulcrum_types::{Mono, ReplicatedTime};
 use std::time::Duration;
 
 /// Divisor for gradual corrections: replicated time runs faster or slower by 1/20, which is 5 %.
@@ -27,77 +26,65 @@ const SLEW: u32 = 20;
 /// would shorten every lease by that delay, and clients allow only for 10 % of the time to live.
 const JUMP_ABOVE: Duration = Duration::from_secs(5);
 
+/// How replicated time may catch up with the agreed time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Correction {
+    /// Only by running faster, because a single clock can be wrong.
+    Gradual,
+    /// Also by a jump, because a second clock confirms the agreed time.
+    MayJump,
+}
+
 /// The group's time since the Unix epoch, as far as this incarnation knows it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct GroupTime {
-    /// A reading of the group's time, and when it was taken on this node's monotonic clock.
-    line: Option<(Duration, Mono)>,
+pub(crate) struct GroupTime {
+    anchor: Option<Anchor>,
+}
+
+/// A reading of the group's time, and when it was taken on this node's monotonic clock.
+#[derive(Clone, Copy, Debug)]
+struct Anchor {
+    time: Duration,
+    taken: Mono,
 }
 
 impl GroupTime {
+    /// Whether the time is known.
     pub(super) fn is_anchored(&self) -> bool {
-        self.line.is_some()
+        self.anchor.is_some()
     }
 
     pub(super) fn at(&self, now: Mono) -> Option<ReplicatedTime> {
-        let (time, since) = self.line?;
-        let reading = time.saturating_add(now.since(since)).as_millis();
-        Some(ReplicatedTime(u64::try_from(reading).unwrap_or(u64::MAX)))
+        let anchor = self.anchor?;
+        let millis = anchor.time.saturating_add(now.since(anchor.taken)).as_millis();
+        Some(ReplicatedTime(u64::try_from(millis).unwrap_or(u64::MAX)))
     }
 
-    /// Sets the time to a reading that the primary has just sent.
+    /// Sets the time to a reading that the primary has just taken.
     pub(super) fn set(&mut self, time: ReplicatedTime, now: Mono) {
-        self.line = Some((Duration::from_millis(time.0), now));
+        self.anchor = Some(Anchor { time: Duration::from_millis(time.0), taken: now });
     }
 
     /// Advances the time to `now` without a correction.
     pub(super) fn advance(&mut self, now: Mono) {
-        self.run(now, None, false);
+        self.correct(now, None, Correction::Gradual);
     }
 
-    /// Advances the time to `now` and corrects it towards the agreed time. If `at_once` is set, the time may jump
-    /// forward.
-    fn run(&mut self, now: Mono, agreed: Option<Duration>, at_once: bool) {
-        let Some((time, since)) = self.line else { return };
-        let passed = now.since(since);
-        let reading = time.saturating_add(passed);
-        let reading = match agreed {
-            Some(agreed) if agreed > reading.saturating_add(JUMP_ABOVE) && at_once => agreed,
-            Some(agreed) if agreed > reading => agreed.min(reading.saturating_add(passed / SLEW)),
-            Some(agreed) if agreed < reading => agreed.max(reading.saturating_sub(passed / SLEW)),
-            _ => reading,
+    /// Advances the time to `now`, and corrects it towards the agreed time if there is one.
+    pub(super) fn correct(&mut self, now: Mono, agreed: Option<Duration>, correction: Correction) {
+        let Some(anchor) = self.anchor else { return };
+        let elapsed = now.since(anchor.taken);
+        let uncorrected = anchor.time.saturating_add(elapsed);
+        let target = agreed.unwrap_or(uncorrected);
+
+        let is_far_behind = target > uncorrected.saturating_add(JUMP_ABOVE);
+        let time = if is_far_behind && correction == Correction::MayJump {
+            target
+        } else {
+            let slew = elapsed / SLEW;
+            target.clamp(uncorrected.saturating_sub(slew), uncorrected.saturating_add(slew))
         };
-        self.line = Some((reading, now));
-    }
-}
-
-impl OrderedReplica {
-    /// Initializes the group's time on a new primary, or keeps it close to the agreed time.
-    pub(super) fn tend_time(&mut self, now: Now) {
-        let agreed = self.agreed_wall(now);
-        if self.time.is_anchored() {
-            let alone = self.peers().next().is_none();
-            return self.time.run(now.mono, agreed, !alone);
-        }
-        let Some(primary) = &self.primary else { return };
-        let overdue = now.mono.since(primary.since) > self.options.grace * 4;
-        let anchor = agreed.or_else(|| overdue.then(|| self.lowest_wall(now)));
-        if let Some(anchor) = anchor {
-            let anchor = u64::try_from(anchor.as_millis()).unwrap_or(u64::MAX);
-            let time = ReplicatedTime(anchor).max(self.log.last_time());
-            self.time.set(time, now.mono);
-        }
-    }
-
-    /// Timestamp of an entry that is ordered now. Never earlier than that of the last entry.
-    pub(super) fn time_of_entry(&self, now: Now) -> ReplicatedTime {
-        let reading = self.time.at(now.mono).unwrap_or_default();
-        reading.max(self.log.last_time())
-    }
-
-    /// Returns the group's current replicated time, which the primary sends in heartbeats.
-    pub(super) fn current_time(&self, now: Mono) -> Option<ReplicatedTime> {
-        self.time.at(now).map(|time| time.max(self.log.last_time()))
+        self.anchor = Some(Anchor { time, taken: now });
     }
 }
 
@@ -123,7 +110,7 @@ mod tests {
     fn replicated_time_follows_the_monotonic_clock() {
         let mut time = line();
         assert_eq!(time.at(at(7)), Some(ReplicatedTime(1_002_000)));
-        time.run(at(9), None, true);
+        time.correct(at(9), None, Correction::MayJump);
         assert_eq!(time.at(at(10)), Some(ReplicatedTime(1_005_000)));
         assert_eq!(GroupTime::default().at(at(7)), None);
     }
@@ -131,27 +118,27 @@ mod tests {
     #[test]
     fn a_late_time_jumps_to_a_majority_and_follows_a_single_clock_slowly() {
         let mut time = line();
-        time.run(at(25), agreed(9_000), false);
+        time.correct(at(25), agreed(9_000), Correction::Gradual);
         assert_eq!(time.at(at(25)), Some(ReplicatedTime(1_021_000)), "20 s plus 5 %");
-        time.run(at(45), agreed(9_000), true);
+        time.correct(at(45), agreed(9_000), Correction::MayJump);
         assert_eq!(time.at(at(45)), Some(ReplicatedTime(9_000_000)));
     }
 
     #[test]
     fn the_lag_of_a_late_message_shortens_a_lease_by_at_most_5_percent() {
         let mut time = line();
-        time.run(at(9), agreed(1_006), true);
+        time.correct(at(9), agreed(1_006), Correction::MayJump);
         assert_eq!(time.at(at(9)), Some(ReplicatedTime(1_004_200)), "4 s plus 5 %");
-        time.run(at(49), agreed(1_046), true);
+        time.correct(at(49), agreed(1_046), Correction::MayJump);
         assert_eq!(time.at(at(49)), Some(ReplicatedTime(1_046_000)));
     }
 
     #[test]
     fn a_time_that_is_ahead_slows_down_and_never_goes_back() {
         let mut time = line();
-        time.run(at(25), agreed(500), true);
+        time.correct(at(25), agreed(500), Correction::MayJump);
         assert_eq!(time.at(at(25)), Some(ReplicatedTime(1_019_000)), "20 s minus 5 %");
-        time.run(at(25), agreed(500), true);
+        time.correct(at(25), agreed(500), Correction::MayJump);
         assert_eq!(time.at(at(25)), Some(ReplicatedTime(1_019_000)));
     }
 }

@@ -5,7 +5,8 @@ use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, WINDOW_MIN, Window
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The queueing delay that an urgent transfer aims at. It takes capacity from clients, but lets heartbeats arrive in time.
+/// The queueing delay that an urgent transfer aims at. It takes capacity from clients, but lets heartbeats arrive in
+/// time.
 const URGENT_DELAY: Duration = Duration::from_millis(64);
 /// The largest window. The stream between two nodes carries no more per round trip.
 const WINDOW_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -18,9 +19,12 @@ const PAGE_BYTES: u64 = 16 * 1024;
 #[derive(Clone, Debug, Default)]
 pub(super) struct TransferWindow {
     messages: VecDeque<SentMessage>,
+    /// Total size of `messages`.
     bytes: usize,
     window: Window,
+    /// The delay of the link without a queue.
     baseline: Baseline,
+    /// Whether the window aims at [`URGENT_DELAY`].
     is_urgent: bool,
 }
 
@@ -49,6 +53,8 @@ impl TransferWindow {
     pub(super) fn add(&mut self, now: Mono, number: u64, bytes: usize) {
         let bytes = bytes.max(MESSAGE_BYTES_MIN);
         self.bytes += bytes;
+
+        // A page costs the whole smallest window, and a smaller message costs its share of that.
         let cost = WINDOW_MIN * PAGE_BYTES.min(bytes as u64) / PAGE_BYTES;
         let admitted = self.window.admit(now, cost);
         self.messages.push_back(SentMessage { number, bytes, admitted });
@@ -69,7 +75,8 @@ impl TransferWindow {
 mod tests {
     use super::*;
 
-    /// The bytes in flight after 2,000 messages, on a link with a round trip of 100 ms and this rate in bytes per second.
+    /// The bytes in flight after 2,000 messages, on a link with a round trip of 100 ms and this rate in bytes per
+    /// second.
     fn settled(message_bytes: usize, rate: u32, is_urgent: bool) -> usize {
         let mut window = TransferWindow::default();
         window.set_urgent(is_urgent);

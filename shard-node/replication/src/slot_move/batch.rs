@@ -1,7 +1,10 @@
 //! A batch: the slots that change their owner together.
+//!
+//! The driver copies the changes of a batch in passes, while the source still serves it. Once few changes remain, the
+//! driver seals the slots and makes a last pass. Clients wait only from the seal on.
 
 use bytes::Bytes;
-use fulcrum_types::{Index, Mono, MovePage, Seal, SlotSet, Version};
+use fulcrum_types::{Index, Mono, MovePage, Pull, Seal, SlotSet, Version};
 
 /// The driver seals a batch after a pass that fits in one page and has fewer keys than this.
 const FEW_KEYS: u32 = 1_000;
@@ -9,10 +12,11 @@ const FEW_KEYS: u32 = 1_000;
 const PASSES_MAX: u32 = 8;
 /// The size of a page doubles after this many pages of a batch, so that a pass overtakes the new retry outcomes.
 const PAGES_PER_DOUBLING: u32 = 2;
-/// After this many pages of one pass, its pages grow beyond `Settings::burst_bytes`, up to the source's own limit. Even a
-/// sealed pass must overtake the retry outcomes that clients add in other slots.
+/// After this many pages of one pass, its pages grow beyond `Settings::burst_bytes`, up to the source's own limit. Even
+/// a sealed pass must overtake the retry outcomes that clients add in other slots.
 const LONG_PASS_PAGES: u32 = 64;
 
+/// The stages of a batch, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The driver copies changed keys while the source serves the slots.
@@ -28,14 +32,17 @@ pub(crate) enum Stage {
     Deciding(Seal),
 }
 
+/// The progress of one batch.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) slots: SlotSet,
     pub(crate) stage: Stage,
     /// The destination has all changes of these slots up to this version.
-    pub(crate) keys_after: Version,
+    keys_after: Version,
     pub(crate) pass: Pass,
+    /// Number of complete passes.
     passes: u32,
+    /// Number of imported pages, in all passes.
     pages: u32,
     /// The cost of the last complete pass.
     last_cost: u64,
@@ -50,11 +57,19 @@ pub(crate) struct Batch {
 /// One read of all changes, in one or more pages.
 #[derive(Debug, Default)]
 pub(crate) struct Pass {
+    /// Where the next page begins. Empty before the first page.
     pub(crate) resume: Bytes,
-    /// `settled` and `read_at` of the first page. The pass is only certain to contain the changes up to that page.
-    start: Option<(Version, Index)>,
+    /// `None` before the first page.
+    start: Option<PassStart>,
     cost: u64,
     pages: u32,
+}
+
+/// The source's state at the first page of a pass. The pass is only certain to contain the changes up to that page.
+#[derive(Clone, Copy, Debug)]
+struct PassStart {
+    settled: Version,
+    index: Index,
 }
 
 /// A complete pass.
@@ -81,24 +96,40 @@ impl Batch {
         }
     }
 
-    /// The highest version that the next page may contain. The next pass copies the later changes. A sealed batch has
-    /// no next pass.
-    pub(crate) fn keys_through(&self) -> Version {
-        let start = self.pass.start.filter(|_| self.stage == Stage::CatchingUp);
-        start.map_or(Version(u64::MAX), |(settled, _)| settled)
+    /// Whether the current pass has imported a page and needs more.
+    pub(crate) fn is_within_pass(&self) -> bool {
+        !self.pass.resume.is_empty()
+    }
+
+    /// Makes the next pass read all changes again.
+    pub(crate) fn restart_passes(&mut self) {
+        self.keys_after = Version::default();
+        self.pass = Pass::default();
+    }
+
+    /// The request for the next page.
+    pub(crate) fn next_pull(&self, markers_after: Index) -> Pull {
+        // A pass leaves the changes since its start to the next pass. A sealed batch has no next pass.
+        let keys_through = match self.pass.start {
+            Some(start) if self.stage == Stage::CatchingUp => start.settled,
+            _ => Version(u64::MAX),
+        };
+        let resume = self.pass.resume.clone();
+        Pull::Changes { slots: self.slots, keys_after: self.keys_after, keys_through, markers_after, resume }
     }
 
     /// The budget of the next page, if the first one has `first`. It exceeds `most` only in a long pass.
     pub(crate) fn budget(&self, first: u32, most: u32) -> u32 {
-        let factor = 2_u32.saturating_pow(self.pages / PAGES_PER_DOUBLING);
-        let beyond = 2_u32.saturating_pow(self.pass.pages.saturating_sub(LONG_PASS_PAGES) / PAGES_PER_DOUBLING);
-        first.saturating_mul(factor).min(most).saturating_mul(beyond)
+        let batch_factor = 2_u32.saturating_pow(self.pages / PAGES_PER_DOUBLING);
+        let excess_pages = self.pass.pages.saturating_sub(LONG_PASS_PAGES);
+        let long_pass_factor = 2_u32.saturating_pow(excess_pages / PAGES_PER_DOUBLING);
+        first.saturating_mul(batch_factor).min(most).saturating_mul(long_pass_factor)
     }
 
     /// Records that the destination has stored a page. Returns the pass if this was its last page.
-    pub(crate) fn imported(&mut self, page: &MovePage) -> Option<PassEnd> {
+    pub(crate) fn note_import(&mut self, page: &MovePage) -> Option<PassEnd> {
         let is_first = self.pass.start.is_none();
-        let (settled, through) = *self.pass.start.get_or_insert((page.settled, page.read_at.index));
+        let start = *self.pass.start.get_or_insert(PassStart { settled: page.settled, index: page.read_at.index });
         self.pages = self.pages.saturating_add(1);
         self.pass.pages = self.pass.pages.saturating_add(1);
         self.pass.cost += u64::from(page.cost);
@@ -106,13 +137,16 @@ impl Batch {
             self.pass.resume = next.clone();
             return None;
         }
-        let cost = std::mem::take(&mut self.pass).cost;
+
         // If clients write faster than the driver copies, each further pass only makes the pause longer.
-        let is_growing = cost > std::mem::replace(&mut self.last_cost, cost);
-        self.keys_after = settled;
+        let is_growing = self.pass.cost > self.last_cost;
+        self.last_cost = self.pass.cost;
+        self.pass = Pass::default();
+        self.keys_after = start.settled;
         self.passes += 1;
+
         let is_close = (is_first && page.keys < FEW_KEYS) || is_growing || self.passes >= PASSES_MAX;
-        Some(PassEnd { through, is_close })
+        Some(PassEnd { through: start.index, is_close })
     }
 }
 
@@ -127,10 +161,10 @@ mod tests {
         let mut budgets = Vec::new();
         for _ in 0..80 {
             budgets.push(batch.budget(100, 1_000));
-            batch.imported(&page);
+            batch.note_import(&page);
         }
         assert_eq!([0, 2, 64, 70].map(|page| budgets[page]), [100, 200, 1_000, 8_000]);
-        batch.imported(&MovePage::default());
+        batch.note_import(&MovePage::default());
         assert_eq!(batch.budget(100, 1_000), 1_000);
     }
 }

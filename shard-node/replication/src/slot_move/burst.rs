@@ -28,11 +28,13 @@ pub(crate) enum BurstStep {
     Finish(PulledPage),
 }
 
+/// The pages of the current burst. Each is read, then confirmed, then sent.
 #[derive(Debug, Default)]
 pub(crate) struct Burst {
     pages: Vec<PulledPage>,
     /// No failover can lose the state from which this many pages were read.
     confirmed: usize,
+    /// Number of pages that were sent to the destination.
     sent: usize,
 }
 
@@ -50,6 +52,7 @@ impl Burst {
         self.pages.push(page);
     }
 
+    /// Records that no failover can lose the pages that were read so far.
     pub(crate) fn confirm(&mut self) {
         self.confirmed = self.pages.len();
     }
@@ -60,8 +63,13 @@ impl Burst {
         let bytes: usize = self.pages.iter().map(|pulled| pulled.page.records.len()).sum();
         let has_room = self.pages.len() < settings.burst_pages as usize && bytes < settings.burst_bytes as usize;
         let next_start = if has_room && last.copy_start.is_some() { last.page.next.clone() } else { None };
+
+        // No page is ready to be sent. One confirmation covers all pages, so it comes after the last read.
         if self.sent == self.confirmed {
-            return Some(next_start.map_or(BurstStep::Confirm(last.page.read_at), BurstStep::Pull));
+            return match next_start {
+                Some(start) => Some(BurstStep::Pull(start)),
+                None => Some(BurstStep::Confirm(last.page.read_at)),
+            };
         }
 
         let page = self.pages[self.sent].clone();
@@ -72,10 +80,19 @@ impl Burst {
         Some(BurstStep::Send(page))
     }
 
+    /// Panics if the burst is too long, or has sent a page that a failover can lose.
+    pub(crate) fn assert_invariants(&self, settings: &Settings) {
+        assert!(self.sent <= self.confirmed, "a slot move has sent a page before its confirmation");
+        assert!(self.confirmed <= self.pages.len(), "a slot move has confirmed a page that it has not read");
+        assert!(self.pages.len() <= settings.burst_pages as usize, "a burst of a slot move exceeds `burst_pages`");
+    }
+
     /// Ends the burst. Counts the pages of the copy that lie before the destination's position.
     pub(crate) fn finish(&mut self, copy_start: Option<&Bytes>, progress: &mut Progress) {
         for pulled in std::mem::take(self).pages {
-            if pulled.copy_start.is_some_and(|start| copy_start.is_none_or(|position| start < position)) {
+            let Some(page_start) = pulled.copy_start else { continue };
+            let is_imported = copy_start.is_none_or(|position| page_start < position);
+            if is_imported {
                 progress.keys += u64::from(pulled.page.keys);
                 progress.bytes += pulled.page.records.len() as u64;
                 progress.examined += u64::from(pulled.page.examined);

@@ -1,16 +1,21 @@
 //! What a driver knows, and how it derives its next action from that.
+//!
+//! [`responses`] updates this knowledge. [`leaderless`] adds the steps for groups without a log.
+
+mod leaderless;
+mod responses;
 
 use crate::slot_move::batch::{Batch, Stage};
 use crate::slot_move::burst::{Burst, BurstStep, PulledPage};
+use crate::slot_move::cleanup::{Cleanup, PurgeStep};
 use crate::slot_move::contract::{Effect, Input, Phase, Progress};
 use crate::slot_move::growth::Growth;
 use crate::slot_move::times::Reading;
 use bytes::Bytes;
 use fulcrum_types::{
     Adoption, Epoch, GroupId, Index, LogPosition, Mono, MoveAssignment, MoveChange, MoveOperation, MoveRequest,
-    MoveStep, Pull, Seal, Slot, SlotSet,
+    MoveStep, Pull, Slot, SlotMove, SlotSet,
 };
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Settings of a driver. They affect only speed.
@@ -32,70 +37,89 @@ impl Default for Settings {
 
 /// The source's last report.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Source {
-    pub(crate) begun: LogPosition,
-    pub(crate) owned: SlotSet,
+struct Source {
+    /// Where the move began in the log of the source.
+    begun: LogPosition,
+    owned: SlotSet,
 }
 
 /// The destination's last report.
 #[derive(Clone, Debug)]
-pub(crate) struct Destination {
-    pub(crate) copy_start: Option<Bytes>,
-    pub(crate) imported: Index,
+struct Destination {
+    /// Where the next page of the copy begins. `None` once the copy is complete.
+    copy_start: Option<Bytes>,
+    /// The source's index at the newest imported page.
+    imported: Index,
 }
 
-/// Drives one slot move. See the documentation of the crate.
+/// An effect whose result has not arrived.
+#[derive(Debug)]
+struct PendingEffect {
+    effect: Effect,
+    since: Mono,
+}
+
+/// Where the destination has adopted the slots that were sealed in a round.
+#[derive(Clone, Copy, Debug)]
+struct BatchAdoption {
+    round: u64,
+    adoption: Adoption,
+}
+
+/// Since when the slots that were sealed in a round have been unavailable.
+#[derive(Clone, Copy, Debug)]
+struct SlotPause {
+    round: u64,
+    since: Mono,
+}
+
+/// Drives one slot move. See [the module](crate::slot_move).
 #[derive(Debug)]
 pub struct Driver {
-    pub(crate) id: u64,
-    pub(crate) settings: Settings,
-    pub(crate) assignment: MoveAssignment,
+    id: u64,
+    settings: Settings,
+    assignment: MoveAssignment,
     /// The newest assignment from [`Driver::observe`]. It takes effect after the pending result.
     observed: Option<MoveAssignment>,
-    /// The effect whose result is pending, and when it was returned.
-    pub(crate) pending: Option<(Effect, Mono)>,
+    pending: Option<PendingEffect>,
     /// A pause before the next action.
-    pub(crate) rest: Duration,
+    sleep: Duration,
     /// When the metadata store last responded.
-    pub(crate) store_answered: Mono,
+    store_answered: Mono,
 
-    pub(crate) source: Option<Source>,
-    pub(crate) destination: Option<Destination>,
+    source: Option<Source>,
+    destination: Option<Destination>,
     /// The source holds no seal of an earlier round, and accepts none.
-    pub(crate) source_round: u64,
+    source_round: u64,
     /// A round that this driver has given up. It must start a new round before it seals again.
-    pub(crate) spent_round: Option<u64>,
-    /// The round of a decided seal, and where the destination adopted its slots.
-    pub(crate) adoption: Option<(u64, Adoption)>,
+    spent_round: Option<u64>,
+    /// The adoption of the last decided batch.
+    adoption: Option<BatchAdoption>,
     /// Whether a group has lost a part of this move, for example by a forced start.
-    pub(crate) is_broken: bool,
+    is_broken: bool,
     /// The last reading of the destination's replicated time.
-    pub(crate) destination_time: Option<Reading>,
+    destination_time: Option<Reading>,
     /// Whether that time has jumped. The imported values may then have expired early, so the move must start again.
-    pub(crate) has_time_jumped: bool,
-    /// The groups that have applied `End`.
-    pub(crate) ended: BTreeSet<GroupId>,
-    /// The groups that must delete keys before the move can continue.
-    pub(crate) purging: BTreeSet<GroupId>,
-    /// Number of steps of the current purge.
-    pub(crate) purge_steps: u32,
+    has_time_jumped: bool,
+    cleanup: Cleanup,
 
-    pub(crate) burst: Burst,
+    burst: Burst,
     /// The source's epoch at the last page.
-    pub(crate) epoch: Epoch,
-    pub(crate) batch: Option<Batch>,
+    epoch: Epoch,
+    batch: Option<Batch>,
     /// The next batch starts at this slot. It advances, so that a locked slot does not delay the others.
     next_slot: Slot,
     /// Size of the next batch. It is halved when locks prevent a seal.
-    pub(crate) batch_slots: usize,
+    batch_slots: usize,
     /// The destination has all retry outcomes and transaction markers up to this index of the source.
-    pub(crate) markers_after: Index,
+    markers_after: Index,
 
-    pub(crate) growth: Growth,
-    /// The round of the last seal, and when the driver sent the request that made it.
-    pub(crate) sealed_since: Option<(u64, Mono)>,
-    pub(crate) pauses: Vec<Duration>,
-    pub(crate) progress: Progress,
+    growth: Growth,
+    /// The pause that the last seal has begun.
+    slot_pause: Option<SlotPause>,
+    /// The lengths of the pauses that have ended since [`Driver::take_pauses`].
+    pauses: Vec<Duration>,
+    progress: Progress,
     /// When the driver returned the first effect that has failed since the last progress.
     waiting_since: Option<Mono>,
 }
@@ -110,8 +134,9 @@ impl Driver {
             assignment,
             observed: None,
             pending: None,
-            rest: Duration::ZERO,
+            sleep: Duration::ZERO,
             store_answered: Mono::default(),
+
             source: None,
             destination: None,
             source_round: 0,
@@ -120,17 +145,17 @@ impl Driver {
             is_broken: false,
             destination_time: None,
             has_time_jumped: false,
-            ended: BTreeSet::new(),
-            purging: BTreeSet::new(),
-            purge_steps: 0,
+            cleanup: Cleanup::default(),
+
             burst: Burst::default(),
             epoch: Epoch::ZERO,
             batch: None,
             next_slot: Slot(0),
             batch_slots: settings.batch_slots,
             markers_after: Index::ZERO,
+
             growth: Growth::default(),
-            sealed_since: None,
+            slot_pause: None,
             pauses: Vec::new(),
             progress: Progress::default(),
             waiting_since: None,
@@ -158,39 +183,65 @@ impl Driver {
 
     /// Handles the result of the previous effect, and returns the next effect.
     pub fn step(&mut self, now: Mono, input: Input) -> Effect {
-        let began = self.pending.as_ref().map_or(now, |(_, began)| *began);
-        match (self.pending.take(), input) {
-            (_, Input::Stored(None)) => return Effect::Done,
-            (_, Input::Stored(Some(assignment))) => self.on_stored(now, assignment),
-            (_, Input::StoreFailed) => self.retry_later("the metadata store does not respond".to_owned()),
-            (Some((Effect::Call { to, operation }, sent)), Input::Answered(result)) => {
-                self.on_answer(now, sent, to, operation.request, result);
+        let pending = self.pending.take();
+        let began = pending.as_ref().map_or(now, |pending| pending.since);
+
+        match input {
+            Input::Wake => {}
+            Input::Stored(None) => return Effect::Done,
+            Input::Stored(Some(assignment)) => self.on_stored(now, assignment),
+            Input::StoreFailed => self.retry_later("the metadata store does not respond".to_owned()),
+            Input::Answered(result) => {
+                if let Some(PendingEffect { effect: Effect::Call { to, operation }, since }) = pending {
+                    self.on_answer(now, since, to, operation.request, result);
+                }
             }
-            (_, Input::Wake | Input::Answered(_)) => {}
         }
         if let Some(observed) = self.observed.take() {
             self.follow(observed);
         }
-        let effect = match std::mem::take(&mut self.rest) {
-            Duration::ZERO => self.next_action(now),
-            rest => Effect::Sleep(rest),
-        };
-        self.waiting_since = (self.progress.waiting.as_ref()).map(|_| self.waiting_since.unwrap_or(began));
-        self.progress.waiting_for = now.since(self.waiting_since.unwrap_or(now));
-        self.pending = Some((effect.clone(), now));
+
+        let sleep = std::mem::take(&mut self.sleep);
+        let effect = if sleep.is_zero() { self.next_action(now) } else { Effect::Sleep(sleep) };
+        self.pending = Some(PendingEffect { effect: effect.clone(), since: now });
+
+        self.update_waiting_time(now, began);
+        self.assert_invariants();
         effect
     }
 
+    /// Measures for how long the move has made no progress. `began` is the start of the last effect.
+    fn update_waiting_time(&mut self, now: Mono, began: Mono) {
+        if self.progress.waiting.is_some() {
+            let since = *self.waiting_since.get_or_insert(began);
+            self.progress.waiting_for = now.since(since);
+        } else {
+            self.waiting_since = None;
+            self.progress.waiting_for = Duration::ZERO;
+        }
+    }
+
+    /// Panics if the driver contradicts itself. This takes constant time, and no response can cause it.
+    fn assert_invariants(&self) {
+        self.burst.assert_invariants(&self.settings);
+        if let Some(batch) = &self.batch {
+            let allowed = 1..=self.settings.batch_slots.max(1);
+            assert!(allowed.contains(&batch.slots.len()), "a batch of a slot move is empty or exceeds `batch_slots`");
+        }
+    }
+
     /// Continues with a newer record. A seal of an earlier round was either decided or can no longer be decided.
-    pub(crate) fn follow(&mut self, newer: MoveAssignment) {
+    fn follow(&mut self, newer: MoveAssignment) {
         if newer.record.round <= self.assignment.record.round {
             return;
         }
-        let remaining = newer.record.remaining;
-        let is_over = |batch: &mut Batch| batch.stage != Stage::CatchingUp || !batch.slots.is_subset(&remaining);
-        let is_sealed = |batch: &Batch| batch.is_sealed_by(&newer.record, self.id);
-        if !self.batch.as_ref().is_some_and(is_sealed) && self.batch.take_if(is_over).is_some() {
-            self.burst.clear();
+
+        if let Some(batch) = &self.batch {
+            let may_catch_up = batch.stage == Stage::CatchingUp && batch.slots.is_subset(&newer.record.remaining);
+            if !may_catch_up && !batch.is_sealed_by(&newer.record, self.id) {
+                self.batch = None;
+                self.burst.clear();
+            }
         }
         self.assignment = newer;
     }
@@ -198,26 +249,34 @@ impl Driver {
     /// Chooses the next action. Actions that end a pause of slots come first.
     fn next_action(&mut self, now: Mono) -> Effect {
         let record = &self.assignment.record;
-        let (from, round) = (record.from, record.round);
+        let from = record.from;
+        let round = record.round;
         let is_over = record.cancelled || record.remaining.is_empty();
         if self.is_broken && !is_over {
             return self.store(MoveChange::Cancel);
         }
+
+        // Finish what this driver or an earlier one has begun.
         if let Some(effect) = self.end_pause_without_source() {
             return effect;
         }
-        if let Some(effect) = self.settle().filter(|_| !self.is_broken) {
+        if !self.is_broken
+            && let Some(effect) = self.settle()
+        {
             return effect;
         }
         if let Some(effect) = self.clean(is_over) {
             return effect;
         }
+
         if self.has_time_jumped {
             return self.store(MoveChange::Cancel);
         }
         if self.opens_before_claim() {
             return self.transfer(now);
         }
+
+        // A seal needs an unused round that belongs to this driver, and that the source knows.
         let is_spent = self.spent_round == Some(round);
         if is_spent && self.source_round <= round {
             return self.call(from, MoveStep::Unseal { round: round + 1 });
@@ -234,20 +293,30 @@ impl Driver {
     /// Begins the move at the source, and completes a decided batch.
     fn settle(&self) -> Option<Effect> {
         let record = &self.assignment.record;
-        let (from, to) = (record.from, record.to);
-        if self.ended.contains(&from) || self.purging.contains(&from) {
+        let from = record.from;
+        let to = record.to;
+        if self.cleanup.has_ended(from) || self.cleanup.is_purging(from) {
             return None;
         }
         let Some(source) = self.source else {
-            let (owned, moving) = (self.assignment.source_slots, record.remaining);
+            let owned = self.assignment.source_slots;
+            let moving = record.remaining;
             return Some(self.call(from, MoveStep::Begin { owned, moving }));
         };
-        let seal = record.decided.filter(|seal| !(seal.slots & source.owned).is_empty())?;
-        let slots = seal.slots;
-        Some(match self.adoption.filter(|(round, _)| *round == seal.round) {
-            Some((_, adoption)) => self.call(from, MoveStep::Release { slots, to, adoption }),
-            None => self.call(to, MoveStep::Adopt { from, seal }),
-        })
+
+        let seal = record.decided?;
+        let is_released = (seal.slots & source.owned).is_empty();
+        if is_released {
+            return None;
+        }
+
+        // The source releases the slots only after the destination has adopted them.
+        match self.adoption {
+            Some(BatchAdoption { round, adoption }) if round == seal.round => {
+                Some(self.call(from, MoveStep::Release { slots: seal.slots, to, adoption }))
+            }
+            _ => Some(self.call(to, MoveStep::Adopt { from, seal })),
+        }
     }
 
     /// Ends the move in both groups if it is over, and deletes the keys that a group does not own.
@@ -256,31 +325,39 @@ impl Driver {
         if is_over {
             self.progress.phase = Phase::Cleaning;
             let groups = [(record.from, *source_slots), (record.to, *destination_slots)];
-            if let Some((group, owned)) = groups.into_iter().find(|(group, _)| !self.ended.contains(group)) {
+            if let Some((group, owned)) = groups.into_iter().find(|(group, _)| !self.cleanup.has_ended(*group)) {
                 return Some(self.call(group, MoveStep::End { owned }));
             }
         }
-        if let Some(group) = self.purging.first() {
-            // The driver awaits the first step, which ends a small purge, and then the last step of each burst.
-            let is_awaited = self.purge_steps.is_multiple_of(self.settings.burst_pages);
-            self.purge_steps = self.purge_steps.wrapping_add(1);
+
+        if let Some(PurgeStep { group, is_awaited }) = self.cleanup.next_purge_step(self.settings.burst_pages) {
             let step = MoveStep::Purge { budget: self.page_budget() };
-            return Some(if is_awaited { self.call(*group, step) } else { self.send(*group, step) });
+            return Some(if is_awaited { self.call(group, step) } else { self.send(group, step) });
         }
-        is_over.then(|| self.store(MoveChange::Finish))
+        if is_over { Some(self.store(MoveChange::Finish)) } else { None }
     }
 
     /// Takes the next step of the copy or of the current batch.
     fn transfer(&mut self, now: Mono) -> Effect {
-        let (from, to) = (self.assignment.record.from, self.assignment.record.to);
+        let from = self.assignment.record.from;
+        let to = self.assignment.record.to;
         let Some(destination) = self.destination.clone() else {
-            let (owned, moving) = (self.assignment.destination_slots, self.assignment.record.remaining);
+            let owned = self.assignment.destination_slots;
+            let moving = self.assignment.record.remaining;
             let begun = self.source.map(|source| source.begun).unwrap_or_default();
             return self.call(to, MoveStep::Open { owned, moving, begun });
         };
+
         let after = destination.imported;
         let import = |PulledPage { page, copy_start }| MoveStep::Import { page, copy_start, after };
-        match self.burst.next_step(&self.settings).or(destination.copy_start.map(BurstStep::Pull)) {
+
+        // A new burst continues the copy where the destination needs it.
+        let step = if self.burst.is_empty() {
+            destination.copy_start.map(BurstStep::Pull)
+        } else {
+            self.burst.next_step(&self.settings)
+        };
+        match step {
             Some(BurstStep::Pull(start)) => {
                 self.progress.phase = Phase::Copying;
                 self.pull(Pull::Copy { start }, self.page_budget())
@@ -297,53 +374,55 @@ impl Driver {
         self.growth.budget(self.settings.burst_bytes) / self.settings.burst_pages
     }
 
+    /// Takes the next step of the current batch, or begins the next batch.
     fn advance_batch(&mut self, now: Mono) -> Effect {
         self.progress.phase = Phase::Switching;
-        let mut batch = self.batch.take().unwrap_or_else(|| self.next_batch());
-        batch.renew_seal(now);
-        let most = self.settings.burst_bytes;
-        let (from, round, slots) = (self.assignment.record.from, self.assignment.record.round, batch.slots);
-        let changes = Pull::Changes {
-            slots,
-            keys_after: batch.keys_after,
-            keys_through: batch.keys_through(),
-            markers_after: self.markers_after,
-            resume: batch.pass.resume.clone(),
+        let mut batch = match self.batch.take() {
+            Some(batch) => batch,
+            None => self.next_batch(),
         };
+        batch.renew_seal(now);
+
+        let burst_bytes = self.settings.burst_bytes;
+        let SlotMove { from, to, round, .. } = self.assignment.record;
+        let slots = batch.slots;
+        let changes = batch.next_pull(self.markers_after);
+
         let effect = match batch.stage {
-            Stage::CatchingUp => self.pull(changes, batch.budget(most / self.settings.burst_pages, most)),
+            Stage::CatchingUp => self.pull(changes, batch.budget(burst_bytes / self.settings.burst_pages, burst_bytes)),
             Stage::Sealing { .. } if self.must_seal_in_map(&batch) => {
                 batch.sealed_in_map = Some(now);
                 self.store(MoveChange::Seal(Box::new(slots)))
             }
             Stage::Sealing { .. } => self.call(from, MoveStep::Seal { round, slots }),
-            Stage::Sealed(_) => self.pull(changes, batch.budget(most, most)),
-            Stage::Closing(_) => self.call(self.assignment.record.to, MoveStep::Seal { round, slots }),
-            Stage::Deciding(seal) => self.decide(seal),
+            Stage::Sealed(_) => self.pull(changes, batch.budget(burst_bytes, burst_bytes)),
+            Stage::Closing(_) => self.call(to, MoveStep::Seal { round, slots }),
+            Stage::Deciding(seal) => self.store(MoveChange::Decide(Box::new(seal))),
         };
         self.batch = Some(batch);
         effect
     }
 
+    /// Chooses the next remaining slots, wrapping around after the last one.
     fn next_batch(&mut self) -> Batch {
-        let (remaining, start) = (self.assignment.record.remaining, self.next_slot);
+        let remaining = self.assignment.record.remaining;
+        let start = self.next_slot;
         let later = remaining.iter().filter(|slot| *slot >= start);
         let rotated = later.chain(remaining.iter().filter(|slot| *slot < start));
         let chosen: Vec<Slot> = rotated.take(self.batch_slots.max(1)).collect();
-        self.next_slot = chosen.last().map_or(start, |last| Slot(last.0 + 1));
+
+        if let Some(last) = chosen.last() {
+            self.next_slot = Slot(last.0 + 1);
+        }
         Batch::new(chosen.into_iter().collect())
     }
 
-    fn decide(&self, seal: Seal) -> Effect {
-        self.store(MoveChange::Decide(Box::new(seal)))
-    }
-
-    pub(crate) fn store(&self, change: MoveChange) -> Effect {
+    fn store(&self, change: MoveChange) -> Effect {
         let round = self.assignment.record.round;
         Effect::Store { round, change }
     }
 
-    pub(crate) fn call(&self, to: GroupId, step: MoveStep) -> Effect {
+    fn call(&self, to: GroupId, step: MoveStep) -> Effect {
         self.request(to, MoveRequest::Step(step))
     }
 

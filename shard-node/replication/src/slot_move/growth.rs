@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 
 /// Every burst can skip this much, so smaller growth needs no larger pages.
 const GROWTH_MIN: u64 = 128 << 10;
+/// Skipping a key costs at most a quarter of what it adds, so a third overtakes the inserts.
+const SKIP_COST_DIVISOR: u64 = 3;
 
+/// How fast clients create keys in the groups of a move.
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
     /// The last `MoveAnswer::added` of each group.
@@ -20,9 +23,11 @@ pub(crate) struct Growth {
 impl Growth {
     /// Records the `MoveAnswer::added` of a group that the move reads. Call it once per burst.
     pub(crate) fn observe(&mut self, group: GroupId, added: u64) {
-        let new = added.saturating_sub(self.added.insert(group, added).unwrap_or(added));
-        // Skipping a key costs at most a quarter of what it adds. Doubling avoids a huge page after a wait.
-        self.cost = (new / 3).min(self.cost.max(GROWTH_MIN) * 2);
+        let previous = self.added.insert(group, added).unwrap_or(added);
+        let growth = added.saturating_sub(previous);
+
+        // Doubling avoids a huge page after a wait.
+        self.cost = (growth / SKIP_COST_DIVISOR).min(self.cost.max(GROWTH_MIN) * 2);
     }
 
     /// The cost that the next burst may have. It exceeds `usual` only under very fast inserts.

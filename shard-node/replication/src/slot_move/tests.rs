@@ -332,7 +332,7 @@ fn a_batch_stops_catching_up_once_a_pass_costs_more_than_the_last() {
     let mut batch = Batch::new(SlotSet::ALL);
     let is_close = [500, 400, 401].map(|cost| {
         let page = MovePage { keys: 5_000, cost, ..MovePage::default() };
-        batch.imported(&page).unwrap().is_close
+        batch.note_import(&page).unwrap().is_close
     });
     assert_eq!(is_close, [false, false, true]);
 }

@@ -23,23 +23,31 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
+/// By how much one time is ahead of another. The moments of the readings are uncertain, so this is a range.
+struct Lead {
+    min_ms: i64,
+    max_ms: i64,
+}
+
 impl Reading {
-    /// The least and the most by which this time is ahead of the time of an `earlier` reading, in milliseconds.
-    fn lead_over(self, earlier: Self) -> (i64, i64) {
+    /// Compares this time with that of an `earlier` reading, apart from the time that has passed between them.
+    fn lead_over(self, earlier: Self) -> Lead {
         let difference = self.time.0.wrapping_sub(earlier.time.0).cast_signed();
-        let lead = |passed| difference.saturating_sub(millis(passed));
-        (lead(self.received.since(earlier.sent)), lead(self.sent.since(earlier.received)))
+        let longest_gap = millis(self.received.since(earlier.sent));
+        let shortest_gap = millis(self.sent.since(earlier.received));
+        Lead { min_ms: difference.saturating_sub(longest_gap), max_ms: difference.saturating_sub(shortest_gap) }
     }
 
     /// Whether the group's time has jumped forward since an `earlier` reading.
     pub(crate) fn has_jumped_since(self, earlier: Self) -> bool {
-        self.lead_over(earlier).0 > millis(TOLERANCE) + millis(self.received.since(earlier.sent)) / SLEW
+        let slew_ms = millis(self.received.since(earlier.sent)) / SLEW;
+        self.lead_over(earlier).min_ms > millis(TOLERANCE) + slew_ms
     }
 
     /// The shift for a page that the source has read at this time. An error of measurement makes no value expire early.
     pub(crate) fn shift_to(self, destination: Self) -> i64 {
-        let (least, most) = self.lead_over(destination);
-        let differs = least > millis(TOLERANCE) || most < -millis(TOLERANCE);
-        if differs { least.saturating_neg() } else { 0 }
+        let lead = self.lead_over(destination);
+        let differs = lead.min_ms > millis(TOLERANCE) || lead.max_ms < -millis(TOLERANCE);
+        if differs { lead.min_ms.saturating_neg() } else { 0 }
     }
 }

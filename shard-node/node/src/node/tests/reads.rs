@@ -2,7 +2,7 @@
 
 use super::fake::*;
 use crate::event::{Event, RequestId};
-use fulcrum_replication::{Answered as Permitted, Effect, Input, ReadError, ReadPermit, ReadWanted};
+use fulcrum_replication::{Effect, Input, ReadAnswer, ReadError, ReadPermit, ReadWanted};
 use fulcrum_types::*;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn permit(at: u64, until_ms: Option<u64>) -> ReadPermit {
     }
 }
 
-fn answering(answer: impl Fn(Now, ReadWanted) -> Permitted) -> impl Fn(Now, Input) -> Vec<Effect> {
+fn answering(answer: impl Fn(Now, ReadWanted) -> ReadAnswer) -> impl Fn(Now, Input) -> Vec<Effect> {
     move |now, input| match input {
         Input::Read { id, wanted } => vec![Effect::AnswerRead { id, answer: answer(now, wanted) }],
         _ => Vec::new(),
@@ -41,7 +41,7 @@ fn value(answered: &Answered) -> Option<Vec<u8>> {
 #[test]
 fn a_permitted_read_is_answered_in_its_iteration() {
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(500)))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(1, Some(500)))));
     bench.ask(100, 1, get("a", Level::Linearizable));
     bench.iterate(100);
     let replies = bench.replies();
@@ -60,9 +60,9 @@ fn a_permitted_read_is_answered_in_its_iteration() {
 #[test]
 fn a_read_asks_for_a_new_permit_if_the_lease_expires_during_its_evaluation() {
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(500)))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(1, Some(500)))));
     bench.ask(499, 1, get("a", Level::Linearizable));
-    bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(900)))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(1, Some(900)))));
     bench.iterate(500);
     assert!(bench.replies().is_empty(), "the lease expired before the end of the iteration");
     bench.iterate(501);
@@ -72,7 +72,7 @@ fn a_read_asks_for_a_new_permit_if_the_lease_expires_during_its_evaluation() {
 #[test]
 fn a_read_fails_as_fenced_if_the_lease_keeps_expiring() {
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(1, Some(500)))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(1, Some(500)))));
     bench.ask(499, 1, get("a", Level::Linearizable));
     for ms in 500..510 {
         bench.iterate(ms);
@@ -83,7 +83,7 @@ fn a_read_fails_as_fenced_if_the_lease_keeps_expiring() {
 #[test]
 fn a_read_waits_for_its_index_to_be_applied() {
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(2, None))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(2, None))));
     bench.ask(1, 1, get("a", Level::Session));
     bench.iterate(1);
     assert!(bench.replies().is_empty());
@@ -96,9 +96,9 @@ fn a_read_waits_for_its_index_to_be_applied() {
 fn a_read_fails_if_its_level_cannot_be_proved() {
     let mut bench = bench(Mode::Sync);
     bench.script(answering(|_, wanted| match wanted {
-        ReadWanted::Eventual => Permitted::Permit(permit(1, None)),
-        ReadWanted::Bounded(_) => Permitted::Rejected(ReadError::TooStale(Some(Duration::from_secs(9)))),
-        _ => Permitted::Rejected(ReadError::Fenced),
+        ReadWanted::Eventual => ReadAnswer::Permit(permit(1, None)),
+        ReadWanted::Bounded(_) => ReadAnswer::Rejected(ReadError::TooStale(Some(Duration::from_secs(9)))),
+        _ => ReadAnswer::Rejected(ReadError::Fenced),
     }));
     let bounded = Level::Bounded(Duration::from_secs(1));
     bench.ask(1, 1, get("a", Level::Linearizable));
@@ -117,7 +117,7 @@ fn a_read_fails_if_its_level_cannot_be_proved() {
 #[test]
 fn an_async_keyspace_has_no_linearizable_reads() {
     let mut bench = bench(Mode::Async);
-    bench.script(answering(|_, _| Permitted::Permit(permit(1, None))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(1, None))));
     bench.ask(1, 1, get("a", Level::Linearizable));
     bench.ask(1, 2, get("a", Level::Session));
     bench.iterate(1);
@@ -132,8 +132,8 @@ fn an_async_keyspace_has_no_linearizable_reads() {
 fn an_async_outcome_is_reported_only_under_a_lease() {
     let mut bench = bench(Mode::Async);
     bench.script(answering(|now, wanted| match wanted {
-        ReadWanted::Linearizable if now.mono < at(200).mono => Permitted::Permit(permit(1, Some(250))),
-        _ => Permitted::Rejected(ReadError::Fenced),
+        ReadWanted::Linearizable if now.mono < at(200).mono => ReadAnswer::Permit(permit(1, Some(250))),
+        _ => ReadAnswer::Rejected(ReadError::Fenced),
     }));
     let key = IdempotencyKey {
         client: ClientId(7),
@@ -155,7 +155,7 @@ fn an_async_outcome_is_reported_only_under_a_lease() {
 #[test]
 fn a_bounded_read_that_became_too_stale_fails() {
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(1, None))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(1, None))));
     let bounded = Level::Bounded(Duration::from_millis(50));
     bench.ask(1, 1, get("a", bounded));
     for ms in 100..105 {
@@ -180,7 +180,7 @@ fn a_waiting_read_fails_at_its_deadline_unless_it_was_cancelled() {
 #[test]
 fn reads_that_become_due_together_are_spread_over_iterations() {
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(2, None))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(2, None))));
     let query = Query::get(vec!["a".into(); 1_000]);
     for id in 1..=30 {
         bench.ask(1, id, Operation::Read(ReadRequest::new(Level::Linearizable, query.clone())));
@@ -200,7 +200,7 @@ fn reads_that_become_due_together_are_spread_over_iterations() {
 fn a_large_commit_is_applied_in_several_iterations_and_reads_wait_for_it() {
     const ENTRIES: u64 = 20_000;
     let mut bench = bench(Mode::Sync);
-    bench.script(answering(|_, _| Permitted::Permit(permit(ENTRIES + 1, None))));
+    bench.script(answering(|_, _| ReadAnswer::Permit(permit(ENTRIES + 1, None))));
     bench.ask(1, 1, get("a", Level::Linearizable));
     let mut writes = vec![put("a", "2"); ENTRIES as usize - 1];
     writes.push(put("a", "last"));

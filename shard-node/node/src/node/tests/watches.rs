@@ -2,7 +2,7 @@
 
 use super::fake::*;
 use crate::event::{Event, RequestId};
-use fulcrum_replication::{Answered as Permitted, Effect, Input, LogChange, ReadId, ReadPermit};
+use fulcrum_replication::{Effect, Input, LogChange, ReadAnswer, ReadId, ReadPermit};
 use fulcrum_types::Command;
 use fulcrum_types::*;
 use std::sync::Mutex;
@@ -44,7 +44,7 @@ fn permitted(id: ReadId) -> Effect {
         basis: StalenessBasis::None,
         rounds: 0,
     };
-    let answer = Permitted::Permit(permit);
+    let answer = ReadAnswer::Permit(permit);
     Effect::AnswerRead { id, answer }
 }
 

@@ -1,26 +1,32 @@
 //! The chunks of one transfer at its sender: flow control, and retransmission.
+//!
+//! The sender requests one chunk at a time from the runner, and keeps it until the peer has confirmed it.
 
 use crate::contract::{Effect, SnapshotChunk, TransferId};
 use crate::ordered::body::Body;
-use crate::ordered::core::Envelope;
+use crate::ordered::local::Envelope;
 use crate::ordered::window::TransferWindow;
 use fulcrum_types::{Index, Mono, NodeId};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+/// During a stall, the timeout for a chunk grows up to this multiple.
+const STALL_TIMEOUT_FACTOR: u32 = 4;
+
 /// State of a transfer at the sender.
 #[derive(Clone, Debug)]
-pub(in crate::ordered) struct Outgoing {
-    pub(super) to: NodeId,
-    pub(super) transfer: TransferId,
-    /// Compaction keeps the log entries after this index.
-    pub(in crate::ordered) holds_from: Index,
+pub(crate) struct Outgoing {
+    to: NodeId,
+    transfer: TransferId,
+    /// The snapshot contains at least the entries through this index. Compaction keeps the later ones.
+    covers: Index,
     /// Whether the runner owes the next chunk.
-    has_asked: bool,
+    awaits_runner: bool,
     /// Number of chunks that the peer has confirmed.
     confirmed: u64,
     /// Last index of the snapshot. None until the runner has passed the last chunk.
     end: Option<Index>,
+    /// The chunks from number `confirmed` on, whether or not they were sent.
     unconfirmed: VecDeque<SnapshotChunk>,
     /// Number of the next chunk to send.
     next: u64,
@@ -34,7 +40,7 @@ pub(in crate::ordered) struct Outgoing {
 
 impl Outgoing {
     /// Asks the runner for a snapshot of the state machine, which has applied all entries through `applied`.
-    pub(in crate::ordered) fn begin(
+    pub(crate) fn begin(
         now: Mono,
         to: NodeId,
         transfer: TransferId,
@@ -42,11 +48,12 @@ impl Outgoing {
         effects: &mut Vec<Effect>,
     ) -> Self {
         effects.push(Effect::SnapshotWanted { to, transfer });
+
         Self {
             to,
             transfer,
-            holds_from: applied,
-            has_asked: true,
+            covers: applied,
+            awaits_runner: true,
             confirmed: 0,
             end: None,
             unconfirmed: VecDeque::new(),
@@ -58,26 +65,40 @@ impl Outgoing {
         }
     }
 
+    pub(crate) fn is(&self, to: NodeId, transfer: TransferId) -> bool {
+        self.to == to && self.transfer == transfer
+    }
+
+    pub(crate) fn receiver(&self) -> NodeId {
+        self.to
+    }
+
+    pub(crate) fn covers(&self) -> Index {
+        self.covers
+    }
+
     /// Number of chunks that the runner has passed.
     fn supplied(&self) -> u64 {
         self.confirmed + self.unconfirmed.len() as u64
     }
 
     /// Takes the next chunk from the runner.
-    pub(super) fn add(&mut self, now: Mono, chunk: SnapshotChunk) {
-        if !self.has_asked || chunk.number != self.supplied() {
+    pub(crate) fn add(&mut self, now: Mono, chunk: SnapshotChunk) {
+        if !self.awaits_runner || chunk.number != self.supplied() {
             return;
         }
-        self.has_asked = false;
+
+        self.awaits_runner = false;
         self.end = chunk.last.as_ref().map(|meta| meta.position.index);
         self.window.add(now, chunk.number, chunk.data.len());
         self.unconfirmed.push_back(chunk);
     }
 
     /// Sends the chunks that wait.
-    pub(super) fn send(&mut self, now: Mono, envelope: Envelope, effects: &mut Vec<Effect>) {
-        for chunk in self.unconfirmed.iter().skip((self.next - self.confirmed) as usize) {
-            let body = Body::Snapshot { transfer: self.transfer, chunk: chunk.clone(), covers: self.holds_from };
+    pub(crate) fn send(&mut self, now: Mono, envelope: Envelope, effects: &mut Vec<Effect>) {
+        let in_flight = (self.next - self.confirmed) as usize;
+        for chunk in self.unconfirmed.iter().skip(in_flight) {
+            let body = Body::Snapshot { transfer: self.transfer, chunk: chunk.clone(), covers: self.covers };
             envelope.send(self.to, body, effects);
             self.last_sent = now;
         }
@@ -86,14 +107,8 @@ impl Outgoing {
 
     /// Sends the newest chunk again if nothing has happened for `after`, or for up to 4 times as long during a stall.
     /// The answer shows whether earlier chunks are lost or only late.
-    pub(in crate::ordered) fn resend(
-        &mut self,
-        now: Mono,
-        after: Duration,
-        envelope: Envelope,
-        effects: &mut Vec<Effect>,
-    ) {
-        let timeout = (self.stalled_for(now) / 2).clamp(after, after * 4);
+    pub(crate) fn resend(&mut self, now: Mono, after: Duration, envelope: Envelope, effects: &mut Vec<Effect>) {
+        let timeout = (self.stalled_for(now) / 2).clamp(after, after * STALL_TIMEOUT_FACTOR);
         if let Some(newest) = self.unconfirmed.back()
             && now.since(self.last_sent.max(self.last_progress)) > timeout
         {
@@ -104,10 +119,11 @@ impl Outgoing {
     }
 
     /// Records that the peer has all chunks before `next`. With `has_gap`, it has dropped a later one.
-    pub(super) fn confirm(&mut self, now: Mono, next: u64, has_gap: bool) {
+    pub(crate) fn confirm(&mut self, now: Mono, next: u64, has_gap: bool) {
         if !(self.confirmed..=self.supplied()).contains(&next) {
             return;
         }
+
         if next > self.confirmed {
             self.unconfirmed.drain(..(next - self.confirmed) as usize);
             self.window.confirm(now, next);
@@ -116,6 +132,8 @@ impl Outgoing {
             self.last_progress = now;
             self.has_repeated = false;
         }
+
+        // The peer stages chunks only in order, so all chunks from the gap on are lost.
         if has_gap && !self.has_repeated {
             self.has_repeated = true;
             self.next = next;
@@ -123,39 +141,40 @@ impl Outgoing {
     }
 
     /// Asks the runner for another chunk, if the window has room.
-    pub(super) fn ask(&mut self, is_urgent: bool, effects: &mut Vec<Effect>) {
+    pub(crate) fn request_chunk(&mut self, is_urgent: bool, effects: &mut Vec<Effect>) {
         self.window.set_urgent(is_urgent);
-        if self.end.is_none() && !self.has_asked && self.window.has_room() {
+        if self.end.is_none() && !self.awaits_runner && self.window.has_room() {
             let number = self.supplied();
             effects.push(Effect::SnapshotNext { to: self.to, transfer: self.transfer, number });
-            self.has_asked = true;
+            self.awaits_runner = true;
         }
     }
 
-    pub(in crate::ordered) fn done(&self) -> Effect {
+    /// The effect that lets the runner release the snapshot.
+    pub(crate) fn release(&self) -> Effect {
         Effect::SnapshotDone { to: self.to, transfer: self.transfer }
     }
 
     /// Whether the peer has confirmed some chunks, but not all.
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_under_way(&self) -> bool {
         self.confirmed > 0 && (self.end.is_none() || !self.unconfirmed.is_empty())
     }
 
-    pub(super) fn stalled_for(&self, now: Mono) -> Duration {
+    pub(crate) fn stalled_for(&self, now: Mono) -> Duration {
         now.since(self.last_progress)
     }
 
     /// The last index that the snapshot is known to contain.
-    pub(super) fn reach(&self) -> Index {
-        self.end.unwrap_or(self.holds_from)
+    pub(crate) fn last_index(&self) -> Index {
+        self.end.unwrap_or(self.covers)
     }
 
-    pub(super) fn unconfirmed_bytes(&self) -> usize {
+    pub(crate) fn unconfirmed_bytes(&self) -> usize {
         self.window.bytes()
     }
 
     /// Whether the peer already has everything that the snapshot contains.
-    pub(in crate::ordered) fn is_covered_by(&self, persisted: Index) -> bool {
+    pub(crate) fn is_covered_by(&self, persisted: Index) -> bool {
         self.end.is_some_and(|end| persisted >= end)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::rig::{ME, Rig, SECOND, append, at, changes, configuration, entries, hard, heartbeat, new_group};
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
-use fulcrum_replication::{Answered, Divergence, Effect, Input, LogChange, Proposal, ProposalId, ReadId, ReadWanted};
+use fulcrum_replication::{Divergence, Effect, Input, LogChange, Proposal, ProposalId, ReadAnswer, ReadId, ReadWanted};
 use fulcrum_types::{BootId, DataId, Epoch, Index, Mode};
 
 /// The restarted primary of epoch 1. Its log has `log` entries, which are all committed.
@@ -87,7 +87,7 @@ fn a_state_of_a_lost_history_proves_no_staleness_bound() {
     rig.hear(2, 2, 3, append(at(0, 0), Vec::new(), 18, returned));
     let wanted = ReadWanted::Bounded(SECOND);
     let effects = rig.give(Input::Read { id: ReadId(1), wanted });
-    let served = effects.iter().any(|e| matches!(e, Effect::AnswerRead { answer: Answered::Permit(_), .. }));
+    let served = effects.iter().any(|e| matches!(e, Effect::AnswerRead { answer: ReadAnswer::Permit(_), .. }));
     assert!(!served, "entries 11 to 20 are in no surviving history: {effects:?}");
     assert_eq!(rig.status().staleness, None);
 }

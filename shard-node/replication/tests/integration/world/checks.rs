@@ -1,7 +1,7 @@
 //! Checks that span the whole cluster.
 
 use super::World;
-use fulcrum_replication::{Answered, Input, LogChange, ReadId, ReadPermit, ReadWanted, Replica, Status};
+use fulcrum_replication::{Input, LogChange, ReadAnswer, ReadId, ReadPermit, ReadWanted, Replica, Status};
 use fulcrum_types::{
     ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LossReports, Mode, ModeChange, NodeId, Payload,
 };
@@ -273,14 +273,14 @@ impl World {
         self.step(id, Input::Read { id: read, wanted });
     }
 
-    pub fn answered(&mut self, id: NodeId, read: ReadId, answer: Answered) {
+    pub fn answered(&mut self, id: NodeId, read: ReadId, answer: ReadAnswer) {
         match answer {
-            Answered::Permit(permit) => {
+            ReadAnswer::Permit(permit) => {
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.reads.insert(read, permit);
                 }
             }
-            Answered::Rejected(_) => {
+            ReadAnswer::Rejected(_) => {
                 self.checks.reads.remove(&read);
             }
         }

@@ -1,7 +1,7 @@
 //! Formats effects and status for golden scripts.
 
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Answered, Effect, HardState, LogChange, Message, Status};
+use fulcrum_replication::{Effect, HardState, LogChange, Message, ReadAnswer, Status};
 use fulcrum_types::{ConfigVersion, Entry, Epoch, GroupConfiguration, Index, NodeId, Payload, Role};
 
 /// Formats a configuration version. In voting groups, `v2.1` means change 1 of epoch 2.
@@ -69,10 +69,10 @@ pub fn message(to: NodeId, message: &Message) -> Option<String> {
     })
 }
 
-pub fn answer(answer: &Answered) -> String {
+pub fn answer(answer: &ReadAnswer) -> String {
     match answer {
-        Answered::Permit(p) => format!("may read at {} by {}", p.at, p.basis.name()),
-        Answered::Rejected(r) => format!("rejects the read: {r:?}"),
+        ReadAnswer::Permit(p) => format!("may read at {} by {}", p.at, p.basis.name()),
+        ReadAnswer::Rejected(r) => format!("rejects the read: {r:?}"),
     }
 }
 

@@ -1,0 +1,286 @@
+//! The parts of a campaign that all modes share: its reason, the order of the candidates, and the probes with which
+//! replicas compare their logs.
+//!
+//! How a replica wins an epoch depends on the mode: by compare-and-swap ([`super::in_sync`]) or by votes
+//! ([`super::votes`]).
+
+use super::Backup;
+use super::in_sync::Failover;
+use super::reports::PeerReports;
+use super::votes::Election;
+use crate::contract::{Effect, Header};
+use crate::ordered::body::{Body, LogExtent};
+use crate::ordered::local::LocalState;
+use fulcrum_types::{BootId, Epoch, LogPosition, Mono, NodeId, Now};
+use std::collections::BTreeMap;
+
+/// State of an election campaign.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Campaign {
+    /// When the primary gave up its lease to hand over to this replica, on the primary's clock.
+    pub(super) given_up_at: Option<Mono>,
+    /// The election in which this replica is a candidate. `raft` and `paxos` only.
+    pub(super) election: Option<Election>,
+    /// The state of a failover in `sync` and `async`.
+    pub(super) failover: Failover,
+    pub(super) probe: Option<ProbeRound>,
+    /// Set if a peer with a shorter log has sent a probe. This replica then campaigns at once, without the delay that
+    /// its candidate rank imposes.
+    pub(super) is_triggered_by_peer: bool,
+    pub(super) reports: PeerReports,
+    /// Earliest time at which this replica reports its log to all peers again.
+    next_search: Mono,
+}
+
+/// Why a replica wants to become primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CampaignReason {
+    /// The group starts for the first time.
+    NewGroup,
+    /// A restarted primary needs a new epoch (rule "new epoch").
+    Restarted,
+    /// The primary hands over to this replica (rule "hand-over").
+    Planned,
+    /// Too few members still have their data (rule "data id").
+    Forced,
+    /// No heartbeats arrive.
+    PrimarySilent,
+}
+
+/// A round of probes sent to the other members, with the answers received so far.
+#[derive(Clone, Debug)]
+pub(super) struct ProbeRound {
+    pub(super) since: Mono,
+    /// When to repeat the probe to peers that have not answered.
+    pub(super) next_send: Mono,
+    /// The newest epoch of the peers that have answered.
+    pub(super) newest_epoch: Epoch,
+    pub(super) answers: BTreeMap<NodeId, ProbeAnswer>,
+}
+
+/// The content of a [`Body::ProbeReply`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProbeAnswer {
+    pub(crate) extent: LogExtent,
+    pub(crate) eligible: bool,
+    pub(crate) healthy: bool,
+}
+
+impl Campaign {
+    /// Whether this campaign is part of a planned hand-over from the primary to this replica.
+    pub(super) fn is_planned(&self) -> bool {
+        self.given_up_at.is_some()
+    }
+
+    /// Resets the campaign, because a primary sent a heartbeat or a new epoch began.
+    pub(super) fn reset(&mut self) {
+        self.given_up_at = None;
+        self.election = None;
+        self.failover.reset();
+        self.probe = None;
+        self.is_triggered_by_peer = false;
+        self.reports = PeerReports::default();
+    }
+}
+
+/// This replica's position in the order of candidates, starting at 0.
+pub(super) fn rank(local: &LocalState) -> u32 {
+    let members = local.configuration().in_sync.iter();
+    let ahead = match local.configuration().primary {
+        Some(primary) => members.filter(|member| member.node != primary && member.node < local.me().node).count(),
+        None => rank_in_new_group(local),
+    };
+    // The fallback leaves room for the multiplications of the callers.
+    u32::try_from(ahead).unwrap_or(u32::MAX / 4)
+}
+
+/// Rank for the first start of a group. The first candidate depends on the group id, so that one node does not lead
+/// all new groups. The creator of a group can choose its first primary by the order of `replicas`.
+fn rank_in_new_group(local: &LocalState) -> usize {
+    let replicas = &local.configuration().replicas;
+    let size = replicas.len().max(1);
+    let first = usize::try_from(local.options().group.prev().0 % size as u64).unwrap_or(0);
+    let own = replicas.iter().position(|node| *node == local.me().node).unwrap_or(size);
+    (own + size - first) % size
+}
+
+impl Backup {
+    /// Why this replica should campaign now. None if it has no reason, or must not campaign.
+    pub(crate) fn campaign_reason(&self, local: &LocalState, now: Mono) -> Option<CampaignReason> {
+        let configuration = local.configuration();
+        let has_missed_change = !local.is_voting() && !local.has_current_configuration();
+        if has_missed_change || !self.promises.may_replace_primary(now) || !local.is_healthy(now) {
+            return None;
+        }
+
+        // Only a forced start and the first start need no membership.
+        if local.is_forcing_start() {
+            let is_current = local.hard_state().forced == local.next_forced_epoch();
+            return is_current.then_some(CampaignReason::Forced);
+        }
+        let Some(primary) = configuration.primary else {
+            let is_new = configuration.epoch == Epoch::ZERO && configuration.in_sync.is_empty();
+            let may_start = is_new && configuration.replicas.contains(&local.me().node);
+            return may_start.then_some(CampaignReason::NewGroup);
+        };
+        if !local.is_member() {
+            return None;
+        }
+
+        if primary == local.me().node && !local.is_voting() {
+            let led_before_restart = local.hard_state().led == local.epoch() && !local.has_claimed_epoch();
+            let needs_new_epoch = led_before_restart || local.is_doubtful_win();
+            return needs_new_epoch.then_some(CampaignReason::Restarted);
+        }
+        Some(if self.campaign.is_planned() { CampaignReason::Planned } else { CampaignReason::PrimarySilent })
+    }
+
+    /// Ends any campaign, because the primary is alive.
+    pub(super) fn end_campaign(&mut self, local: &mut LocalState) {
+        self.campaign.reset();
+        local.cancel_forced_start();
+    }
+
+    /// Prepares a forced start, unless this replica needs none or still trusts a primary.
+    pub(crate) fn force_start(&self, local: &mut LocalState, now: Mono, effects: &mut Vec<Effect>) {
+        let configuration = local.configuration();
+        let is_replica = configuration.epoch > Epoch::ZERO && configuration.replicas.contains(&local.me().node);
+        if !is_replica || !self.promises.may_replace_primary(now) {
+            return;
+        }
+
+        // In `sync` and `async`, a member of the in-sync set needs no forced start, unless it waits for another
+        // member after a restart. In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
+        let can_campaign = local.is_member() && !local.must_wait(local.log().last());
+        if local.is_voting() || (local.has_current_configuration() && !can_campaign) {
+            local.prepare_forced_start(effects);
+        }
+    }
+
+    /// Accepts a hand-over if this replica has the primary's whole log on disk. Returns whether it should campaign.
+    pub(crate) fn accept_hand_over(
+        &mut self,
+        local: &LocalState,
+        now: Now,
+        from: NodeId,
+        last: LogPosition,
+        given_up_at: Mono,
+    ) -> bool {
+        let is_from_primary = local.has_current_configuration() && local.configuration().primary == Some(from);
+        let has_whole_log =
+            local.log().last() == last && self.matched == last.index && local.disk().persisted() == last.index;
+        // If this replica's wall clock seems wrong, it does not take over. The old primary then keeps leading.
+        let may_lead = local.is_member() && !local.wall_clocks.is_own_suspect(now);
+        if !is_from_primary || !has_whole_log || !may_lead || !self.promises.are_released_by(given_up_at) {
+            return false;
+        }
+
+        self.promises.release_through(now.mono, given_up_at);
+        self.campaign.given_up_at = Some(given_up_at);
+        true
+    }
+
+    // ---- reports while there is no primary ----
+
+    pub(crate) fn reports(&self) -> &PeerReports {
+        &self.campaign.reports
+    }
+
+    pub(crate) fn note_report(&mut self, now: Mono, from: NodeId, header: Header, extent: LogExtent) {
+        self.campaign.reports.insert(now, from, header, extent);
+    }
+
+    /// Reports this replica's log extent and data id to its peers while there is no primary. From these reports, the
+    /// peers detect that the group has lost all its data, or that the configured primary has lost its data and cannot
+    /// lead again. A configured primary that lost its data reports without waiting for a timeout.
+    pub(crate) fn search(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let is_primary_silent = now.mono >= self.promises.election_timeout() + local.options().grace;
+        let is_lost_primary = local.configuration().primary == Some(local.me().node) && !local.is_member();
+
+        if (is_primary_silent || is_lost_primary) && self.is_search_due(now.mono) {
+            local.read_configuration(now, effects);
+            self.exchange_extents(local, now, effects);
+        }
+    }
+
+    pub(super) fn is_search_due(&self, now: Mono) -> bool {
+        now >= self.campaign.next_search
+    }
+
+    /// Reports the extent of this log to all peers, and asks for theirs.
+    pub(super) fn exchange_extents(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        // The reports so far may show that too many disks have reverted, and that this log is the best one left.
+        if self.reports().starter_after_reversion(local) == Some(local.me().node) {
+            self.force_start(local, now.mono, effects);
+        }
+
+        self.campaign.next_search = now.mono + local.options().grace;
+        let extent = self.extent(local);
+        for peer in local.peers() {
+            local.envelope(now).send(peer, Body::Probe { extent }, effects);
+        }
+    }
+
+    fn extent(&self, local: &LocalState) -> LogExtent {
+        LogExtent {
+            last: local.log().last(),
+            committed: local.log().position_at(local.commit()).unwrap_or_default(),
+            leader_commit: self.leader_commit,
+            reverted_from: local.hard_state().reverted_from,
+            has_dropped_tail: local.has_dropped_tail(),
+            waits: local.must_wait(local.log().last()),
+            asked_by: BootId::ZERO,
+        }
+    }
+
+    // ---- probes of a candidate ----
+
+    /// Asks all peers for the extent of their logs. The responses also show which peers this replica could reach as
+    /// primary.
+    pub(super) fn probe_peers(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        self.campaign.probe = Some(ProbeRound {
+            since: now.mono,
+            next_send: now.mono,
+            newest_epoch: local.epoch(),
+            answers: BTreeMap::new(),
+        });
+        self.send_probes(local, now, effects);
+    }
+
+    /// Sends the probe to the peers that have not answered it yet, at most once per `retry_after`.
+    pub(super) fn send_probes(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let extent = self.extent(local);
+        let Some(probe) = &mut self.campaign.probe else { return };
+        if now.mono < probe.next_send {
+            return;
+        }
+
+        probe.next_send = now.mono + local.options().retry_after;
+        for peer in local.peers().filter(|peer| !probe.answers.contains_key(peer)) {
+            local.envelope(now).send(peer, Body::Probe { extent }, effects);
+        }
+    }
+
+    /// Answers a probe that had this header. See [`Body::ProbeReply`] for `eligible`.
+    pub(crate) fn reply_to_probe(
+        &self,
+        local: &LocalState,
+        now: Now,
+        to: NodeId,
+        probe: Header,
+        eligible: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let extent = LogExtent { asked_by: probe.boot, ..self.extent(local) };
+        let healthy = local.is_healthy(now.mono);
+        local.envelope(now).send(to, Body::ProbeReply { extent, eligible, healthy }, effects);
+    }
+
+    /// Adds an answer to the current round of probes. Returns whether there is such a round.
+    pub(crate) fn note_probe_answer(&mut self, from: NodeId, header: Header, answer: ProbeAnswer) -> bool {
+        let Some(probe) = &mut self.campaign.probe else { return false };
+        probe.newest_epoch = probe.newest_epoch.max(header.epoch);
+        probe.answers.insert(from, answer);
+        true
+    }
+}

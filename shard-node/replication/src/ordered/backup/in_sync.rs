@@ -1,0 +1,319 @@
+//! Primary election. A candidate waits until its promises have ended and then proposes itself by compare-and-swap,
+//! which decides every race.
+//!
+//! A member of the in-sync set campaigns when it has received no heartbeat for its election timeout. Members with a
+//! higher rank wait longer. Before it campaigns, a candidate asks the other members for the extent of their logs. In
+//! `async`, the candidate defers to any reachable, eligible member with a more advanced log.
+//!
+//! `raft` and `paxos` use this election only for the first start of a group and for a forced start.
+
+use super::Backup;
+use super::campaign::{CampaignReason, ProbeRound, rank};
+use super::reverted::compare_extent;
+use crate::contract::{Effect, Header};
+use crate::ordered::body::LogExtent;
+use crate::ordered::local::LocalState;
+use crate::ordered::log::log_order;
+use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, Mono, NodeId, Now};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Maximum number of times a candidate lets other members campaign first. The candidate defers if another member has a
+/// longer log or a better clock, or if the candidate reaches too few peers. At this limit it campaigns anyway, because
+/// the other members seem unable to take over.
+const MAX_DEFERRALS: u32 = 3;
+/// A candidate leaves another one this many `retry_after` periods to take over.
+const TURN_RETRIES: u32 = 2;
+/// In a new group, a candidate with a suspect wall clock waits for this many more `grace` periods.
+const SUSPECT_CLOCK_GRACES: u32 = 4;
+/// A restarted candidate waits for this many `grace` periods for the answers to its probe.
+const RESTART_ANSWER_GRACES: u32 = 2;
+
+/// What a candidate remembers between its rounds of probes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Failover {
+    /// How often the candidate has let other members campaign first.
+    deferrals: u32,
+    /// Set only if too few peers answered the probe. Contains the peers that did answer and reported a working disk.
+    reached: Option<BTreeSet<NodeId>>,
+    /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
+    /// lease at the metadata store.
+    gone_primary: Option<(Epoch, NodeId)>,
+    /// Earliest time at which the candidate asks for the lease of the primary's node again.
+    next_lease_read: Mono,
+}
+
+impl Failover {
+    /// Forgets the results of the probes.
+    pub(super) fn reset(&mut self) {
+        self.deferrals = 0;
+        self.reached = None;
+    }
+
+    /// Whether the node stays in the in-sync set after the election. If too few members answered the probe, the silent
+    /// members are removed, because commits would wait for them. If enough members answered, the silent members stay,
+    /// because they may return soon.
+    fn was_reached(&self, node: NodeId) -> bool {
+        self.reached.as_ref().is_none_or(|reached| reached.contains(&node))
+    }
+}
+
+/// What a candidate does next. `reached` lists the healthy peers that answered the probe, if they were too few.
+enum CampaignStep {
+    Wait,
+    Probe,
+    RepeatProbe,
+    Propose,
+    ProposeAfterProbe { reached: Option<BTreeSet<NodeId>> },
+    Defer { reached: Option<BTreeSet<NodeId>>, deferrals: u32 },
+}
+
+impl Backup {
+    /// Takes the next step of a campaign that a compare-and-swap decides.
+    pub(crate) fn campaign_in_store(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        reason: CampaignReason,
+        effects: &mut Vec<Effect>,
+    ) {
+        // Propose this replica as primary only when the hard state is durable, so that a crash cannot lose what the
+        // proposal depends on: the data id, any forced start, and the identity of the deposed primary.
+        if !local.changes().may_try(now.mono) || local.disk().after_hard_state().is_some() {
+            return;
+        }
+        if reason == CampaignReason::PrimarySilent && self.must_pause(local, now.mono) {
+            return self.read_lease_of_primary(local, now.mono, effects);
+        }
+
+        match self.next_step(local, now, reason) {
+            CampaignStep::Wait => {}
+            CampaignStep::Probe => self.probe_peers(local, now, effects),
+            CampaignStep::RepeatProbe => self.send_probes(local, now, effects),
+            CampaignStep::Propose => self.propose_self(local, now, reason, effects),
+            CampaignStep::ProposeAfterProbe { reached } => {
+                self.end_probe(reached);
+                self.propose_self(local, now, reason, effects);
+            }
+            CampaignStep::Defer { reached, deferrals } => {
+                self.end_probe(reached);
+                self.campaign.failover.deferrals = deferrals;
+                self.campaign.is_triggered_by_peer = false;
+                self.promises.set_election_timeout(now.mono + local.options().retry_after * TURN_RETRIES);
+            }
+        }
+    }
+
+    fn next_step(&self, local: &LocalState, now: Now, reason: CampaignReason) -> CampaignStep {
+        match reason {
+            CampaignReason::NewGroup if now.mono < self.turn_in_new_group(local, now) => CampaignStep::Wait,
+            CampaignReason::NewGroup | CampaignReason::Forced | CampaignReason::Planned => CampaignStep::Propose,
+            CampaignReason::PrimarySilent | CampaignReason::Restarted => self.next_step_of_failover(local, now, reason),
+        }
+    }
+
+    /// Returns the earliest time at which this replica may campaign to be the first primary of a new group. A replica
+    /// whose wall clock seems wrong waits longer than all others.
+    fn turn_in_new_group(&self, local: &LocalState, now: Now) -> Mono {
+        let options = local.options();
+        let turn = self.promises.election_timeout() + options.retry_after * (TURN_RETRIES * rank(local));
+        if local.wall_clocks.is_own_suspect(now) { turn + options.grace * SUSPECT_CLOCK_GRACES } else { turn }
+    }
+
+    /// A candidate waits for its turn, probes the other members for the extent of their logs, and then proposes itself
+    /// or defers.
+    fn next_step_of_failover(&self, local: &LocalState, now: Now, reason: CampaignReason) -> CampaignStep {
+        let has_restarted = reason == CampaignReason::Restarted;
+        let rank = if has_restarted { 0 } else { rank(local) };
+        let turn = self.promises.election_timeout() + local.options().retry_after * rank;
+        if now.mono < turn && !self.campaign.is_triggered_by_peer {
+            return CampaignStep::Wait;
+        }
+
+        let rivals = rivals(local);
+        if rivals.is_empty() {
+            return CampaignStep::Propose;
+        }
+        let Some(probe) = &self.campaign.probe else { return CampaignStep::Probe };
+
+        // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
+        // reachable, and its proposal keeps all members in the in-sync set.
+        let followers = probe.answers.iter().filter(|(_, answer)| answer.healthy).map(|(node, _)| *node);
+        let reaches_enough = has_restarted || 1 + followers.clone().count() >= local.options().enough_members();
+        let is_complete = reaches_enough && rivals.iter().all(|rival| probe.answers.contains_key(rival));
+        if !is_complete && now.mono.since(probe.since) < self.answer_timeout(local) {
+            return CampaignStep::RepeatProbe;
+        }
+        let reached = if reaches_enough { None } else { Some(followers.collect()) };
+
+        if self.may_lack_acknowledged(local, probe) || local.must_wait(local.log().last()) {
+            // Reset `deferrals`, so that the next probe waits the longest time for answers. The member with the longer
+            // log may be restarting and slow to answer.
+            return CampaignStep::Defer { reached, deferrals: 0 };
+        }
+
+        // This replica could lead safely, but another one may lead better.
+        let has_other_backups = rivals.iter().any(|rival| Some(*rival) != local.configuration().primary);
+        let should_defer = (!reaches_enough && has_other_backups) || other_is_better(local, now, probe);
+        let deferrals = self.campaign.failover.deferrals;
+        if should_defer && deferrals < MAX_DEFERRALS {
+            return CampaignStep::Defer { reached, deferrals: deferrals + 1 };
+        }
+        CampaignStep::ProposeAfterProbe { reached }
+    }
+
+    fn end_probe(&mut self, reached: Option<BTreeSet<NodeId>>) {
+        self.campaign.failover.reached = reached;
+        self.campaign.probe = None;
+    }
+
+    /// How long to wait for answers to a probe. A replica that has just restarted waits longer, because the other
+    /// members may be restarting too.
+    fn answer_timeout(&self, local: &LocalState) -> Duration {
+        let options = local.options();
+        if local.is_log_confirmed() || self.campaign.failover.deferrals > 0 {
+            options.retry_after + self.promises.round_trip().min(options.retry_after)
+        } else {
+            options.grace * RESTART_ANSWER_GRACES
+        }
+    }
+
+    /// Whether a member of the in-sync set has a longer log than this replica, and this replica's log has not been
+    /// confirmed since the restart. The missing entries may have been acknowledged, so the replica must not campaign.
+    fn may_lack_acknowledged(&self, local: &LocalState, probe: &ProbeRound) -> bool {
+        let own = log_order(local.log().last());
+        let is_behind = probe
+            .answers
+            .iter()
+            .any(|(node, answer)| log_order(answer.extent.last) > own && self.reports().is_intact_member(local, *node));
+        is_behind && !local.is_log_confirmed()
+    }
+
+    /// Proposes a new epoch with this replica as its primary.
+    fn propose_self(&self, local: &mut LocalState, now: Now, reason: CampaignReason, effects: &mut Vec<Effect>) {
+        let current = local.configuration();
+        let epoch = if reason == CampaignReason::Forced { local.hard_state().forced } else { current.epoch.next() };
+        let is_verified = match reason {
+            CampaignReason::NewGroup | CampaignReason::Planned => true,
+            CampaignReason::Forced => false,
+            CampaignReason::Restarted | CampaignReason::PrimarySilent => local.is_async() || is_log_verified(local),
+        };
+
+        let proposal = GroupConfiguration {
+            version: if local.is_voting() { ConfigVersion::first_of(epoch) } else { current.version },
+            unverified: if is_verified { current.unverified } else { epoch },
+            epoch,
+            primary: Some(local.me().node),
+            in_sync: self.first_members(local, reason),
+            leaving_votes: false,
+            ..current.clone()
+        };
+        local.compare_and_swap(now, proposal, effects);
+    }
+
+    /// The in-sync set with which the new epoch begins.
+    fn first_members(&self, local: &LocalState, reason: CampaignReason) -> Vec<Member> {
+        let me = local.me();
+        let mut members = local.configuration().in_sync.clone();
+        match reason {
+            CampaignReason::NewGroup | CampaignReason::Forced => members.clear(),
+            // The old primary holds all entries as well, so it stays in the set.
+            CampaignReason::Restarted | CampaignReason::Planned => {}
+            CampaignReason::PrimarySilent => {
+                members.retain(|member| Some(member.node) != local.configuration().primary);
+                members.retain(|member| member.node == me.node || self.campaign.failover.was_reached(member.node));
+            }
+        }
+
+        if !members.contains(&me) {
+            members.retain(|member| member.node != me.node);
+            members.push(me);
+            members.sort_unstable();
+        }
+        members
+    }
+
+    /// Answers the probe of another candidate. If this log is longer, this replica campaigns without awaiting its turn.
+    pub(crate) fn answer_rival(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        from: NodeId,
+        header: Header,
+        theirs: LogExtent,
+        effects: &mut Vec<Effect>,
+    ) {
+        compare_extent(local, from, header, theirs, effects);
+        let is_fit = local.is_healthy(now.mono) && !local.wall_clocks.is_own_suspect(now);
+        let eligible = is_fit && local.is_member() && local.has_current_configuration();
+        self.reply_to_probe(local, now, from, header, eligible, effects);
+
+        if eligible && log_order(local.log().last()) > log_order(theirs.last) {
+            self.campaign.is_triggered_by_peer = true;
+            // An acting primary sends no probes. If the sender was the primary of this epoch, it has restarted.
+            if header.epoch == local.configuration().epoch {
+                self.note_gone(local, from);
+            }
+        }
+    }
+
+    // ---- the pause between failovers ----
+
+    /// Records that a node has restarted or has lost its lease at the metadata store.
+    pub(crate) fn note_gone(&mut self, local: &LocalState, node: NodeId) {
+        if local.configuration().primary == Some(node) {
+            self.campaign.failover.gone_primary = Some((local.configuration().epoch, node));
+        }
+    }
+
+    /// Whether the last failover is too recent for another one, and the primary may be merely slow.
+    fn must_pause(&self, local: &LocalState, now: Mono) -> bool {
+        let current = local.configuration();
+        let is_gone = self
+            .campaign
+            .failover
+            .gone_primary
+            .is_some_and(|(epoch, node)| epoch == current.epoch && Some(node) == current.primary);
+        let has_lost_data =
+            current.listed_primary().is_some_and(|primary| self.reports().lost_its_data(local, primary));
+        let is_disconnected = self.promises.disconnected_at().is_some();
+
+        now < local.failover_backoff.pause_end() && !is_gone && !has_lost_data && !is_disconnected
+    }
+
+    /// Asks the metadata store whether the node of the silent primary is alive, at most once per `retry_after`.
+    fn read_lease_of_primary(&mut self, local: &LocalState, now: Mono, effects: &mut Vec<Effect>) {
+        let failover = &mut self.campaign.failover;
+        let is_due = now >= self.promises.election_timeout() && now >= failover.next_lease_read;
+        if is_due && let Some(node) = local.configuration().primary {
+            failover.next_lease_read = now + local.options().retry_after;
+            effects.push(Effect::ReadLease { node });
+        }
+    }
+}
+
+/// Returns the other members of the in-sync set that can campaign. The configured primary counts only if this
+/// replica has restarted, because the primary may have restarted too. A restarted replica compares its log with the
+/// logs of these members to detect whether its own disk is an older copy.
+fn rivals(local: &LocalState) -> Vec<NodeId> {
+    let ignored_primary = if local.is_log_confirmed() { local.configuration().primary } else { None };
+    let nodes = local.configuration().in_sync.iter().map(|member| member.node);
+    nodes.filter(|node| *node != local.me().node && Some(*node) != ignored_primary).collect()
+}
+
+/// Whether another eligible member should campaign first. That is the case if this replica's wall clock seems wrong
+/// or, in `async`, if that member's log is more advanced.
+fn other_is_better(local: &LocalState, now: Now, probe: &ProbeRound) -> bool {
+    let mut eligible = probe.answers.values().filter(|answer| answer.eligible);
+    if local.wall_clocks.is_own_suspect(now) {
+        return eligible.next().is_some();
+    }
+    local.is_async() && eligible.any(|answer| log_order(answer.extent.last) > log_order(local.log().last()))
+}
+
+/// Whether this `sync` candidate is known to hold every committed entry. The only member of an in-sync set has no
+/// log to compare with, although former members can hold entries that its disk has lost.
+fn is_log_verified(local: &LocalState) -> bool {
+    let is_last_member = !local.is_log_confirmed() && rivals(local).is_empty() && local.peers().next().is_some();
+    !is_last_member && local.is_verified(local.log().last())
+}

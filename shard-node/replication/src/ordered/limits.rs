@@ -1,0 +1,67 @@
+//! Limits that the roles derive from the [`Options`] and from the size of the group.
+
+use crate::contract::Options;
+use std::time::Duration;
+
+/// A peer answers promptly if it does so within this many heartbeat intervals.
+const PROMPT_HEARTBEATS: u32 = 4;
+/// The log keeps nothing for a peer that has been silent for longer.
+const ABSENCE_MAX: Duration = Duration::from_secs(300);
+/// The log may always grow to this multiple of `retain_bytes` for a peer.
+const BASE_RETAIN_FACTOR: usize = 8;
+/// While a peer catches up, the log may grow to this multiple of `retain_bytes`.
+const CATCH_UP_RETAIN_FACTOR: usize = 64;
+/// While a peer catches up, the log may grow to this multiple of `in_flight_bytes`.
+const CATCH_UP_IN_FLIGHT_FACTOR: usize = 16;
+/// How often the size limit of a log on a full disk can double.
+const MAX_DOUBLINGS: u32 = 4;
+
+/// The smallest number that is more than half of `members`.
+pub(super) fn majority_of(members: usize) -> usize {
+    members / 2 + 1
+}
+
+impl Options {
+    /// Minimum number of members that a primary expects to reach, including itself. If it reaches fewer, its own links
+    /// may be broken, so it gives the other members time to take over.
+    pub(super) fn enough_members(&self) -> usize {
+        self.min_in_sync.max(2)
+    }
+
+    /// The longest silence of a peer on which the primary still relies for a change of the configuration.
+    pub(super) fn prompt_within(&self) -> Duration {
+        self.heartbeat * PROMPT_HEARTBEATS
+    }
+
+    /// Whether the replica keeps entries and snapshots for silent peers. False while the disk is full.
+    pub(super) fn serves_absent_peers(&self) -> bool {
+        self.catch_up_bytes > 0
+    }
+
+    /// How long this replica keeps entries and snapshots for a silent peer.
+    pub(super) fn absence_max(&self) -> Duration {
+        if self.serves_absent_peers() { ABSENCE_MAX } else { self.silent_after }
+    }
+
+    /// Maximum size of the log while it keeps entries for a silent peer, in bytes.
+    pub(super) fn absence_log_bytes(&self) -> usize {
+        self.catch_up_bytes.max(self.retain_bytes.saturating_mul(BASE_RETAIN_FACTOR))
+    }
+
+    /// Maximum size of the log while a peer catches up, in bytes. It can exceed the size of a snapshot, because the
+    /// peer would have to catch up again after that snapshot.
+    ///
+    /// On a full disk, the limit starts small. It doubles with each of the peer's `transfers` that was too slow.
+    pub(super) fn catch_up_log_bytes(&self, transfers: u32) -> usize {
+        if !self.serves_absent_peers() {
+            let initial = self.retain_bytes.saturating_mul(BASE_RETAIN_FACTOR).max(self.in_flight_bytes);
+            let doublings = transfers.saturating_sub(1).min(MAX_DOUBLINGS);
+            return initial.saturating_mul(1 << doublings);
+        }
+
+        let by_retention = self.retain_bytes.saturating_mul(CATCH_UP_RETAIN_FACTOR);
+        let by_flow_control = self.in_flight_bytes.saturating_mul(CATCH_UP_IN_FLIGHT_FACTOR);
+        let by_absence = self.catch_up_bytes.saturating_mul(2);
+        by_retention.max(by_flow_control).max(by_absence)
+    }
+}

@@ -1,0 +1,129 @@
+//! Reads and writes of the group's record in the metadata store.
+//!
+//! In `sync` and `async`, the record is the configuration, and a compare-and-swap decides every change.
+//!
+//! # The record in `raft` and `paxos`
+//! The record has two parts. Placement writes which nodes should hold a replica. The primary writes a copy of the
+//! group's configuration, so that routers find the primary and placement sees which replicas have caught up. No
+//! election, commit or read waits for the record, except during a change to `sync`. The copy is always a configuration
+//! that was in force, so a replica can adopt it as if a peer had sent it. The primary copies a configuration only after
+//! it has committed the no-op that follows the change (the barrier). Placement can therefore safely tell removed voters
+//! to delete their data.
+
+use super::LocalState;
+use super::changes::Changes;
+use crate::contract::{CasId, Effect};
+use fulcrum_types::{GroupConfiguration, Mono, Now};
+
+/// A compare-and-swap without a response for this many `retry_after` periods has an unknown outcome.
+const ATTEMPT_TIMEOUT_RETRIES: u32 = 10;
+
+/// What a replica knows about the metadata store.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MetadataView {
+    changes: Changes,
+    /// The newest record of the group in the metadata store that this replica has seen. `raft` and `paxos` only.
+    record: Option<GroupConfiguration>,
+    /// Earliest time of the next read.
+    next_read: Mono,
+}
+
+impl LocalState {
+    pub(crate) fn changes(&self) -> &Changes {
+        &self.metadata.changes
+    }
+
+    pub(crate) fn record(&self) -> Option<&GroupConfiguration> {
+        self.metadata.record.as_ref()
+    }
+
+    /// Remembers a record, unless a newer one is known.
+    pub(crate) fn note_record(&mut self, record: &GroupConfiguration) {
+        if self.record().is_none_or(|known| known.store_version() < record.store_version()) {
+            self.metadata.record = Some(record.clone());
+        }
+    }
+
+    /// Whether the compare-and-swap of a change to `sync` may have succeeded or can still succeed (rule
+    /// "frozen voter").
+    pub(crate) fn is_frozen(&self) -> bool {
+        // Any write after the revision that the configuration names has cancelled the change.
+        let named_revision = self.hard.configuration.store_version();
+        self.hard.configuration.leaving_votes
+            && self.record().is_none_or(|record| record.store_version() <= named_revision)
+    }
+
+    /// Asks the runner to read the record, at most once per `retry_after`.
+    pub(crate) fn read_configuration(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if now.mono >= self.metadata.next_read {
+            self.metadata.next_read = now.mono + self.options.retry_after;
+            effects.push(Effect::ReadConfiguration);
+        }
+    }
+
+    /// Lets the next read skip its pause, because the record has probably changed.
+    pub(crate) fn allow_next_read(&mut self, now: Mono) {
+        self.metadata.next_read = now;
+    }
+
+    /// Asks the runner to replace the record.
+    pub(crate) fn compare_and_swap(&mut self, now: Now, proposal: GroupConfiguration, effects: &mut Vec<Effect>) {
+        // A voting group writes on top of the newest record. A frozen one writes on the revision that it has named.
+        let expected = match self.record() {
+            Some(record) if self.is_voting() && !self.is_frozen() => record.store_version(),
+            _ => self.hard.configuration.store_version(),
+        };
+
+        let (attempt, proposal) = self.metadata.changes.begin(now.mono, self.options.retry_after, proposal);
+        effects.push(Effect::CompareAndSwap { attempt, expected, proposal });
+    }
+
+    /// Copies the configuration to the metadata store, unless an earlier attempt is in flight or too recent.
+    pub(crate) fn write_record(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if !self.changes().may_try(now.mono) {
+            return;
+        }
+        let Some(record) = self.record() else {
+            return self.read_configuration(now, effects);
+        };
+
+        let copy = GroupConfiguration { replicas: record.replicas.clone(), ..self.hard.configuration.clone() };
+        self.compare_and_swap(now, copy, effects);
+    }
+
+    /// Forgets a compare-and-swap that has failed, or whose late success is harmless.
+    pub(crate) fn forget_attempt(&mut self, attempt: CasId) {
+        self.metadata.changes.forget(attempt);
+    }
+
+    pub(super) fn forget_attempts(&mut self) {
+        self.metadata.changes.forget_all();
+    }
+
+    /// Reads the record to find out whether a compare-and-swap has succeeded.
+    pub(crate) fn on_unknown_outcome(&mut self, now: Now, attempt: CasId, effects: &mut Vec<Effect>) {
+        let was_in_flight = self.metadata.changes.mark_unknown(attempt);
+        if was_in_flight {
+            self.allow_next_read(now.mono);
+            self.read_configuration(now, effects);
+        }
+    }
+
+    /// Stops waiting for an overdue compare-and-swap, and reads the record while it may hold a newer configuration.
+    pub(crate) fn tend_metadata(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        let timeout = self.options.retry_after * ATTEMPT_TIMEOUT_RETRIES;
+        let has_expired = self.metadata.changes.expire(now.mono, timeout);
+        if has_expired {
+            // In a voting group, a compare-and-swap that succeeds late is harmless.
+            if self.is_voting() {
+                self.forget_attempts();
+            }
+            self.read_configuration(now, effects);
+        }
+
+        let has_missed_change = !self.is_voting() && self.hard.epoch > self.hard.configuration.epoch;
+        if self.changes().has_unsettled() || has_missed_change {
+            self.read_configuration(now, effects);
+        }
+    }
+}

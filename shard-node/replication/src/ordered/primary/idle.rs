@@ -1,0 +1,82 @@
+//! Decides whether a primary is idle, and applies the acknowledgements that the runner has received for it.
+
+use super::Primary;
+use super::progress::PeerProgress;
+use crate::contract::Contact;
+use crate::ordered::local::LocalState;
+use fulcrum_types::{GroupConfiguration, Mono, NodeId, Now};
+use std::time::Duration;
+
+/// A primary is idle only if replicated time is this close to the agreed time. Corrections need ticks.
+const TIME_TOLERANCE: Duration = Duration::from_millis(250);
+
+impl Primary {
+    /// If this primary is idle, returns when its first peer counts as silent. See [`crate::Idle::silent_at`].
+    pub(crate) fn idle_until(&self, local: &LocalState, now: Now, silent_after: Duration) -> Option<Mono> {
+        let has_lease = self.serving_lease(local, now.mono).is_some();
+        if !has_lease || self.has_work(local) || !is_fully_placed(local) || !is_on_time(local, now) {
+            return None;
+        }
+
+        let mut silent_at = now.mono + silent_after;
+        for peer in self.peers.values() {
+            if !is_peer_idle(local, peer) {
+                return None;
+            }
+            silent_at = silent_at.min(peer.promised_heartbeat()? + silent_after).min(peer.lease_end()?);
+        }
+        Some(silent_at)
+    }
+
+    pub(crate) fn peer_nodes(&self) -> Vec<NodeId> {
+        self.peers.keys().copied().collect()
+    }
+
+    fn has_work(&self, local: &LocalState) -> bool {
+        self.proposals.answered() < local.commit()
+            || self.has_reads_in_flight(local)
+            || self.own_disk.pace.is_delaying()
+            || self.hand_over.is_some()
+            || local.pending_mode_change().is_some()
+    }
+
+    /// Applies the newest acknowledgement of each peer, and catches up with the time.
+    pub(crate) fn resume(&mut self, local: &mut LocalState, now: Now, contacts: &[Contact]) {
+        for contact in contacts {
+            let Some(peer) = self.peers.get_mut(&contact.from) else { continue };
+            let Some(sent) = contact.returned else { continue };
+            peer.note_contact(contact, sent);
+            if self.lease.counts_promise(sent) {
+                peer.note_promise(sent, local.options().lease_for(contact.promise));
+                // The runner lists a group in a heartbeat only while the group has a lease.
+                self.lease.extend_contact(sent);
+            }
+        }
+
+        // Advance without a correction first. Otherwise `tend_time` would correct the whole quiescent period at
+        // once, and time could go backwards.
+        local.time.advance(now.mono);
+        self.tend_time(local, now);
+    }
+}
+
+/// Whether the members are exactly the nodes that should hold a replica, and the metadata store knows that.
+fn is_fully_placed(local: &LocalState) -> bool {
+    let GroupConfiguration { version, replicas, in_sync, .. } = local.configuration();
+    let is_complete = replicas.len() == in_sync.len() && in_sync.iter().all(|member| replicas.contains(&member.node));
+    let is_recorded = local.record().is_some_and(|record| record.version >= *version && record.replicas == *replicas);
+    is_complete && (is_recorded || !local.is_voting())
+}
+
+/// Whether replicated time needs no correction.
+fn is_on_time(local: &LocalState, now: Now) -> bool {
+    let Some(time) = local.current_time(now.mono) else { return false };
+    let Some(agreed) = local.wall_clocks.agreed_time(now, local.peers().count()) else { return false };
+    agreed.abs_diff(Duration::from_millis(time.0)) <= TIME_TOLERANCE
+}
+
+fn is_peer_idle(local: &LocalState, peer: &PeerProgress) -> bool {
+    let has_caught_up = peer.is_following(local) && peer.persisted == local.commit() && peer.applied == local.commit();
+    let may_be_removed = peer.is_leaving || peer.is_disconnected() || peer.pace.is_delaying();
+    peer.is_member(local) && has_caught_up && !may_be_removed
+}

@@ -1,0 +1,61 @@
+//! Invariants of the primary role.
+//!
+//! The assertions run after every step in all builds, and no message can break them. The other checks also assume
+//! correct peers, so only tests and debug builds run them.
+
+use super::Primary;
+use super::progress::PeerProgress;
+use crate::ordered::local::LocalState;
+use fulcrum_types::Mode;
+
+impl Primary {
+    /// Panics if the primary serves or answers ahead of its commit index. Takes constant time.
+    pub(crate) fn assert_invariants(&self, local: &LocalState) {
+        let group = local.options().group;
+        let commit = local.commit();
+        let noop = self.noop;
+        let answered = self.proposals.answered();
+
+        assert!(!self.is_ready || commit >= noop, "group {group}: the primary is ready before its no-op is committed");
+        assert!(answered <= commit.max(noop), "group {group}: answered index {answered} exceeds commit index {commit}");
+    }
+
+    /// Checks that this replica may lead, that no peer is ahead of its log, and that its commits are durable.
+    pub(crate) fn check_invariants(&self, local: &LocalState) -> Result<(), String> {
+        let epoch = local.epoch();
+        let last = local.log().last();
+        if local.hard_state().led != epoch || !local.is_elected() || !local.is_member() {
+            return Err(format!("leads epoch {epoch} but is not the primary in {:?}", local.configuration()));
+        }
+        if last.epoch != epoch {
+            return Err(format!("leads epoch {epoch} but its log ends with {last}"));
+        }
+
+        for &PeerProgress { node, persisted, next, .. } in self.peers.values() {
+            if persisted > last.index || next > last.index.next() {
+                return Err(format!("the progress of {node} is {persisted}, beyond the end of the log ({last})"));
+            }
+        }
+        self.check_commit_is_durable(local)
+    }
+
+    /// Checks that all members durably hold the entries that the primary committed in its epoch.
+    fn check_commit_is_durable(&self, local: &LocalState) -> Result<(), String> {
+        // Check only `sync` groups. In `raft` and `paxos`, a committed entry may be missing on a voter that has since
+        // lost its disk or been replaced.
+        let commit = local.commit();
+        if local.mode() != Mode::Sync || local.log().epoch_at(commit) != Some(local.epoch()) {
+            return Ok(());
+        }
+
+        let backups = self.backups(local).map(|peer| (peer.node, peer.persisted));
+        for (node, persisted) in backups.chain([(local.me().node, local.disk().persisted())]) {
+            if persisted < commit {
+                return Err(format!(
+                    "the commit index is {commit}, but {node} has persisted entries only up to index {persisted}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,156 @@
+//! The primary's lease, measured on monotonic clocks.
+//!
+//! Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises not to take over for some time
+//! after receiving it, and states that time. The primary counts the time from when it sent the heartbeat, and subtracts
+//! the possible clock drift. The lease lasts until the first member's time is over. In `raft` and `paxos`, it lasts as
+//! long as the time of a majority does.
+//!
+//! Promises are short, so a stall of a few hundred milliseconds ends the lease. Reads then need a confirming round. The
+//! primary gives up its promises and votes for others only when it has lost **contact**, which takes `lease`.
+//!
+//! - The lease needs a promise from every member that could be promoted. While a configuration change is unsettled,
+//!   these are the members of the old and the proposed set (rule "joint quorum").
+//! - A primary without contact uses its heartbeats to release the backups from their promises. From then on, only
+//!   promises for later heartbeats count, so a released promise never extends a lease.
+//! - A primary that is alone in the in-sync set needs no acknowledgements. Only its own compare-and-swap can promote
+//!   another replica.
+
+use super::Primary;
+use super::progress::PeerProgress;
+use crate::contract::Options;
+use crate::ordered::local::LocalState;
+use fulcrum_types::Mono;
+use std::time::Duration;
+
+/// Finding and removing a slow member takes `remove_after`, and up to this many `silent_after` periods.
+const SLOW_REMOVAL_SILENCES: u32 = 4;
+
+/// Whether the primary tries to hold a lease. The promises themselves are part of each peer's progress.
+#[derive(Clone, Debug)]
+pub(super) struct LeaseState {
+    /// Last time that the primary [had contact](Primary::has_contact). A new primary initializes this to a
+    /// future time, because it may have to remove silent members first.
+    last_contact: Mono,
+    /// When the primary last released the backups from their promises not to take over, on its own clock. Only
+    /// heartbeats sent after this time count towards a lease.
+    released: Option<Mono>,
+    /// Whether the newest heartbeats asked the backups to promise not to take over.
+    is_asking: bool,
+}
+
+impl LeaseState {
+    pub(super) fn new(now: Mono, options: &Options) -> Self {
+        Self { last_contact: now + options.silent_after, released: None, is_asking: true }
+    }
+
+    /// Whether a promise for the heartbeat that was `sent` at that time is still binding.
+    pub(super) fn counts_promise(&self, sent: Mono) -> bool {
+        Some(sent) > self.released
+    }
+
+    /// Records that the primary had contact at that time.
+    pub(super) fn extend_contact(&mut self, at: Mono) {
+        self.last_contact = self.last_contact.max(at);
+    }
+}
+
+impl Primary {
+    /// End of the lease on this node's clock. None if there is no valid lease.
+    pub(crate) fn lease_until(&self, local: &LocalState, now: Mono) -> Option<Mono> {
+        self.quorum_until(local, now, |peer| peer.lease_end())
+    }
+
+    /// End of the lease of a primary that is ready to serve. Reads and staleness proofs depend on it (rules "new epoch"
+    /// and "staleness reset").
+    pub(crate) fn serving_lease(&self, local: &LocalState, now: Mono) -> Option<Mono> {
+        if self.is_ready { self.lease_until(local, now) } else { None }
+    }
+
+    /// Whether a quorum has acknowledged heartbeats that were sent less than `lease` ago. A lease implies contact.
+    pub(crate) fn has_contact(&self, local: &LocalState, now: Mono) -> bool {
+        self.quorum_until(local, now, |peer| Some(peer.promised_heartbeat()? + local.options().lease)).is_some()
+    }
+
+    /// The latest time that a quorum has reached, if that time is in the future and this primary may hold a lease.
+    fn quorum_until(
+        &self,
+        local: &LocalState,
+        now: Mono,
+        of_peer: impl Fn(&PeerProgress) -> Option<Mono>,
+    ) -> Option<Mono> {
+        if !self.may_hold_lease(local, now) {
+            return None;
+        }
+
+        let longest = now + local.options().lease;
+        self.quorum_value(local, Some(longest), None, of_peer).filter(|until| *until > now)
+    }
+
+    /// Whether the primary may use promises, and send the heartbeats that ask for them.
+    pub(super) fn may_hold_lease(&self, local: &LocalState, now: Mono) -> bool {
+        local.is_healthy(now) && !self.has_given_up_lease()
+    }
+
+    /// The round-trip time to the farthest member that answers. All backups get this time, so that their promises end
+    /// together and they campaign in the order of their ranks.
+    pub(crate) fn longest_round_trip(&self, local: &LocalState, now: Mono) -> Duration {
+        self.peers
+            .values()
+            .filter(|peer| local.configuration().is_in_sync(peer.node) && peer.is_reachable(now, local.options()))
+            .map(PeerProgress::round_trip)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has contact or
+    /// can still regain it.
+    ///
+    /// A primary without contact serves nothing, so it must allow the other members to take over if they can reach each
+    /// other. After it loses contact, the primary has `retry_after` to regain it by removing a silent member. It then
+    /// releases the backups from their promises. It asks for promises again once every member that the lease needs is
+    /// responding.
+    ///
+    /// A member with a slow disk answers late. A failover would not help, because the next primary would also wait for
+    /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.
+    pub(super) fn asks_for_promises(&self, local: &LocalState, now: Mono) -> bool {
+        let options = local.options();
+        let may_regain_contact = now <= self.lease.last_contact + options.retry_after;
+        if may_regain_contact || self.has_contact(local, now) {
+            return true;
+        }
+
+        let slow_removal = options.slow.remove_after + options.silent_after * SLOW_REMOVAL_SILENCES;
+        let tolerates_late = now <= self.lease.last_contact + slow_removal;
+        self.has_quorum(local, |peer| {
+            peer.is_prompt(now, options) || (tolerates_late && peer.silence(now) <= options.silent_after)
+        })
+    }
+
+    /// Records the contact, and asks for promises again if the members have returned.
+    pub(super) fn tend_lease(&mut self, local: &LocalState, now: Mono) {
+        if self.has_contact(local, now) {
+            self.lease.extend_contact(now);
+        }
+        if !self.lease.is_asking && self.hand_over.is_none() && self.asks_for_promises(local, now) {
+            self.resume_asking(now);
+        }
+    }
+
+    /// Gives up the lease and releases the backups' promises not to take over. Only promises for later heartbeats count
+    /// towards a new lease.
+    pub(super) fn release_promises(&mut self, now: Mono) {
+        self.lease.released = Some(now);
+        self.lease.is_asking = false;
+        for peer in self.peers.values_mut() {
+            peer.forget_promise();
+        }
+    }
+
+    /// Makes heartbeats ask the backups again to promise not to take over. The primary keeps asking for at least
+    /// `retry_after`, even if not all members answer.
+    pub(super) fn resume_asking(&mut self, now: Mono) {
+        self.lease.extend_contact(now);
+        self.lease.is_asking = true;
+        self.next_heartbeat = now;
+    }
+}

@@ -1,0 +1,236 @@
+//! Changes of the in-sync set. Within an epoch, only the primary makes them, by compare-and-swap.
+//!
+//! The primary removes a member for any of these reasons. Commits keep waiting for the member until the
+//! compare-and-swap has succeeded.
+//!
+//! - It is silent or disconnected, or makes no progress.
+//! - It lags too far (`async`) or is slow (`sync`).
+//! - Its data id differs from the listed one.
+//! - It is no longer a replica of the group.
+//! - Its node is about to stop.
+//!
+//! The primary adds a learner to the set once the learner has persisted all committed entries in this epoch. Commits
+//! start to wait for the learner when that change is proposed. Under load, a learner that is slower than the members
+//! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
+//! up.
+
+use super::Primary;
+use super::progress::PeerProgress;
+use crate::contract::{Effect, Options};
+use crate::ordered::local::LocalState;
+use fulcrum_types::{ConfigVersion, GroupConfiguration, Member, Mode, Mono, NodeId, Now};
+use std::time::Duration;
+
+/// Limits within which a member stays in the in-sync set.
+#[derive(Clone, Copy, Debug)]
+struct Tolerance {
+    /// How long the member may be silent or make no progress.
+    silence: Duration,
+    /// Whether slow or stopping members stay, because the group would fall below `min_in_sync` without them.
+    keeps_slow: bool,
+    /// Whether a member stays although its connection has closed.
+    keeps_disconnected: bool,
+}
+
+impl Tolerance {
+    fn usual(options: &Options) -> Self {
+        Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false }
+    }
+
+    /// How long members may be silent before the primary removes them, if only `left` members would remain.
+    ///
+    /// Removed members cannot take over. If clients cannot reach this primary either, the group would then be
+    /// unavailable until the fault ends. The primary therefore first gives the silent members time to take over:
+    ///
+    /// - If the primary can accept writes without the silent members, it removes them after `silent_after` plus one
+    ///   `grace`.
+    /// - Otherwise, removing them would only restore reads, so the primary waits `silent_after` plus two `grace`
+    ///   periods. It does not remove them at all during the pause after a recent failover, because they cannot take
+    ///   over during that pause.
+    fn when_short(local: &LocalState, now: Mono, left: usize) -> Self {
+        let options = local.options();
+        let writes_stop = left < options.min_in_sync;
+        let silence = if !writes_stop {
+            options.silent_after + options.grace
+        } else if local.failover_backoff.is_pausing(now, options) {
+            Duration::MAX
+        } else {
+            options.silent_after + options.grace * 2
+        };
+
+        Self { silence, keeps_slow: writes_stop, keeps_disconnected: true }
+    }
+
+    /// Whether a member should stay in the in-sync set.
+    fn keeps(self, local: &LocalState, now: Mono, peer: &PeerProgress, member: Member) -> bool {
+        let options = local.options();
+        let is_gone = peer.is_disconnected() && !self.keeps_disconnected;
+        let is_silent = peer.silence(now) > self.silence;
+        if is_gone || is_silent || peer.has_other_data_than(member) {
+            return false;
+        }
+
+        let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
+        let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
+        let delays_commits = peer.is_leaving || peer.pace.is_slow(now, &options.slow);
+        !is_stuck && !is_lagging && (!delays_commits || self.keeps_slow)
+    }
+}
+
+impl Primary {
+    /// Updates the lag of each peer and proposes a new in-sync set if it should change.
+    pub(super) fn tend_membership(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        self.track_lag(local, now.mono);
+        if local.is_voting() {
+            return self.tend_voters(local, now, effects);
+        }
+        if !local.changes().may_try(now.mono) || self.hand_over.is_some() || !local.is_healthy(now.mono) {
+            return;
+        }
+
+        // An attempt with an unknown outcome is settled only by a newer version, even one with the same members.
+        let is_settled = !local.changes().has_unsettled();
+        if is_settled && self.needs_no_change(local, now.mono) {
+            return self.propose_mode_change(local, now, effects);
+        }
+        let in_sync = self.wanted_in_sync(local, now.mono);
+        if is_settled && in_sync == local.configuration().in_sync {
+            return self.propose_mode_change(local, now, effects);
+        }
+
+        let proposal = GroupConfiguration { in_sync, ..local.configuration().clone() };
+        local.compare_and_swap(now, proposal, effects);
+    }
+
+    /// Updates the lag of each peer, and lets commits wait for the learners that could then join.
+    fn track_lag(&mut self, local: &LocalState, now: Mono) {
+        let configuration = local.configuration();
+        let may_admit = local.changes().may_try(now) && self.hand_over.is_none();
+        let needs_slow = self.needs_slow_replicas(local, now);
+
+        for peer in self.peers.values_mut() {
+            peer.update_lag(local, now);
+
+            // A voter stays in the in-sync set even while it lags, so only its log shows that it has caught up.
+            let is_learner = !configuration.is_in_sync(peer.node) && configuration.replicas.contains(&peer.node);
+            let has_caught_up = if local.is_voting() { peer.persisted >= local.commit() } else { !is_learner };
+            if has_caught_up {
+                peer.finish_catch_up();
+            }
+
+            let is_welcome = is_learner && !peer.is_leaving && (needs_slow || !peer.pace.is_excluded(now));
+            if may_admit && is_welcome && peer.is_near(local, now) {
+                peer.delay_commits(now, local.options());
+            }
+        }
+    }
+
+    /// Whether the in-sync set needs no change. This is the usual case, so the check does not allocate.
+    fn needs_no_change(&self, local: &LocalState, now: Mono) -> bool {
+        let usual = Tolerance::usual(local.options());
+        self.peers.values().all(|peer| self.membership_of(local, now, peer, usual) == listed_member(local, peer.node))
+    }
+
+    /// The in-sync set that the group should have. The fewer members would remain, the more the primary tolerates.
+    fn wanted_in_sync(&self, local: &LocalState, now: Mono) -> Vec<Member> {
+        let usual = Tolerance::usual(local.options());
+        let mut wanted = self.members_within(local, now, usual);
+        if wanted.len() < local.options().min_in_sync {
+            wanted = self.members_within(local, now, Tolerance { keeps_slow: true, ..usual });
+        }
+        if wanted.len() < local.options().enough_members() {
+            wanted = self.members_within(local, now, Tolerance::when_short(local, now, wanted.len()));
+        }
+        wanted
+    }
+
+    fn members_within(&self, local: &LocalState, now: Mono, tolerance: Tolerance) -> Vec<Member> {
+        let others = self.peers.values().filter_map(|peer| self.membership_of(local, now, peer, tolerance));
+        let mut members: Vec<Member> = others.chain([local.me()]).collect();
+        members.sort_unstable();
+        members
+    }
+
+    /// The entry that the in-sync set should have for this peer. None if the peer should not be in the set.
+    fn membership_of(
+        &self,
+        local: &LocalState,
+        now: Mono,
+        peer: &PeerProgress,
+        tolerance: Tolerance,
+    ) -> Option<Member> {
+        if !local.configuration().replicas.contains(&peer.node) {
+            return None;
+        }
+
+        match listed_member(local, peer.node) {
+            Some(member) if tolerance.keeps(local, now, peer, member) => Some(member),
+            None if self.may_join(local, now, peer) => peer.member(),
+            _ => None,
+        }
+    }
+
+    /// Whether a learner may join the in-sync set.
+    pub(super) fn may_join(&self, local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+        // Choose the index that a learner must hold to join the in-sync set. In `sync`, commits wait for every backup,
+        // so the learner must hold all committed entries. In the other modes, commits do not wait for the learner, so
+        // under load it never holds all of them. In those modes it needs only a small lag, this epoch's no-op and the
+        // entries that rule "protected entries" protects.
+        let required = match local.mode() {
+            Mode::Sync => local.commit().max(self.noop),
+            Mode::Async => self.barrier,
+            Mode::Raft | Mode::Paxos | Mode::Leaderless => self.noop,
+        };
+
+        // The learner may join only if this primary's log still contains every entry that the learner lacks. After it
+        // joins, it can become primary before it has received those entries. They are then lost, and this log is needed
+        // to list them in the loss certificate.
+        let has_entries = peer.persisted >= required.max(local.log().compacted().index);
+
+        let is_fast_enough = !peer.pace.is_excluded(now) || self.needs_slow_replicas(local, now);
+        has_entries && is_fast_enough && !peer.is_leaving && peer.is_near(local, now)
+    }
+
+    /// Whether fewer than `min_in_sync` members are responsive. Writes then need the replicas that were removed for
+    /// being slow.
+    pub(super) fn needs_slow_replicas(&self, local: &LocalState, now: Mono) -> bool {
+        let responsive = self.backups(local).filter(|peer| peer.is_responsive(now, local.options())).count();
+        1 + responsive < local.options().min_in_sync
+    }
+
+    /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.
+    pub(super) fn are_all_replicas_close(&self, local: &LocalState, now: Mono) -> bool {
+        self.is_ready && self.peers.values().all(|peer| peer.is_member(local) && peer.is_near(local, now))
+    }
+
+    /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (rule "caught-up members").
+    /// No other change of the configuration may be unsettled.
+    fn propose_mode_change(&self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let Some(change) = local.pending_mode_change() else { return };
+
+        // A request for the mode that the group already has cancels an earlier request. Such a cancellation must
+        // succeed even while replicas are missing.
+        let is_cancellation = change.to == local.mode();
+        let has_caught_up =
+            self.are_all_replicas_close(local, now.mono) && self.persisted_by_quorum(local) >= local.commit();
+        if !is_cancellation && !has_caught_up {
+            return;
+        }
+
+        let mut next = local.configuration().clone();
+        next.mode_change = Some(change);
+        if change.to.is_voting() {
+            // The group may have been in `raft` or `paxos` earlier in this epoch.
+            next.version = ConfigVersion::first_of(next.epoch).max(next.version.next());
+        }
+        if local.is_async() && !is_cancellation {
+            next.left_async_in = next.epoch;
+        }
+        local.compare_and_swap(now, next, effects);
+    }
+}
+
+/// The entry that the in-sync set has for a node, with any data id.
+fn listed_member(local: &LocalState, node: NodeId) -> Option<Member> {
+    local.configuration().in_sync.iter().copied().find(|member| member.node == node)
+}

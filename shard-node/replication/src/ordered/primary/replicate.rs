@@ -1,0 +1,226 @@
+//! Sends entries and heartbeats to the peers. [`super::responses`] handles their answers.
+
+use super::Primary;
+use super::in_flight::Batch;
+use super::progress::{Flow, PeerProgress};
+use crate::contract::Effect;
+use crate::ordered::body::{Body, HeartbeatClocks};
+use crate::ordered::local::{Envelope, LocalState};
+use fulcrum_types::{Entry, Index, Mono, NodeId, Now};
+use std::time::Duration;
+
+/// A peer with at least this round-trip time learns of a commit without waiting for the next heartbeat. Its clients
+/// would otherwise have to send their `session` reads to the far primary.
+const FAR_ROUND_TRIP: Duration = Duration::from_millis(10);
+/// Minimum time between a message to a peer and such a notice. Under load, the next entries carry the commit index.
+const COMMIT_NOTICE_AFTER: Duration = Duration::from_millis(5);
+
+impl Primary {
+    /// Sends the entries that the peers lack, as far as flow control allows.
+    pub(super) fn replicate(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let Some(sender) = self.begin_sending(local, now) else { return };
+        for peer in self.peers.values_mut() {
+            sender.send_pending(peer, effects);
+        }
+    }
+
+    /// Sends a heartbeat to every peer. If the last common entry with a peer is unknown, repeats the probe for that
+    /// entry instead.
+    pub(super) fn send_heartbeats(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let Some(sender) = self.begin_sending(local, now) else { return };
+        for peer in self.peers.values_mut() {
+            sender.send_heartbeat(peer, effects);
+        }
+    }
+
+    pub(super) fn send_heartbeat_to(&mut self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
+        let Some(sender) = self.begin_sending(local, now) else { return };
+        if let Some(peer) = self.peers.get_mut(&to) {
+            sender.send_heartbeat(peer, effects);
+        }
+    }
+
+    /// Sends evicted entries that the runner has read. The peer or the log may have changed since the core asked.
+    pub(crate) fn on_entries(
+        &mut self,
+        local: &LocalState,
+        now: Now,
+        to: NodeId,
+        entries: Vec<Entry>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(last) = entries.last().map(|entry| entry.position) else { return };
+        let first = entries[0].position.index;
+        if !local.log().holds(last) {
+            return;
+        }
+
+        let writes_wait = self.awaits_catch_up(local, now.mono);
+        let Some(sender) = self.begin_sending(local, now) else { return };
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        if peer.next != first || !matches!(peer.flow, Flow::Stream) {
+            return;
+        }
+
+        let batch = Batch { last: last.index, bytes: entries.iter().map(Entry::size).sum() };
+        let lag = local.log().last().index.0 - last.index.0;
+        peer.in_flight.add_evicted(now.mono, batch, lag, writes_wait);
+        peer.next = last.index.next();
+        peer.note_evicted_read();
+
+        sender.send_append(peer, first.prev(), entries, effects);
+        sender.send_pending(peer, effects);
+    }
+
+    /// Computes what the messages to all peers have in common. None if the primary must stay silent.
+    fn begin_sending<'a>(&mut self, local: &'a LocalState, now: Now) -> Option<Sender<'a>> {
+        if !self.may_hold_lease(local, now.mono) {
+            return None;
+        }
+
+        let held = self.held_by_all(local, now.mono);
+        let sender = Sender {
+            local,
+            envelope: local.envelope(now),
+            now: now.mono,
+            round: self.reads.newest_round(),
+            has_lease: self.serving_lease(local, now.mono).is_some(),
+            releases_promises: !self.asks_for_promises(local, now.mono),
+            held,
+            needed_after: self.needed_after(local, now.mono, held),
+            round_trip: self.longest_round_trip(local, now.mono),
+        };
+
+        // The primary must stop counting the promises before a message releases them.
+        if sender.releases_promises {
+            self.release_promises(now.mono);
+        }
+        Some(sender)
+    }
+}
+
+/// Sends the [`Body::Append`] messages of one moment. Its fields are the same for all peers.
+struct Sender<'a> {
+    local: &'a LocalState,
+    envelope: Envelope,
+    now: Mono,
+    round: u64,
+    has_lease: bool,
+    releases_promises: bool,
+    held: Index,
+    needed_after: Index,
+    round_trip: Duration,
+}
+
+impl Sender<'_> {
+    /// Sends what need not wait for an answer or for the next heartbeat.
+    fn send_pending(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
+        match peer.flow {
+            Flow::Snapshot(_) | Flow::Probe { asked: Some(_) } => {}
+            Flow::Probe { asked: None } => self.send_probe(peer, effects),
+            Flow::Stream => {
+                self.stream(peer, effects);
+                self.announce_commit(peer, effects);
+            }
+        }
+    }
+
+    /// Tells a far peer about a new commit index.
+    fn announce_commit(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
+        let is_new = peer.announced_commit < self.local.commit();
+        let is_due = is_new && self.now.since(peer.append_sent) >= COMMIT_NOTICE_AFTER;
+        if is_due && peer.round_trip() >= FAR_ROUND_TRIP && matches!(peer.flow, Flow::Stream) {
+            self.send_heartbeat(peer, effects);
+        }
+    }
+
+    fn send_heartbeat(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
+        match peer.flow {
+            Flow::Probe { .. } => self.send_probe(peer, effects),
+            Flow::Stream => self.send_append(peer, peer.next.prev(), Vec::new(), effects),
+            Flow::Snapshot(_) => self.send_append(peer, Index::ZERO, Vec::new(), effects),
+        }
+    }
+
+    /// Sends batches of entries until the peer has all of them, or too many bytes are in flight.
+    fn stream(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
+        let options = self.local.options();
+        let log = self.local.log();
+        // The delay of a learner that is far behind says nothing about its disk.
+        let measures_pace = self.local.configuration().is_in_sync(peer.node) || peer.is_near(self.local, self.now);
+
+        while peer.next <= log.last().index && peer.in_flight.bytes() < options.in_flight_bytes {
+            // Entries that are gone need a snapshot, which starts from a probe.
+            if peer.next <= log.stored_after() {
+                return peer.restart_probe(peer.next);
+            }
+
+            // The runner reads evicted entries from the disk, and passes them to `on_entries`.
+            if peer.next <= log.compacted().index {
+                if peer.in_flight.has_room_for_evicted() {
+                    effects.push(Effect::ReadEntries { to: peer.node, first: peer.next });
+                }
+                return;
+            }
+
+            let previous = peer.next.prev();
+            let entries = log.batch(previous, options.append_bytes);
+            let Some(last) = entries.last().map(|entry| entry.position.index) else { return };
+            peer.in_flight.add(Batch { last, bytes: entries.iter().map(Entry::size).sum() });
+            peer.next = last.next();
+            if measures_pace {
+                peer.pace.start_sample(last, self.now);
+            }
+            self.send_append(peer, previous, entries, effects);
+        }
+    }
+
+    /// Sends one probe for the last common entry. The next one follows after an answer or with the next heartbeat.
+    fn send_probe(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
+        let log = self.local.log();
+        peer.next = peer.next.min(log.last().index.next());
+        peer.flow = Flow::Probe { asked: Some(self.now) };
+
+        if peer.next <= log.stored_after() {
+            // The peer needs a snapshot. Send a heartbeat without entries, so that the peer still renews its promise
+            // not to take over.
+            return self.send_append(peer, Index::ZERO, Vec::new(), effects);
+        }
+
+        let previous = peer.next.prev();
+        let is_evicted = peer.next <= log.compacted().index;
+        let entries = if is_evicted { Vec::new() } else { log.batch(previous, self.local.options().append_bytes) };
+        self.send_append(peer, previous, entries, effects);
+    }
+
+    fn send_append(&self, peer: &mut PeerProgress, previous: Index, entries: Vec<Entry>, effects: &mut Vec<Effect>) {
+        let body = Body::Append {
+            previous: self.local.log().position_at(previous).unwrap_or_default(),
+            entries,
+            commit: self.local.commit(),
+            held: self.held,
+            needed_after: self.needed_after,
+            heartbeat: self.heartbeat_for(peer),
+        };
+        self.envelope.send(peer.node, body, effects);
+
+        peer.append_sent = self.now;
+        peer.announced_commit = self.local.commit();
+    }
+
+    fn heartbeat_for(&self, peer: &PeerProgress) -> HeartbeatClocks {
+        HeartbeatClocks {
+            primary_clock: self.now,
+            round: self.round,
+            returned_backup_clock: if self.has_lease { peer.own_clock } else { None },
+            returned_boot: peer.boot.unwrap_or_default(),
+            time: self.local.current_time(self.now),
+            round_trip: self.round_trip,
+            unleased: self.releases_promises,
+            acknowledged: peer.persisted,
+            acknowledged_data: peer.data.unwrap_or_default(),
+            forced: self.local.hard_state().forced,
+            unverified: self.local.configuration().unverified,
+        }
+    }
+}

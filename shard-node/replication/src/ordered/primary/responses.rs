@@ -1,0 +1,134 @@
+//! Handles the messages of peers at the primary: acknowledgements, mismatches and probes.
+//!
+//! A message can be late or repeated, or come from an earlier incarnation (rule "stale acknowledgements"). Each handler
+//! therefore checks the message before it changes the peer's progress.
+
+use super::Primary;
+use super::progress::{Flow, PeerProgress};
+use crate::contract::{Effect, Message};
+use crate::ordered::body::Body;
+use crate::ordered::local::LocalState;
+use fulcrum_types::{Epoch, Index, NodeId, Now};
+
+impl Primary {
+    /// Handles a [`Body::Acknowledge`].
+    pub(crate) fn on_acknowledge(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        from: NodeId,
+        message: &Message,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Body::Acknowledge {
+            persisted,
+            matched,
+            applied,
+            heartbeat_ack,
+            promise,
+            disk_time,
+            round,
+            own_clock,
+            leaving,
+            awaited_snapshot,
+        } = message.body
+        else {
+            return;
+        };
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+
+        // A peer cannot acknowledge what this primary has not sent.
+        let has_valid_indexes = persisted <= matched && matched <= local.log().last().index;
+        let has_valid_heartbeat = heartbeat_ack <= now.mono && round <= self.reads.newest_round();
+        if !has_valid_indexes || !has_valid_heartbeat || peer.is_outdated(message.header, heartbeat_ack) {
+            return;
+        }
+        peer.note_response(now.mono, message.header, heartbeat_ack, local.options(), effects);
+
+        // An acknowledgement under an older configuration proves only that the peer is alive.
+        if message.header.version < local.configuration().version {
+            return peer.resend_configuration(local, now, effects);
+        }
+
+        peer.note_persisted(now.mono, persisted, disk_time);
+        peer.applied = peer.applied.max(applied);
+        peer.round = peer.round.max(round);
+        peer.own_clock = peer.own_clock.max(Some(own_clock));
+        peer.is_leaving = leaving;
+        peer.awaited_snapshot = awaited_snapshot;
+        if !promise.is_zero() && self.lease.counts_promise(heartbeat_ack) {
+            peer.note_promise(heartbeat_ack, local.options().lease_for(promise));
+        }
+
+        resume_stream(peer, matched, persisted, effects);
+        self.advance(local, now, effects);
+    }
+
+    /// Handles a [`Body::Mismatch`]: continues the search for the last common entry at an earlier index.
+    pub(crate) fn on_mismatch(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        from: NodeId,
+        message: &Message,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Body::Mismatch { refused, try_next, heartbeat_ack, awaited_snapshot } = message.body else { return };
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        if heartbeat_ack > now.mono || peer.is_outdated(message.header, heartbeat_ack) {
+            return;
+        }
+        peer.note_response(now.mono, message.header, heartbeat_ack, local.options(), effects);
+
+        // The answer to an earlier message must not undo the progress since then.
+        let is_current = match peer.flow {
+            Flow::Probe { .. } => refused.index == peer.next.prev(),
+            Flow::Stream => refused.index < peer.next && refused.index > peer.persisted,
+            Flow::Snapshot(_) => false,
+        };
+        let log = local.log();
+        let common = if log.holds(try_next) { try_next } else { log.last_within(try_next.index, try_next.epoch) };
+        if !is_current || common.index >= refused.index {
+            return;
+        }
+
+        peer.awaited_snapshot = awaited_snapshot;
+        peer.restart_probe(common.index.next());
+        self.replicate(local, now, effects);
+        self.tend_snapshots(local, now, effects);
+    }
+
+    /// Tells a replica that has sent a [`Body::Probe`] that the group has a primary.
+    pub(crate) fn announce_to(&mut self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
+        local.send_configuration(now, to, effects);
+        self.send_heartbeat_to(local, now, to, effects);
+        self.send_history(local, now, to, effects);
+    }
+
+    /// Sends the committed history to a removed replica. That replica may be a former primary with losses to report.
+    fn send_history(&self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
+        let may_have_lost = local.may_have_lost(Epoch::ZERO) || local.configuration().unverified > Epoch::ZERO;
+        if !may_have_lost || !self.is_ready || self.peers.contains_key(&to) {
+            return;
+        }
+
+        let body = Body::History {
+            committed: local.log().position_at(local.commit()).unwrap_or_default(),
+            epoch_starts: local.log().starts_through(local.commit()),
+        };
+        local.envelope(now).send(to, body, effects);
+    }
+}
+
+/// Streams entries again if an acknowledgement with these indexes completes the peer's probe or snapshot.
+fn resume_stream(peer: &mut PeerProgress, matched: Index, persisted: Index, effects: &mut Vec<Effect>) {
+    match &peer.flow {
+        Flow::Probe { .. } if matched >= peer.next.prev() => peer.next = matched.next(),
+        Flow::Snapshot(outgoing) if outgoing.is_covered_by(persisted) => {
+            peer.release_snapshot(effects);
+            peer.restart_probe(persisted.next());
+        }
+        _ => return,
+    }
+    peer.flow = Flow::Stream;
+}

@@ -1,0 +1,100 @@
+//! Decides when the primary begins and ends a snapshot transfer. [`crate::ordered::snapshot`] describes the transfers.
+
+use super::Primary;
+use super::progress::{Flow, PeerProgress};
+use crate::contract::{Effect, Header, TransferId};
+use crate::ordered::local::LocalState;
+use crate::ordered::snapshot::{CHUNK_WAIT_MAX, Outgoing, resend_timeout};
+use fulcrum_types::{Mono, NodeId, Now};
+
+impl Primary {
+    /// Starts a snapshot transfer to each peer that needs entries which are no longer in the log. Resends unconfirmed
+    /// chunks, and ends the transfers that cannot succeed.
+    pub(super) fn tend_snapshots(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let envelope = local.envelope(now);
+        let stored_after = local.log().stored_after();
+        let silent_after = local.options().silent_after;
+        let absence_max = local.options().absence_max();
+        // On a full disk, each new transfer doubles the log's limit, so a slow one first runs to its end.
+        let may_restart = local.options().serves_absent_peers();
+
+        for peer in self.peers.values_mut() {
+            let silence = peer.silence(now.mono);
+            let needs_new_snapshot = peer.data.is_some() && peer.needs_entries_after(stored_after).is_none();
+
+            match &mut peer.flow {
+                Flow::Snapshot(outgoing) => {
+                    if (needs_new_snapshot && may_restart) || silence > absence_max {
+                        peer.abort_transfer(effects);
+                    } else if silence <= silent_after {
+                        outgoing.resend(now.mono, resend_timeout(local.options()), envelope, effects);
+                    }
+                }
+                Flow::Probe { .. } if needs_new_snapshot && silence <= silent_after => {
+                    let transfer = local.transfers.next_id();
+                    peer.begin_snapshot(Outgoing::begin(now.mono, peer.node, transfer, local.applied(), effects));
+                }
+                Flow::Probe { .. } | Flow::Stream => {}
+            }
+        }
+    }
+
+    /// The transfer that this primary has begun for a peer.
+    pub(crate) fn snapshot_to(&mut self, to: NodeId) -> Option<&mut Outgoing> {
+        match &mut self.peers.get_mut(&to)?.flow {
+            Flow::Snapshot(outgoing) => Some(outgoing),
+            Flow::Probe { .. } | Flow::Stream => None,
+        }
+    }
+
+    /// Records that a peer needs chunk `next`. Returns false if the report is from another incarnation than the one
+    /// that receives the transfer.
+    pub(crate) fn note_snapshot_progress(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        header: Header,
+        transfer: TransferId,
+        next: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(peer) = self.peers.get_mut(&from) else { return true };
+        let stall = match &peer.flow {
+            Flow::Snapshot(outgoing) if outgoing.is(from, transfer) => outgoing.stalled_for(now),
+            _ => return true,
+        };
+        if peer.boot != Some(header.boot) {
+            return false;
+        }
+
+        peer.note_heard(now);
+        let has_discarded_chunks = next == 0 && stall > CHUNK_WAIT_MAX;
+        if has_discarded_chunks {
+            peer.abort_transfer(effects);
+        }
+        true
+    }
+
+    /// Whether writes wait for a peer's snapshot, or an earlier one was too slow. None if the node is not a peer.
+    pub(crate) fn needs_snapshot_soon(&self, local: &LocalState, now: Mono, to: NodeId) -> Option<bool> {
+        let peer = self.peers.get(&to)?;
+        Some(self.awaits_catch_up(local, now) || peer.snapshot_count() > 1)
+    }
+
+    /// Whether the peers that follow the log in memory are too few for writes.
+    pub(super) fn awaits_catch_up(&self, local: &LocalState, now: Mono) -> bool {
+        let compacted = local.log().compacted().index;
+        let follows_log = |peer: &PeerProgress| peer.is_responsive(now, local.options()) && peer.next > compacted;
+        self.needs_slow_replicas(local, now) || !self.has_quorum(local, follows_log)
+    }
+
+    /// Size of the snapshot chunks or evicted entries that a peer has not confirmed, in bytes.
+    pub(crate) fn unconfirmed_bytes(&self, local: &LocalState, to: NodeId) -> usize {
+        let Some(peer) = self.peers.get(&to) else { return 0 };
+        match &peer.flow {
+            Flow::Snapshot(outgoing) => outgoing.unconfirmed_bytes(),
+            _ if peer.persisted < local.log().compacted().index => peer.in_flight.bytes(),
+            _ => 0,
+        }
+    }
+}

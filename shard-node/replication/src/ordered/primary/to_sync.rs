@@ -1,0 +1,114 @@
+//! Changes a group from `raft` or `paxos` to `sync`.
+//!
+//! Votes and the metadata store must never both be able to elect a primary. The change is a two-phase commit. The
+//! voters are its participants, and one compare-and-swap on the group's record is its decision.
+//!
+//! 1. The primary waits until all voters keep up. It then rewrites the record, which shows that the store accepts
+//!    writes. Call the revision of that write *R*.
+//! 2. The primary installs a configuration that has `leaving_votes` set and names *R*. Commits and the lease now need
+//!    all voters. A voter with this configuration is *frozen*: it neither votes nor campaigns.
+//! 3. Once the barrier is committed, all voters are frozen and hold all committed entries. The primary proposes the
+//!    `sync` configuration by compare-and-swap on *R*. Epoch, primary and members stay the same.
+//!
+//! Any other write of the record cancels the change, because the compare-and-swap on *R* can no longer succeed. A
+//! frozen voter that hears no primary makes such a write itself. If it wins, it votes again. If it loses, it reads the
+//! outcome. The next primary starts the change again.
+
+use super::Primary;
+use crate::contract::Effect;
+use crate::ordered::local::LocalState;
+use fulcrum_types::{GroupConfiguration, ModeChange, Mono, Now};
+
+/// The primary's state of a change to `sync`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ChangeToSync {
+    /// When the metadata store last accepted a write of this primary.
+    store_accepted: Option<Mono>,
+    /// The earliest start of the next attempt. An attempt can delay commits, so a failed one is not repeated at once.
+    next_attempt: Mono,
+    /// Set while the configuration has `leaving_votes`.
+    attempt: Option<Attempt>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    change: ModeChange,
+    since: Mono,
+    /// Whether the primary has sent the compare-and-swap. From then on, only the store can cancel the change.
+    is_proposed: bool,
+}
+
+impl Primary {
+    /// Records that the metadata store has accepted a write.
+    pub(crate) fn note_record_written(&mut self, now: Mono) {
+        self.to_sync.store_accepted = Some(now);
+    }
+
+    /// Takes the first two steps of a requested change to `sync`. No change of the voters may be due or in progress.
+    pub(super) fn begin_change_to_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let Some(change) = local.pending_mode_change() else { return };
+        if !self.are_all_replicas_close(local, now.mono) || now.mono < self.to_sync.next_attempt {
+            return;
+        }
+
+        // Frozen voters depend on the store, so it must have accepted a write just now.
+        let current = local.configuration();
+        let is_store_up =
+            self.to_sync.store_accepted.is_some_and(|at| now.mono.since(at) <= local.options().retry_after);
+        let revision = match local.record() {
+            Some(record) if is_store_up && record.version == current.version => record.store_version(),
+            _ => return local.write_record(now, effects),
+        };
+
+        let frozen = GroupConfiguration {
+            version: current.version.next(),
+            replicas_version: revision,
+            leaving_votes: true,
+            ..current.clone()
+        };
+        self.to_sync.attempt = Some(Attempt { change, since: now.mono, is_proposed: false });
+        self.change_voters(local, now, frozen, effects);
+    }
+
+    /// Proposes `sync` once all voters are frozen, or ends an attempt that cannot succeed.
+    pub(super) fn continue_change_to_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let Some(attempt) = self.to_sync.attempt else { return };
+        let is_cancelled = !local.is_frozen();
+        let is_withdrawn = !attempt.is_proposed && self.should_withdraw(local, now.mono, attempt);
+        if is_cancelled || is_withdrawn {
+            return self.end_attempt(local, now, effects);
+        }
+
+        let are_all_frozen = local.commit() >= self.barrier;
+        let awaits_outcome = attempt.is_proposed && !local.changes().may_try(now.mono);
+        if !are_all_frozen || awaits_outcome {
+            return;
+        }
+
+        self.to_sync.attempt = Some(Attempt { is_proposed: true, ..attempt });
+        let proposal = GroupConfiguration {
+            mode_change: Some(attempt.change),
+            leaving_votes: false,
+            ..local.configuration().clone()
+        };
+        local.compare_and_swap(now, proposal, effects);
+    }
+
+    /// Whether the attempt is no longer wanted, or delays commits or a hand-over for too long.
+    fn should_withdraw(&self, local: &LocalState, now: Mono, attempt: Attempt) -> bool {
+        let heard_from_all = self.quorum_value(local, now, attempt.since, |peer| peer.last_heard());
+        local.pending_mode_change() != Some(attempt.change)
+            || self.hand_over.is_some()
+            || now.since(heard_from_all) > local.options().prompt_within()
+            || now.since(attempt.since) > local.options().silent_after
+    }
+
+    /// Returns to majorities. The voters stay the same, so this change need not wait for the last barrier.
+    fn end_attempt(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        self.to_sync = ChangeToSync { next_attempt: now.mono + local.options().lag_after, ..ChangeToSync::default() };
+
+        let current = local.configuration();
+        let next = GroupConfiguration { version: current.version.next(), leaving_votes: false, ..current.clone() };
+        self.change_voters(local, now, next, effects);
+    }
+}

@@ -1,0 +1,132 @@
+//! Changes the set of voters. The primary makes each change without a compare-and-swap, and does not store the change
+//! in the log.
+//!
+//! This follows MongoDB's logless reconfiguration (Schultz, Dardik, Tripakis: *Design and Analysis of a Logless Dynamic
+//! Reconfiguration Protocol*, OPODIS 2021). Each change adds or removes one voter. The new configuration has a higher
+//! version, and it is in force on each replica as soon as the replica knows it. A no-op follows each change, the
+//! *barrier*. The next change waits until the barrier is committed (rule "one voter change"). Acknowledgements count
+//! only from replicas that know the newest configuration (rule "stale acknowledgements"). Once the barrier is
+//! committed, a majority of the new voters therefore knows the configuration and holds everything that was committed
+//! before.
+
+use super::Primary;
+use super::time::next_entry;
+use crate::contract::Effect;
+use crate::ordered::limits::majority_of;
+use crate::ordered::local::LocalState;
+use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Now, Payload};
+
+impl Primary {
+    /// Makes the next configuration change, if one is needed. The target is the requested mode and the list of replicas
+    /// in the metadata store.
+    pub(super) fn tend_voters(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let current = local.configuration();
+        if current.leaving_votes {
+            return self.continue_change_to_sync(local, now, effects);
+        }
+        let is_changing = local.commit() < self.barrier;
+        if !self.is_ready || is_changing || self.hand_over.is_some() || !local.is_healthy(now.mono) {
+            return;
+        }
+
+        // A record can be older than the configuration, if the metadata store was restored from a backup.
+        let placement = match local.record() {
+            Some(record) if record.store_version() >= current.store_version() => record,
+            _ => current,
+        };
+        let voters = self.next_voters(local, now.mono, &placement.replicas);
+        let mode_change = match local.pending_mode_change() {
+            Some(change) if change.to.is_voting() => Some(change),
+            _ => current.mode_change,
+        };
+
+        // A change to `sync` waits for all other changes.
+        if voters.is_none() && placement.replicas == current.replicas && mode_change == current.mode_change {
+            return self.begin_change_to_sync(local, now, effects);
+        }
+
+        let next = GroupConfiguration {
+            version: current.version.next(),
+            in_sync: voters.unwrap_or_else(|| current.in_sync.clone()),
+            replicas: placement.replicas.clone(),
+            replicas_version: placement.store_version(),
+            mode_change,
+            ..current.clone()
+        };
+        self.change_voters(local, now, next, effects);
+    }
+
+    /// Adopts a new configuration and appends its barrier no-op.
+    pub(super) fn change_voters(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        next: GroupConfiguration,
+        effects: &mut Vec<Effect>,
+    ) {
+        // Set the barrier first, so that no other change can begin while the replica adopts this configuration.
+        self.barrier = local.log().last().index.next();
+        local.review_forced_start(&next);
+        self.reconfigure(local, now, next, effects);
+
+        let barrier = next_entry(local, now, Payload::Noop);
+        local.append(vec![barrier], effects);
+        self.replicate(local, now, effects);
+    }
+
+    /// Returns the set of voters after the next change, or `None` if no change is needed or possible. The change adds a
+    /// replica that has caught up. If there is none, it removes a voter that is not in `replicas` or has lost its data.
+    fn next_voters(&self, local: &LocalState, now: Mono, replicas: &[NodeId]) -> Option<Vec<Member>> {
+        let voters = &local.configuration().in_sync;
+        if let Some(added) = self.voter_to_add(local, now, replicas) {
+            let mut extended = voters.clone();
+            extended.push(added);
+            extended.sort_unstable();
+            return Some(extended);
+        }
+
+        // Remove silent voters first, because the responsive voters are needed for a majority.
+        let removed = voters
+            .iter()
+            .copied()
+            .filter(|voter| *voter != local.me() && (!replicas.contains(&voter.node) || self.has_lost_data(*voter)))
+            .min_by_key(|voter| self.is_voter_alive(local, now, *voter))?;
+        let remaining: Vec<Member> = voters.iter().copied().filter(|voter| *voter != removed).collect();
+
+        // Remove the voter only if a majority of the remaining voters is responsive. That majority must commit the
+        // no-op that follows the change.
+        let alive = remaining.iter().filter(|voter| self.is_voter_alive(local, now, **voter)).count();
+        if alive >= majority_of(remaining.len()) { Some(remaining) } else { None }
+    }
+
+    fn voter_to_add(&self, local: &LocalState, now: Mono, replicas: &[NodeId]) -> Option<Member> {
+        let learner = self
+            .peers
+            .values()
+            .filter(|peer| replicas.contains(&peer.node) && !local.configuration().is_in_sync(peer.node))
+            .find(|peer| self.may_join(local, now, peer))?;
+        learner.member()
+    }
+
+    fn has_lost_data(&self, voter: Member) -> bool {
+        self.peers.get(&voter.node).is_some_and(|peer| peer.has_other_data_than(voter))
+    }
+
+    fn is_voter_alive(&self, local: &LocalState, now: Mono, voter: Member) -> bool {
+        voter == local.me()
+            || self.progress_of(voter).is_some_and(|peer| peer.silence(now) <= local.options().prompt_within())
+    }
+
+    /// Copies the configuration of a ready primary to the metadata store, if the record is older and no change of the
+    /// voters is in progress.
+    pub(super) fn report_configuration(&self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let current = local.configuration();
+        let is_settled = self.is_ready && local.commit() >= self.barrier;
+        let is_recorded = local.record().is_some_and(|record| record.version >= current.version);
+
+        // A write would cancel a change to `sync`.
+        if local.is_voting() && is_settled && !is_recorded && !current.leaving_votes {
+            local.write_record(now, effects);
+        }
+    }
+}

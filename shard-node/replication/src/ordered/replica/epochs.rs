@@ -1,0 +1,197 @@
+//! Changes of the epoch, the configuration and the role. Only this file creates and ends the primary role.
+
+use super::OrderedReplica;
+use crate::contract::{CasId, CasOutcome, Effect};
+use crate::ordered::backup::{CampaignReason, record_log_kept, record_unused_win};
+use crate::ordered::primary::Primary;
+use fulcrum_types::{Epoch, GroupConfiguration, Mono, Now};
+
+impl OrderedReplica {
+    // ---- newer epochs and configurations ----
+
+    /// Accepts a newer epoch that a peer has reported. A primary of an older epoch steps down.
+    pub(super) fn observe_epoch(&mut self, now: Now, epoch: Epoch, effects: &mut Vec<Effect>) {
+        if epoch <= self.local.epoch() {
+            return;
+        }
+
+        self.begin_epoch(now.mono, epoch, effects);
+        self.backup.stop_supplying(effects);
+        self.local.persist_hard_state(effects);
+        self.local.allow_next_read(now.mono);
+    }
+
+    /// Leaves the current epoch for a newer one. The caller must persist the hard state.
+    fn begin_epoch(&mut self, now: Mono, epoch: Epoch, effects: &mut Vec<Effect>) {
+        self.step_down("a newer epoch began", effects);
+        record_unused_win(&mut self.local, effects);
+        self.local.set_epoch(epoch);
+        self.backup.enter_epoch(&self.local, now);
+    }
+
+    /// Accepts a newer configuration from the metadata store, from a peer or from this replica's own compare-and-swap.
+    /// Ignores older ones.
+    pub(super) fn adopt(&mut self, now: Now, next: GroupConfiguration, effects: &mut Vec<Effect>) {
+        if next.version <= self.local.configuration().version {
+            return;
+        }
+        self.forget_failed_elections(now.mono, &next);
+
+        // In `raft` and `paxos`, voting raises a replica's epoch without a new configuration. A configuration with a
+        // lower epoch is therefore not rejected there.
+        if next.epoch < self.local.epoch() && !self.local.mode_of(&next).is_voting() {
+            return;
+        }
+
+        // These steps compare the two configurations, so they come before any change.
+        self.local.review_forced_start(&next);
+        self.backup.record_ended_epochs(&mut self.local, &next, effects);
+
+        if next.epoch > self.local.epoch() {
+            self.begin_epoch(now.mono, next.epoch, effects);
+        }
+        self.backup.note_configuration(&self.local, now.mono, &next, effects);
+        if let Some(primary) = &mut self.primary {
+            return primary.reconfigure(&mut self.local, now, next, effects);
+        }
+
+        // The primary counts only acknowledgements under the newest configuration, so a backup repeats its last one.
+        self.local.install_configuration(now.mono, next, effects);
+        self.try_to_lead(now, effects);
+        if !self.is_primary() {
+            self.backup.acknowledge(&self.local, now, effects);
+        }
+    }
+
+    /// Returns to the epoch of `next` if that configuration ends this replica's time in `raft` or `paxos` (rule
+    /// "failed epochs"). Call this before adopting `next`.
+    ///
+    /// A failed election can have raised this replica's epoch above the group's. No replica has led such an epoch,
+    /// because all voters were frozen before it. A replica that kept the epoch would reject every `sync` primary.
+    fn forget_failed_elections(&mut self, now: Mono, next: &GroupConfiguration) {
+        if !self.local.is_voting() || !next.has_left_votes() || next.epoch >= self.local.epoch() {
+            return;
+        }
+
+        self.local.set_epoch(next.epoch);
+        self.local.set_vote(None);
+        // A primary that stepped down for the failed election must not lead its epoch again.
+        self.local.give_up_claim();
+        self.backup.enter_epoch(&self.local, now);
+    }
+
+    // ---- the metadata store ----
+
+    /// Handles the group's record, as the metadata store has returned it.
+    pub(super) fn on_record(&mut self, now: Now, record: GroupConfiguration, effects: &mut Vec<Effect>) {
+        if self.local.is_voting() || self.local.mode_of(&record).is_voting() {
+            self.local.note_record(&record);
+        }
+        self.adopt(now, record, effects);
+    }
+
+    pub(super) fn on_cas_outcome(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
+        if self.local.is_voting() {
+            return self.on_cas_outcome_of_voter(now, attempt, outcome, effects);
+        }
+
+        match outcome {
+            CasOutcome::Won(configuration) => {
+                self.local.note_win(configuration.epoch);
+                self.adopt(now, configuration, effects);
+            }
+            CasOutcome::Lost(configuration) => {
+                self.local.forget_attempt(attempt);
+                self.adopt(now, configuration, effects);
+            }
+            CasOutcome::Unknown => self.local.on_unknown_outcome(now, attempt, effects),
+        }
+    }
+
+    fn on_cas_outcome_of_voter(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
+        // A compare-and-swap that succeeds late is harmless. It stores a configuration that was in force, or creates
+        // the group. A primary that has proposed `sync` remembers that itself (`to_sync`).
+        self.local.forget_attempt(attempt);
+
+        match outcome {
+            CasOutcome::Won(record) => {
+                // A write that cancels a change to `sync` elects no primary. An earlier incarnation has led that epoch.
+                if record.primary == Some(self.local.me().node) && !record.leaving_votes {
+                    self.local.note_win(record.epoch);
+                }
+                if let Some(primary) = &mut self.primary {
+                    primary.note_record_written(now.mono);
+                }
+                self.on_record(now, record, effects);
+            }
+            CasOutcome::Lost(record) => self.on_record(now, record, effects),
+            CasOutcome::Unknown => self.local.read_configuration(now, effects),
+        }
+    }
+
+    // ---- becoming primary ----
+
+    /// Starts or continues a campaign, if this replica has a reason and may campaign now.
+    pub(super) fn campaign(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if self.is_primary() {
+            return;
+        }
+        let Some(reason) = self.backup.campaign_reason(&self.local, now.mono) else { return };
+
+        let has_voters = self.local.is_voting() && !matches!(reason, CampaignReason::NewGroup | CampaignReason::Forced);
+        if has_voters {
+            self.campaign_for_votes(now, effects);
+        } else {
+            self.backup.campaign_in_store(&mut self.local, now, reason, effects);
+        }
+    }
+
+    /// Starts to lead if the configuration names this replica as primary and all its promises have ended (rule
+    /// "lasting promises").
+    pub(super) fn try_to_lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        let Self { local, backup, primary: None } = self else { return };
+        let has_won = local.is_elected() && local.is_member() && !local.is_doubtful_win();
+        if !has_won || !local.is_healthy(now.mono) || !backup.promises.have_ended(now.mono) {
+            return;
+        }
+
+        if local.may_claim_epoch() {
+            record_log_kept(local, effects);
+            local.claim_epoch(effects);
+        }
+
+        // The claim must be durable before the first entry of the epoch exists.
+        if local.has_claimed_epoch() && local.disk().after_hard_state().is_none() {
+            backup.stop_following();
+            self.primary = Some(Primary::lead(local, now, effects));
+        }
+    }
+
+    // ---- stepping down ----
+
+    /// Ends the primary role, if this replica has it. Clients see `reason`.
+    fn step_down(&mut self, reason: &'static str, effects: &mut Vec<Effect>) {
+        if let Some(primary) = self.primary.take() {
+            primary.resign(&mut self.local, reason, effects);
+        }
+    }
+
+    /// Steps down, because this primary cannot commit anything (rule "check quorum").
+    pub(super) fn give_up_epoch(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        self.step_down("the primary lost the majority", effects);
+        self.local.give_up_claim();
+
+        // Store what this primary has acknowledged, so that its last entries cause no loss certificate after a crash.
+        self.local.persist_hard_state(effects);
+        self.backup.promises.set_election_timeout(now.mono + self.local.options().retry_after);
+    }
+
+    /// Becomes a learner if the postponed check has found that the disk is an older copy.
+    pub(super) fn on_disk_checked(&mut self, has_reverted: bool, effects: &mut Vec<Effect>) {
+        let was_unchecked = self.local.finish_disk_check();
+        if was_unchecked && has_reverted {
+            self.step_down("the primary's disk is an older copy", effects);
+            self.local.give_up_data_id(effects);
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Decides whether this replica may serve a read, at which index, and which staleness it can prove.
+//!
+//! A primary proves freshness by its lease or by a confirming round. A backup proves it by the clock readings that the
+//! primary returns.
+
+use super::OrderedReplica;
+use crate::contract::{Effect, ReadAnswer, ReadError, ReadId, ReadPermit, ReadWanted};
+use crate::ordered::local::LocalState;
+use fulcrum_types::{Index, LogPosition, Mono, Now};
+
+impl OrderedReplica {
+    pub(super) fn on_read(&mut self, now: Now, id: ReadId, wanted: ReadWanted, effects: &mut Vec<Effect>) {
+        let local = &self.local;
+        let answer = match (wanted, &mut self.primary) {
+            // Every replica serves the weak levels.
+            (ReadWanted::Eventual, _) => self.permit_without_bound(now.mono, local.applied()),
+            (ReadWanted::Session(Some(seen)), _) => match check_session(local, seen) {
+                Ok(()) => self.permit_without_bound(now.mono, seen.index.max(local.applied())),
+                Err(error) => ReadAnswer::Rejected(error),
+            },
+
+            // The primary serves all other levels as linearizable, possibly in a later step.
+            (_, Some(primary)) => return primary.read_linearizable(local, now, id, effects),
+            (ReadWanted::Bounded(limit), None) => self.backup.staleness.read_bounded(local, now.mono, limit),
+            (ReadWanted::Linearizable | ReadWanted::Session(None), None) => ReadAnswer::Rejected(ReadError::NotPrimary),
+        };
+        effects.push(Effect::AnswerRead { id, answer });
+    }
+
+    /// Permits a read at `at` or later, with the best staleness bound that this replica can prove.
+    fn permit_without_bound(&self, now: Mono, at: Index) -> ReadAnswer {
+        if let Some(primary) = &self.primary
+            && let Some(permit) = primary.permit_by_lease(&self.local, now)
+        {
+            return ReadAnswer::Permit(ReadPermit { at: at.max(permit.at), ..permit });
+        }
+        self.backup.staleness.read_eventual(&self.local, at)
+    }
+}
+
+/// Checks that the committed history contains what a session has seen (rule "session history").
+fn check_session(local: &LocalState, seen: LogPosition) -> Result<(), ReadError> {
+    if seen.index <= local.commit() && local.log().holds(seen) {
+        return Ok(());
+    }
+
+    // The session's entry is lost if the committed log has an entry of a later epoch at or before `seen.index`.
+    let is_replaced = local.log().end_of(seen.epoch).is_some_and(|end| end <= seen.index && end <= local.commit());
+    Err(if is_replaced { ReadError::HistoryLost } else { ReadError::Behind })
+}

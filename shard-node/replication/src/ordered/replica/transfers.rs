@@ -1,0 +1,142 @@
+//! Drives the snapshots that this replica sends, as primary, as former primary, or as a voter in `paxos`.
+//!
+//! The roles decide when a transfer begins. [`crate::ordered::snapshot`] describes the transfers.
+
+use super::OrderedReplica;
+use crate::contract::{Effect, Message, SnapshotChunk, TransferId};
+use crate::ordered::body::Body;
+use crate::ordered::snapshot::{FROM_VOTER, Outgoing, resend_timeout};
+use fulcrum_types::{Index, Mono, NodeId, Now};
+
+/// A transfer is urgent once the log exceeds its size limit divided by this number.
+const URGENT_LOG_DIVISOR: usize = 4;
+
+impl OrderedReplica {
+    /// Resends the chunks of transfers from earlier epochs, and ends those that are no longer needed.
+    pub(super) fn tend_former_transfers(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if self.local.transfers.former().is_empty() {
+            return;
+        }
+
+        let absence_max = self.local.options().absence_max();
+        let peers: Vec<NodeId> = self.local.peers().collect();
+        self.local.transfers.end_where(effects, |outgoing| {
+            !outgoing.is_under_way()
+                || outgoing.stalled_for(now.mono) > absence_max
+                || !peers.contains(&outgoing.receiver())
+        });
+
+        let envelope = self.local.envelope(now);
+        let timeout = resend_timeout(self.local.options());
+        let committed = self.committed_in_epoch();
+        for outgoing in self.local.transfers.former_mut() {
+            if outgoing.last_index() <= committed {
+                outgoing.resend(now.mono, timeout, envelope, effects);
+            }
+        }
+    }
+
+    /// The index through which this log is known to be committed in the history of the current epoch. A failover in
+    /// `async` can lose entries that this replica has applied.
+    fn committed_in_epoch(&self) -> Index {
+        if self.is_primary() { self.local.commit() } else { self.backup.matched_commit() }
+    }
+
+    /// Finds a transfer, in whichever role this replica has begun it.
+    fn find_transfer(&mut self, to: NodeId, transfer: TransferId) -> Option<&mut Outgoing> {
+        let current = match &mut self.primary {
+            Some(primary) => primary.snapshot_to(to),
+            None => self.backup.supplied_snapshot_mut(),
+        };
+        current.into_iter().chain(self.local.transfers.former_mut()).find(|outgoing| outgoing.is(to, transfer))
+    }
+
+    /// Sends the peer a snapshot chunk that the runner has supplied.
+    pub(super) fn on_snapshot_part(
+        &mut self,
+        now: Now,
+        to: NodeId,
+        transfer: TransferId,
+        mut chunk: SnapshotChunk,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(meta) = &mut chunk.last {
+            meta.epoch_starts = self.local.log().starts_through(meta.position.index);
+        }
+
+        let Some(outgoing) = self.find_transfer(to, transfer) else {
+            return effects.push(Effect::SnapshotDone { to, transfer });
+        };
+        outgoing.add(now.mono, chunk);
+        self.continue_transfer(now, to, transfer, effects);
+    }
+
+    /// Handles a [`Body::SnapshotProgress`].
+    pub(super) fn on_snapshot_progress(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        message: &Message,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Body::SnapshotProgress { transfer, next, has_gap } = message.body else { return };
+        if next == 0 {
+            // The peer has restarted, or has begun another transfer.
+            self.local.transfers.end_where(effects, |outgoing| outgoing.is(from, transfer));
+        }
+        if let Some(primary) = &mut self.primary {
+            let is_valid = primary.note_snapshot_progress(now.mono, from, message.header, transfer, next, effects);
+            if !is_valid {
+                return;
+            }
+        }
+
+        let Some(outgoing) = self.find_transfer(from, transfer) else { return };
+        outgoing.confirm(now.mono, next, has_gap);
+
+        // A voter must not begin another election while the winner makes progress.
+        if transfer == FROM_VOTER {
+            self.backup.promises.set_election_timeout(now.mono + self.local.options().grace);
+        }
+        self.continue_transfer(now, from, transfer, effects);
+    }
+
+    /// Sends the waiting chunks if the snapshot belongs to the current history, and asks the runner for the next one.
+    fn continue_transfer(&mut self, now: Now, to: NodeId, transfer: TransferId, effects: &mut Vec<Effect>) {
+        let envelope = self.local.envelope(now);
+        let is_urgent = transfer == FROM_VOTER || self.is_transfer_urgent(now.mono, to);
+        let committed = self.committed_in_epoch();
+
+        let Some(outgoing) = self.find_transfer(to, transfer) else { return };
+        if transfer == FROM_VOTER || outgoing.last_index() <= committed {
+            outgoing.send(now.mono, envelope, effects);
+        }
+        outgoing.request_chunk(is_urgent, effects);
+    }
+
+    /// Whether writes wait for the transfer to this node, or the transfer may be too slow for the log.
+    fn is_transfer_urgent(&self, now: Mono, to: NodeId) -> bool {
+        let local = &self.local;
+        if local.log().stored_bytes() > local.options().catch_up_log_bytes(1) / URGENT_LOG_DIVISOR {
+            return true;
+        }
+        if let Some(primary) = &self.primary
+            && let Some(is_needed) = primary.needs_snapshot_soon(local, now, to)
+        {
+            return is_needed;
+        }
+
+        // A former primary does not know which peers answer.
+        local.configuration().in_sync.len() < local.options().min_in_sync
+    }
+
+    /// See [`Replica::unconfirmed_bytes`](crate::Replica::unconfirmed_bytes).
+    pub(super) fn bytes_in_transfer(&self, to: NodeId) -> usize {
+        let others = self.local.transfers.former().iter().chain(self.backup.supplied_snapshot());
+        let mut bytes = others.filter(|outgoing| outgoing.receiver() == to).map(Outgoing::unconfirmed_bytes).sum();
+        if let Some(primary) = &self.primary {
+            bytes += primary.unconfirmed_bytes(&self.local, to);
+        }
+        bytes
+    }
+}
