@@ -1,7 +1,7 @@
 //! `--trace`: traces the command. The command is the root span, and all its requests belong to the same trace.
 
 use crate::context::{COMMAND_TRACE, CommandResult, note};
-use fulcrum_api::trace::{self, Failed, Span, SpanSide};
+use fulcrum_api::trace::{self, Span, SpanError, SpanSide};
 
 /// The span of a traced command.
 pub(crate) struct CommandSpan(Span);
@@ -22,7 +22,7 @@ impl CommandSpan {
         }
         match ending {
             Ok(_) => self.0.end(None),
-            Err(failure) => self.0.end_badly(Failed { code: "COMMAND_FAILED", reason: failure.to_string() }),
+            Err(failure) => self.0.end_with_error(SpanError { code: "COMMAND_FAILED", reason: failure.to_string() }),
         }
     }
 }

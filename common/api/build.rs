@@ -83,28 +83,32 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["../proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("fulcrum_descriptors.bin"), descriptors.encode_to_vec())?;
-    let mut build = tonic_prost_build::configure().bytes(".").codec_path("crate::wire::codec::Codec");
+
+    let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::wire::codec::Codec");
     for batch in BATCHES {
         let (_, name) = batch.rsplit_once('.').unwrap_or_default();
-        build = build.extern_path(batch, format!("crate::wire::batch::{name}"));
+        builder = builder.extern_path(batch, format!("crate::wire::batch::{name}"));
     }
-    for part in BOXED {
-        build = build.boxed(part);
+    for field in BOXED {
+        builder = builder.boxed(field);
     }
+
     for message in JSON {
-        build = build.message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Serialize)]");
+        builder = builder.message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Serialize)]");
     }
     for (field, attribute) in JSON_FIELDS {
-        build = build.field_attribute(format!(".fulcrum.v1.{field}"), format!("#[serde({attribute})]"));
+        builder = builder.field_attribute(format!(".fulcrum.v1.{field}"), format!("#[serde({attribute})]"));
     }
+
     // The manifest of a backup stores these messages.
     for message in ["KeyspaceSpec", "PlacementSettings"] {
-        build = build.message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Deserialize)]");
+        builder = builder.message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Deserialize)]");
     }
     for message in ["BackupMetadata", "SavedToken"] {
-        build = build
+        builder = builder
             .message_attribute(format!(".fulcrum.v1.{message}"), "#[derive(serde::Serialize, serde::Deserialize)]");
     }
-    build.compile_fds(descriptors)?;
+
+    builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -119,6 +119,7 @@ impl Admin {
         Self { client }
     }
 
+    /// Sends a request with the client's default deadline.
     pub(crate) async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Answer, Error> {
         let inner = &self.client.inner;
         Ok(inner.call(&request, inner.until(None)).await?)
@@ -130,7 +131,7 @@ impl Admin {
     /// The name is taken, the options contradict each other, or there are too few nodes.
     pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
         let request = v1::CreateKeyspaceRequest { name: name.to_owned(), spec: Some(spec.into()) };
-        keyspace(self.call(request).await?)
+        KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
     /// Creates a keyspace unless it exists. An existing keyspace keeps its options, even if they differ from `spec`.
@@ -152,7 +153,7 @@ impl Admin {
     /// The options contradict each other or cannot be changed, or there are too few nodes.
     pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
         let request = v1::AlterKeyspaceRequest { name: name.to_owned(), spec: Some(spec.into()) };
-        keyspace(self.call(request).await?)
+        KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
     /// Starts to change the number of groups of a keyspace. The cluster moves the slots in the background.
@@ -161,8 +162,8 @@ impl Admin {
     /// # Errors
     /// Another change of the keyspace is in progress, too few nodes are running, or a limit is exceeded.
     pub async fn scale_keyspace(&self, name: &str, groups: u32) -> Result<KeyspaceInfo, Error> {
-        let (name, cancel) = (name.to_owned(), false);
-        keyspace(self.call(v1::ScaleKeyspaceRequest { name, groups, cancel }).await?)
+        let request = v1::ScaleKeyspaceRequest { name: name.to_owned(), groups, cancel: false };
+        KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
     /// Cancels the scale of a keyspace, if one is in progress. Slots that have moved stay in their new groups.
@@ -171,8 +172,8 @@ impl Admin {
     /// # Errors
     /// No keyspace has this name.
     pub async fn cancel_scale(&self, name: &str) -> Result<KeyspaceInfo, Error> {
-        let (name, groups, cancel) = (name.to_owned(), 0, true);
-        keyspace(self.call(v1::ScaleKeyspaceRequest { name, groups, cancel }).await?)
+        let request = v1::ScaleKeyspaceRequest { name: name.to_owned(), groups: 0, cancel: true };
+        KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
     /// Returns the scale in progress, or else the last scale, of one keyspace or of all keyspaces.
@@ -190,7 +191,7 @@ impl Admin {
     /// No router can be reached.
     pub async fn list_keyspaces(&self) -> Result<Vec<KeyspaceInfo>, Error> {
         let answer = self.call(v1::ListKeyspacesRequest {}).await?;
-        answer.keyspaces.into_iter().map(keyspace).collect()
+        answer.keyspaces.into_iter().map(KeyspaceInfo::from_wire).collect()
     }
 
     /// Returns one keyspace.
@@ -199,7 +200,7 @@ impl Admin {
     /// No keyspace has this name.
     pub async fn show_keyspace(&self, name: &str) -> Result<KeyspaceInfo, Error> {
         let request = v1::GetKeyspaceRequest { name: name.to_owned() };
-        keyspace(self.call(request).await?)
+        KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
     /// Drops a keyspace with all its data, after its transactions have finished.
@@ -209,7 +210,7 @@ impl Admin {
     /// continues: clients can no longer use the keyspace, and the routers remove its data as soon as the transactions
     /// have finished.
     pub async fn drop_keyspace(&self, name: &str) -> Result<(), Error> {
-        self.drop_with(name, false).await
+        self.call(v1::DropKeyspaceRequest { name: name.to_owned(), force: false }).await.map(drop)
     }
 
     /// Drops a keyspace with all its data immediately. Use this method if the keyspace's groups cannot finish their
@@ -219,12 +220,7 @@ impl Admin {
     /// # Errors
     /// No keyspace has this name.
     pub async fn force_drop_keyspace(&self, name: &str) -> Result<(), Error> {
-        self.drop_with(name, true).await
-    }
-
-    async fn drop_with(&self, name: &str, force: bool) -> Result<(), Error> {
-        let name = name.to_owned();
-        self.call(v1::DropKeyspaceRequest { name, force }).await.map(drop)
+        self.call(v1::DropKeyspaceRequest { name: name.to_owned(), force: true }).await.map(drop)
     }
 
     /// Returns the status of all nodes and of the groups of one keyspace, or of all keyspaces.
@@ -293,7 +289,7 @@ impl Admin {
     pub async fn failover_report(&self, group: Option<GroupId>, with_entries: bool) -> Result<FailoverReport, Error> {
         let request = v1::FailoverReportRequest { group: group.map_or(0, |group| group.0), with_entries };
         let answer = self.call(request).await?;
-        let certificates = answer.certificates.into_iter().map(certificate);
+        let certificates = answer.certificates.into_iter().map(Certificate::from_wire);
         Ok(FailoverReport {
             certificates: certificates.collect::<Result<_, _>>()?,
             unreachable: answer.unreachable.into_iter().map(NodeId).collect(),
@@ -346,7 +342,7 @@ impl Admin {
     /// # Errors
     /// The group `home` cannot be reached, or it is not the home group of this transaction.
     pub async fn abort_transaction(&self, id: TransactionId, home: GroupId) -> Result<TransactionOutcome, Error> {
-        self.end_transaction(id, home, false).await
+        self.resolve(ResolveRequest { id, home, commit: false }).await
     }
 
     /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed its home group. `commit`
@@ -361,56 +357,69 @@ impl Admin {
         home: GroupId,
         commit: bool,
     ) -> Result<TransactionOutcome, Error> {
-        let request = ResolveRequest { id, home, commit };
+        self.resolve(ResolveRequest { id, home, commit }).await
+    }
+
+    async fn resolve(&self, request: ResolveRequest) -> Result<TransactionOutcome, Error> {
         let answer = self.call(v1::ResolveRequest::from(request)).await?;
         Ok(OutcomeResponse::try_from(answer)?.outcome)
     }
 }
 
-pub(crate) fn keyspace(wire: v1::Keyspace) -> Result<KeyspaceInfo, Error> {
-    let options = wire.options.ok_or_else(|| Malformed::missing("keyspace.options"))?;
-    Ok(KeyspaceInfo {
-        id: KeyspaceId(wire.id),
-        name: wire.name,
-        options: options.try_into()?,
-        groups: wire.groups.into_iter().map(GroupId).collect(),
-        dropping: wire.dropping,
-        becoming: wire.becoming.map(TryInto::try_into).transpose()?,
-        scaling: wire.scaling,
-        retired: wire.retired.into_iter().map(GroupId).collect(),
-    })
+impl KeyspaceInfo {
+    pub(crate) fn from_wire(wire: v1::Keyspace) -> Result<Self, Error> {
+        let options = wire.options.ok_or_else(|| Malformed::missing("keyspace.options"))?;
+        Ok(KeyspaceInfo {
+            id: KeyspaceId(wire.id),
+            name: wire.name,
+            options: options.try_into()?,
+            groups: wire.groups.into_iter().map(GroupId).collect(),
+            dropping: wire.dropping,
+            becoming: wire.becoming.map(TryInto::try_into).transpose()?,
+            scaling: wire.scaling,
+            retired: wire.retired.into_iter().map(GroupId).collect(),
+        })
+    }
 }
 
-fn certificate(wire: v1::failover_report_response::Certificate) -> Result<Certificate, Error> {
-    Ok(Certificate {
-        group: GroupId(wire.group),
-        keyspace: wire.keyspace,
-        old_epoch: Epoch(wire.old_epoch),
-        new_epoch: Epoch(wire.new_epoch),
-        promotion: wire.promotion.map(Into::into),
-        extent_known: wire.extent_known,
-        acknowledged_lost: wire.acknowledged_lost,
-        never_acknowledged: wire.never_acknowledged,
-        entries: wire.entries.into_iter().map(lost_entry).collect::<Result<_, _>>()?,
-        seen_on: (wire.seen_on != 0).then_some(NodeId(wire.seen_on)),
-        common: wire.common.map(Into::into),
-        version_base: wire.version_base,
-        loss_id: wire.loss_id,
-        closed: wire.closed,
-    })
+impl Certificate {
+    fn from_wire(wire: v1::failover_report_response::Certificate) -> Result<Certificate, Error> {
+        Ok(Certificate {
+            group: GroupId(wire.group),
+            keyspace: wire.keyspace,
+            old_epoch: Epoch(wire.old_epoch),
+            new_epoch: Epoch(wire.new_epoch),
+            promotion: wire.promotion.map(Into::into),
+            extent_known: wire.extent_known,
+            acknowledged_lost: wire.acknowledged_lost,
+            never_acknowledged: wire.never_acknowledged,
+            entries: wire.entries.into_iter().map(LostEntry::from_wire).collect::<Result<_, _>>()?,
+            seen_on: (wire.seen_on != 0).then_some(NodeId(wire.seen_on)),
+            common: wire.common.map(Into::into),
+            version_base: wire.version_base,
+            loss_id: wire.loss_id,
+            closed: wire.closed,
+        })
+    }
 }
 
-fn lost_entry(wire: v1::failover_report_response::LostEntry) -> Result<LostEntry, Malformed> {
-    let position = wire.position.ok_or_else(|| Malformed::missing("entry.position"))?;
-    let key = |key: v1::IdempotencyKey| match key.client {
-        0 => Ok(None),
-        _ => key.try_into().map(Some),
-    };
-    Ok(LostEntry {
-        idempotency: wire.idempotency.into_iter().map(key).collect::<Result<_, Malformed>>()?,
-        position: position.into(),
-        acknowledged: wire.acknowledged,
-        time_ms: wire.time_ms,
-        writes: wire.writes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-    })
+impl LostEntry {
+    fn from_wire(wire: v1::failover_report_response::LostEntry) -> Result<LostEntry, Malformed> {
+        let position = wire.position.ok_or_else(|| Malformed::missing("entry.position"))?;
+        Ok(LostEntry {
+            idempotency: wire.idempotency.into_iter().map(idempotency_from_wire).collect::<Result<_, Malformed>>()?,
+            position: position.into(),
+            acknowledged: wire.acknowledged,
+            time_ms: wire.time_ms,
+            writes: wire.writes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// The client id 0 stands for a write without an idempotency key.
+fn idempotency_from_wire(wire: v1::IdempotencyKey) -> Result<Option<IdempotencyKey>, Malformed> {
+    if wire.client == 0 {
+        return Ok(None);
+    }
+    Ok(Some(wire.try_into()?))
 }

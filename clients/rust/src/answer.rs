@@ -4,6 +4,8 @@ use crate::client_id::IdempotencyKeyGuard;
 use crate::error::{Error, UnfinishedWrite};
 use bytes::Bytes;
 use fulcrum_api::wire::leaderless::siblings_from_wire;
+use fulcrum_api::wire::v1::batch_get_response::item::Result as ReadItem;
+use fulcrum_api::wire::v1::batch_write_response::item::Result as WriteItem;
 use fulcrum_api::wire::{Malformed, status, v1};
 use fulcrum_types::{IdempotencyKey, Receipt, RequestError, Sibling, Siblings, Version, Versioned, WriteOutcome};
 use std::sync::Arc;
@@ -57,27 +59,23 @@ pub struct SiblingsResult {
 
 impl SiblingsResult {
     /// Converts the result of a get. A conflict is not an error here.
-    pub(crate) fn of(got: Result<GetResult, Error>) -> Result<Self, Error> {
-        let got = match got {
+    pub(crate) fn from_get(result: Result<GetResult, Error>) -> Result<Self, Error> {
+        let GetResult { key, value, written_at_ms, context, receipt } = match result {
+            Ok(found) => found,
             Err(Error::Conflict(conflict)) => return Ok(*conflict),
-            got => got?,
+            Err(error) => return Err(error),
         };
-        let version = got.value.as_ref().map(|found| found.version);
-        let value = got.value.map(|found| Sibling {
-            value: found.value,
-            written_at_ms: got.written_at_ms,
-            expires_at_ms: found.expires_at_ms,
-        });
-        Ok(Self {
-            key: got.key,
-            values: value.into_iter().collect(),
-            context: got.context,
-            version: version.filter(|_| got.receipt.mode.is_ordered()),
-            receipt: got.receipt,
-        })
+        let Some(Versioned { value, version, expires_at_ms }) = value else {
+            return Ok(Self { key, values: Vec::new(), context, version: None, receipt });
+        };
+
+        let values = vec![Sibling { value, written_at_ms, expires_at_ms }];
+        let version = receipt.mode.is_ordered().then_some(version);
+        Ok(Self { key, values, context, version, receipt })
     }
 }
 
+/// The error for a get that has found siblings.
 fn conflict(key: &Bytes, siblings: Vec<v1::Value>, context: Bytes, receipt: Receipt) -> Error {
     Error::Conflict(Box::new(SiblingsResult {
         key: key.clone(),
@@ -118,8 +116,10 @@ impl WriteResult {
     /// that the key had when the condition failed. Keys of leaderless keyspaces have no versions.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
+        if !self.receipt.mode.is_ordered() {
+            return None;
+        }
         match &self.outcome {
-            _ if !self.receipt.mode.is_ordered() => None,
             WriteOutcome::Applied { version, .. } | WriteOutcome::Incremented { version, .. } => Some(*version),
             WriteOutcome::ConditionFailed { current } => *current,
             _ => None,
@@ -166,23 +166,21 @@ pub struct BatchGetResult {
 impl BatchGetResult {
     /// Fails with the siblings of the first key that has some.
     pub(crate) fn from_wire(wire: v1::BatchGetResponse, keys: &[Bytes]) -> Result<Self, Error> {
-        use v1::batch_get_response::item::Result as R;
         check_count("items", wire.items.len(), keys.len())?;
         let receipts = receipts(wire.receipts)?;
-        let items = wire.items.into_iter().zip(keys).map(|(item, key)| match item.result {
-            Some(R::Value(value)) => Ok(Ok(Some(value.into()))),
-            Some(R::Missing(_)) => Ok(Ok(None)),
-            Some(R::Error(error)) => Ok(Err(status::error_from_wire(error))),
-            Some(R::Siblings(siblings)) => {
-                // The response does not name the key's group. This receipt belongs to a group with siblings.
-                let most = |receipt: &&Receipt| receipt.quorum.as_ref().map(|quorum| quorum.siblings);
-                let receipt = receipts.iter().max_by_key(most).cloned();
-                let receipt = receipt.ok_or_else(|| Malformed::missing("receipts"))?;
-                Err(conflict(key, siblings.values, item.context, receipt))
-            }
-            None => Err(Malformed::missing("item.result").into()),
-        });
-        let items = items.collect::<Result<_, Error>>()?;
+
+        let mut items = Vec::with_capacity(keys.len());
+        for (item, key) in wire.items.into_iter().zip(keys) {
+            items.push(match item.result.ok_or_else(missing_result)? {
+                ReadItem::Value(value) => Ok(Some(value.into())),
+                ReadItem::Missing(_) => Ok(None),
+                ReadItem::Error(error) => Err(status::error_from_wire(error)),
+                ReadItem::Siblings(siblings) => {
+                    let receipt = receipt_with_most_siblings(receipts)?;
+                    return Err(conflict(key, siblings.values, item.context, receipt));
+                }
+            });
+        }
         Ok(Self { items, receipts })
     }
 }
@@ -198,18 +196,18 @@ pub struct BatchSiblingsResult {
 
 impl BatchSiblingsResult {
     pub(crate) fn from_wire(wire: v1::BatchGetResponse, expected: usize) -> Result<Self, Error> {
-        use v1::batch_get_response::item::Result as R;
         check_count("items", wire.items.len(), expected)?;
-        let items = wire.items.into_iter().map(|item| {
-            let (value, siblings) = match item.result.ok_or_else(|| Malformed::missing("item.result"))? {
-                R::Value(value) => (Some(value), Vec::new()),
-                R::Siblings(siblings) => (None, siblings.values),
-                R::Missing(_) => (None, Vec::new()),
-                R::Error(error) => return Ok(Err(status::error_from_wire(error))),
-            };
-            Ok(Ok(siblings_from_wire(value, siblings, item.context)))
-        });
-        Ok(Self { items: items.collect::<Result<_, Malformed>>()?, receipts: receipts(wire.receipts)? })
+
+        let mut items = Vec::with_capacity(expected);
+        for item in wire.items {
+            items.push(match item.result.ok_or_else(missing_result)? {
+                ReadItem::Value(value) => Ok(siblings_from_wire(Some(value), Vec::new(), item.context)),
+                ReadItem::Siblings(siblings) => Ok(siblings_from_wire(None, siblings.values, item.context)),
+                ReadItem::Missing(_) => Ok(siblings_from_wire(None, Vec::new(), item.context)),
+                ReadItem::Error(error) => Err(status::error_from_wire(error)),
+            });
+        }
+        Ok(Self { items, receipts: receipts(wire.receipts)? })
     }
 }
 
@@ -231,24 +229,31 @@ impl BatchWriteResult {
         keys: Vec<Bytes>,
         key_guard: Arc<IdempotencyKeyGuard>,
     ) -> Result<Self, Error> {
-        use v1::batch_write_response::item::Result as R;
         check_count("items", wire.items.len(), keys.len())?;
-        let items = wire.items.into_iter().map(|item| match item.result {
-            Some(R::Outcome(outcome)) => outcome.try_into().map(Ok),
-            Some(R::Error(error)) => Ok(Err(status::error_from_wire(error))),
-            None => Err(Malformed::missing("item.result")),
-        });
-        let items = items.collect::<Result<Vec<Result<WriteOutcome, RequestError>>, _>>()?;
+        let mut items = Vec::with_capacity(keys.len());
+        for item in wire.items {
+            items.push(match item.result.ok_or_else(missing_result)? {
+                WriteItem::Outcome(outcome) => Ok(outcome.try_into()?),
+                WriteItem::Error(error) => Err(status::error_from_wire(error)),
+            });
+        }
         let receipts = receipts(wire.receipts)?;
+
+        // The writes in doubt keep the idempotency key unfinished, so that the groups keep their outcomes.
         let is_leaderless = receipts.iter().any(|receipt| !receipt.mode.is_ordered());
-        let in_doubt = items.iter().zip(keys).filter(|(item, _)| matches!(item, Err(RequestError::Unknown { .. })));
-        let unfinished = in_doubt.map(|(_, key)| UnfinishedWrite {
-            keyspace: keyspace.to_owned(),
-            key,
-            key_guard: key_guard.clone(),
-            is_leaderless,
-        });
-        Ok(Self { unfinished: unfinished.collect(), items, receipts })
+        let mut unfinished = Vec::new();
+        for (item, key) in items.iter().zip(keys) {
+            if let Err(RequestError::Unknown { .. }) = item {
+                unfinished.push(UnfinishedWrite {
+                    keyspace: keyspace.to_owned(),
+                    key,
+                    key_guard: key_guard.clone(),
+                    is_leaderless,
+                });
+            }
+        }
+
+        Ok(Self { items, receipts, unfinished })
     }
 }
 
@@ -287,9 +292,22 @@ pub(crate) fn receipts(wire: Vec<v1::Receipt>) -> Result<Vec<Receipt>, Malformed
     wire.into_iter().map(TryInto::try_into).collect()
 }
 
+/// Fails unless a response has one item for each item of its request.
 pub(crate) fn check_count(what: &str, received: usize, expected: usize) -> Result<(), Malformed> {
     if received != expected {
         return Err(Malformed(format!("expected {expected} {what}, got {received}")));
     }
     Ok(())
+}
+
+/// Chooses the receipt for a conflict in a batch, whose response does not name the group of each key.
+fn receipt_with_most_siblings(receipts: Vec<Receipt>) -> Result<Receipt, Malformed> {
+    receipts
+        .into_iter()
+        .max_by_key(|receipt| receipt.quorum.as_ref().map(|quorum| quorum.siblings))
+        .ok_or_else(|| Malformed::missing("receipts"))
+}
+
+fn missing_result() -> Malformed {
+    Malformed::missing("item.result")
 }

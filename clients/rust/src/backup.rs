@@ -3,7 +3,7 @@
 //! A cut is created once. Replicas keep the cut for 60 s after its creation or after the last [`Cut::keep`]. Any router
 //! can read the cut's pages, starting at any key. If a stream breaks, the client opens a new one and continues.
 
-use crate::admin::{Admin, KeyspaceInfo, keyspace};
+use crate::admin::{Admin, KeyspaceInfo};
 use crate::client::Client;
 use crate::error::Error;
 use crate::pages::Pages;
@@ -36,6 +36,7 @@ use std::time::Duration;
 #[derive(Clone)]
 pub struct Cut {
     client: Client,
+    /// Routers keep no state, so each request about the cut carries this message.
     wire: v1::Cut,
     /// Name of the cluster.
     pub cluster_id: String,
@@ -60,6 +61,17 @@ pub struct CutGroup {
     pub time_ms: u64,
 }
 
+impl CutGroup {
+    fn from_wire(wire: &v1::cut::Group) -> Result<Self, Malformed> {
+        Ok(Self {
+            keyspace: KeyspaceId(wire.keyspace),
+            group: GroupId(wire.id),
+            position: wire.at.ok_or_else(|| Malformed::missing("cut.group.at"))?.into(),
+            time_ms: wire.time_ms,
+        })
+    }
+}
+
 impl Client {
     /// Creates a consistent cut through all groups of the given keyspaces, or of all keyspaces if the list is empty.
     /// Transactions pause while the cut is made, usually for some milliseconds.
@@ -79,8 +91,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::cut`].
-    pub async fn cut_as(&self, name: CutId, keyspaces: &[String]) -> Result<Cut, Error> {
-        let request = v1::BeginCutRequest { keyspaces: keyspaces.to_vec(), id: name.0 };
+    pub async fn cut_as(&self, id: CutId, keyspaces: &[String]) -> Result<Cut, Error> {
+        let request = v1::BeginCutRequest { keyspaces: keyspaces.to_vec(), id: id.0 };
         // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
         // attempts.
         let inner = &self.inner;
@@ -93,8 +105,8 @@ impl Client {
     ///
     /// # Errors
     /// No router can be reached. The replicas then discard the cut within 60 s.
-    pub async fn end_cut(&self, name: CutId) -> Result<(), Error> {
-        let cut = Some(v1::Cut { id: name.0, ..v1::Cut::default() });
+    pub async fn end_cut(&self, id: CutId) -> Result<(), Error> {
+        let cut = Some(v1::Cut { id: id.0, ..v1::Cut::default() });
         self.admin().call(v1::EndCutRequest { cut }).await.map(drop)
     }
 }
@@ -127,20 +139,20 @@ impl Admin {
 
 impl Cut {
     fn new(client: Client, wire: v1::Cut) -> Result<Self, Error> {
-        let keyspaces: Vec<KeyspaceInfo> = wire.keyspaces.iter().cloned().map(keyspace).collect::<Result<_, _>>()?;
-        let asked =
-            |group: &&v1::cut::Group| keyspaces.iter().any(|keyspace| keyspace.groups.contains(&GroupId(group.id)));
-        let group = |group: &v1::cut::Group| {
-            Ok(CutGroup {
-                keyspace: KeyspaceId(group.keyspace),
-                group: GroupId(group.id),
-                position: group.at.ok_or_else(|| Malformed::missing("cut.group.at"))?.into(),
-                time_ms: group.time_ms,
-            })
-        };
-        let groups = wire.groups.iter().filter(asked).map(group);
+        let keyspaces: Vec<_> =
+            wire.keyspaces.iter().cloned().map(KeyspaceInfo::from_wire).collect::<Result<_, _>>()?;
+
+        // The cut can also cover groups of keyspaces that the caller did not ask for.
+        let mut groups = Vec::new();
+        for group in &wire.groups {
+            let is_requested = keyspaces.iter().any(|keyspace| keyspace.groups.contains(&GroupId(group.id)));
+            if is_requested {
+                groups.push(CutGroup::from_wire(group)?);
+            }
+        }
+
         Ok(Self {
-            groups: groups.collect::<Result<_, Malformed>>()?,
+            groups,
             cluster_id: wire.cluster_id.clone(),
             map_version: MapVersion(wire.map_version),
             keyspaces,
@@ -212,6 +224,7 @@ impl CutPages {
         let Some(start) = &self.start else {
             return Ok(None);
         };
+
         let inner = &self.cut.client.inner;
         self.pages.renew(inner.until(self.deadline));
         let open = |router, _| {
@@ -220,6 +233,7 @@ impl CutPages {
             async move { rpc::backup(router).read(request).await }
         };
         let page = self.pages.next(inner, open).await?;
+
         let rows = page.rows.into_iter().map(|row| Row::from_wire(row.key, row.value));
         let rows = rows.collect::<Result<_, Malformed>>()?;
         self.start = page.next;

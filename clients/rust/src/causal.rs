@@ -34,11 +34,13 @@ const KEYSPACES_MAX: usize = 1024;
 pub(crate) struct KnownKeyspaces(Mutex<HashMap<String, Arc<KnownContexts>>>);
 
 impl KnownKeyspaces {
+    /// Returns the contexts that all handles of a keyspace share.
     pub(crate) fn contexts_of(&self, name: &str) -> Arc<KnownContexts> {
         let mut keyspaces = self.0.lock();
         if let Some(known) = keyspaces.get(name) {
             return known.clone();
         }
+
         if keyspaces.len() >= KEYSPACES_MAX {
             keyspaces.clear();
         }
@@ -49,7 +51,7 @@ impl KnownKeyspaces {
 /// The last context of recently used keys of one keyspace. Forgetting a context only costs a read.
 #[derive(Default)]
 pub(crate) struct KnownContexts {
-    /// Set when the client has learned the next field.
+    /// Set when the client has learned `is_leaderless`.
     has_mode: OnceCell<()>,
     is_leaderless: AtomicBool,
     generations: Mutex<Generations>,
@@ -57,12 +59,13 @@ pub(crate) struct KnownContexts {
     pub(crate) repeat_rules: tokio::sync::Mutex<Option<RepeatRules>>,
 }
 
+/// A cache of contexts by key. When `young` is full, it replaces `old`, which forgets the least recent keys.
 #[derive(Default)]
 struct Generations {
     young: HashMap<Box<[u8]>, Box<[u8]>>,
     old: HashMap<Box<[u8]>, Box<[u8]>>,
     /// Bytes added to `young`, including entries that were removed since.
-    added: usize,
+    young_bytes: usize,
 }
 
 impl Generations {
@@ -74,9 +77,10 @@ impl Generations {
     fn insert(&mut self, key: &[u8], context: &[u8]) {
         self.old.remove(key);
         self.young.insert(key.into(), context.into());
-        self.added += key.len() + context.len() + ENTRY_BYTES;
-        if self.added > GENERATION_BYTES {
-            (self.old, self.added) = (std::mem::take(&mut self.young), 0);
+        self.young_bytes += key.len() + context.len() + ENTRY_BYTES;
+        if self.young_bytes > GENERATION_BYTES {
+            self.old = std::mem::take(&mut self.young);
+            self.young_bytes = 0;
         }
     }
 }
@@ -87,11 +91,14 @@ impl KnownContexts {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
+    /// Records the mode in a receipt. The contexts of a keyspace that was replaced are useless.
     pub(crate) fn observe_mode(&self, mode: Mode) {
-        if self.is_leaderless() == mode.is_ordered() {
-            self.is_leaderless.store(!mode.is_ordered(), Ordering::Relaxed);
+        let is_leaderless = !mode.is_ordered();
+        if is_leaderless != self.is_leaderless() {
+            self.is_leaderless.store(is_leaderless, Ordering::Relaxed);
             *self.generations.lock() = Generations::default();
         }
+
         if mode.is_ordered() && !self.has_mode.initialized() {
             // This fails only if another task sets the cell.
             let _ = self.has_mode.set(());
@@ -101,15 +108,19 @@ impl KnownContexts {
     /// Removes and returns the context of a key. The write that follows makes it obsolete, even if its response is
     /// lost.
     pub(crate) fn take(&self, key: &[u8]) -> Option<Bytes> {
-        let context = self.is_leaderless().then(|| self.generations.lock().take(key))?;
-        context.map(Bytes::from)
+        if !self.is_leaderless() {
+            return None;
+        }
+        self.generations.lock().take(key).map(Bytes::from)
     }
 
     /// Stores the context of a get. A read below `session` can be older than the client's last write of the key. A
     /// write with its context would then become a sibling of that write.
     pub(crate) fn observe_read(&self, key: &[u8], context: &[u8], receipt: &Receipt) {
+        if receipt.mode.is_ordered() {
+            return;
+        }
         match receipt.achieved {
-            _ if receipt.mode.is_ordered() => {}
             Level::Session => self.generations.lock().insert(key, context),
             _ => self.forget_other(key, context),
         }
@@ -133,10 +144,12 @@ impl KnownContexts {
         let WriteOutcome::Stored { context, siblings } = outcome else {
             return;
         };
-        if *siblings == u32::from(is_put) {
-            self.generations.lock().insert(key, context)
+
+        let own_values = if is_put { 1 } else { 0 };
+        if *siblings == own_values {
+            self.generations.lock().insert(key, context);
         } else {
-            drop(self.generations.lock().take(key))
+            self.generations.lock().take(key);
         }
     }
 }
@@ -162,8 +175,8 @@ impl Keyspace {
         let known = &self.options.contexts;
         if !known.has_mode.initialized() {
             // The box keeps the future of all later writes small.
-            let asked = Box::pin(known.has_mode.get_or_try_init(|| self.learn_mode(until)));
-            match tokio::time::timeout_at(until, asked).await {
+            let learning = Box::pin(known.has_mode.get_or_try_init(|| self.learn_mode(until)));
+            match tokio::time::timeout_at(until, learning).await {
                 // If the keyspace is missing or forbidden, the write itself gets the right error.
                 Ok(Ok(()) | Err(FinalError::Rejected(_))) => {}
                 Ok(Err(failure)) => return Err(failure.into()),
@@ -220,6 +233,7 @@ impl ClientInner {
             Op::Delete(delete) => (&delete.keyspace, &delete.key, &delete.session, &mut delete.context),
             _ => return self.call_write(&op, until).await,
         };
+
         let get = v1::GetRequest {
             keyspace: keyspace.clone(),
             key: key.clone(),

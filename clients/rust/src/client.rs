@@ -14,7 +14,7 @@ use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::routers::{ChosenRouter, Routers};
 use crate::rpc::Unary;
 use fulcrum_api::error::AttemptError;
-use fulcrum_api::trace::{self, Failed, Span, SpanSide};
+use fulcrum_api::trace::{self, Span, SpanError, SpanSide};
 use fulcrum_api::wire::v1;
 use fulcrum_types::{ClientId, RequestError, TransactionId};
 use std::sync::Arc;
@@ -156,17 +156,19 @@ impl ClientInner {
         until: Instant,
         send: impl Fn(v1::IdempotencyKey) -> F,
     ) -> Result<(A, Arc<IdempotencyKeyGuard>), Error> {
-        let mut renewed = false;
+        let mut has_renewed_id = false;
         loop {
             let key_guard = Arc::new(self.next_key(until).await?);
             match send(key_guard.key.into()).await {
                 Ok(answer) => return Ok((answer, key_guard)),
+
                 // The client id is too old, for example after the cluster's time jumped. Retry with a new id. This is
                 // safe, because nothing was applied and no attempt has an unknown outcome.
-                Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !renewed => {
-                    renewed = true;
+                Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !has_renewed_id => {
+                    has_renewed_id = true;
                     self.current_id.retire(key_guard.key.client);
                 }
+
                 Err(FinalError::Unknown(reason)) => {
                     let write = UnfinishedWrite {
                         keyspace: keyspace.name.clone(),
@@ -183,31 +185,33 @@ impl ClientInner {
 
     /// Returns the next idempotency key. The client id in it is renewed periodically.
     pub(crate) async fn next_key(&self, until: Instant) -> Result<IdempotencyKeyGuard, Error> {
-        Ok(self.client_id(until).await?.next())
+        Ok(self.client_id(until).await?.next_key())
     }
 
     /// Returns the id of a transaction that begins now.
     pub(crate) async fn transaction_id(&self, until: Instant) -> Result<TransactionId, Error> {
-        Ok(self.client_id(until).await?.begin(client_id::now()))
+        Ok(self.client_id(until).await?.next_transaction(client_id::now()))
     }
 
     async fn client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
-        match self.current_id.current() {
-            Some(issued) if !issued.aged(client_id::now()) => return Ok(issued),
-            // Another task is already requesting a new id. Use the old id until the new one arrives.
-            Some(issued) if self.current_id.opening.try_lock().is_err() => return Ok(issued),
-            _ => {}
+        if let Some(issued) = self.current_id.current() {
+            // While another task requests a new id, the old one is still good.
+            if !issued.needs_renewal(client_id::now()) || self.current_id.is_being_renewed() {
+                return Ok(issued);
+            }
         }
         self.renew_client_id(until).await
     }
 
+    /// Asks a router for a new client id, unless another task has just done so.
     async fn renew_client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
-        let _one_at_a_time = self.current_id.opening.lock().await;
+        let _one_at_a_time = self.current_id.begin_renewal().await;
         if let Some(issued) = self.current_id.current()
-            && !issued.aged(client_id::now())
+            && !issued.needs_renewal(client_id::now())
         {
             return Ok(issued);
         }
+
         let answer = self.call(&v1::OpenSessionRequest {}, until).await?;
         let issued = IssuedId::new(ClientId(answer.client), answer.issued_at_ms);
         self.current_id.set(issued.clone());
@@ -293,6 +297,7 @@ impl ActiveCall {
 }
 
 impl FinalError {
+    /// Ends the span of a call that has failed with this error.
     pub(crate) fn end(&self, span: Span) {
         let (code, reason) = match self {
             FinalError::Rejected(error) => return span.end(Some(error)),
@@ -300,7 +305,7 @@ impl FinalError {
             FinalError::Unreachable(reason) => ("UNREACHABLE", reason),
         };
         let reason = reason.clone();
-        span.end_badly(Failed { code, reason });
+        span.end_with_error(SpanError { code, reason });
     }
 }
 

@@ -31,42 +31,43 @@ pub(crate) fn now() -> Mono {
 #[derive(Debug)]
 pub(crate) struct IssuedId {
     client: ClientId,
+    /// The server's time when it issued the id.
     issued_at_ms: u64,
-    opened: Mono,
-    numbers: Mutex<Numbers>,
+    received_at: Mono,
+    numbers: Mutex<SequenceNumbers>,
 }
 
 #[derive(Debug, Default)]
-struct Numbers {
+struct SequenceNumbers {
     last: Sequence,
     unfinished: BTreeSet<Sequence>,
 }
 
 impl IssuedId {
     pub(crate) fn new(client: ClientId, issued_at_ms: u64) -> Arc<Self> {
-        Arc::new(Self { client, issued_at_ms, opened: now(), numbers: Mutex::default() })
+        Arc::new(Self { client, issued_at_ms, received_at: now(), numbers: Mutex::default() })
     }
 
-    pub(crate) fn aged(&self, now: Mono) -> bool {
-        now.since(self.opened) > RENEW_AFTER
+    pub(crate) fn needs_renewal(&self, now: Mono) -> bool {
+        now.since(self.received_at) > RENEW_AFTER
     }
 
-    pub(crate) fn next(self: &Arc<Self>) -> IdempotencyKeyGuard {
+    /// Returns the idempotency key of a write that begins now.
+    pub(crate) fn next_key(self: &Arc<Self>) -> IdempotencyKeyGuard {
         let mut numbers = self.numbers.lock();
         let sequence = numbers.last.next();
         numbers.last = sequence;
         numbers.unfinished.insert(sequence);
+
         let low_water = numbers.unfinished.first().copied().unwrap_or(sequence);
         IdempotencyKeyGuard {
             key: IdempotencyKey { client: self.client, sequence, issued_at_ms: self.issued_at_ms, low_water },
             issued: self.clone(),
         }
     }
-}
 
-impl IssuedId {
     /// Returns the id of a transaction that begins now.
-    pub(crate) fn begin(&self, now: Mono) -> TransactionId {
+    pub(crate) fn next_transaction(&self, now: Mono) -> TransactionId {
         let mut numbers = self.numbers.lock();
         numbers.last = numbers.last.next();
         TransactionId::new(self.time_ms(now), self.client, numbers.last)
@@ -75,8 +76,8 @@ impl IssuedId {
     /// The server's time when it issued the client id, plus the local time elapsed since. The client id is renewed
     /// every 60 s, so the result stays close to the servers' time.
     pub(crate) fn time_ms(&self, now: Mono) -> u64 {
-        let passed = u64::try_from(now.since(self.opened).as_millis()).unwrap_or(u64::MAX);
-        self.issued_at_ms.saturating_add(passed)
+        let elapsed_ms = u64::try_from(now.since(self.received_at).as_millis()).unwrap_or(u64::MAX);
+        self.issued_at_ms.saturating_add(elapsed_ms)
     }
 }
 
@@ -98,7 +99,7 @@ impl Drop for IdempotencyKeyGuard {
 impl IdempotencyKeyGuard {
     /// Wraps an idempotency key that another process issued, for looking up the outcome of that write. The key gets a
     /// mark, so that a group reports a write that it may have forgotten as expired.
-    pub(crate) fn elsewhere(mut key: IdempotencyKey) -> Self {
+    pub(crate) fn of_other_process(mut key: IdempotencyKey) -> Self {
         key.low_water = key.sequence;
         IdempotencyKeyGuard { issued: IssuedId::new(key.client, key.issued_at_ms), key }
     }
@@ -109,12 +110,21 @@ impl IdempotencyKeyGuard {
 pub(crate) struct CurrentId {
     current: Mutex<Option<Arc<IssuedId>>>,
     /// Held while a new id is requested, so that only one request runs at a time.
-    pub(crate) opening: tokio::sync::Mutex<()>,
+    renewal: tokio::sync::Mutex<()>,
 }
 
 impl CurrentId {
     pub(crate) fn current(&self) -> Option<Arc<IssuedId>> {
         self.current.lock().clone()
+    }
+
+    /// Waits until no other task requests a new id. Hold the guard during the request.
+    pub(crate) async fn begin_renewal(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.renewal.lock().await
+    }
+
+    pub(crate) fn is_being_renewed(&self) -> bool {
+        self.renewal.try_lock().is_err()
     }
 
     pub(crate) fn set(&self, issued: Arc<IssuedId>) {
@@ -135,16 +145,16 @@ mod tests {
     #[test]
     fn the_low_water_mark_is_the_lowest_unfinished_number() {
         let issued = IssuedId::new(ClientId(7), 100);
-        let first = issued.next();
-        let second = issued.next();
+        let first = issued.next_key();
+        let second = issued.next_key();
         assert_eq!(first.key.low_water, Sequence(1));
         assert_eq!(second.key.low_water, Sequence(1));
         drop(first);
-        let third = issued.next();
+        let third = issued.next_key();
         assert_eq!((third.key.sequence, third.key.low_water), (Sequence(3), Sequence(2)));
         drop(second);
         drop(third);
-        let fourth = issued.next();
+        let fourth = issued.next_key();
         assert_eq!((fourth.key.sequence, fourth.key.low_water), (Sequence(4), Sequence(4)));
     }
 
@@ -163,19 +173,19 @@ mod tests {
     #[test]
     fn a_transaction_id_contains_server_time_and_the_next_sequence_number() {
         let issued = IssuedId::new(ClientId(7), 100);
-        let key_guard = issued.next();
-        let begun = issued.begin(issued.opened + Duration::from_millis(20));
+        let key_guard = issued.next_key();
+        let begun = issued.next_transaction(issued.received_at + Duration::from_millis(20));
         assert_eq!(begun.to_string(), "120-7-2");
         drop(key_guard);
-        let next = issued.next().key;
+        let next = issued.next_key().key;
         assert_eq!((next.sequence, next.low_water), (Sequence(3), Sequence(3)));
-        assert!(begun < issued.begin(issued.opened + Duration::from_millis(20)));
+        assert!(begun < issued.next_transaction(issued.received_at + Duration::from_millis(20)));
     }
 
     #[test]
     fn an_id_must_be_renewed_after_60_s() {
         let issued = IssuedId::new(ClientId(1), 100);
-        assert!(!issued.aged(issued.opened + RENEW_AFTER));
-        assert!(issued.aged(issued.opened + RENEW_AFTER + Duration::from_secs(1)));
+        assert!(!issued.needs_renewal(issued.received_at + RENEW_AFTER));
+        assert!(issued.needs_renewal(issued.received_at + RENEW_AFTER + Duration::from_secs(1)));
     }
 }

@@ -1,4 +1,4 @@
-//! Client configuration.
+//! The settings of a client, and the checks of its addresses.
 
 use crate::error::Error;
 use crate::token::Token;
@@ -9,8 +9,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const DEADLINE: Duration = Duration::from_secs(5);
+/// The address of `fulcrum dev`.
+const DEV_ROUTER: &str = "127.0.0.1:7400";
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Addresses of the routers, timeouts, encryption and token.
 ///
@@ -77,8 +79,8 @@ impl Config {
     pub fn new(router: impl Into<String>) -> Self {
         Self {
             routers: vec![router.into()],
-            deadline: DEADLINE,
-            connect_timeout: CONNECT_TIMEOUT,
+            deadline: DEFAULT_DEADLINE,
+            connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             trace_parent: None,
             token: None,
             token_in_clear: false,
@@ -90,9 +92,12 @@ impl Config {
     /// default is `127.0.0.1:7400`, the address of `fulcrum dev`.
     #[must_use]
     pub fn from_env() -> Self {
-        let listed = std::env::var("FULCRUM_ROUTER").ok().filter(|listed| !listed.trim().is_empty());
-        let listed = listed.as_deref().unwrap_or("127.0.0.1:7400");
-        Self { routers: listed.split(',').map(|router| router.trim().to_owned()).collect(), ..Self::new("") }
+        let listed = std::env::var("FULCRUM_ROUTER").unwrap_or_default();
+        let mut config = Self::new(DEV_ROUTER);
+        if !listed.trim().is_empty() {
+            config.routers = listed.split(',').map(|router| router.trim().to_owned()).collect();
+        }
+        config
     }
 
     /// Encrypts all connections. The client never falls back to plain text, and rejects addresses that begin with
@@ -165,26 +170,34 @@ impl Config {
     /// Creates a transport to `address`. The transport connects on first use, and reconnects whenever the connection
     /// has broken.
     pub(crate) fn transport(&self, address: &str) -> Result<Transport, Error> {
-        if !address.contains("://") && address.parse::<http::uri::Authority>().is_ok_and(|host| host.port().is_none()) {
+        let address = self.with_scheme(address)?;
+        let transport = Transport::new(&address, self.connect_timeout, self.tls.clone())?;
+        let Some(token) = &self.token else { return Ok(transport) };
+
+        if transport.can_be_overheard() && !self.token_in_clear {
+            let reason = format!(
+                "refusing to send the token to {address} over an unencrypted connection; use TLS or a loopback \
+                 address, or allow this with `Config::token_in_clear` or `--token-in-clear`"
+            );
+            return Err(Error::Config { reason });
+        }
+        Ok(transport.with_token(token.clone()))
+    }
+
+    /// Completes an address of the form `host:port`.
+    fn with_scheme(&self, address: &str) -> Result<String, Error> {
+        if address.contains("://") {
+            return Ok(address.to_owned());
+        }
+
+        let lacks_port = address.parse::<http::uri::Authority>().is_ok_and(|host| host.port().is_none());
+        if lacks_port {
             let reason = format!("invalid address '{address}': the port is missing; use for example {address}:7400");
             return Err(Error::Config { reason });
         }
-        let address = match (address.contains("://"), &self.tls) {
-            (true, _) => address.to_owned(),
-            (false, Some(_)) => format!("https://{address}"),
-            (false, None) => format!("http://{address}"),
-        };
-        let transport = Transport::new(&address, self.connect_timeout, self.tls.clone())?;
-        match &self.token {
-            None => Ok(transport),
-            Some(token) if self.token_in_clear || !transport.is_overheard() => Ok(transport.showing(token.clone())),
-            Some(_) => Err(Error::Config {
-                reason: format!(
-                    "refusing to send the token to {address} over an unencrypted connection; use TLS or a loopback \
-                     address, or allow this with `Config::token_in_clear` or `--token-in-clear`"
-                ),
-            }),
-        }
+
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        Ok(format!("{scheme}://{address}"))
     }
 }
 

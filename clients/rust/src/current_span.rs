@@ -15,7 +15,11 @@ pub fn current_span() -> Option<TraceContext> {
     let context = tracing::Span::current().context();
     let span = context.span();
     let span = span.span_context();
-    span.is_valid().then(|| TraceContext {
+    if !span.is_valid() {
+        return None;
+    }
+
+    Some(TraceContext {
         trace: u128::from_be_bytes(span.trace_id().to_bytes()),
         span: u64::from_be_bytes(span.span_id().to_bytes()),
         sampled: span.is_sampled(),

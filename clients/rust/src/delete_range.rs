@@ -4,7 +4,9 @@
 
 use crate::answer::receipts;
 use crate::error::Error;
-use crate::keyspace::{IntoBytes, Keyspace, RequestOptions};
+use crate::into_bytes::IntoBytes;
+use crate::keyspace::Keyspace;
+use crate::options::RequestOptions;
 use crate::pages::Pages;
 use crate::rpc;
 use crate::scan::Range;
@@ -68,6 +70,7 @@ pub struct DeleteRange {
     keyspace: Keyspace,
     options: RequestOptions,
     range: Range,
+    /// Confirms that a range without bounds is intended.
     all: bool,
     resume: Bytes,
 }
@@ -89,7 +92,7 @@ impl DeleteRange {
     /// has reported.
     pub fn progress(self) -> impl Stream<Item = Result<DeleteProgress, Error>> + Send + 'static {
         stream::try_unfold(ActiveDelete::new(self), |mut active| async move {
-            if active.total.resume.is_none() {
+            if active.is_finished() {
                 return Ok(None);
             }
             active.advance().await?;
@@ -103,17 +106,10 @@ impl DeleteRange {
     /// [`RequestError::Unknown`] if the delete fails after it has deleted keys. Repeating the call is safe.
     pub async fn send(self) -> Result<DeleteProgress, Error> {
         let mut active = ActiveDelete::new(self);
-        while active.total.resume.is_some() {
-            let Err(error) = active.advance().await else { continue };
-            let cause = match error {
-                _ if active.total.deleted == 0 => return Err(error),
-                Error::Request(error) => error.why(),
-                Error::Unreachable { reason } => reason,
-                other => other.to_string(),
-            };
-            let reason =
-                format!("the range delete stopped after {} keys, and can be repeated: {cause}", active.total.deleted);
-            return Err(Error::Request(RequestError::Unknown { reason }));
+        while !active.is_finished() {
+            if let Err(error) = active.advance().await {
+                return Err(active.explain(error));
+            }
         }
         Ok(active.total)
     }
@@ -128,6 +124,7 @@ impl IntoFuture for DeleteRange {
     }
 }
 
+/// A running range delete. `total.resume` is its position.
 struct ActiveDelete {
     delete: DeleteRange,
     total: DeleteProgress,
@@ -138,7 +135,7 @@ impl ActiveDelete {
     fn new(delete: DeleteRange) -> Self {
         let inner = &delete.keyspace.client.inner;
         let span = inner.start_span("fulcrum.v1.Kv/DeleteRange");
-        let pages = Pages::of_writes(inner.until(delete.options.deadline)).under(span);
+        let pages = Pages::of_writes(inner.until(delete.options.deadline)).with_span(span);
         Self {
             total: DeleteProgress { resume: Some(delete.resume.clone()), ..DeleteProgress::default() },
             delete,
@@ -146,12 +143,34 @@ impl ActiveDelete {
         }
     }
 
+    fn is_finished(&self) -> bool {
+        self.total.resume.is_none()
+    }
+
+    /// Converts the error of a page to that of the whole delete, which must not claim that nothing was applied.
+    fn explain(&self, error: Error) -> Error {
+        let deleted = self.total.deleted;
+        if deleted == 0 {
+            return error;
+        }
+
+        let cause = match error {
+            Error::Request(error) => error.why(),
+            Error::Unreachable { reason } => reason,
+            other => other.to_string(),
+        };
+        let reason = format!("the range delete stopped after {deleted} keys, and can be repeated: {cause}");
+        Error::Request(RequestError::Unknown { reason })
+    }
+
     /// Adds the next page to the totals.
     async fn advance(&mut self) -> Result<(), Error> {
         let DeleteRange { keyspace, options, range, all, .. } = &self.delete;
-        let (inner, trace) = (&keyspace.client.inner, self.pages.context());
+        let inner = &keyspace.client.inner;
+        let trace = self.pages.context();
         let resume_token = self.total.resume.clone().unwrap_or_default();
         let page_time = options.deadline.unwrap_or(inner.config.default_deadline());
+
         let open = |router, _: Instant| {
             let mut request = Request::new(v1::DeleteRangeRequest {
                 keyspace: keyspace.name.clone(),
@@ -160,24 +179,31 @@ impl ActiveDelete {
                 prefix: range.prefix.clone(),
                 all: *all,
                 resume_token: resume_token.clone(),
-                session: options.token(),
+                session: options.session_token(),
             });
             into_metadata(trace, request.metadata_mut());
             // The router applies this limit to each page.
             request.set_timeout(page_time);
             async move { rpc::kv(router).delete_range(request).await }
         };
+
         self.pages.renew(Instant::now() + page_time);
         let page = self.pages.next(inner, open).await?;
+        self.add_to_totals(page)
+    }
+
+    fn add_to_totals(&mut self, page: v1::DeleteRangeProgress) -> Result<(), Error> {
         for receipt in receipts(page.receipts)? {
-            options.observe(&receipt);
+            self.delete.options.observe(&receipt);
             self.total.receipts.insert(receipt.group, receipt);
         }
+
         self.total.is_lower_bound |= self.pages.is_in_doubt();
         self.total.deleted += page.deleted;
         self.total.skipped += page.skipped;
         self.total.resume = Some(page.resume_token).filter(|token| !token.is_empty());
-        if self.total.resume.is_none() {
+
+        if self.is_finished() {
             self.pages.end();
         }
         Ok(())

@@ -147,7 +147,7 @@ impl UnfinishedWrite {
         Self {
             keyspace: keyspace.into(),
             key,
-            key_guard: Arc::new(IdempotencyKeyGuard::elsewhere(idempotency)),
+            key_guard: Arc::new(IdempotencyKeyGuard::of_other_process(idempotency)),
             is_leaderless: false,
         }
     }

@@ -4,7 +4,8 @@ use crate::answer::WriteResult;
 use crate::backoff;
 use crate::client_id::now;
 use crate::error::Error;
-use crate::keyspace::{IntoBytes, Keyspace};
+use crate::into_bytes::IntoBytes;
+use crate::keyspace::Keyspace;
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::{Condition, Feature, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
@@ -31,16 +32,18 @@ use tokio::sync::{Notify, oneshot, watch};
 /// ```
 #[must_use = "dropping a lease deletes its keys"]
 pub struct Lease {
-    shared: Arc<LeaseState>,
+    state: Arc<LeaseState>,
     /// Dropping it stops the renewals.
     _stop: oneshot::Sender<()>,
 }
 
+/// The state that a lease shares with its background task.
 struct LeaseState {
     keyspace: Keyspace,
     ttl: Duration,
     keys: Mutex<BTreeMap<Bytes, LeasedKey>>,
-    added: Notify,
+    /// Wakes the background task.
+    key_added: Notify,
     is_lost: watch::Sender<bool>,
 }
 
@@ -48,7 +51,7 @@ struct LeaseState {
 struct LeasedKey {
     version: Version,
     /// When the last successful put or renewal was about to be sent. The key lives at least `ttl` longer.
-    sent: Mono,
+    sent_at: Mono,
 }
 
 impl Keyspace {
@@ -88,10 +91,11 @@ impl Lease {
     pub(crate) fn start(keyspace: Keyspace, ttl: Duration) -> Result<Self, Error> {
         Self::check_ttl(ttl)?;
         let is_lost = watch::Sender::new(false);
-        let shared = Arc::new(LeaseState { keyspace, ttl, keys: Mutex::default(), added: Notify::new(), is_lost });
+        let state = Arc::new(LeaseState { keyspace, ttl, keys: Mutex::default(), key_added: Notify::new(), is_lost });
+
         let (stop, stopped) = oneshot::channel();
-        tokio::spawn(shared.clone().run(stopped));
-        Ok(Self { shared, _stop: stop })
+        tokio::spawn(state.clone().run(stopped));
+        Ok(Self { state, _stop: stop })
     }
 
     /// Sets the value of a key, and adds the key to the lease. A lease has at most 1,024 keys.
@@ -112,39 +116,41 @@ impl Lease {
     }
 
     async fn add(&self, key: Bytes, value: Bytes, condition: Condition) -> Result<WriteResult, Error> {
-        let shared = &self.shared;
-        shared.prepare_put(&key, condition == Condition::None)?;
-        let mut sent = now();
-        let written = shared.keyspace.put(&key, value).only_if(condition).expires_in(shared.ttl).send().await?;
-        let Some(version) = written.version().filter(|_| written.applied()) else { return Ok(written) };
-        if now().since(sent) > shared.ttl / 3 {
-            // The put may have been applied at any time since `sent`, so the value may have expired already.
-            let renewal_sent = now();
-            match shared.renew(&[(key.clone(), version)]).await {
-                Ok(outcomes) if outcomes.iter().all(is_applied) => sent = renewal_sent,
-                Ok(outcomes) if outcomes.iter().any(is_replaced) => shared.lose(),
+        let state = &self.state;
+        state.prepare_put(&key, &condition)?;
+
+        let mut sent_at = now();
+        let written = state.keyspace.put(&key, value).only_if(condition).expires_in(state.ttl).send().await?;
+        let version = match written.version() {
+            Some(version) if written.applied() => version,
+            _ => return Ok(written),
+        };
+
+        if now().since(sent_at) > state.renewal_interval() {
+            // The put may have been applied at any time since `sent_at`, so the value may have expired already.
+            let renewal_sent_at = now();
+            match state.renew(&[(key.clone(), version)]).await {
+                Ok(outcomes) if outcomes.iter().all(is_applied) => sent_at = renewal_sent_at,
+                Ok(outcomes) if outcomes.iter().any(is_replaced) => state.mark_lost(),
                 _ => {}
             }
         }
-        let mut keys = shared.keys.lock();
-        if keys.get(&key).is_none_or(|known| known.version < version) {
-            keys.insert(key, LeasedKey { version, sent });
-        }
-        shared.added.notify_one();
+
+        state.insert(key, LeasedKey { version, sent_at });
         Ok(written)
     }
 
     /// Whether the lease is lost. This reads the clock, so it is also right after the process was paused.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.shared.check_lost()
+        self.state.check_lost()
     }
 
     /// Waits until the lease is lost.
     pub async fn lost(&self) {
         if !self.is_lost() {
             // This cannot fail, because `self` keeps the sender.
-            let _ = self.shared.is_lost.subscribe().wait_for(|is_lost| *is_lost).await;
+            let _ = self.state.is_lost.subscribe().wait_for(|is_lost| *is_lost).await;
         }
     }
 
@@ -153,7 +159,7 @@ impl Lease {
     /// # Errors
     /// As for [`Write::send`](crate::Write::send). Keys that remain expire after the time to live.
     pub async fn release(self) -> Result<bool, Error> {
-        self.shared.delete_keys().await
+        self.state.delete_keys().await
     }
 }
 
@@ -167,15 +173,18 @@ fn is_replaced(outcome: &Outcome) -> bool {
     matches!(outcome, Ok(WriteOutcome::ConditionFailed { .. }))
 }
 
-fn write_each(keys: &[(Bytes, Version)], mutation: &Mutation) -> Vec<WriteOp> {
-    let op = |(key, version): &(Bytes, Version)| WriteOp {
-        condition: Condition::VersionIs(*version),
-        ..WriteOp::new(key.clone(), mutation.clone())
-    };
-    keys.iter().map(op).collect()
+/// Returns one write for each key, on the condition that the key still has its version.
+fn writes_if_unchanged(keys: &[(Bytes, Version)], mutation: &Mutation) -> Vec<WriteOp> {
+    keys.iter()
+        .map(|(key, version)| WriteOp {
+            condition: Condition::VersionIs(*version),
+            ..WriteOp::new(key.clone(), mutation.clone())
+        })
+        .collect()
 }
 
 impl LeaseState {
+    /// The background task. It renews the keys until the lease is dropped, and then deletes them.
     async fn run(self: Arc<Self>, mut stopped: oneshot::Receiver<()>) {
         tokio::select! {
             // The caller may still be stopping its work, so the remaining keys stay until it drops the lease.
@@ -188,47 +197,52 @@ impl LeaseState {
     }
 
     async fn renew_until_lost(&self) {
-        let mut failed = 0;
+        let mut failures = 0;
         while !self.check_lost() {
-            let Some(sent) = self.oldest() else {
-                self.added.notified().await;
+            let Some(sent_at) = self.oldest_sent_at() else {
+                self.key_added.notified().await;
                 continue;
             };
-            let pause = if failed == 0 { Duration::ZERO } else { backoff::pause_after(failed) };
+
+            let pause = if failures == 0 { Duration::ZERO } else { backoff::pause_after(failures) };
             let renewal = async {
-                tokio::time::sleep((sent + self.ttl / 3).since(now()).max(pause)).await;
+                let due_at = sent_at + self.renewal_interval();
+                tokio::time::sleep(due_at.since(now()).max(pause)).await;
                 self.renew_all().await
             };
             tokio::select! {
-                is_renewed = renewal => failed = if is_renewed { 0 } else { failed + 1 },
-                () = tokio::time::sleep(self.lost_at(sent).since(now())) => {}
+                is_renewed = renewal => failures = if is_renewed { 0 } else { failures + 1 },
+                () = tokio::time::sleep(self.lost_at(sent_at).since(now())) => {}
                 // The new key can be older than all others, if its put was slow.
-                () = self.older_than(sent) => {}
+                () = self.wait_for_key_older_than(sent_at) => {}
             }
         }
     }
 
-    async fn older_than(&self, sent: Mono) {
-        while self.oldest().is_none_or(|oldest| oldest >= sent) {
-            self.added.notified().await;
+    async fn wait_for_key_older_than(&self, sent_at: Mono) {
+        while self.oldest_sent_at().is_none_or(|oldest| oldest >= sent_at) {
+            self.key_added.notified().await;
         }
     }
 
     /// Returns whether all keys were renewed.
     async fn renew_all(&self) -> bool {
-        let (keys, sent) = (self.versions(), now());
+        let keys = self.versions();
+        let sent_at = now();
         if self.check_lost() {
             return false;
         }
         let Ok(outcomes) = self.renew(&keys).await else { return false };
+
         // A response after the end of the lease must not revive it.
         self.check_lost();
+
         let mut current = self.keys.lock();
         for ((key, version), outcome) in keys.iter().zip(&outcomes) {
             // A put of this lease may have replaced the key meanwhile.
             match current.get_mut(key).filter(|leased| leased.version == *version) {
-                Some(leased) if is_applied(outcome) => leased.sent = sent,
-                Some(_) if is_replaced(outcome) => self.lose(),
+                Some(leased) if is_applied(outcome) => leased.sent_at = sent_at,
+                Some(_) if is_replaced(outcome) => self.mark_lost(),
                 _ => {}
             }
         }
@@ -237,16 +251,17 @@ impl LeaseState {
 
     /// Sends one batch. Its short deadline leaves time to try another router if this one is silent.
     async fn renew(&self, keys: &[(Bytes, Version)]) -> Result<Vec<Outcome>, Error> {
-        self.send(write_each(keys, &Mutation::Renew { ttl: self.ttl }), Some(self.ttl / 4)).await
+        self.send(writes_if_unchanged(keys, &Mutation::Renew { ttl: self.ttl }), Some(self.ttl / 4)).await
     }
 
     /// Returns whether all keys were unchanged.
     async fn delete_keys(&self) -> Result<bool, Error> {
-        let outcomes = self.send(write_each(&self.versions(), &Mutation::Delete), None).await?;
+        let outcomes = self.send(writes_if_unchanged(&self.versions(), &Mutation::Delete), None).await?;
         let is_unchanged = outcomes.iter().all(is_applied);
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             return Err(Error::Request(error));
         }
+
         self.keys.lock().clear();
         Ok(is_unchanged)
     }
@@ -255,49 +270,68 @@ impl LeaseState {
         let mut outcomes = Vec::with_capacity(ops.len());
         // Concurrent puts can exceed the limit of the lease by a few keys.
         for batch in ops.chunks(MAX_BATCH_OPS) {
-            let batch = self.keyspace.batch_write(batch.to_vec());
-            outcomes.extend(deadline.into_iter().fold(batch, crate::BatchWrite::within).await?.items);
+            let mut request = self.keyspace.batch_write(batch.to_vec());
+            if let Some(deadline) = deadline {
+                request = request.within(deadline);
+            }
+            outcomes.extend(request.await?.items);
         }
         Ok(outcomes)
     }
 
-    /// Checks that the lease can take a key. If the put `replaces` the key, stops the renewal of its old version.
-    fn prepare_put(&self, key: &Bytes, replaces: bool) -> Result<(), Error> {
+    /// Checks that the lease can take a key. A put without a condition ends the renewal of the old version.
+    fn prepare_put(&self, key: &Bytes, condition: &Condition) -> Result<(), Error> {
         let reject = |reason: &str| Err(Error::Config { reason: reason.into() });
         if self.check_lost() {
             return reject("the lease is lost; the key was not written; create a new lease");
         }
+
         let mut keys = self.keys.lock();
         if keys.len() >= MAX_BATCH_OPS && !keys.contains_key(key) {
             return reject("the lease has 1,024 keys; the key was not written; create another lease");
         }
-        if replaces {
+        if *condition == Condition::None {
             keys.remove(key);
         }
         Ok(())
+    }
+
+    /// Starts to renew a key, unless a concurrent put has already added a newer version of it.
+    fn insert(&self, key: Bytes, leased: LeasedKey) {
+        let mut keys = self.keys.lock();
+        if keys.get(&key).is_none_or(|known| known.version < leased.version) {
+            keys.insert(key, leased);
+        }
+        self.key_added.notify_one();
     }
 
     fn versions(&self) -> Vec<(Bytes, Version)> {
         self.keys.lock().iter().map(|(key, leased)| (key.clone(), leased.version)).collect()
     }
 
-    fn oldest(&self) -> Option<Mono> {
-        self.keys.lock().values().map(|leased| leased.sent).min()
+    /// The `sent_at` of the key that expires first.
+    fn oldest_sent_at(&self) -> Option<Mono> {
+        self.keys.lock().values().map(|leased| leased.sent_at).min()
+    }
+
+    fn renewal_interval(&self) -> Duration {
+        self.ttl / 3
     }
 
     /// The margin of 10 % covers the drift between this clock and the group's replicated time.
-    fn lost_at(&self, sent: Mono) -> Mono {
-        sent + (self.ttl - self.ttl / 10)
+    fn lost_at(&self, sent_at: Mono) -> Mono {
+        sent_at + (self.ttl - self.ttl / 10)
     }
 
+    /// Marks the lease as lost if a key is about to expire. Returns whether the lease is lost.
     fn check_lost(&self) -> bool {
-        if self.oldest().is_some_and(|sent| now() >= self.lost_at(sent)) {
-            self.lose();
+        if self.oldest_sent_at().is_some_and(|sent_at| now() >= self.lost_at(sent_at)) {
+            self.mark_lost();
         }
         *self.is_lost.borrow()
     }
 
-    fn lose(&self) {
+    fn mark_lost(&self) {
         self.is_lost.send_replace(true);
     }
 }

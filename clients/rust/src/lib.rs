@@ -30,7 +30,7 @@
 //!
 //! # Path of a request
 //!
-//! - `keyspace` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
+//! - `get` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
 //! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
 //!   `client_id`.
 //! - `routers` chooses the `link` to a router, whose connection `transport` implements.
@@ -47,10 +47,15 @@
 //!
 //! The client does not cache values. It remembers up to 16 MiB of causal contexts for each leaderless keyspace.
 
+// Requests.
+mod batch_write;
 mod delete_range;
+mod get;
+mod into_bytes;
 mod keyspace;
 mod lease;
 mod lock;
+mod options;
 mod pages;
 mod pipeline;
 mod scan;
@@ -58,6 +63,7 @@ mod transaction;
 mod watch;
 mod write;
 
+// Attempts and retries.
 mod backoff;
 mod calls;
 mod causal;
@@ -66,14 +72,17 @@ mod client_id;
 mod repeats;
 mod retry;
 
+// Connections.
 mod link;
 mod routers;
 mod rpc;
 mod transport;
 
+// Responses.
 mod answer;
 mod session;
 
+// Operators, settings and errors.
 mod admin;
 mod backup;
 mod config;
@@ -88,13 +97,16 @@ pub use answer::{
     BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, SiblingsResult, WriteResult,
 };
 pub use backup::{Cut, CutGroup, CutPages};
+pub use batch_write::BatchWrite;
 pub use client::Client;
 pub use config::{Config, Tls};
 #[cfg(feature = "tracing-opentelemetry")]
 pub use current_span::current_span;
 pub use delete_range::{DeleteProgress, DeleteRange};
 pub use error::{Error, UnfinishedWrite};
-pub use keyspace::{BatchGet, BatchGetSiblings, Get, GetSiblings, IntoBytes, Keyspace};
+pub use get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
+pub use into_bytes::IntoBytes;
+pub use keyspace::Keyspace;
 pub use lease::Lease;
 pub use lock::{Lock, LockRequest};
 pub use pipeline::{PendingResponse, Pipeline};
@@ -107,7 +119,7 @@ pub use transaction::{
     TransactionScan, Transactions, UnfinishedTransaction,
 };
 pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
-pub use write::{BatchWrite, Write};
+pub use write::Write;
 
 pub use fulcrum_api::wire::v1::list_moves_response::{Move as MoveInfo, Report as ScaleReport};
 pub use fulcrum_api::wire::v1::status_response::{Group as GroupStatus, Node as NodeStatus, Replica as ReplicaStatus};

@@ -3,10 +3,13 @@
 
 use crate::backoff;
 use crate::error::Error;
-use crate::keyspace::{IntoBytes, Keyspace, awaited};
+use crate::into_bytes::IntoBytes;
+use crate::keyspace::Keyspace;
 use crate::lease::Lease;
+use crate::options::into_future;
 use crate::rpc;
-use crate::watch::WatchEvent;
+use crate::transport::Transport;
+use crate::watch::{WatchEvent, WatchEvents};
 use bytes::Bytes;
 use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::trace::into_metadata;
@@ -113,7 +116,10 @@ impl LockRequest<'_> {
     /// # Errors
     /// As for [`LockRequest::send`].
     pub async fn wait_at_most(self, limit: Duration) -> Result<Option<Lock>, Error> {
-        tokio::time::timeout(limit, self.send()).await.ok().transpose()
+        match tokio::time::timeout(limit, self.send()).await {
+            Ok(result) => result.map(Some),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Waits for the lock. Same as awaiting the request, but without boxing the future.
@@ -123,7 +129,8 @@ impl LockRequest<'_> {
     /// mode is `async` or `leaderless`, or if a right is missing.
     pub async fn send(self) -> Result<Lock, Error> {
         Lease::check_ttl(self.ttl)?;
-        let mut failed = 0;
+
+        let mut failures = 0;
         loop {
             let attempt = match self.await_turn().await {
                 Ok(turn) => self.put(Some(turn)).await,
@@ -131,40 +138,35 @@ impl LockRequest<'_> {
             };
             match attempt {
                 Ok(Some(lock)) => return Ok(lock),
-                Ok(None) => failed = 0,
+                Ok(None) => failures = 0,
                 // A put with an unknown outcome needs no lookup. If it was applied, its value expires.
                 Err(error) if is_temporary(&error) => {
                     tracing::debug!(%error, "cannot acquire the lock; retrying");
-                    failed += 1;
-                    tokio::time::sleep(backoff::pause_after(failed)).await;
+                    failures += 1;
+                    tokio::time::sleep(backoff::pause_after(failures)).await;
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
+    /// Waits at a router until this client is first in the queue and the lock is free.
     async fn await_turn(&self) -> Result<Turn, Error> {
         let inner = &self.keyspace.client.inner;
         let span = inner.start_span("fulcrum.v1.Kv/AwaitLock");
-        let (keyspace, key) = (self.keyspace.name.clone(), self.key.clone());
-        let mut request = Request::new(v1::AwaitLockRequest { keyspace, key });
+        let mut request =
+            Request::new(v1::AwaitLockRequest { keyspace: self.keyspace.name.clone(), key: self.key.clone() });
         into_metadata(span.context(), request.metadata_mut());
-        let chosen = inner.routers.choose();
-        let waiting = async {
-            let opened = rpc::kv(inner.routers.transport(chosen)).await_lock(request).await;
-            let mut turn = opened.map_err(|status| rpc::failure(&status))?.into_inner();
-            match turn.message().await.map_err(|status| rpc::broke(&status))? {
-                Some(_) => Ok(turn),
-                None => Err(AttemptError::Lost("the router ended the stream".into())),
-            }
-        };
-        let result: Result<Turn, RequestError> = waiting.await.map_err(|failure| match failure {
+
+        let router = inner.routers.choose();
+        let result = wait_in_queue(inner.routers.transport(router), request).await.map_err(|failure| match failure {
             AttemptError::Rejected(error) => error,
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => RequestError::Unreachable { reason },
         });
+
         // A router can also be cut off from the group, or have too many waiting clients.
         if result.as_ref().is_err_and(|error| error.action() != ErrorAction::FixRequest) {
-            inner.routers.switch_from(chosen);
+            inner.routers.switch_from(router);
         }
         span.end(result.as_ref().err());
         result.map_err(Error::Request)
@@ -173,18 +175,32 @@ impl LockRequest<'_> {
     /// Puts the key once. The put has its own task, so that it releases the lock if the caller is gone.
     async fn put(&self, turn: Option<Turn>) -> Result<Option<Lock>, Error> {
         let lease = Lease::start(self.keyspace.clone(), self.ttl)?;
-        let (keyspace, key, value) = (self.keyspace.name.clone(), self.key.clone(), self.value.clone());
+        let keyspace = self.keyspace.name.clone();
+        let key = self.key.clone();
+        let value = self.value.clone();
+
         let task = tokio::spawn(async move {
             let written = lease.put_if_absent(key.clone(), value).await;
             drop(turn);
+
             let written = written?;
-            let token = written.version().filter(|_| written.applied() && !lease.is_lost());
-            Ok(token.map(|token| Lock { keyspace, key, token, lease }))
+            if !written.applied() || lease.is_lost() {
+                return Ok(None);
+            }
+            Ok(written.version().map(|token| Lock { keyspace, key, token, lease }))
         });
         task.await.unwrap_or_else(|error| Err(Error::Request(RequestError::Unknown { reason: error.to_string() })))
     }
 }
-awaited!(LockRequest -> Lock);
+into_future!(LockRequest -> Lock);
+
+async fn wait_in_queue(router: Transport, request: Request<v1::AwaitLockRequest>) -> Result<Turn, AttemptError> {
+    let mut turn = rpc::kv(router).await_lock(request).await.map_err(|status| rpc::call_failure(&status))?.into_inner();
+    match turn.message().await.map_err(|status| rpc::stream_failure(&status))? {
+        Some(_) => Ok(turn),
+        None => Err(AttemptError::Lost("the router ended the stream".into())),
+    }
+}
 
 fn is_temporary(error: &Error) -> bool {
     matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome)
@@ -220,25 +236,40 @@ impl Keyspace {
     /// Returns the current [leader](Keyspace::leader), and then the leader after each change. A slow reader skips
     /// leaders that are no longer current. The stream ends only with an error, as a [watch](crate::Watch) does.
     pub fn observe_leader(&self, key: impl IntoBytes) -> BoxStream<'static, Result<Option<Versioned>, Error>> {
-        let (keyspace, key) = (self.clone(), key.into_bytes());
+        let key = key.into_bytes();
         let events = self.watch().key(&key).events();
-        let leaders = stream::try_unfold((events, None), move |(mut events, reported)| {
-            let (keyspace, key) = (keyspace.clone(), key.clone());
-            async move {
-                while let Some(event) = events.try_next().await? {
-                    // The first event proves that the watch reports all changes after the read below.
-                    if reported.is_some() && !matches!(event, WatchEvent::Change { .. }) {
-                        continue;
-                    }
-                    let leader = keyspace.leader(key.clone()).await?;
-                    let token = Some(leader.as_ref().map(|leader| leader.version));
-                    if token != reported {
-                        return Ok(Some((leader, (events, token))));
-                    }
-                }
-                Ok::<_, Error>(None)
+        let observer = LeaderObserver { keyspace: self.clone(), key, events, has_reported: false, last_token: None };
+        stream::try_unfold(observer, LeaderObserver::next).boxed()
+    }
+}
+
+/// The state of [`Keyspace::observe_leader`].
+struct LeaderObserver {
+    keyspace: Keyspace,
+    key: Bytes,
+    events: WatchEvents,
+    has_reported: bool,
+    /// The fencing token in the last report. `None` if there was no leader.
+    last_token: Option<Version>,
+}
+
+impl LeaderObserver {
+    /// Waits until the leader differs from the last report. Returns it with the observer, as `try_unfold` requires.
+    async fn next(mut self) -> Result<Option<(Option<Versioned>, Self)>, Error> {
+        while let Some(event) = self.events.try_next().await? {
+            // The first event proves that the watch reports all changes after the read below.
+            if self.has_reported && !matches!(event, WatchEvent::Change { .. }) {
+                continue;
             }
-        });
-        leaders.boxed()
+
+            let leader = self.keyspace.leader(self.key.clone()).await?;
+            let token = leader.as_ref().map(|leader| leader.version);
+            if !self.has_reported || token != self.last_token {
+                self.has_reported = true;
+                self.last_token = token;
+                return Ok(Some((leader, self)));
+            }
+        }
+        Ok(None)
     }
 }

@@ -21,6 +21,7 @@ pub(crate) struct Pages<T> {
     /// Deadline for the next page.
     until: Instant,
     retries: Retries,
+    /// `None` before the first page and after a failure.
     stream: Option<Streaming<T>>,
     span: Span,
 }
@@ -37,7 +38,7 @@ impl<T> Pages<T> {
     }
 
     /// Attaches a span that covers all pages, from the first to the last.
-    pub(crate) fn under(self, span: Span) -> Self {
+    pub(crate) fn with_span(self, span: Span) -> Self {
         Self { span, ..self }
     }
 
@@ -80,6 +81,7 @@ impl<T> Pages<T> {
         }
     }
 
+    /// Makes one attempt to read the next page.
     async fn read<F>(&mut self, inner: &ClientInner, open: impl Fn(Transport, Instant) -> F) -> Result<T, AttemptError>
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
@@ -87,30 +89,30 @@ impl<T> Pages<T> {
         let out_of_time = |_| AttemptError::Lost("no page before the deadline".into());
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => {
-                tokio::time::timeout_at(self.until, begin(inner, self.until, open)).await.map_err(out_of_time)??
-            }
+            None => tokio::time::timeout_at(self.until, open_stream(inner, self.until, open))
+                .await
+                .map_err(out_of_time)??,
         };
+
         let message = tokio::time::timeout_at(self.until, stream.message()).await.map_err(out_of_time)?;
-        let page = message.map_err(|status| rpc::failure(&status))?;
+        let page = message.map_err(|status| rpc::call_failure(&status))?;
         self.stream = Some(stream);
         page.ok_or_else(|| AttemptError::Lost("the stream ended before its last page".into()))
     }
 
+    /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
         self.span.event(|| format!("attempt failed: {failure:?}").into());
-        match self.retries.after(failure) {
-            RetryDecision::Fail(final_error) => return Err(self.fail(final_error)),
-            RetryDecision::Again { .. } => {
-                let pause = backoff::pause_after(self.retries.failures());
-                if Instant::now() + pause >= self.until {
-                    let final_error = self.retries.out_of_time();
-                    return Err(self.fail(final_error));
-                }
-                tokio::time::sleep(pause).await;
-            }
+        if let RetryDecision::Fail(final_error) = self.retries.after(failure) {
+            return Err(self.fail(final_error));
         }
+
+        let pause = backoff::pause_after(self.retries.failures());
+        if Instant::now() + pause >= self.until {
+            return Err(self.fail(self.retries.out_of_time()));
+        }
+        tokio::time::sleep(pause).await;
         Ok(())
     }
 
@@ -127,8 +129,8 @@ impl Pages<v1::ScanPage> {
         inner: &ClientInner,
         request: &v1::ScanRequest,
     ) -> Result<Option<v1::ScanPage>, Error> {
-        let chosen = inner.routers.choose();
-        let link = inner.routers.link(chosen);
+        let router = inner.routers.choose();
+        let link = inner.routers.link(router);
         if rpc::needs_own_call(request, link, self.context()) {
             return Ok(None);
         }
@@ -138,14 +140,15 @@ impl Pages<v1::ScanPage> {
             Ok(_) => unexpected_response(),
             Err(failure) => failure,
         };
-        inner.routers.switch_if_silent(chosen, &failure);
+
+        inner.routers.switch_if_silent(router, &failure);
         self.recover(failure).await?;
         Ok(None)
     }
 }
 
 /// Opens a stream at a router. Marks the router as failed if it could not be reached or did not answer.
-async fn begin<T, F>(
+async fn open_stream<T, F>(
     inner: &ClientInner,
     until: Instant,
     open: impl Fn(Transport, Instant) -> F,
@@ -153,10 +156,13 @@ async fn begin<T, F>(
 where
     F: Future<Output = Result<Response<Streaming<T>>, Status>>,
 {
-    let chosen = inner.routers.choose();
-    open(inner.routers.transport(chosen), until).await.map(Response::into_inner).map_err(|status| {
-        let failure = rpc::failure(&status);
-        inner.routers.switch_if_silent(chosen, &failure);
-        failure
-    })
+    let router = inner.routers.choose();
+    match open(inner.routers.transport(router), until).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) => {
+            let failure = rpc::call_failure(&status);
+            inner.routers.switch_if_silent(router, &failure);
+            Err(failure)
+        }
+    }
 }

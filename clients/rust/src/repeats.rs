@@ -22,9 +22,18 @@ pub(crate) struct WriteKinds<'a> {
 /// What a router has said about repeated writes to a keyspace.
 #[derive(Clone, Copy)]
 pub(crate) struct RepeatRules {
-    asked: Instant,
-    puts: bool,
-    increments: bool,
+    /// When the question was sent. The answer holds for the writes that failed before.
+    asked_at: Instant,
+    may_repeat_puts: bool,
+    may_repeat_increments: bool,
+}
+
+impl RepeatRules {
+    fn allow(self, writes: WriteKinds<'_>) -> bool {
+        let puts_are_safe = self.may_repeat_puts || !writes.has_put;
+        let increments_are_safe = self.may_repeat_increments || !writes.has_increment;
+        puts_are_safe && increments_are_safe
+    }
 }
 
 impl<'a> WriteKinds<'a> {
@@ -48,6 +57,7 @@ impl<'a> WriteKinds<'a> {
         kinds
     }
 
+    /// Returns `None` for a read.
     pub(crate) fn of_op(op: &'a Op) -> Option<Self> {
         match op {
             Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) => None,
@@ -56,10 +66,6 @@ impl<'a> WriteKinds<'a> {
             Op::Delete(delete) => Some(Self::put(&delete.keyspace, &delete.context)),
             Op::Increment(increment) => Some(Self::increment(&increment.keyspace)),
         }
-    }
-
-    fn are_repeatable(self, puts: bool, increments: bool) -> bool {
-        (puts || !self.has_put) && (increments || !self.has_increment)
     }
 }
 
@@ -75,13 +81,24 @@ impl ClientInner {
         Box::pin(async move {
             let known = self.keyspaces.contexts_of(writes.keyspace);
             let Ok(mut rules) = tokio::time::timeout_at(until, known.repeat_rules.lock()).await else { return false };
-            if rules.is_none_or(|rules| rules.asked < failed_at) {
-                let (request, asked) = (v1::GetKeyspaceRequest { name: writes.keyspace.to_owned() }, Instant::now());
-                let Ok(found) = self.call(&request, until).await else { return false };
-                *rules =
-                    Some(RepeatRules { asked, puts: found.may_repeat_puts, increments: found.may_repeat_increments });
+
+            // Another write may have asked while this one waited for the lock.
+            if let Some(recent) = *rules
+                && recent.asked_at >= failed_at
+            {
+                return recent.allow(writes);
             }
-            rules.is_some_and(|rules| writes.are_repeatable(rules.puts, rules.increments))
+
+            let Some(current) = self.fetch_repeat_rules(writes.keyspace, until).await else { return false };
+            *rules = Some(current);
+            current.allow(writes)
         })
+    }
+
+    async fn fetch_repeat_rules(&self, keyspace: &str, until: Instant) -> Option<RepeatRules> {
+        let asked_at = Instant::now();
+        let request = v1::GetKeyspaceRequest { name: keyspace.to_owned() };
+        let v1::Keyspace { may_repeat_puts, may_repeat_increments, .. } = self.call(&request, until).await.ok()?;
+        Some(RepeatRules { asked_at, may_repeat_puts, may_repeat_increments })
     }
 }

@@ -37,13 +37,13 @@ pub(crate) enum FinalError {
 /// The state of one request over all its attempts.
 #[derive(Debug, Default)]
 pub(crate) struct Retries {
-    write: bool,
+    is_write: bool,
     /// Whether to stop at the first error or lost response. The caller then decides about further attempts.
-    once: bool,
+    is_single_use: bool,
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
-    failed: u32,
-    last: Option<AttemptError>,
+    failures: u32,
+    last_failure: Option<AttemptError>,
     /// The last reason why the request could not be sent.
     not_sent: Option<String>,
 }
@@ -56,23 +56,23 @@ impl Retries {
 
     /// Creates the state for a request whose outcome is unknown if its response is lost.
     pub(crate) fn for_write() -> Self {
-        Self { write: true, ..Self::default() }
+        Self { is_write: true, ..Self::default() }
     }
 
     /// Creates the state for a request that is sent at most once, such as a cut request. Each attempt is expensive for
     /// the cluster, and the request's id is single-use. The client retries only attempts that could not be sent.
     pub(crate) fn once() -> Self {
-        Self { once: true, ..Self::default() }
+        Self { is_single_use: true, ..Self::default() }
     }
 
     /// Forgets all failures, after a stream has made progress.
     pub(crate) fn reset(&mut self) {
-        *self = Self { write: self.write, once: self.once, ..Self::default() };
+        *self = Self { is_write: self.is_write, is_single_use: self.is_single_use, ..Self::default() };
     }
 
     /// The number of failed attempts.
     pub(crate) fn failures(&self) -> u32 {
-        self.failed
+        self.failures
     }
 
     /// Whether an earlier attempt of the write may have been applied.
@@ -80,35 +80,40 @@ impl Retries {
         self.in_doubt
     }
 
+    /// Records a failed attempt, and decides what follows.
     pub(crate) fn after(&mut self, failure: AttemptError) -> RetryDecision {
-        self.failed += 1;
+        self.failures += 1;
         let failure = match failure {
             AttemptError::Rejected(RequestError::Unknown { reason }) => AttemptError::Lost(reason),
             other => other,
         };
-        let next = match &failure {
+
+        let decision = match &failure {
             AttemptError::NotSent(reason) => {
                 self.not_sent = Some(reason.clone());
                 RetryDecision::Again { elsewhere: true }
             }
-            AttemptError::Lost(reason) if self.once => RetryDecision::Fail(FinalError::Unknown(reason.clone())),
+            AttemptError::Lost(reason) if self.is_single_use => {
+                RetryDecision::Fail(FinalError::Unknown(reason.clone()))
+            }
             AttemptError::Lost(_) => {
-                self.in_doubt |= self.write;
+                self.in_doubt |= self.is_write;
                 RetryDecision::Again { elsewhere: true }
             }
-            AttemptError::Rejected(error) if !self.once && worth_repeating(error) => {
+            AttemptError::Rejected(error) if !self.is_single_use && is_worth_repeating(error) => {
                 let elsewhere = matches!(error, RequestError::Stopped { .. });
                 RetryDecision::Again { elsewhere }
             }
             AttemptError::Rejected(error) => RetryDecision::Fail(self.final_error(error)),
         };
-        self.last = Some(failure);
-        next
+
+        self.last_failure = Some(failure);
+        decision
     }
 
     /// The result to return when the deadline has passed.
     pub(crate) fn out_of_time(&self) -> FinalError {
-        match &self.last {
+        match &self.last_failure {
             Some(AttemptError::Rejected(error)) => self.final_error(error),
             Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
@@ -123,9 +128,11 @@ impl Retries {
         }
     }
 
+    /// Converts a rejection that ends the request. It must not claim "not applied" for a write that is in doubt.
     fn final_error(&self, error: &RequestError) -> FinalError {
         // These errors are stored outcomes, so they also hold for earlier attempts whose responses were lost.
-        if self.in_doubt && !matches!(error, RequestError::Aborted { .. } | RequestError::NotIncremented { .. }) {
+        let is_outcome = matches!(error, RequestError::Aborted { .. } | RequestError::NotIncremented { .. });
+        if self.in_doubt && !is_outcome {
             return FinalError::Unknown(format!(
                 "an earlier attempt received no response; the last attempt failed: {}",
                 error.why()
@@ -137,7 +144,7 @@ impl Retries {
 
 /// Whether to retry after this error. The servers have already waited for missing replicas, so
 /// [`RequestError::NotEnoughReplicas`], [`RequestError::NoMajority`] and [`RequestError::NoQuorum`] are final.
-fn worth_repeating(error: &RequestError) -> bool {
+fn is_worth_repeating(error: &RequestError) -> bool {
     let replicas_missing = matches!(
         error,
         RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. } | RequestError::NoQuorum { .. }
@@ -184,8 +191,8 @@ mod tests {
         assert_eq!(write.after(lost()), ELSEWHERE);
         assert_eq!(write.after(AttemptError::Rejected(RequestError::Overloaded)), AGAIN);
         assert!(matches!(write.out_of_time(), FinalError::Unknown(_)));
-        let next = write.after(AttemptError::Rejected(RequestError::OutcomeExpired));
-        assert!(matches!(next, RetryDecision::Fail(FinalError::Unknown(_))), "{next:?}");
+        let decision = write.after(AttemptError::Rejected(RequestError::OutcomeExpired));
+        assert!(matches!(decision, RetryDecision::Fail(FinalError::Unknown(_))), "{decision:?}");
     }
 
     #[test]
@@ -193,8 +200,8 @@ mod tests {
         let mut commit = Retries::for_write();
         commit.after(lost());
         let aborted = RequestError::Aborted { id: TransactionId::default(), cause: AbortCause::Abandoned };
-        let next = commit.after(AttemptError::Rejected(aborted.clone()));
-        assert_eq!(next, RetryDecision::Fail(FinalError::Rejected(aborted)));
+        let decision = commit.after(AttemptError::Rejected(aborted.clone()));
+        assert_eq!(decision, RetryDecision::Fail(FinalError::Rejected(aborted)));
     }
 
     #[test]

@@ -7,7 +7,9 @@
 
 use crate::answer::receipts;
 use crate::error::Error;
-use crate::keyspace::{IntoBytes, Keyspace, RequestOptions, deadline, levels};
+use crate::into_bytes::IntoBytes;
+use crate::keyspace::Keyspace;
+use crate::options::{RequestOptions, deadline_method, level_methods};
 use crate::pages::Pages;
 use crate::rpc;
 use bytes::Bytes;
@@ -116,6 +118,7 @@ impl Page {
                 rows.push(Row { context, ..Row::from_wire(row.key, row.value)? });
                 continue;
             }
+
             rows.extend(row.siblings.into_iter().map(|value| Row {
                 key: row.key.clone(),
                 value: value.into(),
@@ -123,6 +126,7 @@ impl Page {
                 context: row.context.clone(),
             }));
         }
+
         Ok(Self {
             rows,
             keys: wire.count,
@@ -161,8 +165,8 @@ pub struct Scan {
 }
 
 impl Scan {
-    levels!();
-    deadline!();
+    level_methods!();
+    deadline_method!();
 
     pub(crate) fn new(keyspace: Keyspace, range: Range) -> Self {
         Self {
@@ -225,12 +229,13 @@ impl Scan {
             _ => inner.start_span("fulcrum.v1.Kv/Scan"),
         };
         let cursor = ScanCursor {
-            left: self.limit,
+            keys_left: self.limit,
             asks_shared: self.limit.is_some_and(|rows| rows <= SHORT_ROWS),
-            finished: self.limit == Some(0),
-            pages: Pages::new(inner.until(self.options.deadline)).under(span),
+            is_finished: self.limit == Some(0),
+            pages: Pages::new(inner.until(self.options.deadline)).with_span(span),
             scan: self,
         };
+
         stream::try_unfold(cursor, |mut cursor| async move {
             let page = cursor.next().await?;
             Ok(page.map(|page| (page, cursor)))
@@ -238,37 +243,30 @@ impl Scan {
     }
 }
 
+/// A running scan. `scan.resume` is its position.
 struct ScanCursor {
     scan: Scan,
-    left: Option<u64>,
+    /// What remains of the limit.
+    keys_left: Option<u64>,
     /// Whether the next page is the first one of a short scan.
     asks_shared: bool,
-    finished: bool,
+    is_finished: bool,
     pages: Pages<v1::ScanPage>,
 }
 
 impl ScanCursor {
     async fn next(&mut self) -> Result<Option<Page>, Error> {
-        if self.finished {
+        if self.is_finished {
             return Ok(None);
         }
         let scan = &self.scan;
-        let request = v1::ScanRequest {
-            keyspace: scan.keyspace.name.clone(),
-            start: scan.range.start.clone(),
-            end: scan.range.end.clone(),
-            prefix: scan.range.prefix.clone(),
-            limit: self.left.unwrap_or(0),
-            resume_token: scan.resume.clone(),
-            options: scan.options.read_options(),
-            reverse: scan.reverse,
-            keys_only: scan.keys_only,
-            count_only: scan.count_only,
-        };
-        if std::mem::take(&mut self.asks_shared)
-            && let Some(wire) = self.pages.ask_shared(&scan.keyspace.client.inner, &request).await?
-        {
-            return self.take(wire).map(Some);
+        let request = self.request();
+
+        if self.asks_shared {
+            self.asks_shared = false;
+            if let Some(wire) = self.pages.ask_shared(&scan.keyspace.client.inner, &request).await? {
+                return self.advance(wire).map(Some);
+            }
         }
 
         let trace = self.pages.context();
@@ -279,28 +277,46 @@ impl ScanCursor {
             async move { rpc::kv(router).scan(request).await }
         };
         let wire = self.pages.next(&scan.keyspace.client.inner, open).await?;
-        self.take(wire).map(Some)
+        self.advance(wire).map(Some)
     }
 
-    fn take(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
+    /// The request for all remaining rows.
+    fn request(&self) -> v1::ScanRequest {
+        let scan = &self.scan;
+        v1::ScanRequest {
+            keyspace: scan.keyspace.name.clone(),
+            start: scan.range.start.clone(),
+            end: scan.range.end.clone(),
+            prefix: scan.range.prefix.clone(),
+            limit: self.keys_left.unwrap_or(0),
+            resume_token: scan.resume.clone(),
+            options: scan.options.read_options(),
+            reverse: scan.reverse,
+            keys_only: scan.keys_only,
+            count_only: scan.count_only,
+        }
+    }
+
+    /// Moves the cursor behind a page that has arrived.
+    fn advance(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
         for row in &wire.rows {
             self.scan.options.contexts.forget_other(&row.key, &row.context);
         }
         let page = Page::from_wire(wire)?;
-        for receipt in &page.receipts {
-            self.scan.options.observe(receipt);
-        }
-        if let Some(left) = &mut self.left {
-            *left = left.saturating_sub(page.keys);
+        self.scan.options.observe_all(&page.receipts);
+
+        if let Some(keys_left) = &mut self.keys_left {
+            *keys_left = keys_left.saturating_sub(page.keys);
         }
         match &page.resume {
             Some(token) => self.scan.resume = token.clone(),
-            None => self.finished = true,
+            None => self.is_finished = true,
         }
-        self.finished |= self.left == Some(0);
-        if self.finished {
+        self.is_finished |= self.keys_left == Some(0);
+        if self.is_finished {
             self.pages.end();
         }
+
         let deadline = self.scan.options.deadline;
         self.pages.renew(self.scan.keyspace.client.inner.until(deadline));
         Ok(page)

@@ -5,6 +5,9 @@ use fulcrum_types::{DataId, Dot, GroupId, LogPosition, MapVersion, Receipt, Sess
 use parking_lot::Mutex;
 use std::sync::Arc;
 
+/// The beginning of an exported session: the version of its format.
+const FORMAT_PREFIX: &str = "1;";
+
 /// The log positions, and the clocks of leaderless groups, that a client has seen. Every receipt updates them. Clones
 /// share the session.
 ///
@@ -43,34 +46,35 @@ impl Session {
     /// Returns the positions seen so far.
     #[must_use]
     pub fn token(&self) -> SessionToken {
-        self.with(|token| token.clone())
+        self.token.lock().clone()
     }
 
     /// Merges the log positions of another session into this session. Later reads return data at least as new as what
     /// each of the two sessions has seen.
     pub fn merge(&self, token: &SessionToken) {
-        self.with(|own| own.merge(token));
+        self.token.lock().merge(token);
     }
 
     /// Adds the position or the clock in a receipt.
     pub fn observe(&self, receipt: &Receipt) {
-        self.with(|token| token.observe_receipt(receipt));
+        self.token.lock().observe_receipt(receipt);
     }
 
     /// Exports the session as one line of text: `1;<map version>;<group>=<epoch>.<index>,...`. A leaderless group
     /// has an entry `<group>=<actor>:<counter>` for each actor of its clock.
     #[must_use]
     pub fn export(&self) -> String {
-        self.with(|token| {
-            let mut entries = Vec::new();
-            for (group, position) in &token.groups {
-                entries.push(format!("{}={}.{}", group.0, position.epoch.0, position.index.0));
-            }
-            for (group, clock) in &token.clocks {
-                entries.extend(clock.iter().map(|dot| format!("{}={}:{}", group.0, dot.actor.0, dot.counter)));
-            }
-            format!("1;{};{}", token.map_version.0, entries.join(","))
-        })
+        let token = self.token.lock();
+
+        let mut entries = Vec::new();
+        for (group, position) in &token.groups {
+            entries.push(format!("{}={}.{}", group.0, position.epoch.0, position.index.0));
+        }
+        for (group, clock) in &token.clocks {
+            entries.extend(clock.iter().map(|dot| format!("{}={}:{}", group.0, dot.actor.0, dot.counter)));
+        }
+
+        format!("{FORMAT_PREFIX}{};{}", token.map_version.0, entries.join(","))
     }
 
     /// Imports a session from the text of [`Session::export`].
@@ -81,32 +85,38 @@ impl Session {
         parse(text).map(Self::from_token).ok_or_else(|| NotASession(text.to_owned()))
     }
 
-    pub(crate) fn wire(&self) -> v1::SessionToken {
-        self.with(|token| (&*token).into())
-    }
-
-    fn with<T>(&self, run: impl FnOnce(&mut SessionToken) -> T) -> T {
-        run(&mut self.token.lock())
+    pub(crate) fn to_wire(&self) -> v1::SessionToken {
+        v1::SessionToken::from(&*self.token.lock())
     }
 }
 
 fn parse(text: &str) -> Option<SessionToken> {
-    let mut parts = text.trim().strip_prefix("1;")?.splitn(2, ';');
-    let map_version = MapVersion(parts.next()?.parse().ok()?);
-    let mut token = SessionToken { map_version, ..SessionToken::default() };
-    for entry in parts.next()?.split(',').filter(|entry| !entry.is_empty()) {
+    let (map_version, entries) = text.trim().strip_prefix(FORMAT_PREFIX)?.split_once(';')?;
+    let mut token = SessionToken { map_version: MapVersion(map_version.parse().ok()?), ..SessionToken::default() };
+
+    for entry in entries.split(',').filter(|entry| !entry.is_empty()) {
         let (group, position) = entry.split_once('=')?;
         let group = GroupId(group.parse().ok()?);
-        if let Some((actor, counter)) = position.split_once(':') {
-            let (actor, counter) = (DataId(actor.parse().ok()?), counter.parse().ok()?);
-            token.clocks.entry(group).or_default().observe(Dot { actor, counter });
-            continue;
+        match parse_dot(position) {
+            Some(dot) => {
+                token.clocks.entry(group).or_default().observe(dot);
+            }
+            None => token.observe(group, parse_position(position)?),
         }
-        let (epoch, index) = position.split_once('.')?;
-        let position = LogPosition::new(epoch.parse::<u64>().ok()?, index.parse::<u64>().ok()?);
-        token.observe(group, position);
     }
     Some(token)
+}
+
+/// Parses `<actor>:<counter>`.
+fn parse_dot(text: &str) -> Option<Dot> {
+    let (actor, counter) = text.split_once(':')?;
+    Some(Dot { actor: DataId(actor.parse().ok()?), counter: counter.parse().ok()? })
+}
+
+/// Parses `<epoch>.<index>`.
+fn parse_position(text: &str) -> Option<LogPosition> {
+    let (epoch, index) = text.split_once('.')?;
+    Some(LogPosition::new(epoch.parse::<u64>().ok()?, index.parse::<u64>().ok()?))
 }
 
 #[cfg(test)]

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 /// Environment variable with the path of a token file.
 const FILE_VARIABLE: &str = "FULCRUM_TOKEN_FILE";
 /// Environment variable with the token itself.
-const VARIABLE: &str = "FULCRUM_TOKEN";
+const TEXT_VARIABLE: &str = "FULCRUM_TOKEN";
 /// Minimum time between two checks of a token file.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// An access token, given as text or as a file. The client reads the file again when it changes.
 ///
@@ -39,13 +39,15 @@ enum TokenSource {
 
 struct TokenFile {
     path: PathBuf,
-    read: Mutex<LoadedToken>,
+    loaded: Mutex<LoadedToken>,
 }
 
+/// The token that a file contained when it was last read.
 struct LoadedToken {
-    shown: HeaderValue,
-    changed: Option<SystemTime>,
-    looked_at: Instant,
+    header: HeaderValue,
+    /// The file's modification time, if the system reports one.
+    modified_at: Option<SystemTime>,
+    checked_at: Instant,
 }
 
 impl fmt::Debug for Token {
@@ -63,9 +65,11 @@ impl Token {
     /// # Errors
     /// The text is not a token. The error does not repeat the text.
     pub fn new(text: &str) -> Result<Self, Error> {
-        shown(text).map(|shown| Self(TokenSource::Text(shown))).ok_or_else(|| Error::Config {
-            reason: "invalid token; expected fulcrum_<id>_<secret>, as printed by `fulcrum token create`".into(),
-        })
+        let Some(header) = parse_header(text) else {
+            let reason = "invalid token; expected fulcrum_<id>_<secret>, as printed by `fulcrum token create`".into();
+            return Err(Error::Config { reason });
+        };
+        Ok(Self(TokenSource::Text(header)))
     }
 
     /// Reads a token from a file, now and whenever the file changes. Replacing the token needs no restart.
@@ -74,9 +78,8 @@ impl Token {
     /// The file cannot be read or does not contain a token.
     pub fn from_file(path: impl Into<PathBuf>) -> Result<Self, Error> {
         let path = path.into();
-        let (shown, changed) = read(&path).map_err(|reason| Error::Config { reason })?;
-        let read = Mutex::new(LoadedToken { shown, changed, looked_at: Instant::now() });
-        Ok(Self(TokenSource::File(Arc::new(TokenFile { path, read }))))
+        let loaded = LoadedToken::read(&path).map_err(|reason| Error::Config { reason })?;
+        Ok(Self(TokenSource::File(Arc::new(TokenFile { path, loaded: Mutex::new(loaded) }))))
     }
 
     /// Reads the token from the environment: from the file named in `FULCRUM_TOKEN_FILE`, else from `FULCRUM_TOKEN`.
@@ -88,7 +91,7 @@ impl Token {
         if let Some(path) = std::env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty()) {
             return Self::from_file(path).map(Some);
         }
-        match std::env::var(VARIABLE) {
+        match std::env::var(TEXT_VARIABLE) {
             Ok(text) if !text.is_empty() => Self::new(&text).map(Some),
             _ => Ok(None),
         }
@@ -97,25 +100,10 @@ impl Token {
     /// Returns the value of the `authorization` header. If the file can no longer be read or contains no token, the
     /// previous token stays in use.
     pub(crate) fn header(&self) -> HeaderValue {
-        let file = match &self.0 {
-            TokenSource::Text(shown) => return shown.clone(),
-            TokenSource::File(file) => file,
-        };
-        let mut last = file.read.lock();
-        if last.looked_at.elapsed() < LOOK_EVERY {
-            return last.shown.clone();
+        match &self.0 {
+            TokenSource::Text(header) => header.clone(),
+            TokenSource::File(file) => file.header(),
         }
-        last.looked_at = Instant::now();
-        if changed(&file.path) != last.changed {
-            match read(&file.path) {
-                Ok((shown, changed)) => {
-                    last.shown = shown;
-                    last.changed = changed;
-                }
-                Err(reason) => tracing::warn!(%reason, "cannot reload the token file; still using the previous token"),
-            }
-        }
-        last.shown.clone()
     }
 
     /// Whether both tokens have the same text, or come from the same file.
@@ -128,31 +116,53 @@ impl Token {
     }
 }
 
-fn shown(text: &str) -> Option<HeaderValue> {
+impl TokenFile {
+    fn header(&self) -> HeaderValue {
+        let mut loaded = self.loaded.lock();
+        if loaded.checked_at.elapsed() < CHECK_EVERY {
+            return loaded.header.clone();
+        }
+
+        loaded.checked_at = Instant::now();
+        if modification_time(&self.path) != loaded.modified_at {
+            match LoadedToken::read(&self.path) {
+                Ok(newer) => *loaded = newer,
+                Err(reason) => tracing::warn!(%reason, "cannot reload the token file; still using the previous token"),
+            }
+        }
+        loaded.header.clone()
+    }
+}
+
+impl LoadedToken {
+    fn read(path: &Path) -> Result<Self, String> {
+        // Read the time before the content. If the file changes between the two reads, the next check reloads it.
+        let modified_at = modification_time(path);
+        let name = path.display();
+        let text =
+            std::fs::read_to_string(path).map_err(|error| format!("cannot read the token file {name}: {error}"))?;
+
+        let Some(header) = parse_header(&text) else {
+            return Err(format!(
+                "the token file {name} does not contain a valid token; expected one line: fulcrum_<id>_<secret>"
+            ));
+        };
+        Ok(Self { header, modified_at, checked_at: Instant::now() })
+    }
+}
+
+/// Returns the `authorization` header for a text, if the text is a token.
+fn parse_header(text: &str) -> Option<HeaderValue> {
     let text = text.trim();
     secret::parse(text)?;
-    let mut shown = HeaderValue::from_str(&format!("Bearer {text}")).ok()?;
-    shown.set_sensitive(true);
-    Some(shown)
+
+    let mut header = HeaderValue::from_str(&format!("Bearer {text}")).ok()?;
+    header.set_sensitive(true);
+    Some(header)
 }
 
-fn changed(path: &Path) -> Option<SystemTime> {
-    std::fs::metadata(path).and_then(|about| about.modified()).ok()
-}
-
-fn read(path: &Path) -> Result<(HeaderValue, Option<SystemTime>), String> {
-    // Read the modification time before the content. If the file changes between the two reads, the next check reloads
-    // it.
-    let changed = changed(path);
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("cannot read the token file {}: {error}", path.display()))?;
-    let shown = shown(&text).ok_or_else(|| {
-        format!(
-            "the token file {} does not contain a valid token; expected one line: fulcrum_<id>_<secret>",
-            path.display()
-        )
-    })?;
-    Ok((shown, changed))
+fn modification_time(path: &Path) -> Option<SystemTime> {
+    std::fs::metadata(path).ok()?.modified().ok()
 }
 
 #[cfg(test)]
@@ -197,10 +207,10 @@ mod tests {
             token.header() == format!("Bearer {}", text('a')).as_str(),
             "the file is checked at most once per second"
         );
-        tokio::time::advance(LOOK_EVERY).await;
+        tokio::time::advance(CHECK_EVERY).await;
         assert!(token.header() == format!("Bearer {}", text('b')).as_str());
         replace("nonsense", 3);
-        tokio::time::advance(LOOK_EVERY).await;
+        tokio::time::advance(CHECK_EVERY).await;
         assert!(token.header() == format!("Bearer {}", text('b')).as_str());
     }
 }

@@ -1,4 +1,4 @@
-//! Management of access tokens by operators.
+//! The methods of [`Admin`] that manage access tokens. [`crate::token`] has the token that a client itself sends.
 
 use crate::TokenInfo;
 use crate::admin::Admin;
@@ -50,9 +50,9 @@ impl Admin {
             rights: rights.iter().map(Into::into).collect(),
             expires_in_ms: expires_in.map(millis),
         };
-        let made = self.call(request).await?;
-        let info = made.token.ok_or_else(|| Malformed::missing("token"))?;
-        Ok(NewToken { info, text: made.text })
+        let response = self.call(request).await?;
+        let info = response.token.ok_or_else(|| Malformed::missing("token"))?;
+        Ok(NewToken { info, text: response.text })
     }
 
     /// Lists all tokens.

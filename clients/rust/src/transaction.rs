@@ -17,7 +17,9 @@
 //! Source: `docs/guides/transactions.md`. Not supported: savepoints.
 
 mod answer;
+mod attempt;
 mod commit;
+mod contents;
 mod controller;
 mod handle;
 mod increment;
@@ -25,23 +27,25 @@ mod look_up;
 mod nested;
 mod one_shot;
 mod reader;
+mod scan;
 
 pub use answer::{ConditionFailed, PhaseTimes, Snapshot, TransactionResult};
-pub use handle::{Put, Transaction, TransactionScan};
+pub use handle::{Put, Transaction};
 pub use increment::Increment;
 pub use look_up::{TransactionLookUp, UnfinishedTransaction};
 pub use one_shot::Commit;
+pub use scan::TransactionScan;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::keyspace::IntoBytes;
+use crate::into_bytes::IntoBytes;
 use crate::session::Session;
+use attempt::FinishedAttempt;
 use commit::CommitError;
 use controller::AttemptController;
-use fulcrum_types::{CommitRequest, InKeyspace, NamedKey, RangeRead, RequestError};
-use handle::FinishedAttempt;
+use fulcrum_types::{CommitRequest, Committed, InKeyspace, NamedKey, RangeRead, RequestError};
 use nested::Scope;
-use reader::ReadSet;
+use reader::{ReadMode, ReadSet};
 use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -67,6 +71,7 @@ impl Default for TransactionOptions {
     }
 }
 
+/// Adds the builder methods to a type whose field `options` has the type [`TransactionOptions`].
 macro_rules! options {
     () => {
         /// Runs the transaction in a session. Reads never return older data than the session has seen, and the session
@@ -162,34 +167,38 @@ impl Transactions {
         if let Some(outer) = Scope::current(&self.client) {
             return outer.join(run).await;
         }
+
         let mut controller = self.controller();
         let mut aborted = None;
         loop {
             let attempt = controller.begin(&self.client, &self.options, aborted.take()).await?;
-            let begun = Instant::now();
-            let ran = timeout_at(controller.until, Scope::enter(&attempt, run(Transaction::of(&attempt)))).await;
-            controller.took.running += begun.elapsed();
-            let (finished, reader) = handle::close(attempt)?;
-            if let Some(over) = finished.over() {
+            let started_at = Instant::now();
+            let closure = Scope::enter(&attempt, run(Transaction::of(&attempt)));
+            let returned = timeout_at(controller.until(), closure).await;
+            controller.add_running_time(started_at.elapsed());
+            let (finished, reader) = attempt.finish()?;
+
+            // A failed read can end the attempt, whatever the closure has made of its error.
+            if let Some(error) = finished.restart_cause() {
                 drop(reader);
-                controller.again(&self.client, over).await?;
+                controller.prepare_retry(&self.client, error).await?;
                 continue;
             }
-            let late_again = finished.is_late() && controller.was_refused();
-            let value = match ran {
-                Ok(ran) if !late_again => ran?,
-                _ => {
-                    return Err(controller.explained(Error::Request(RequestError::DeadlineExceeded)).into());
-                }
+            let is_late_retry = finished.has_late_read() && controller.has_retried();
+            let value = match returned {
+                Ok(result) if !is_late_retry => result?,
+                _ => return Err(controller.explain(Error::Request(RequestError::DeadlineExceeded)).into()),
             };
+
+            // The reader holds its read locks during the commit, but not during the pause after an abort.
             let committed = self.commit(&mut controller, &finished).await;
             drop(reader);
             aborted = Some(finished);
             match committed {
-                Ok(committed) => return Ok(controller.transacted(value, committed)?),
-                Err(CommitError::Again(error)) => controller.again(&self.client, error).await?,
+                Ok(committed) => return Ok(controller.into_result(value, committed)),
+                Err(CommitError::Again(error)) => controller.prepare_retry(&self.client, error).await?,
                 Err(CommitError::TooLate(error)) => return Err(controller.gave_up(error).into()),
-                Err(CommitError::Final(error)) => return Err(controller.explained(error).into()),
+                Err(CommitError::Final(error)) => return Err(controller.explain(error).into()),
             }
         }
     }
@@ -230,7 +239,7 @@ impl Transactions {
         keys: impl IntoIterator<Item = (impl Into<String>, impl IntoBytes)>,
         ranges: impl IntoIterator<Item = (impl Into<String>, impl Into<RangeRead>)>,
     ) -> Result<Snapshot, Error> {
-        let keys: Vec<NamedKey> = keys.into_iter().map(handle::named).collect();
+        let keys: Vec<NamedKey> = keys.into_iter().map(|(keyspace, key)| handle::named_key(keyspace, key)).collect();
         let ranges: Vec<InKeyspace<RangeRead>> = ranges
             .into_iter()
             .map(|(keyspace, range)| InKeyspace { keyspace: keyspace.into(), what: range.into() })
@@ -239,13 +248,16 @@ impl Transactions {
         if let Some(outer) = Scope::current(&self.client) {
             return Box::pin(outer.transaction().snapshot(wanted)).await;
         }
+
         let mut controller = self.controller();
         loop {
             let reader = controller.begin_reads(&self.client, &self.options).await?;
-            match reader.send(wanted.clone(), true).await {
+            match reader.fetch(wanted.clone(), ReadMode::Snapshot).await {
                 Ok(values) => return Ok(Snapshot::new(values)),
-                Err(Error::Request(error)) if handle::is_over(&error) => controller.again(&self.client, error).await?,
-                Err(error) => return Err(controller.explained(error)),
+                Err(Error::Request(error)) if attempt::requires_restart(&error) => {
+                    controller.prepare_retry(&self.client, error).await?
+                }
+                Err(error) => return Err(controller.explain(error)),
             }
         }
     }
@@ -254,35 +266,41 @@ impl Transactions {
         AttemptController::new(self.client.inner.until(self.options.deadline), self.options.attempts)
     }
 
+    /// Commits an attempt, and records its receipts in the session.
     async fn commit(
         &self,
         controller: &mut AttemptController,
         finished: &FinishedAttempt,
-    ) -> Result<fulcrum_types::Committed, CommitError> {
+    ) -> Result<Committed, CommitError> {
         let Some(mut request) = finished.request(controller.priority()) else {
-            return finished.nothing_to_ask();
+            return finished.result_without_commit();
         };
         if let Some(error) = finished.past_max_age(Instant::now()) {
             return Err(CommitError::Again(error));
         }
-        let committed = loop {
-            let begun = Instant::now();
-            let in_session = self.options.session.is_some();
-            let answer = self.client.inner.commit(request, controller.until, in_session).await;
-            controller.took.committing += begun.elapsed();
 
-            let lost = match answer {
+        let committed = loop {
+            let started_at = Instant::now();
+            let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
+            controller.add_commit_time(started_at.elapsed());
+
+            // Increments without reads stay valid after a lock conflict, so only their commit is repeated.
+            let conflict = match answer {
                 Err(CommitError::Again(error)) if commit::is_lock_conflict(&error) => error,
                 answer => break answer?,
             };
-            let Some(same) = finished.request(controller.priority()).filter(commit::increments_without_reads) else {
-                return Err(CommitError::Again(lost));
+            let Some(repeated) = finished.request(controller.priority()).filter(commit::increments_without_reads)
+            else {
+                return Err(CommitError::Again(conflict));
             };
-            let id = Box::pin(controller.repeat_commit(&self.client, lost)).await.map_err(CommitError::Final)?;
-            request = CommitRequest { id, ..same };
+            let id = Box::pin(controller.repeat_commit(&self.client, conflict)).await.map_err(CommitError::Final)?;
+            request = CommitRequest { id, ..repeated };
         };
+
         if let Some(session) = &self.options.session {
-            committed.receipts.iter().for_each(|receipt| session.observe(receipt));
+            for receipt in &committed.receipts {
+                session.observe(receipt);
+            }
         }
         Ok(committed)
     }

@@ -10,7 +10,7 @@
 
 use crate::error::Error;
 use crate::token::Token;
-use fulcrum_api::tls::{ClientTls, Heard, handshake};
+use fulcrum_api::tls::{ClientTls, ReportingStream, handshake};
 use futures::future::BoxFuture;
 use http::header::AUTHORIZATION;
 use http::uri::{Authority, Scheme};
@@ -37,6 +37,9 @@ const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(1);
 /// the application does not read cannot block the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
+const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
+
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A connection to one server. Clones share it.
@@ -51,6 +54,7 @@ struct Server {
     authority: Authority,
     connect_timeout: Duration,
     tls: Option<Arc<ClientTls>>,
+    /// The latest connection. It may have closed since.
     sender: Mutex<Option<SendRequest<Body>>>,
     /// Held during an attempt to connect. Contains the error of the last attempt.
     connecting: tokio::sync::Mutex<String>,
@@ -68,6 +72,7 @@ impl Transport {
         let invalid = |why: &str| Error::Config {
             reason: format!("invalid address '{address}': {why}; use {expected}://host:port"),
         };
+
         let uri: Uri = address.parse().map_err(|error: http::uri::InvalidUri| invalid(&error.to_string()))?;
         match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTPS && tls.is_none() => {
@@ -79,6 +84,7 @@ impl Transport {
             _ => {}
         }
         let authority = uri.authority().cloned().ok_or_else(|| invalid("the host is missing"))?;
+
         let server = Server {
             authority,
             connect_timeout,
@@ -91,21 +97,23 @@ impl Transport {
     }
 
     /// Returns the same connection, set to send `token` with every call.
-    pub(crate) fn showing(mut self, token: Token) -> Self {
+    pub(crate) fn with_token(mut self, token: Token) -> Self {
         self.token = Some(token);
         self
     }
 
     /// Whether both connect to the same server in the same way, and with the same credentials.
     pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.server, &other.server);
         let same_token = match (&self.token, &other.token) {
             (Some(ours), Some(theirs)) => ours.has_source_of(theirs),
-            (ours, theirs) => ours.is_none() && theirs.is_none(),
+            (None, None) => true,
+            _ => false,
         };
-        ours.authority == theirs.authority
-            && ours.connect_timeout == theirs.connect_timeout
-            && ours.tls.as_ref().map(Arc::as_ptr) == theirs.tls.as_ref().map(Arc::as_ptr)
+        let same_tls = self.server.tls.as_ref().map(Arc::as_ptr) == other.server.tls.as_ref().map(Arc::as_ptr);
+
+        self.server.authority == other.server.authority
+            && self.server.connect_timeout == other.server.connect_timeout
+            && same_tls
             && same_token
     }
 
@@ -121,13 +129,15 @@ impl Transport {
 
     /// Whether the traffic is open to eavesdropping: it is not encrypted, and the server's address is not a loopback
     /// address.
-    pub(crate) fn is_overheard(&self) -> bool {
+    pub(crate) fn can_be_overheard(&self) -> bool {
         if self.server.tls.is_some() {
             return false;
         }
         let host = self.server.host();
-        let loopback = host.parse::<IpAddr>().map(|ip| ip.is_loopback());
-        !loopback.unwrap_or(host == "localhost")
+        match host.parse::<IpAddr>() {
+            Ok(ip) => !ip.is_loopback(),
+            Err(_) => host != "localhost",
+        }
     }
 }
 
@@ -136,15 +146,11 @@ fn scheme(encrypted: bool) -> Scheme {
     if encrypted { Scheme::HTTPS } else { Scheme::HTTP }
 }
 
-/// Opens an HTTP/2 connection and waits until the server has sent something on it.
-async fn speak<S>(
-    connect: impl AsyncFnOnce(oneshot::Sender<Result<(), String>>) -> Result<Heard<S>, BoxError>,
-) -> Result<SendRequest<Body>, BoxError>
+/// Starts HTTP/2 on a stream, with a task that drives the connection.
+async fn start_http2<S>(stream: S) -> Result<SendRequest<Body>, BoxError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (heard, first_word) = oneshot::channel();
-    let stream = connect(heard).await?;
     let mut http2 = Builder::new(TokioExecutor::new());
     http2
         .timer(TokioTimer::new())
@@ -154,6 +160,7 @@ where
         // Disable the limit on stream errors. The HTTP/2 library counts responses to cancelled calls as protocol errors
         // of the server. By default, the 1,024th such error would close the connection and fail all its calls.
         .max_local_error_reset_streams(None);
+
     let (sender, connection) = http2.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         // Only log the connection error here. Each request in flight receives the error separately.
@@ -161,65 +168,80 @@ where
             tracing::debug!(%error, "connection closed with an error");
         }
     });
-    let ended = |_| "the server closed the connection before it sent anything".to_owned();
-    first_word.await.map_err(ended).flatten()?;
     Ok(sender)
 }
 
 impl Server {
+    /// The host, without the brackets of an IPv6 address.
     fn host(&self) -> &str {
         self.authority.host().trim_start_matches('[').trim_end_matches(']')
     }
 
     /// Returns the connection if it is open.
-    fn open(&self) -> Option<SendRequest<Body>> {
+    fn open_sender(&self) -> Option<SendRequest<Body>> {
         let sender = self.sender.lock();
         sender.clone().filter(|sender| !sender.is_closed())
     }
 
-    async fn connected(&self) -> Result<SendRequest<Body>, ConnectError> {
-        let seen = self.attempts.load(Ordering::Relaxed);
-        let mut last = self.connecting.lock().await;
-        if let Some(sender) = self.open() {
+    /// Connects, or shares the result of the attempt that is in progress.
+    async fn connect_shared(&self) -> Result<SendRequest<Body>, ConnectError> {
+        let attempts_before = self.attempts.load(Ordering::Relaxed);
+        let mut last_error = self.connecting.lock().await;
+
+        // Another caller may have made an attempt while this one waited for the lock.
+        if let Some(sender) = self.open_sender() {
             return Ok(sender);
         }
-        if self.attempts.load(Ordering::Relaxed) != seen {
-            return Err(ConnectError(last.clone().into()));
+        if self.attempts.load(Ordering::Relaxed) != attempts_before {
+            return Err(ConnectError(last_error.clone().into()));
         }
+
         let outcome = match tokio::time::timeout(self.connect_timeout, self.connect()).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no connection within {} ms", self.connect_timeout.as_millis())),
         };
         self.attempts.fetch_add(1, Ordering::Relaxed);
+
         match outcome {
             Ok(sender) => {
                 *self.sender.lock() = Some(sender.clone());
                 Ok(sender)
             }
             Err(reason) => {
-                *last = format!("{}: {reason}", self.authority);
-                Err(ConnectError(last.clone().into()))
+                *last_error = format!("{}: {reason}", self.authority);
+                Err(ConnectError(last_error.clone().into()))
             }
         }
     }
 
+    /// Opens a connection, and waits until the server has sent something on it.
     async fn connect(&self) -> Result<SendRequest<Body>, BoxError> {
         let host = self.host();
-        let usual = if self.tls.is_some() { 443 } else { 80 };
-        let socket = TcpStream::connect((host, self.authority.port_u16().unwrap_or(usual))).await?;
+        let default_port = if self.tls.is_some() { HTTPS_PORT } else { HTTP_PORT };
+        let socket = TcpStream::connect((host, self.authority.port_u16().unwrap_or(default_port))).await?;
         socket.set_nodelay(true)?;
-        // Ignore send errors: the receiver may have been dropped.
-        let notify = |heard: oneshot::Sender<_>| move |word| drop(heard.send(word));
-        let Some(tls) = &self.tls else {
-            return speak(async |heard| Ok(Heard::new(socket, notify(heard)))).await;
+
+        // The send fails if this attempt has been cancelled.
+        let (report, first_read) = oneshot::channel();
+        let on_first_read = move |outcome| drop(report.send(outcome));
+        let sender = match self.tls.clone() {
+            None => start_http2(ReportingStream::new(socket, on_first_read)).await?,
+            Some(tls) => {
+                let name = tls.server_name(host)?;
+                let config = tokio::task::spawn_blocking(move || tls.config()).await?;
+                start_http2(handshake(config, name, socket, on_first_read).await?).await?
+            }
         };
-        let name = tls.server_name(host)?;
-        let of_files = tls.clone();
-        let config = tokio::task::spawn_blocking(move || of_files.config()).await?;
-        speak(async |heard| Ok(handshake(config, name, socket, notify(heard)).await?)).await
+
+        match first_read.await {
+            Ok(Ok(())) => Ok(sender),
+            Ok(Err(reason)) => Err(reason.into()),
+            Err(_) => Err("the server closed the connection before it sent anything".into()),
+        }
     }
 
-    fn address(&self, request: &mut Request<Body>) -> Result<(), http::Error> {
+    /// Adds the scheme and the host to a request, which tonic creates with only a path.
+    fn set_destination(&self, request: &mut Request<Body>) -> Result<(), http::Error> {
         let mut parts = std::mem::take(request.uri_mut()).into_parts();
         parts.scheme = Some(scheme(self.tls.is_some()));
         parts.authority = Some(self.authority.clone());
@@ -238,18 +260,19 @@ impl GrpcService<Body> for Transport {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Err(error) = self.server.address(&mut request) {
+        if let Err(error) = self.server.set_destination(&mut request) {
             return Box::pin(std::future::ready(Err(error.into())));
         }
         if let Some(header) = self.authorization() {
             request.headers_mut().insert(AUTHORIZATION, header);
         }
-        match self.server.open() {
+
+        match self.server.open_sender() {
             Some(mut sender) => Box::pin(async move { Ok(sender.send_request(request).await?) }),
             None => {
                 let server = self.server.clone();
                 Box::pin(async move {
-                    let mut sender = server.connected().await?;
+                    let mut sender = server.connect_shared().await?;
                     Ok(sender.send_request(request).await?)
                 })
             }

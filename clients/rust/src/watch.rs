@@ -9,7 +9,8 @@
 
 use crate::backoff;
 use crate::error::Error;
-use crate::keyspace::{IntoBytes, Keyspace};
+use crate::into_bytes::IntoBytes;
+use crate::keyspace::Keyspace;
 use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
 use crate::scan::Row;
@@ -141,7 +142,7 @@ impl Watch {
     #[must_use]
     pub fn events(self) -> WatchEvents {
         let token = Arc::new(Mutex::new(self.from.clone()));
-        let watching = ActiveWatch {
+        let active = ActiveWatch {
             last_contact: Instant::now(),
             token: token.clone(),
             is_loading: self.include_current || self.from.as_ref().is_some_and(WatchToken::is_loading),
@@ -150,9 +151,10 @@ impl Watch {
             retries: Retries::for_read(),
             ready: VecDeque::new(),
         };
-        let events = stream::try_unfold(watching, |mut watching| async move {
-            let event = watching.next().await?;
-            Ok(Some((event, watching)))
+
+        let events = stream::try_unfold(active, |mut active| async move {
+            let event = active.next().await?;
+            Ok(Some((event, active)))
         });
         WatchEvents { events: Box::pin(events), token }
     }
@@ -191,9 +193,14 @@ impl Stream for WatchEvents {
     }
 }
 
-/// An event, and the position of its group after the event.
-type PositionedEvent = (WatchEvent, Option<(GroupId, WatchPosition)>);
+/// An event that has arrived, but that the caller has not received yet.
+struct PendingEvent {
+    event: WatchEvent,
+    /// The position that the token gets for a group when the caller receives the event.
+    advances_to: Option<(GroupId, WatchPosition)>,
+}
 
+/// A running watch. It shares its token with [`WatchEvents`].
 struct ActiveWatch {
     watch: Watch,
     token: Arc<Mutex<Option<WatchToken>>>,
@@ -201,7 +208,7 @@ struct ActiveWatch {
     retries: Retries,
     /// When the last message arrived from a server.
     last_contact: Instant,
-    ready: VecDeque<PositionedEvent>,
+    ready: VecDeque<PendingEvent>,
     /// Whether [`WatchEvent::CurrentComplete`] is still to come.
     is_loading: bool,
 }
@@ -209,32 +216,29 @@ struct ActiveWatch {
 impl ActiveWatch {
     async fn next(&mut self) -> Result<WatchEvent, Error> {
         loop {
-            if let Some((event, position)) = self.ready.pop_front() {
-                self.move_on(position);
-                return Ok(event);
+            if let Some(pending) = self.ready.pop_front() {
+                return Ok(self.deliver(pending));
             }
+
             match self.read().await {
                 Ok(response) => {
                     self.last_contact = Instant::now();
-                    self.retries = Retries::for_read();
-                    self.take(response)?;
+                    self.retries.reset();
+                    self.queue_events(response)?;
                 }
                 Err(failure) => self.recover(failure).await?,
             }
         }
     }
 
-    fn with_token<T>(&self, run: impl FnOnce(&mut Option<WatchToken>) -> T) -> T {
-        run(&mut self.token.lock())
-    }
-
-    fn move_on(&self, position: Option<(GroupId, WatchPosition)>) {
-        let Some((group, position)) = position else { return };
-        self.with_token(|token| {
-            if let Some(token) = token {
-                token.groups.insert(group, position);
-            }
-        });
+    /// Advances the token past an event.
+    fn deliver(&self, pending: PendingEvent) -> WatchEvent {
+        if let Some((group, position)) = pending.advances_to
+            && let Some(token) = self.token.lock().as_mut()
+        {
+            token.groups.insert(group, position);
+        }
+        pending.event
     }
 
     async fn read(&mut self) -> Result<v1::WatchResponse, AttemptError> {
@@ -242,72 +246,81 @@ impl ActiveWatch {
             Some(messages) => messages,
             None => self.open().await?,
         };
+
         let message = tokio::time::timeout(QUIET_MAX, messages.message())
             .await
             .map_err(|_| AttemptError::Lost(format!("no message from the router for {} s", QUIET_MAX.as_secs())))?;
-        let response = message.map_err(|status| rpc::broke(&status))?;
+        let response = message.map_err(|status| rpc::stream_failure(&status))?;
         self.stream = Some(messages);
         response.ok_or_else(|| AttemptError::Lost("the router ended the watch".into()))
     }
 
+    /// Opens a stream at the position of the token.
     async fn open(&self) -> Result<Streaming<v1::WatchResponse>, AttemptError> {
         let inner = &self.watch.keyspace.client.inner;
         // The trace span covers only the request that opens the watch, because a watch can last indefinitely.
         let mut span = inner.start_span("fulcrum.v1.Kv/Watch");
-        let mut request = Request::new(self.watch.request(self.with_token(|token| token.clone())));
+        let mut request = Request::new(self.watch.request(self.token.lock().clone()));
         into_metadata(span.context(), request.metadata_mut());
-        let chosen = inner.routers.choose();
-        let mut client = rpc::kv(inner.routers.transport(chosen));
+
+        let router = inner.routers.choose();
+        let mut client = rpc::kv(inner.routers.transport(router));
         let deadline = inner.config.default_deadline();
-        let opened = match tokio::time::timeout(deadline, client.watch(request)).await {
+        let failure = match tokio::time::timeout(deadline, client.watch(request)).await {
             Ok(Ok(response)) => {
                 span.end(None);
                 return Ok(response.into_inner());
             }
-            Ok(Err(status)) => rpc::failure(&status),
+            Ok(Err(status)) => rpc::call_failure(&status),
             Err(_) => AttemptError::Lost("no response before the deadline".into()),
         };
-        span.event(|| format!("attempt failed: {opened:?}").into());
-        let final_error = match &opened {
+
+        span.event(|| format!("attempt failed: {failure:?}").into());
+        let final_error = match &failure {
             AttemptError::Rejected(error) => FinalError::Rejected(error.clone()),
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => FinalError::Unreachable(reason.clone()),
         };
         final_error.end(span);
-        inner.routers.switch_if_silent(chosen, &opened);
-        Err(opened)
+        inner.routers.switch_if_silent(router, &failure);
+        Err(failure)
     }
 
-    fn take(&mut self, response: v1::WatchResponse) -> Result<(), Error> {
-        let completes = response.current_complete && std::mem::take(&mut self.is_loading);
+    fn queue_events(&mut self, mut response: v1::WatchResponse) -> Result<(), Error> {
+        // The caller learns only once that the current values are complete.
+        response.current_complete &= self.is_loading;
+        if response.current_complete {
+            self.is_loading = false;
+        }
+
+        // This is the first message, or slots have moved and groups may have joined or left the token.
         if let Some(start) = response.start {
-            // This is the first message, or slots have moved and groups may have joined or left the token.
-            self.with_token(|token| *token = Some(start.into()));
-            self.ready.extend(completes.then_some((WatchEvent::CurrentComplete, None)));
+            *self.token.lock() = Some(start.into());
+            if response.current_complete {
+                self.ready.push_back(PendingEvent { event: WatchEvent::CurrentComplete, advances_to: None });
+            }
             return Ok(());
         }
-        let seen = MapVersion(response.map_version);
-        self.with_token(|token| {
-            if let Some(token) = token {
-                token.map_version = token.map_version.max(seen);
-            }
-        });
-        self.ready = ready(response, completes)?.into();
+
+        if let Some(token) = self.token.lock().as_mut() {
+            token.map_version = token.map_version.max(MapVersion(response.map_version));
+        }
+        self.ready = events_from_wire(response)?.into();
         Ok(())
     }
 
+    /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
-        match self.retries.after(failure) {
-            RetryDecision::Fail(final_error) => Err(final_error.into()),
-            RetryDecision::Again { .. } => {
-                let pause = backoff::pause_after(self.retries.failures());
-                if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
-                    return Err(self.retries.out_of_time().into());
-                }
-                tokio::time::sleep(pause).await;
-                Ok(())
-            }
+        if let RetryDecision::Fail(final_error) = self.retries.after(failure) {
+            return Err(final_error.into());
         }
+
+        let pause = backoff::pause_after(self.retries.failures());
+        if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
+            return Err(self.retries.out_of_time().into());
+        }
+        tokio::time::sleep(pause).await;
+        Ok(())
     }
 }
 
@@ -323,26 +336,32 @@ impl WatchEvent {
     }
 }
 
-/// Converts a message to events. `completes` says that it ends the current values.
-fn ready(response: v1::WatchResponse, completes: bool) -> Result<Vec<PositionedEvent>, Malformed> {
+/// Converts the message of one group to events.
+fn events_from_wire(response: v1::WatchResponse) -> Result<Vec<PendingEvent>, Malformed> {
     let group = GroupId(response.group);
     let position = response.position.ok_or_else(|| Malformed::missing("watch.position"))?;
     let position: WatchPosition = position.into();
-    let loads = !response.current.is_empty();
+    let has_current_values = !response.current.is_empty();
     let mut events = Vec::with_capacity(response.current.len() + response.changes.len() + 1);
+
     for row in response.current {
         let row = Row::from_wire(row.key, row.value)?;
-        events.push((WatchEvent::Current { group, row }, None));
+        events.push(PendingEvent { event: WatchEvent::Current { group, row }, advances_to: None });
     }
+
     for change in response.changes {
         let change = Change::try_from(change)?;
         // If the message contains current values, its changes must not advance the watch position. Only the final
         // progress event advances it, after the whole page is delivered.
-        let behind = (!loads).then(|| (group, behind(&change, &position)));
-        events.push((WatchEvent::Change { group, change }, behind));
+        let advances_to = if has_current_values { None } else { Some((group, position_after(&change, &position))) };
+        events.push(PendingEvent { event: WatchEvent::Change { group, change }, advances_to });
     }
+
     // The token stops loading only with this event, so a resumed watch neither misses nor repeats it.
-    events.extend(completes.then(|| (WatchEvent::CurrentComplete, Some((group, position.clone())))));
+    if response.current_complete {
+        events.push(PendingEvent { event: WatchEvent::CurrentComplete, advances_to: Some((group, position.clone())) });
+    }
+
     let progress = WatchProgress {
         group,
         position: position.clone(),
@@ -350,11 +369,11 @@ fn ready(response: v1::WatchResponse, completes: bool) -> Result<Vec<PositionedE
         staleness: response.staleness_us.map(Duration::from_micros),
         replica: NodeId(response.replica),
     };
-    events.push((WatchEvent::Progress(progress), Some((group, position))));
+    events.push(PendingEvent { event: WatchEvent::Progress(progress), advances_to: Some((group, position)) });
     Ok(events)
 }
 
-fn behind(change: &Change, position: &WatchPosition) -> WatchPosition {
+fn position_after(change: &Change, position: &WatchPosition) -> WatchPosition {
     WatchPosition {
         cursor: Cursor { position: change.position, part: Some(change.ordinal + 1) },
         loading: position.loading.clone(),

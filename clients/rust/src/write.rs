@@ -1,10 +1,13 @@
-//! Requests that change keys: puts, deletes, increments, batches and read-modify-write.
+//! Requests that change one key: puts, deletes, increments and read-modify-write.
 
-use crate::answer::{BatchSiblingsResult, BatchWriteResult, SiblingsResult, WriteResult};
+use crate::answer::{SiblingsResult, WriteResult};
 use crate::backoff;
-use crate::causal::{check_ordered, context_read, is_wrong_guess};
+use crate::causal::{check_ordered, is_wrong_guess};
+use crate::client::ClientInner;
 use crate::error::{Error, UnfinishedWrite};
-use crate::keyspace::{IntoBytes, Keyspace, RequestOptions, awaited, deadline};
+use crate::into_bytes::IntoBytes;
+use crate::keyspace::Keyspace;
+use crate::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
 use crate::pipeline::{PendingResponse, Pipeline};
 use crate::retry::FinalError;
 use bytes::Bytes;
@@ -13,21 +16,9 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::{pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::{Condition, Mutation, RequestError, Sibling, WriteOp};
 use futures::future::BoxFuture;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-macro_rules! write_quorum {
-    () => {
-        /// Waits until this many replicas of a leaderless group have stored the write. The keyspace's `write_quorum` is
-        /// the default and the minimum.
-        pub fn quorum(mut self, replicas: u32) -> Self {
-            self.options.write_quorum = replicas;
-            self
-        }
-    };
-}
 
 /// A put, delete or increment. Await it to send it.
 ///
@@ -59,15 +50,17 @@ pub struct Write<'a> {
 pub(crate) enum Guess {
     /// The write needs no context from the client.
     None,
+    /// The keyspace is ordered, so the write has no context.
     Ordered,
+    /// The keyspace is leaderless, and the write has the last context that the client has seen.
     KnownContext,
     /// The keyspace is leaderless, and the client knows no context of the key.
     UnknownContext,
 }
 
 impl<'a> Write<'a> {
-    deadline!();
-    write_quorum!();
+    deadline_method!();
+    write_quorum_method!();
 
     pub(crate) fn new(keyspace: &'a Keyspace, op: WriteOp) -> Self {
         Self { keyspace, options: keyspace.options.clone(), op, has_context: false }
@@ -82,7 +75,8 @@ impl<'a> Write<'a> {
 
     /// Replaces only the values that this causal context covers. Other values of the leaderless key remain as siblings.
     pub fn context(mut self, context: Bytes) -> Self {
-        (self.op.context, self.has_context) = (context, true);
+        self.op.context = context;
+        self.has_context = true;
         self
     }
 
@@ -138,19 +132,8 @@ impl<'a> Write<'a> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
         let guess = self.guess(until).await?;
-        let send = |idempotency| {
-            let op = self.request(idempotency);
-            async move {
-                if guess != Guess::UnknownContext {
-                    match inner.call_write(&op, until).await {
-                        Err(FinalError::Rejected(error)) if guess == Guess::KnownContext && is_wrong_guess(&error) => {}
-                        answer => return answer,
-                    }
-                }
-                // The box keeps the future of all other writes small.
-                Box::pin(inner.write_with_fresh_context(op, until)).await
-            }
-        };
+
+        let send = |idempotency| send_guessed(inner, self.request(idempotency), guess, until);
         let (answer, key_guard) = inner.write(self.keyspace, &self.op.key, until, send).await?;
         finish_write(&self.options, &self.op, guess, WriteResult::from_wire(answer, key_guard.key)?)
     }
@@ -194,13 +177,18 @@ impl<'a> Write<'a> {
                 "an increment has no context, and no condition except `at_least`; it was not sent; omit them".into();
             return Err(Error::Config { reason });
         }
-        let known = self.options.contexts.take(&self.op.key);
+
+        // Every write makes the known context obsolete, even one that does not use it.
+        let known_context = self.options.contexts.take(&self.op.key);
         if has_condition {
             return Ok(Guess::None);
         }
         let is_leaderless = self.keyspace.is_leaderless(until).await?;
-        Ok(match known {
-            _ if self.op.is_increment() || self.has_context => Guess::None,
+        if self.op.is_increment() || self.has_context {
+            return Ok(Guess::None);
+        }
+
+        Ok(match known_context {
             Some(context) => {
                 self.op.context = context;
                 Guess::KnownContext
@@ -211,55 +199,76 @@ impl<'a> Write<'a> {
     }
 
     fn request(&self, idempotency: v1::IdempotencyKey) -> Op {
-        let (keyspace, key) = (self.keyspace.name.clone(), self.op.key.clone());
-        let idempotency = Some(idempotency);
-        let session = self.options.token();
-        let (condition, context) = (condition_to_wire(self.op.condition.clone()), self.op.context.clone());
-        let write_quorum = self.options.write_quorum;
-        let (value, ttl_ms, expires_at_ms) = match &self.op.mutation {
-            Mutation::Put { value, ttl } => (value.clone(), ttl_to_wire(*ttl), 0),
-            Mutation::PutUntil { value, expires_at_ms } => (value.clone(), 0, (*expires_at_ms).max(1)),
-            Mutation::Delete => {
-                return Op::Delete(v1::DeleteRequest {
-                    keyspace,
-                    key,
-                    condition,
-                    idempotency,
-                    session,
-                    context,
-                    write_quorum,
-                });
+        match &self.op.mutation {
+            Mutation::Put { value, ttl } => {
+                Op::Put(v1::PutRequest { ttl_ms: ttl_to_wire(*ttl), ..self.put_request(value, idempotency) })
             }
-            &Mutation::Increment { by, ttl, at_least } => {
-                let ttl_ms = ttl_to_wire(ttl);
-                return Op::Increment(v1::IncrementRequest {
-                    keyspace,
-                    key,
-                    by,
-                    idempotency,
-                    session,
-                    write_quorum,
-                    ttl_ms,
-                    at_least,
-                });
+            Mutation::PutUntil { value, expires_at_ms } => {
+                // On the wire, 0 means no expiry.
+                let expires_at_ms = (*expires_at_ms).max(1);
+                Op::Put(v1::PutRequest { expires_at_ms, ..self.put_request(value, idempotency) })
             }
+
+            Mutation::Delete => Op::Delete(v1::DeleteRequest {
+                keyspace: self.keyspace.name.clone(),
+                key: self.op.key.clone(),
+                condition: condition_to_wire(self.op.condition.clone()),
+                idempotency: Some(idempotency),
+                session: self.options.session_token(),
+                context: self.op.context.clone(),
+                write_quorum: self.options.write_quorum,
+            }),
+
+            &Mutation::Increment { by, ttl, at_least } => Op::Increment(v1::IncrementRequest {
+                keyspace: self.keyspace.name.clone(),
+                key: self.op.key.clone(),
+                by,
+                idempotency: Some(idempotency),
+                session: self.options.session_token(),
+                write_quorum: self.options.write_quorum,
+                ttl_ms: ttl_to_wire(ttl),
+                at_least,
+            }),
+
             Mutation::Renew { .. } => unreachable!("only a batch can contain a renewal"),
-        };
-        Op::Put(v1::PutRequest {
-            keyspace,
-            key,
-            value,
-            ttl_ms,
-            expires_at_ms,
-            condition,
-            idempotency,
-            session,
-            context,
-            write_quorum,
-        })
+        }
+    }
+
+    /// Returns the request for a value that does not expire.
+    fn put_request(&self, value: &Bytes, idempotency: v1::IdempotencyKey) -> v1::PutRequest {
+        v1::PutRequest {
+            keyspace: self.keyspace.name.clone(),
+            key: self.op.key.clone(),
+            value: value.clone(),
+            ttl_ms: 0,
+            expires_at_ms: 0,
+            condition: condition_to_wire(self.op.condition.clone()),
+            idempotency: Some(idempotency),
+            session: self.options.session_token(),
+            context: self.op.context.clone(),
+            write_quorum: self.options.write_quorum,
+        }
     }
 }
-awaited!(Write -> WriteResult);
+into_future!(Write -> WriteResult);
+
+/// Sends a write. Reads its context first if the client knows none, or if the known one turns out to be outdated.
+async fn send_guessed(
+    client: &ClientInner,
+    op: Op,
+    guess: Guess,
+    until: Instant,
+) -> Result<v1::WriteResponse, FinalError> {
+    if guess != Guess::UnknownContext {
+        match client.call_write(&op, until).await {
+            Err(FinalError::Rejected(error)) if guess == Guess::KnownContext && is_wrong_guess(&error) => {}
+            result => return result,
+        }
+    }
+
+    // The box keeps the future of all other writes small.
+    Box::pin(client.write_with_fresh_context(op, until)).await
+}
 
 /// Records the result of a write in the session and the known contexts. Fails if the guess about the mode was wrong.
 fn finish_write(
@@ -304,145 +313,25 @@ impl Keyspace {
         key: impl IntoBytes,
         mut merge: impl FnMut(&[Sibling]) -> V,
     ) -> Result<WriteResult, Error> {
-        let (key, inner) = (key.into_bytes(), &self.client.inner);
-        let until = inner.until(self.options.deadline);
-        let left = || until.saturating_duration_since(Instant::now());
-        let mut failed = 0;
+        let key = key.into_bytes();
+        let until = self.client.inner.until(self.options.deadline);
+        let time_left = || until.saturating_duration_since(Instant::now());
+
+        let mut conflicts = 0;
         loop {
-            let read = self.get(&key).within(left()).siblings().send().await?;
+            let read = self.get(&key).within(time_left()).siblings().send().await?;
             let put = self.put(&key, merge(&read.values)).replacing(&read);
-            match put.within(left()).send().await {
-                Ok(written) if !written.applied() => failed += 1,
+            match put.within(time_left()).send().await {
+                Ok(written) if !written.applied() => conflicts += 1,
                 answer => return answer,
             }
-            let pause = backoff::pause_after(failed);
-            if left() <= 2 * pause {
+
+            // The key has changed. Try again if the pause leaves time for another attempt.
+            let pause = backoff::pause_after(conflicts);
+            if time_left() <= 2 * pause {
                 return Err(Error::Request(RequestError::DeadlineExceeded));
             }
             tokio::time::sleep(pause).await;
         }
     }
 }
-
-/// A batch of writes. Await it to send it.
-///
-/// In a leaderless keyspace, the client first reads the contexts of all puts and deletes that have none. If several of
-/// these writes have the same key, it sends only the last one, and reports its result for all of them.
-///
-/// The keys and values of a batch have at most 8 MiB. A batch can also extend expiries, with [`WriteOp::renew`].
-///
-/// ```no_run
-/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
-/// use fulcrum_client::{Mutation, WriteOp};
-///
-/// let deletes = ["order:1", "order:2"].map(|key| WriteOp::new(key, Mutation::Delete));
-/// let failed = orders.batch_write(deletes).await?.items.iter().filter(|item| item.is_err()).count();
-/// # Ok(()) }
-/// ```
-#[must_use = "a request is sent when awaited"]
-pub struct BatchWrite<'a> {
-    keyspace: &'a Keyspace,
-    options: RequestOptions,
-    ops: Vec<WriteOp>,
-    is_blind: bool,
-}
-
-impl<'a> BatchWrite<'a> {
-    deadline!();
-    write_quorum!();
-
-    pub(crate) fn new(keyspace: &'a Keyspace, ops: Vec<WriteOp>) -> Self {
-        Self { keyspace, options: keyspace.options.clone(), ops, is_blind: false }
-    }
-
-    /// Sends the writes as they are, without reading contexts first. See [`Write::blind`].
-    pub fn blind(mut self) -> Self {
-        self.is_blind = true;
-        self
-    }
-
-    async fn send(self) -> Result<BatchWriteResult, Error> {
-        let until = self.keyspace.client.inner.until(self.options.deadline);
-        let is_leaderless = self.keyspace.is_leaderless(until).await?;
-        if is_leaderless && self.ops.iter().any(|op| self.needs_context(op)) {
-            return self.send_with_contexts(until).await;
-        }
-        let written = self.send_ops(&self.ops, until).await?;
-        if self.ops.iter().any(|op| self.needs_context(op)) {
-            written.receipts.iter().try_for_each(check_ordered)?;
-        }
-        Ok(written)
-    }
-
-    fn needs_context(&self, op: &WriteOp) -> bool {
-        !self.is_blind && op.context.is_empty() && op.condition == Condition::None && !op.is_increment()
-    }
-
-    /// Reads the missing contexts, and sends the writes whose context could be read.
-    async fn send_with_contexts(&self, until: Instant) -> Result<BatchWriteResult, Error> {
-        let numbered = self.ops.iter().enumerate();
-        let lacking = numbered.clone().filter(|(_, op)| self.needs_context(op));
-        let last_writes: HashMap<&Bytes, usize> = lacking.map(|(place, op)| (&op.key, place)).collect();
-        let keys: Vec<Bytes> = last_writes.keys().map(|key| (*key).clone()).collect();
-        let read = self.read(&keys, until).await?;
-        // In an ordered group, every write has its own result, and a condition can depend on an earlier write.
-        let skips_replaced = read.receipts.iter().any(|receipt| !receipt.mode.is_ordered());
-        let mut found: HashMap<&Bytes, _> = keys.iter().zip(read.items).collect();
-        let sender = |place: usize, op: &WriteOp| match last_writes.get(&op.key) {
-            Some(last) if skips_replaced && self.needs_context(op) => *last,
-            _ => place,
-        };
-        let mut sent = Vec::new();
-        // For each write that is not skipped: its place in `sent`, or the error of its read.
-        let mut places: HashMap<usize, Result<usize, RequestError>> = HashMap::new();
-        for (place, op) in numbered.clone().filter(|(place, op)| sender(*place, op) == *place) {
-            let context = match self.needs_context(op).then(|| found.remove(&op.key)).flatten() {
-                Some(read) => read.map(|siblings| siblings.context),
-                None => Ok(op.context.clone()),
-            };
-            let next = sent.len();
-            let added = context.map(|context| sent.push(op.clone().with_context(context)));
-            places.insert(place, added.map(|()| next));
-        }
-        let mut written =
-            if sent.is_empty() { BatchWriteResult::default() } else { self.send_ops(&sent, until).await? };
-        let item = |(place, op)| places[&sender(place, op)].clone().and_then(|at| written.items[at].clone());
-        written.items = numbered.map(item).collect();
-        Ok(written)
-    }
-
-    async fn read(&self, keys: &[Bytes], until: Instant) -> Result<BatchSiblingsResult, Error> {
-        if keys.is_empty() {
-            return Ok(BatchSiblingsResult::default());
-        }
-        let request = v1::BatchGetRequest {
-            keyspace: self.keyspace.name.clone(),
-            keys: keys.to_vec(),
-            options: Some(context_read(self.options.token())),
-        };
-        let answer = self.keyspace.client.inner.call(&request, until).await?;
-        BatchSiblingsResult::from_wire(answer, keys.len())
-    }
-
-    async fn send_ops(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
-        let inner = &self.keyspace.client.inner;
-        let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
-        keys.iter().for_each(|key| drop(self.options.contexts.take(key)));
-        let first = keys.first().cloned().unwrap_or_default();
-        let send = |idempotency| {
-            let request = v1::BatchWriteRequest {
-                keyspace: self.keyspace.name.clone(),
-                writes: ops.iter().cloned().map(Into::into).collect(),
-                idempotency: Some(idempotency),
-                session: self.options.token(),
-                write_quorum: self.options.write_quorum,
-            };
-            async move { inner.call(&request, until).await }
-        };
-        let (answer, key_guard) = inner.write(self.keyspace, &first, until, send).await?;
-        let written = BatchWriteResult::from_wire(answer, &self.keyspace.name, keys, key_guard)?;
-        self.options.observe_all(&written.receipts);
-        Ok(written)
-    }
-}
-awaited!(BatchWrite -> BatchWriteResult);

@@ -8,21 +8,22 @@ use foldhash::fast::RandomState;
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum length of the queue. It is enough for many concurrent requests and uses little memory.
-const QUEUE: usize = 16 * 1024;
+const RECENT_MAX: usize = 16 * 1024;
 
 /// A table of items with increasing ids.
 #[derive(Debug)]
 pub struct InFlightTable<T> {
+    /// The queue. A position is empty if its id was skipped or removed.
     recent: VecDeque<Option<T>>,
     /// Id of the first position in the queue.
-    first: u64,
+    first_id: u64,
     old_items: HashMap<u64, T, RandomState>,
     count: usize,
 }
 
 impl<T> Default for InFlightTable<T> {
     fn default() -> Self {
-        Self { recent: VecDeque::new(), first: 0, old_items: HashMap::default(), count: 0 }
+        Self { recent: VecDeque::new(), first_id: 0, old_items: HashMap::default(), count: 0 }
     }
 }
 
@@ -40,31 +41,33 @@ impl<T> InFlightTable<T> {
     }
 
     /// Adds an item. Its id must be above all earlier ones. Ids may be skipped.
-    pub fn insert(&mut self, number: u64, thing: T) {
-        let next = self.first + self.recent.len() as u64;
-        assert!(number >= next, "id {number} is not new, the next one is {next} or above");
+    pub fn insert(&mut self, id: u64, item: T) {
+        let next = self.first_id + self.recent.len() as u64;
+        assert!(id >= next, "id {id} is not new, the next one is {next} or above");
         self.count += 1;
-        let Ok(skipped @ 0..QUEUE) = usize::try_from(number - next) else {
+
+        // Skipped ids leave empty positions. After a large gap, the queue starts again instead.
+        let skipped = usize::try_from(id - next).unwrap_or(usize::MAX);
+        if skipped >= RECENT_MAX {
             self.move_all_to_old_items();
-            self.first = number;
-            return self.recent.push_back(Some(thing));
-        };
-        if self.recent.is_empty() {
-            self.first = number;
-        } else {
-            self.recent.extend(std::iter::repeat_with(|| None).take(skipped));
         }
-        self.recent.push_back(Some(thing));
-        while self.recent.len() > QUEUE {
+        if self.recent.is_empty() {
+            self.first_id = id;
+        } else {
+            self.recent.resize_with(self.recent.len() + skipped, || None);
+        }
+
+        self.recent.push_back(Some(item));
+        while self.recent.len() > RECENT_MAX {
             self.move_first_to_old_items();
         }
     }
 
     fn move_first_to_old_items(&mut self) {
-        if let Some(thing) = self.recent.pop_front().flatten() {
-            self.old_items.insert(self.first, thing);
+        if let Some(item) = self.recent.pop_front().flatten() {
+            self.old_items.insert(self.first_id, item);
         }
-        self.first += 1;
+        self.first_id += 1;
     }
 
     fn move_all_to_old_items(&mut self) {
@@ -74,15 +77,16 @@ impl<T> InFlightTable<T> {
     }
 
     /// Removes an item and returns it.
-    pub fn remove(&mut self, number: u64) -> Option<T> {
-        let removed = match number.checked_sub(self.first) {
-            Some(place) => self.recent.get_mut(usize::try_from(place).ok()?)?.take(),
-            None => self.old_items.remove(&number),
+    pub fn remove(&mut self, id: u64) -> Option<T> {
+        let removed = match id.checked_sub(self.first_id) {
+            Some(position) => self.recent.get_mut(usize::try_from(position).ok()?)?.take(),
+            None => self.old_items.remove(&id),
         }?;
         self.count -= 1;
+
         while let Some(None) = self.recent.front() {
             self.recent.pop_front();
-            self.first += 1;
+            self.first_id += 1;
         }
         Some(removed)
     }
@@ -93,17 +97,19 @@ impl<T> InFlightTable<T> {
     }
 
     /// Removes the selected items and returns them, ordered by id.
-    pub fn extract(&mut self, mut chosen: impl FnMut(u64, &T) -> bool) -> Vec<(u64, T)> {
-        let old_items = self.old_items.extract_if(|number, thing| chosen(*number, thing));
-        let mut out: Vec<(u64, T)> = old_items.collect();
-        out.sort_unstable_by_key(|(number, _)| *number);
-        for (number, place) in (self.first..).zip(&mut self.recent) {
-            if let Some(thing) = place.take_if(|thing| chosen(number, thing)) {
-                out.push((number, thing));
+    pub fn extract(&mut self, mut is_selected: impl FnMut(u64, &T) -> bool) -> Vec<(u64, T)> {
+        let old_items = self.old_items.extract_if(|id, item| is_selected(*id, item));
+        let mut extracted: Vec<(u64, T)> = old_items.collect();
+        extracted.sort_unstable_by_key(|(id, _)| *id);
+
+        for (id, position) in (self.first_id..).zip(&mut self.recent) {
+            if let Some(item) = position.take_if(|item| is_selected(id, item)) {
+                extracted.push((id, item));
             }
         }
-        self.count -= out.len();
-        out
+
+        self.count -= extracted.len();
+        extracted
     }
 }
 
@@ -121,7 +127,7 @@ mod tests {
             match draw(100) {
                 0..48 => {
                     last += match draw(5_000) {
-                        0 => 1 + draw(3 * QUEUE as u64),
+                        0 => 1 + draw(3 * RECENT_MAX as u64),
                         other => 1 + other % 2,
                     };
                     table.insert(last, step);
@@ -131,17 +137,17 @@ mod tests {
                 // table.
                 other => {
                     let oldest = map.keys().next().copied().unwrap_or(0);
-                    let number = match other {
+                    let id = match other {
                         48..90 => oldest + draw(40),
                         _ => draw(last + 10),
                     };
-                    assert_eq!(table.remove(number), map.remove(&number));
+                    assert_eq!(table.remove(id), map.remove(&id));
                 }
             }
             if step % 10_000 == 9_999 {
-                let chosen = |number: u64, _: &i32| number.is_multiple_of(7);
-                let expected: Vec<(u64, i32)> = map.extract_if(.., |number, thing| chosen(*number, thing)).collect();
-                assert_eq!(table.extract(chosen), expected);
+                let is_selected = |id: u64, _: &i32| id.is_multiple_of(7);
+                let expected: Vec<(u64, i32)> = map.extract_if(.., |id, item| is_selected(*id, item)).collect();
+                assert_eq!(table.extract(is_selected), expected);
             }
             assert_eq!((table.len(), table.is_empty()), (map.len(), map.is_empty()));
         }
@@ -153,11 +159,11 @@ mod tests {
     fn one_old_item_does_not_make_the_queue_grow() {
         let mut table = InFlightTable::default();
         table.insert(1, "first");
-        for number in 2..10 * QUEUE as u64 {
-            table.insert(number, "later");
-            table.remove(number);
+        for id in 2..10 * RECENT_MAX as u64 {
+            table.insert(id, "later");
+            table.remove(id);
         }
-        assert!(table.recent.len() <= QUEUE && table.recent.capacity() <= 4 * QUEUE);
+        assert!(table.recent.len() <= RECENT_MAX && table.recent.capacity() <= 4 * RECENT_MAX);
         assert_eq!((table.len(), table.remove(1)), (1, Some("first")));
     }
 

@@ -21,11 +21,12 @@ pub const ROOT: &str = "root";
 pub const INTERNAL: &str = "internal";
 /// Prefix of a hash in a file that contains the hash instead of the secret.
 pub const HASHED: &str = "sha256:";
-const BYTES: usize = 32;
+/// Length of a secret, and of its hash.
+const SECRET_BYTES: usize = 32;
 
 /// A secret. `Debug` does not reveal it, so it cannot reach the log by accident.
 #[derive(Clone)]
-pub struct Secret([u8; BYTES]);
+pub struct Secret([u8; SECRET_BYTES]);
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -35,17 +36,17 @@ impl fmt::Debug for Secret {
 
 /// SHA-256 hash of a secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct SecretHash([u8; BYTES]);
+pub struct SecretHash([u8; SECRET_BYTES]);
 
 impl Serialize for SecretHash {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.to_hex().serialize(to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.to_hex().serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for SecretHash {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let hash = Self::from_hex(&String::deserialize(from)?);
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let hash = Self::from_hex(&String::deserialize(deserializer)?);
         hash.ok_or_else(|| serde::de::Error::custom("the hash of a token is invalid"))
     }
 }
@@ -60,7 +61,7 @@ impl Secret {
     /// Creates a secret from the operating system's random source. Returns `None` if that fails. There is no fallback.
     #[must_use]
     pub fn random() -> Option<Self> {
-        let mut bytes = [0; BYTES];
+        let mut bytes = [0; SECRET_BYTES];
         SystemRandom::new().fill(&mut bytes).ok()?;
         Some(Self(bytes))
     }
@@ -68,7 +69,7 @@ impl Secret {
     /// The hash to store.
     #[must_use]
     pub fn hash(&self) -> SecretHash {
-        let mut hash = [0; BYTES];
+        let mut hash = [0; SECRET_BYTES];
         hash.copy_from_slice(digest(&SHA256, &self.0).as_ref());
         SecretHash(hash)
     }
@@ -83,7 +84,7 @@ impl Secret {
 impl SecretHash {
     /// A dummy hash to compare against if the token does not exist, so that the check takes the same time. No known
     /// secret has this hash.
-    pub const PLACEHOLDER: Self = Self([0; BYTES]);
+    pub const PLACEHOLDER: Self = Self([0; SECRET_BYTES]);
 
     /// Whether the hash belongs to the secret. Takes constant time.
     #[must_use]
@@ -119,9 +120,12 @@ pub fn id_of(id: &str) -> Option<TokenId> {
 
 /// Parses exactly `2 * N` lower-case hexadecimal digits, so that each secret has only one text form.
 fn from_digits<const N: usize>(text: &str) -> Option<[u8; N]> {
+    if text.contains(char::is_uppercase) {
+        return None;
+    }
     let mut bytes = [0; N];
     hex::decode_to_slice(text, &mut bytes).ok()?;
-    (!text.contains(char::is_uppercase)).then_some(bytes)
+    Some(bytes)
 }
 
 /// Id of a token. It is not secret and appears in all log lines about the token.
@@ -152,7 +156,7 @@ mod tests {
 
     #[test]
     fn the_hash_is_sha_256() {
-        let hash = Secret([0; BYTES]).hash().to_hex();
+        let hash = Secret([0; SECRET_BYTES]).hash().to_hex();
         assert_eq!(hash, "66687aadf862bd776c8fc18b8e9f8e20089714856ee233b3902a591d0d5f2925");
     }
 

@@ -24,7 +24,7 @@ mod recorder;
 mod span;
 
 pub use recorder::{Recorder, Sink};
-pub use span::{Failed, FinishedSpan, Span, SpanSide, Value};
+pub use span::{FinishedSpan, Span, SpanError, SpanSide, Value};
 
 use fulcrum_types::TraceContext;
 use std::sync::OnceLock;
@@ -60,14 +60,17 @@ pub fn follow(kind: SpanSide, name: &'static str, parent: Option<TraceContext>) 
     match (parent.and_then(TraceContext::if_sampled), RECORDER.get()) {
         (None, _) => Span::none(),
         (Some(parent), Some(recorder)) => recorder.child(kind, name, parent),
-        (Some(parent), None) => Span::passing(parent),
+        (Some(parent), None) => Span::forwarding(parent),
     }
 }
 
 /// Starts a new trace regardless of the sampling ratio. Returns an empty span if this process has no recorder.
 #[must_use]
 pub fn wanted(kind: SpanSide, name: &'static str) -> Span {
-    RECORDER.get().map_or_else(Span::none, |recorder| recorder.wanted(kind, name))
+    match RECORDER.get() {
+        Some(recorder) => recorder.always_root(kind, name),
+        None => Span::none(),
+    }
 }
 
 /// Reserves the context for a child span of `parent`. The caller creates its [`FinishedSpan`] once the start and end

@@ -1,4 +1,4 @@
-//! The wire format and all conversions to and from it. Only this module and each service's `service.rs` use wire types.
+//! The wire format and all conversions to and from it. Protocol cores and storage use no wire types.
 //!
 //! Conversions *from* the wire trust no input. A missing or unknown field results in a [`Malformed`] that names the
 //! field.
@@ -12,7 +12,7 @@
 //! - [`shard`] - requests and responses between routers and shard-nodes.
 //! - [`watch`] - watches.
 //! - [`transactions`] - transaction types that all services share.
-//! - [`transacting`] - the public transaction API.
+//! - [`transaction_calls`] - the public transaction API.
 //! - [`backup`] - consistent cuts.
 //! - [`claims`] - receipts of encoded responses.
 //! - [`timeout`] - client deadlines.
@@ -32,7 +32,7 @@ pub mod status;
 pub mod timeout;
 pub mod trace;
 mod traffic;
-pub mod transacting;
+pub mod transaction_calls;
 pub mod transactions;
 pub mod types;
 pub mod watch;

@@ -5,7 +5,7 @@
 //! rest again.
 
 use crate::pools::{Account, Awaits, Charge, Pool};
-use fulcrum_api::wire::v1::batch_get_response::{Item, item::Result as R};
+use fulcrum_api::wire::v1::batch_get_response::{Item, item::Result as ItemResult};
 use fulcrum_api::wire::v1::{BatchGetResponse, Receipt};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::RequestError;
@@ -44,10 +44,12 @@ impl BatchGetCollector {
             }
             Err(error) => vec![Item::from(&error); positions.len()],
         };
+
         for (position, item) in positions.iter().zip(items) {
             self.arrived_bytes += item.encoded_len();
             self.response.items[*position] = item;
         }
+
         if self.arrived_bytes > MAX_MESSAGE_BYTES {
             limit_size(&mut self.response);
             // Copy the remaining values. Each is a slice that keeps the whole response of its group in memory.
@@ -58,6 +60,7 @@ impl BatchGetCollector {
                 }
             }
         }
+
         self.charge.renew(self.arrived_bytes.min(MAX_MESSAGE_BYTES), Awaits::Cluster);
     }
 
@@ -70,6 +73,7 @@ impl BatchGetCollector {
     }
 }
 
+/// The item for a key whose value is left out.
 fn does_not_fit() -> Item {
     let reason = "the values of the batch do not fit into one response; read this key in another batch".into();
     Item::from(&RequestError::Invalid { reason })
@@ -81,10 +85,11 @@ fn limit_size(response: &mut BatchGetResponse) {
     if excess == 0 {
         return;
     }
+
     let replacement = does_not_fit();
     for item in response.items.iter_mut().rev() {
         let saved = item.encoded_len().saturating_sub(replacement.encoded_len());
-        if saved > 0 && !matches!(item.result, Some(R::Error(_))) {
+        if saved > 0 && !matches!(item.result, Some(ItemResult::Error(_))) {
             *item = replacement.clone();
             excess = excess.saturating_sub(saved);
         }
@@ -102,14 +107,14 @@ mod tests {
 
     fn response(sizes: impl IntoIterator<Item = usize>) -> BatchGetResponse {
         let item = |size| Item {
-            result: Some(R::Value(v1::Value { value: vec![b'x'; size].into(), ..v1::Value::default() })),
+            result: Some(ItemResult::Value(v1::Value { value: vec![b'x'; size].into(), ..v1::Value::default() })),
             ..Item::default()
         };
         BatchGetResponse { items: sizes.into_iter().map(item).collect(), receipts: vec![v1::Receipt::default(); 8] }
     }
 
     fn values(response: &BatchGetResponse) -> Vec<bool> {
-        let is_value = |item: &Item| matches!(item.result, Some(R::Value(_)));
+        let is_value = |item: &Item| matches!(item.result, Some(ItemResult::Value(_)));
         response.items.iter().map(is_value).collect()
     }
 
@@ -120,7 +125,7 @@ mod tests {
         assert!(large.encoded_len() <= MAX_MESSAGE_BYTES);
         let expected: Vec<bool> = (0..24).map(|at| at < 15).collect();
         assert_eq!(values(&large), expected);
-        let Some(R::Error(error)) = &large.items[15].result else {
+        let Some(ItemResult::Error(error)) = &large.items[15].result else {
             panic!("the first value that does not fit must become an error")
         };
         assert!(error.message.contains("another batch"), "{error:?}");

@@ -3,7 +3,7 @@
 use super::convert;
 use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::{ServiceContext, bounded};
-use fulcrum_api::wire::batch::{About, RequestBatch};
+use fulcrum_api::wire::batch::{PassthroughMetadata, RequestBatch};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::shard::{operation_errors, request_from_wire, response_to_wire};
@@ -107,7 +107,7 @@ impl Outbox<internal::Response> {
 
     /// Adds a passthrough response. Returns an error if the response has the wrong type.
     fn answer_passthrough(&self, id: u64, answered: Answered) -> Result<(), RequestError> {
-        let about = About { staleness: answered.receipt.staleness };
+        let about = PassthroughMetadata { staleness: answered.receipt.staleness };
         match answered.answer {
             // The operations of a coalesced request share one receipt.
             Answer::Values(values) if values.len() != 1 => {

@@ -1,7 +1,7 @@
 //! Results of transactions and snapshots.
 
 use bytes::Bytes;
-use fulcrum_types::{Observed, Receipt, TransactionId, TransactionValues, Version, Versioned};
+use fulcrum_types::{Receipt, TransactionId, TransactionValues, Version, Versioned};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -74,9 +74,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub(super) fn new(values: TransactionValues) -> Self {
-        let value = |observed: Observed| observed.value;
         Self {
-            values: values.observed.into_iter().map(value).collect(),
+            values: values.observed.into_iter().map(|observed| observed.value).collect(),
             ranges: values.ranges.into_iter().map(|range| range.rows).collect(),
             receipts: values.receipts,
         }

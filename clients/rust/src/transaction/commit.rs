@@ -10,6 +10,7 @@ use crate::backoff;
 use crate::client::ClientInner;
 use crate::error::Error;
 use crate::retry::{FinalError, Retries};
+use crate::session::Session;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
     AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, Mutation, OutcomeResponse, Receipt,
@@ -40,7 +41,7 @@ impl From<Error> for CommitError {
         match error {
             Error::Request(error) if may_commit_anew(&error) => CommitError::Again(error),
             // Only a transaction without writes gets `OutcomeExpired` here, so a retry is safe. For a transaction with
-            // writes, `send` reports an unknown outcome instead.
+            // writes, `send_commit` reports an unknown outcome instead.
             Error::Request(error @ RequestError::OutcomeExpired) => CommitError::Again(error),
             other => CommitError::Final(other),
         }
@@ -50,8 +51,8 @@ impl From<Error> for CommitError {
 /// Whether a new attempt may commit after this error. An abort with `AbortCause::Client` counts as retryable. Only this
 /// client knows the transaction id, so its own outcome lookup must have caused that abort.
 fn may_commit_anew(error: &RequestError) -> bool {
-    let for_us = matches!(error, RequestError::Aborted { cause: AbortCause::Client, .. });
-    for_us || error.action() == ErrorAction::RestartTransaction
+    let is_own_abort = matches!(error, RequestError::Aborted { cause: AbortCause::Client, .. });
+    is_own_abort || error.action() == ErrorAction::RestartTransaction
 }
 
 pub(super) fn is_lock_conflict(error: &RequestError) -> bool {
@@ -65,64 +66,58 @@ pub(super) fn increments_without_reads(request: &CommitRequest) -> bool {
 }
 
 impl ClientInner {
-    /// Commits a transaction. Set `in_session` if the transaction runs in a session, because a session needs the
-    /// receipts of all groups.
+    /// Commits a transaction, and settles it if the response is lost.
     pub(super) async fn commit(
         &self,
         request: CommitRequest,
         until: Instant,
-        in_session: bool,
+        session: Option<&Session>,
     ) -> Result<Committed, CommitError> {
         let unfinished = UnfinishedTransaction::of(&request);
-        let writes = request.writes.len();
-        let wire = v1::CommitRequest::from(request);
-        let send_until = if writes > 0 { leaving_reserve(until) } else { until };
-        let reason = match self.send(wire.clone(), writes, send_until).await {
-            Err(CommitSendError::Unknown(reason)) => reason,
-            Err(CommitSendError::Rejected(error)) => return Err(error.into()),
+        let request = v1::CommitRequest::from(request);
+        let send_until = if request.writes.is_empty() { until } else { before_settle_reserve(until) };
+        let reason = match self.send_commit(&request, send_until).await {
             Ok(committed) => return Ok(committed),
+            Err(CommitSendError::Rejected(error)) => return Err(error.into()),
+            Err(CommitSendError::Unknown(reason)) => reason,
         };
-        let response = self.outcome_of(unfinished.request(true), until).await;
-        let OutcomeResponse { outcome, receipt } = response.map_err(|_| unfinished.clone().unknown(reason.clone()))?;
-        let mut groups = 1;
-        let decided = match outcome {
-            TransactionOutcome::Committed(parts) => {
-                groups = parts.len();
-                Ok(known_to_be_committed(receipt))
+
+        let settle = true;
+        let Ok(OutcomeResponse { outcome, receipt }) = self.outcome_of(unfinished.request(settle), until).await else {
+            return Err(unfinished.into_error(reason).into());
+        };
+
+        // The lookup does not return the versions, all receipts, or the key whose condition failed. A repeated commit
+        // returns these details.
+        let lacks_details = matches!(
+            outcome,
+            TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(AbortCause::ConditionFailed { .. })
+        );
+        if lacks_details && let Ok(committed) = self.send_commit(&request, until).await {
+            return Ok(committed);
+        }
+
+        match outcome {
+            TransactionOutcome::Committed(parts) if session.is_some() && parts.len() > 1 => {
+                Err(unfinished.into_error(RECEIPTS_MISSING.into()).into())
             }
+            TransactionOutcome::Committed(_) => Ok(committed_without_details(receipt)),
             TransactionOutcome::Aborted(cause) => {
-                let id = unfinished.id();
-                Err(Error::Request(RequestError::aborted(id, cause)))
+                Err(settled_abort(RequestError::aborted(unfinished.id(), cause), send_until))
             }
             TransactionOutcome::Undecided | TransactionOutcome::NotSeen | TransactionOutcome::Expired => {
-                return Err(unfinished.unknown(reason).into());
+                Err(unfinished.into_error(reason).into())
             }
-        };
-        // The outcome lookup does not return the versions, all receipts, or the key whose condition failed. Send the
-        // commit again to get these details.
-        let has_more = match &decided {
-            Ok(_) => true,
-            Err(error) => failed_on_a_condition(error),
-        };
-        if has_more && let Ok(answer) = self.send(wire, writes, until).await {
-            return Ok(answer);
-        }
-        if in_session && groups > 1 {
-            return Err(unfinished.unknown(RECEIPTS_MISSING.into()).into());
-        }
-        // `send` stops up to one pause before `send_until`. An attempt that begins then would reserve only a quarter of
-        // the remaining time for its own lookup, and could turn this certain abort into an unknown outcome.
-        let is_late = Instant::now() + backoff::LONGEST >= send_until;
-        match decided.map_err(CommitError::from) {
-            Err(CommitError::Again(error)) if is_late => Err(CommitError::TooLate(error)),
-            decided => decided,
         }
     }
 
-    async fn send(&self, wire: v1::CommitRequest, writes: usize, until: Instant) -> Result<Committed, CommitSendError> {
-        let client = ClientId(wire.id.unwrap_or_default().client);
+    /// Sends a commit, with retries under the same id.
+    async fn send_commit(&self, request: &v1::CommitRequest, until: Instant) -> Result<Committed, CommitSendError> {
+        let writes = request.writes.len();
+        let client = ClientId(request.id.unwrap_or_default().client);
         let retries = if writes > 0 { Retries::for_write() } else { Retries::for_read() };
-        let answer = match self.call_with(&wire, until, retries).await {
+
+        let answer = match self.call_with(request, until, retries).await {
             Ok(answer) => answer,
             Err(FinalError::Unknown(reason)) => return Err(CommitSendError::Unknown(reason)),
             // For a commit with writes, `OutcomeExpired` does not prove that nothing was applied. The transaction may
@@ -133,7 +128,7 @@ impl ClientInner {
             }
             Err(final_error) => return Err(CommitSendError::Rejected(final_error.into())),
         };
-        checked(answer, writes).map_err(CommitSendError::Rejected)
+        committed_from_wire(answer, writes).map_err(CommitSendError::Rejected)
     }
 
     /// Looks up the outcome of a transaction. If `request.settle` is set, the lookup aborts a transaction that is still
@@ -157,14 +152,19 @@ enum CommitSendError {
     Rejected(Error),
 }
 
-fn failed_on_a_condition(error: &Error) -> bool {
-    let Some(RequestError::Aborted { cause, .. }) = error.request_error() else {
-        return false;
-    };
-    matches!(cause, AbortCause::ConditionFailed { .. })
+/// Converts an abort that the lookup has found or caused.
+///
+/// The retries of a commit stop up to one pause before `send_until`. An attempt that begins then would reserve only a
+/// quarter of the remaining time for its own lookup, and could turn this certain abort into an unknown outcome.
+fn settled_abort(abort: RequestError, send_until: Instant) -> CommitError {
+    let is_late = Instant::now() + backoff::LONGEST >= send_until;
+    match CommitError::from(Error::Request(abort)) {
+        CommitError::Again(error) if is_late => CommitError::TooLate(error),
+        error => error,
+    }
 }
 
-fn checked(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error> {
+fn committed_from_wire(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error> {
     let committed = Committed::try_from(answer)?;
     // The response to a repeated commit has no versions if slots have moved since the first one.
     if let CommitOutcome::Committed { versions, .. } = &committed.outcome
@@ -175,13 +175,13 @@ fn checked(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error
     Ok(committed)
 }
 
-fn known_to_be_committed(receipt: Receipt) -> Committed {
+fn committed_without_details(receipt: Receipt) -> Committed {
     let outcome = CommitOutcome::Committed { versions: Vec::new(), rounds: 0 };
     let receipts = vec![receipt];
     Committed { outcome, receipts }
 }
 
-fn leaving_reserve(until: Instant) -> Instant {
+fn before_settle_reserve(until: Instant) -> Instant {
     let left = until.saturating_duration_since(Instant::now());
     until - (left / 4).min(SETTLE_RESERVE)
 }

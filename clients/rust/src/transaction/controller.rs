@@ -6,8 +6,8 @@
 
 use super::TransactionOptions;
 use super::answer::{ConditionFailed, PhaseTimes, TransactionResult};
-use super::handle::{Attempt, FinishedAttempt};
-use super::reader::Reader;
+use super::attempt::{Attempt, FinishedAttempt};
+use super::reader::{ReadMode, Reader};
 use crate::backoff;
 use crate::client::Client;
 use crate::error::Error;
@@ -21,16 +21,18 @@ use tokio::time::Instant;
 const ATTEMPTS_WITHOUT_LOCKS: u32 = 2;
 const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 
+/// The state of one transaction over all its attempts.
 pub(super) struct AttemptController {
-    pub(super) until: Instant,
-    pub(super) took: PhaseTimes,
-    began: Instant,
+    until: Instant,
+    took: PhaseTimes,
+    started_at: Instant,
     attempts_max: u32,
     attempts: u32,
-    first: Option<TransactionId>,
-    last: TransactionId,
+    first_id: Option<TransactionId>,
+    last_id: TransactionId,
     /// Why the previous attempt failed.
-    refused: Option<RequestError>,
+    last_abort: Option<RequestError>,
+    /// Number of retries, by the name of their cause.
     retries: BTreeMap<&'static str, u32>,
 }
 
@@ -39,14 +41,27 @@ impl AttemptController {
         Self {
             until,
             took: PhaseTimes::default(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             attempts_max,
             attempts: 0,
-            first: None,
-            last: TransactionId::default(),
-            refused: None,
+            first_id: None,
+            last_id: TransactionId::default(),
+            last_abort: None,
             retries: BTreeMap::new(),
         }
+    }
+
+    /// The deadline of all attempts together.
+    pub(super) fn until(&self) -> Instant {
+        self.until
+    }
+
+    pub(super) fn add_running_time(&mut self, time: Duration) {
+        self.took.running += time;
+    }
+
+    pub(super) fn add_commit_time(&mut self, time: Duration) {
+        self.took.committing += time;
     }
 
     /// Begins an attempt of a closure. `aborted` is the attempt before it.
@@ -57,41 +72,39 @@ impl AttemptController {
         aborted: Option<FinishedAttempt>,
     ) -> Result<Arc<Attempt>, Error> {
         let mut reader = self.begin_reads(client, options).await?;
-        let begun = Instant::now();
-        reader.takes_locks = self.attempts > ATTEMPTS_WITHOUT_LOCKS && begun >= self.began + TIME_WITHOUT_LOCKS;
-        if let Some(aborted) = aborted.filter(|aborted| reader.takes_locks || aborted.is_read_only()) {
-            let consistent = aborted.is_read_only();
-            Box::pin(reader.prefetch(aborted.into_read_set(), consistent)).await;
+        let now = Instant::now();
+        let is_starving = self.attempts > ATTEMPTS_WITHOUT_LOCKS && now >= self.started_at + TIME_WITHOUT_LOCKS;
+        if is_starving {
+            reader.take_locks();
         }
-        Ok(Arc::new(Attempt::new(reader, begun)))
+
+        // The closure will probably repeat its reads. One request can lock them all, or read them as a snapshot.
+        if let Some(aborted) = aborted
+            && (is_starving || aborted.is_read_only())
+        {
+            let mode = if aborted.is_read_only() { ReadMode::Snapshot } else { ReadMode::Independent };
+            Box::pin(reader.prefetch(aborted.into_read_set(), mode)).await;
+        }
+        Ok(Arc::new(Attempt::new(reader, now)))
     }
 
     /// Begins an attempt that only reads, without locks.
     pub(super) async fn begin_reads(&mut self, client: &Client, options: &TransactionOptions) -> Result<Reader, Error> {
-        let id = client.inner.transaction_id(self.until).await;
-        let id = id.map_err(|error| self.explained(error))?;
+        let id = client.inner.transaction_id(self.until).await.map_err(|error| self.explain(error))?;
+        let reader = Reader::new(client.clone(), id, self.first_id, self.until, options.session.clone());
+
         self.attempts += 1;
-        self.last = id;
-        let first_attempt = self.first;
-        self.first.get_or_insert(id);
-        let session = options.session.clone();
-        Ok(Reader {
-            client: client.clone(),
-            id,
-            first_attempt,
-            until: self.until,
-            session,
-            takes_locks: false,
-            state: Default::default(),
-        })
+        self.first_id.get_or_insert(id);
+        self.last_id = id;
+        Ok(reader)
     }
 
     pub(super) fn priority(&self) -> Priority {
-        Priority(self.first.unwrap_or(self.last))
+        Priority(self.first_id.unwrap_or(self.last_id))
     }
 
     /// Handles a failed attempt: pauses before the next one, or gives up.
-    pub(super) async fn again(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
+    pub(super) async fn prepare_retry(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
         if self.attempts >= self.attempts_max {
             return Err(self.gave_up(error));
         }
@@ -101,19 +114,23 @@ impl AttemptController {
     /// Pauses after an aborted commit. Returns the new id under which the same attempt repeats it.
     pub(super) async fn repeat_commit(&mut self, client: &Client, error: RequestError) -> Result<TransactionId, Error> {
         self.pause(client, error).await?;
-        self.last = client.inner.transaction_id(self.until).await?;
-        Ok(self.last)
+        self.last_id = client.inner.transaction_id(self.until).await?;
+        Ok(self.last_id)
     }
 
     async fn pause(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
-        let pause = backoff::pause_after(self.retries.values().sum::<u32>() + 1);
+        let failures = self.retries.values().sum::<u32>() + 1;
+        let pause = backoff::pause_after(failures);
         if Instant::now() + pause >= self.until {
             return Err(self.gave_up(error));
         }
+
+        // The client id may be too old, so the next attempt needs a new one.
         if error == RequestError::OutcomeExpired {
-            client.inner.current_id.retire(self.last.client);
+            client.inner.current_id.retire(self.last_id.client);
         }
-        self.refuse(&error);
+        self.record_abort(&error);
+
         tokio::time::sleep(pause).await;
         self.took.pausing += pause;
         Ok(())
@@ -123,42 +140,44 @@ impl AttemptController {
         Error::GaveUp { attempts: self.attempts, last }
     }
 
-    pub(super) fn was_refused(&self) -> bool {
-        self.refused.is_some()
+    pub(super) fn has_retried(&self) -> bool {
+        self.last_abort.is_some()
     }
 
-    fn refuse(&mut self, error: &RequestError) {
+    fn record_abort(&mut self, error: &RequestError) {
         *self.retries.entry(cause_of(error)).or_default() += 1;
-        self.refused = Some(error.clone());
+        self.last_abort = Some(error.clone());
     }
 
     /// If `error` is a deadline error and an earlier attempt was aborted, returns `GaveUp` with the last abort, which
     /// explains the failure better. Otherwise returns `error` unchanged.
-    pub(super) fn explained(&self, error: Error) -> Error {
-        match (&error, &self.refused) {
+    pub(super) fn explain(&self, error: Error) -> Error {
+        match (&error, &self.last_abort) {
             (Error::Request(RequestError::DeadlineExceeded), Some(last)) => self.gave_up(last.clone()),
             _ => error,
         }
     }
 
-    pub(super) fn transacted<T>(self, value: T, committed: Committed) -> Result<TransactionResult<T>, Error> {
-        let (outcome, versions, rounds) = match committed.outcome {
-            CommitOutcome::Committed { versions, rounds } => (Ok(value), versions, rounds),
-            CommitOutcome::ConditionFailed { key, current } => {
-                let failed = ConditionFailed { keyspace: key.keyspace, key: key.what, current };
-                (Err(failed), Vec::new(), 0)
-            }
-        };
-        Ok(TransactionResult {
-            outcome,
-            versions,
-            rounds,
-            id: self.last,
+    /// Builds the caller's result from the closure's value and the response to the commit.
+    pub(super) fn into_result<T>(self, value: T, committed: Committed) -> TransactionResult<T> {
+        let result = TransactionResult {
+            outcome: Ok(value),
+            versions: Vec::new(),
+            rounds: 0,
+            id: self.last_id,
             receipts: committed.receipts,
             attempts: self.attempts,
             retries: self.retries,
             took: self.took,
-        })
+        };
+
+        match committed.outcome {
+            CommitOutcome::Committed { versions, rounds } => TransactionResult { versions, rounds, ..result },
+            CommitOutcome::ConditionFailed { key, current } => {
+                let failed = ConditionFailed { keyspace: key.keyspace, key: key.what, current };
+                TransactionResult { outcome: Err(failed), ..result }
+            }
+        }
     }
 }
 
@@ -181,17 +200,17 @@ mod tests {
     fn an_expired_deadline_reports_the_last_abort() {
         let late = || Error::Request(RequestError::DeadlineExceeded);
         let mut controller = AttemptController::new(Instant::now(), 5);
-        assert_eq!(controller.explained(late()).request_error(), Some(&RequestError::DeadlineExceeded));
+        assert_eq!(controller.explain(late()).request_error(), Some(&RequestError::DeadlineExceeded));
         let id = TransactionId::default();
         let cause = AbortCause::LockTimeout { by: id };
         let aborted = RequestError::Aborted { id, cause };
-        controller.refuse(&aborted);
-        controller.refuse(&RequestError::OutcomeExpired);
-        controller.refuse(&aborted);
-        let explained = controller.explained(late());
+        controller.record_abort(&aborted);
+        controller.record_abort(&RequestError::OutcomeExpired);
+        controller.record_abort(&aborted);
+        let explained = controller.explain(late());
         assert!(matches!(explained, Error::GaveUp { .. }), "{explained}");
         assert_eq!(explained.request_error(), Some(&aborted));
-        let other = controller.explained(Error::Request(RequestError::Overloaded));
+        let other = controller.explain(Error::Request(RequestError::Overloaded));
         assert_eq!(other.request_error(), Some(&RequestError::Overloaded));
         assert_eq!(controller.retries, [("lock_timeout", 2), ("expired", 1)].into());
     }

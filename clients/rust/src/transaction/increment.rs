@@ -3,22 +3,26 @@
 use super::handle::Transaction;
 use crate::error::Error;
 use bytes::Bytes;
-use fulcrum_types::{Mutation, RequestError, WriteOutcome};
+use fulcrum_types::{Mutation, Observed, RequestError, WriteOutcome};
 use std::time::Duration;
 
 /// An increment in a transaction, with its options. See [`Transaction::increment`].
 ///
 /// The transaction buffers the increment when this object is dropped, normally at the end of the statement.
 pub struct Increment<'a> {
-    pub(super) transaction: &'a Transaction,
-    pub(super) keyspace: &'a str,
-    pub(super) key: Bytes,
-    pub(super) by: i64,
-    pub(super) ttl: Option<Duration>,
-    pub(super) at_least: Option<i64>,
+    transaction: &'a Transaction,
+    keyspace: &'a str,
+    key: Bytes,
+    by: i64,
+    ttl: Option<Duration>,
+    at_least: Option<i64>,
 }
 
-impl Increment<'_> {
+impl<'a> Increment<'a> {
+    pub(super) fn new(transaction: &'a Transaction, keyspace: &'a str, key: Bytes, by: i64) -> Self {
+        Self { transaction, keyspace, key, by, ttl: None, at_least: None }
+    }
+
     /// Commits only if the counter has at least this value after the increment. The bound is a condition, so a failure
     /// is reported in [`TransactionResult::outcome`](super::TransactionResult::outcome).
     pub fn at_least(&mut self, bound: i64) -> &mut Self {
@@ -42,49 +46,61 @@ impl Drop for Increment<'_> {
 
 /// Adds to the counter in `value`.
 pub(super) fn add(value: Option<&Bytes>, by: i64) -> Result<i64, Error> {
-    Mutation::add_to_counter(value.map(|value| &value[..]), by)
-        .map_err(|outcome| not_incremented(outcome == WriteOutcome::NotIncremented { overflow: true }))
+    Mutation::add_to_counter(value.map(|value| &value[..]), by).map_err(|outcome| {
+        let overflow = outcome == WriteOutcome::NotIncremented { overflow: true };
+        Error::Request(RequestError::NotIncremented { overflow })
+    })
 }
 
-fn not_incremented(overflow: bool) -> Error {
-    Error::Request(RequestError::NotIncremented { overflow })
+/// One write with the effect of two writes of a key.
+#[derive(Debug, PartialEq)]
+pub(super) struct CombinedWrite {
+    pub(super) mutation: Mutation,
+    /// False if a bound of the two writes is violated, and `mutation` no longer carries that bound.
+    pub(super) bounds_hold: bool,
 }
 
-/// Returns one write with the effect of two writes of a key, and whether the bounds that it drops hold. `read` is the
-/// key's value before the transaction, if the transaction has read the key.
-pub(super) fn combine(
-    earlier: &Mutation,
-    later: Mutation,
-    read: Option<Option<&Bytes>>,
-) -> Result<(Mutation, bool), Error> {
+/// Combines two writes of a key. `read` is the key's state before the transaction, if the transaction has read it.
+pub(super) fn combine(earlier: &Mutation, later: Mutation, read: Option<&Observed>) -> Result<CombinedWrite, Error> {
     match (earlier, later) {
-        (&Mutation::Increment { by: first, ttl, at_least: bound }, Mutation::Increment { by, at_least, .. }) => {
-            let sum = first.checked_add(by).ok_or_else(|| not_incremented(true))?;
-            let bound = bound.map(|bound| bound.saturating_add(by));
-            Ok((Mutation::Increment { by: sum, ttl, at_least: bound.max(at_least) }, true))
+        // Two increments add up. The first bound then applies to the final value, so it shifts by the second amount.
+        (&Mutation::Increment { by: first, ttl, at_least: first_bound }, Mutation::Increment { by, at_least, .. }) => {
+            let Some(sum) = first.checked_add(by) else {
+                return Err(Error::Request(RequestError::NotIncremented { overflow: true }));
+            };
+            let shifted_bound = first_bound.map(|bound| bound.saturating_add(by));
+            let mutation = Mutation::Increment { by: sum, ttl, at_least: shifted_bound.max(at_least) };
+            Ok(CombinedWrite { mutation, bounds_hold: true })
         }
+
+        // After a put or delete, the client knows the counter and can compute the result itself.
         (_, Mutation::Increment { by, ttl, at_least }) => {
             let counter = add(earlier.value(), by)?;
             let ttl = match earlier {
                 Mutation::Put { ttl, .. } => *ttl,
                 _ => ttl,
             };
-            let put = Mutation::Put { value: counter.to_string().into(), ttl };
-            Ok((put, at_least.is_none_or(|bound| counter >= bound)))
+            let mutation = Mutation::Put { value: counter.to_string().into(), ttl };
+            Ok(CombinedWrite { mutation, bounds_hold: at_least.is_none_or(|bound| counter >= bound) })
         }
-        (&Mutation::Increment { by, at_least: Some(bound), .. }, later) => {
+
+        // The servers never see an overwritten increment, so the client must check its bound.
+        (&Mutation::Increment { by, at_least: Some(bound), .. }, mutation) => {
             let reason = "the transaction overwrites an increment with `at_least`, so that bound cannot be checked; \
                           nothing was applied; get the key before you overwrite it";
-            let value = read.ok_or_else(|| Error::Config { reason: reason.into() })?;
-            Ok((later, add(value, by)? >= bound))
+            let read = read.ok_or_else(|| Error::Config { reason: reason.into() })?;
+            let counter = add(read.value.as_ref().map(|stored| &stored.value), by)?;
+            Ok(CombinedWrite { mutation, bounds_hold: counter >= bound })
         }
-        (_, later) => Ok((later, true)),
+
+        (_, mutation) => Ok(CombinedWrite { mutation, bounds_hold: true }),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_types::{Version, Versioned};
 
     const SECOND: Option<Duration> = Some(Duration::from_secs(1));
     const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
@@ -107,16 +123,22 @@ mod tests {
             (Mutation::Delete, increment(2, MINUTE, None), put("2", MINUTE), true),
             (increment(1, None, None), Mutation::Delete, Mutation::Delete, true),
         ] {
-            assert_eq!(combine(&earlier, later, None).unwrap(), (combined, holds), "after {earlier:?}");
+            assert_eq!(
+                combine(&earlier, later, None).unwrap(),
+                CombinedWrite { mutation: combined, bounds_hold: holds },
+                "after {earlier:?}"
+            );
         }
     }
 
     #[test]
     fn an_overwritten_bound_is_checked_against_the_read_value() {
         let overwrite = |read| combine(&increment(-1, None, Some(0)), Mutation::Delete, read);
-        let one = Bytes::from("1");
-        assert_eq!(overwrite(Some(Some(&one))).unwrap(), (Mutation::Delete, true));
-        assert_eq!(overwrite(Some(None)).unwrap(), (Mutation::Delete, false));
+        let version = Version(1);
+        let one = Observed { version, value: Some(Versioned { value: "1".into(), version, expires_at_ms: 0 }) };
+        let absent = Observed { version, value: None };
+        assert_eq!(overwrite(Some(&one)).unwrap(), CombinedWrite { mutation: Mutation::Delete, bounds_hold: true });
+        assert_eq!(overwrite(Some(&absent)).unwrap(), CombinedWrite { mutation: Mutation::Delete, bounds_hold: false });
         assert_eq!(overwrite(None).unwrap_err().code(), "CONFIG");
     }
 

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::keyspace::IntoBytes;
+use crate::into_bytes::IntoBytes;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{CommitRequest, NamedKey, OutcomeRequest, TransactionId, TransactionOutcome};
 use futures::future::BoxFuture;
@@ -14,7 +14,7 @@ pub struct UnfinishedTransaction {
     id: TransactionId,
     first_written: Option<NamedKey>,
     /// Whether `first_written` was taken from the commit request. False if the caller supplied the key.
-    verified: bool,
+    is_verified: bool,
 }
 
 impl UnfinishedTransaction {
@@ -23,7 +23,7 @@ impl UnfinishedTransaction {
             .writes
             .first()
             .map(|write| NamedKey { keyspace: write.keyspace.clone(), what: write.what.key.clone() });
-        Self { id: request.id, verified: first.is_some(), first_written: first }
+        Self { id: request.id, is_verified: first.is_some(), first_written: first }
     }
 
     /// The id of the transaction.
@@ -38,19 +38,20 @@ impl UnfinishedTransaction {
         self.first_written.as_ref()
     }
 
+    /// Returns the lookup request. With `settle`, it aborts a transaction that is still undecided.
     pub(super) fn request(&self, settle: bool) -> v1::TransactionOutcomeRequest {
         let request = OutcomeRequest { id: self.id, first_written: self.first_written.clone(), settle };
-        v1::TransactionOutcomeRequest { first_written_verified: self.verified, ..request.into() }
+        v1::TransactionOutcomeRequest { first_written_verified: self.is_verified, ..request.into() }
     }
 
-    pub(super) fn unknown(self, reason: String) -> Error {
+    pub(super) fn into_error(self, reason: String) -> Error {
         Error::UnknownTransaction { reason, transaction: self }
     }
 }
 
 impl From<TransactionId> for UnfinishedTransaction {
     fn from(id: TransactionId) -> Self {
-        Self { id, first_written: None, verified: false }
+        Self { id, first_written: None, is_verified: false }
     }
 }
 
@@ -92,8 +93,8 @@ impl TransactionLookUp {
     /// Names the first key that the transaction writes. The group of this key records the decision. The lookup then
     /// queries only that group, unless [`TransactionLookUp::settle`] is also used.
     pub fn first_written(mut self, keyspace: impl Into<String>, key: impl IntoBytes) -> Self {
-        self.transaction.first_written = Some(super::handle::named((keyspace, key)));
-        self.transaction.verified = false;
+        self.transaction.first_written = Some(super::handle::named_key(keyspace, key));
+        self.transaction.is_verified = false;
         self
     }
 

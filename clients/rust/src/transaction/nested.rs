@@ -2,7 +2,8 @@
 //! It would otherwise commit alone, once for each attempt of the outer closure.
 
 use super::answer::{PhaseTimes, TransactionResult};
-use super::handle::{Attempt, Transaction};
+use super::attempt::Attempt;
+use super::handle::Transaction;
 use crate::client::Client;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,14 +19,18 @@ pub(super) struct Scope {
     attempt: Arc<Attempt>,
     /// Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
     inner_call: Mutex<()>,
+    /// The closure that this one runs in. It can belong to another client.
     outer: Option<Arc<Scope>>,
 }
 
 impl Scope {
     /// Returns the innermost running closure of this client.
     pub(super) fn current(client: &Client) -> Option<Arc<Self>> {
-        let mut scopes = std::iter::successors(CURRENT.try_with(Arc::clone).ok(), |scope| scope.outer.clone());
-        scopes.find(|scope| scope.attempt.belongs_to(client))
+        let mut scope = CURRENT.try_with(Arc::clone).ok()?;
+        while !scope.attempt.reader().belongs_to(client) {
+            scope = scope.outer.clone()?;
+        }
+        Some(scope)
     }
 
     /// Runs the future of a closure, so that inner calls find `attempt`.
@@ -43,12 +48,15 @@ impl Scope {
     where
         Fut: Future<Output = Result<T, E>>,
     {
-        let _alone = self.inner_call.lock().await;
+        let _one_at_a_time = self.inner_call.lock().await;
         let transaction = self.transaction();
         let id = transaction.id();
-        let writes_before = self.attempt.begin_inner_call();
+
+        let writes_before = self.attempt.contents().begin_inner_call();
         let result = Self::enter(&self.attempt, run(transaction)).await;
-        self.attempt.end_inner_call(writes_before, result.is_ok());
+        self.attempt.contents().end_inner_call(writes_before, result.is_ok());
+
+        // Nothing is committed yet. Only the result of the outermost call has versions and receipts.
         Ok(TransactionResult {
             outcome: Ok(result?),
             versions: Vec::new(),

@@ -5,7 +5,7 @@ use super::handle::Transaction;
 use super::{TransactionOptions, Transactions, options};
 use crate::client::Client;
 use crate::error::Error;
-use crate::keyspace::IntoBytes;
+use crate::into_bytes::IntoBytes;
 use crate::lock::Lock;
 use crate::session::Session;
 use bytes::Bytes;
@@ -36,15 +36,16 @@ pub struct Commit {
     steps: Vec<CommitStep>,
 }
 
+/// A condition or a write. Each attempt adds all steps to its transaction again.
 struct CommitStep {
     keyspace: String,
     key: Bytes,
-    what: StepAction,
+    action: StepAction,
 }
 
 enum StepAction {
-    Only(Condition),
-    Do(Mutation),
+    Check(Condition),
+    Write(Mutation),
 }
 
 impl Commit {
@@ -58,29 +59,29 @@ impl Commit {
     /// last write wins.
     pub fn put(self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         let value = value.into_bytes();
-        self.step(keyspace, key, StepAction::Do(Mutation::Put { value, ttl: None }))
+        self.step(keyspace, key, StepAction::Write(Mutation::Put { value, ttl: None }))
     }
 
     /// Sets the value of a key and lets it expire after this time, measured by the group's replicated time.
     pub fn put_for(self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes, after: Duration) -> Self {
         let value = value.into_bytes();
         let ttl = Some(after);
-        self.step(keyspace, key, StepAction::Do(Mutation::Put { value, ttl }))
+        self.step(keyspace, key, StepAction::Write(Mutation::Put { value, ttl }))
     }
 
     /// Deletes a key.
     pub fn delete(self, keyspace: &str, key: impl IntoBytes) -> Self {
-        self.step(keyspace, key, StepAction::Do(Mutation::Delete))
+        self.step(keyspace, key, StepAction::Write(Mutation::Delete))
     }
 
     /// Adds to a counter. See [`Transaction::increment`].
     pub fn increment(self, keyspace: &str, key: impl IntoBytes, by: i64) -> Self {
-        self.step(keyspace, key, StepAction::Do(Mutation::increment(by)))
+        self.step(keyspace, key, StepAction::Write(Mutation::increment(by)))
     }
 
     /// Adds to a counter, and commits only if the counter then has at least the value `bound`.
     pub fn increment_at_least(self, keyspace: &str, key: impl IntoBytes, by: i64, bound: i64) -> Self {
-        self.step(keyspace, key, StepAction::Do(Mutation::Increment { by, ttl: None, at_least: Some(bound) }))
+        self.step(keyspace, key, StepAction::Write(Mutation::Increment { by, ttl: None, at_least: Some(bound) }))
     }
 
     /// Commits only if the key has a value. All conditions are checked against the values before the writes.
@@ -110,11 +111,11 @@ impl Commit {
 
     /// Commits only if this condition holds for the key.
     pub fn only_if(self, keyspace: &str, key: impl IntoBytes, condition: Condition) -> Self {
-        self.step(keyspace, key, StepAction::Only(condition))
+        self.step(keyspace, key, StepAction::Check(condition))
     }
 
-    fn step(mut self, keyspace: &str, key: impl IntoBytes, what: StepAction) -> Self {
-        self.steps.push(CommitStep { keyspace: keyspace.to_owned(), key: key.into_bytes(), what });
+    fn step(mut self, keyspace: &str, key: impl IntoBytes, action: StepAction) -> Self {
+        self.steps.push(CommitStep { keyspace: keyspace.to_owned(), key: key.into_bytes(), action });
         self
     }
 
@@ -125,8 +126,10 @@ impl Commit {
     pub async fn send(self) -> Result<TransactionResult<()>, Error> {
         let Self { client, options, steps } = self;
         Transactions { client, options }
-            .run(async |t| {
-                steps.iter().for_each(|step| step.onto(&t));
+            .run(async |transaction| {
+                for step in &steps {
+                    step.add_to(&transaction);
+                }
                 Ok(())
             })
             .await
@@ -134,10 +137,10 @@ impl Commit {
 }
 
 impl CommitStep {
-    fn onto(&self, t: &Transaction) {
-        match &self.what {
-            StepAction::Only(condition) => t.only_if(&self.keyspace, &self.key, condition.clone()),
-            StepAction::Do(mutation) => t.write(&self.keyspace, &self.key, mutation.clone()),
+    fn add_to(&self, transaction: &Transaction) {
+        match &self.action {
+            StepAction::Check(condition) => transaction.only_if(&self.keyspace, &self.key, condition.clone()),
+            StepAction::Write(mutation) => transaction.write(&self.keyspace, &self.key, mutation.clone()),
         }
     }
 }

@@ -6,7 +6,6 @@
 use crate::answer::check_count;
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::Retries;
 use crate::session::Session;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
@@ -15,6 +14,7 @@ use fulcrum_types::{
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -31,37 +31,71 @@ pub(super) struct ReadSet {
 
 /// Sends the reads of an attempt. Dropping it releases its read locks.
 pub(super) struct Reader {
-    pub(super) client: Client,
-    pub(super) id: TransactionId,
-    pub(super) first_attempt: Option<TransactionId>,
-    pub(super) until: Instant,
-    pub(super) session: Option<Session>,
-    pub(super) takes_locks: bool,
-    pub(super) state: Mutex<ReaderState>,
+    client: Client,
+    id: TransactionId,
+    /// Gives the reads the age of the transaction. `None` in the first attempt.
+    first_attempt: Option<TransactionId>,
+    until: Instant,
+    session: Option<Session>,
+    takes_locks: bool,
+    state: Mutex<ReaderState>,
+}
+
+/// Whether the results of one read request must belong to one moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    Snapshot,
+    /// The groups answer independently, and the commit validates the results.
+    Independent,
 }
 
 /// What a [`Reader`] has read.
 #[derive(Default)]
-pub(super) struct ReaderState {
+struct ReaderState {
     prefetched_keys: BTreeMap<NamedKey, Observed>,
     prefetched_ranges: Vec<(InKeyspace<RangeRead>, RangeRows)>,
     prefetched_receipts: Vec<Receipt>,
     is_snapshot: bool,
+    /// The requests that release the read locks.
     releases: Vec<TransactionRead>,
 }
 
 impl Reader {
+    pub(super) fn new(
+        client: Client,
+        id: TransactionId,
+        first_attempt: Option<TransactionId>,
+        until: Instant,
+        session: Option<Session>,
+    ) -> Self {
+        Self { client, id, first_attempt, until, session, takes_locks: false, state: Mutex::default() }
+    }
+
+    /// Makes all further reads take read locks.
+    pub(super) fn take_locks(&mut self) {
+        self.takes_locks = true;
+    }
+
+    pub(super) fn id(&self) -> TransactionId {
+        self.id
+    }
+
+    pub(super) fn belongs_to(&self, client: &Client) -> bool {
+        Arc::ptr_eq(&self.client.inner, &client.inner)
+    }
+
     /// Reads what the closure will probably ask for. After a failure, the closure sends its own reads.
-    pub(super) async fn prefetch(&self, expected: ReadSet, consistent: bool) {
+    pub(super) async fn prefetch(&self, expected: ReadSet, mode: ReadMode) {
         if expected.keys.is_empty() && expected.ranges.is_empty() {
             return;
         }
-        let Ok(values) = self.send(expected.clone(), consistent).await else { return };
+        let Ok(values) = self.fetch(expected.clone(), mode).await else { return };
+
         let mut state = self.state.lock();
         state.prefetched_keys = expected.keys.into_iter().zip(values.observed).collect();
         state.prefetched_ranges = expected.ranges.into_iter().zip(values.ranges).collect();
         state.prefetched_receipts = values.receipts;
-        state.is_snapshot = consistent;
+        state.is_snapshot = mode == ReadMode::Snapshot;
     }
 
     /// Whether all results came from one consistent read.
@@ -75,52 +109,62 @@ impl Reader {
             return Ok(values);
         }
         self.state.lock().is_snapshot = false;
-        self.send(wanted, false).await
+        self.fetch(wanted, ReadMode::Independent).await
     }
 
     /// Reads the current values from the servers.
-    pub(super) async fn send(&self, wanted: ReadSet, consistent: bool) -> Result<TransactionValues, Error> {
+    pub(super) async fn fetch(&self, wanted: ReadSet, mode: ReadMode) -> Result<TransactionValues, Error> {
         let ReadSet { keys, ranges } = wanted;
-        let asked = (keys.len(), ranges.len());
+        let key_count = keys.len();
+        let range_count = ranges.len();
         let mut read = TransactionRead {
             id: self.id,
             keys,
             ranges,
-            consistent,
+            consistent: mode == ReadMode::Snapshot,
             first_attempt: self.first_attempt,
             locking: Locking::None,
-            session: self.seen(),
+            session: self.session_token(),
         };
+
+        // Note the release first, because a read whose response is lost may have taken its locks.
         if self.takes_locks {
             read.id = self.client.inner.transaction_id(self.until).await?;
             read.locking = Locking::Acquire;
             self.state.lock().releases.push(TransactionRead { locking: Locking::Release, ..read.clone() });
         }
+
         let request = v1::TransactionReadRequest::from(read);
-        let answer = self.client.inner.call_with(&request, self.until, Retries::for_read()).await?;
+        let answer = self.client.inner.call(&request, self.until).await?;
         let values = TransactionValues::try_from(answer)?;
-        check_count("values", values.observed.len(), asked.0)?;
-        check_count("ranges", values.ranges.len(), asked.1)?;
+        check_count("values", values.observed.len(), key_count)?;
+        check_count("ranges", values.ranges.len(), range_count)?;
+
         if let Some(session) = &self.session {
-            values.receipts.iter().for_each(|receipt| session.observe(receipt));
+            for receipt in &values.receipts {
+                session.observe(receipt);
+            }
         }
         Ok(values)
     }
 
-    pub(super) fn seen(&self) -> SessionToken {
+    pub(super) fn session_token(&self) -> SessionToken {
         self.session.as_ref().map(Session::token).unwrap_or_default()
     }
 }
 
 impl ReaderState {
+    /// Returns the results if all were prefetched. Only the first such call gets the receipts.
     fn prefetched(&mut self, wanted: &ReadSet) -> Option<TransactionValues> {
-        let rows_of =
-            |range| self.prefetched_ranges.iter().find(|(read, _)| read == range).map(|(_, rows)| rows.clone());
-        Some(TransactionValues {
-            observed: wanted.keys.iter().map(|key| self.prefetched_keys.get(key).cloned()).collect::<Option<_>>()?,
-            ranges: wanted.ranges.iter().map(rows_of).collect::<Option<_>>()?,
-            receipts: std::mem::take(&mut self.prefetched_receipts),
-        })
+        let observed = wanted.keys.iter().map(|key| self.prefetched_keys.get(key).cloned()).collect::<Option<_>>()?;
+
+        let mut ranges = Vec::new();
+        for range in &wanted.ranges {
+            let (_, rows) = self.prefetched_ranges.iter().find(|(read, _)| read == range)?;
+            ranges.push(rows.clone());
+        }
+
+        Some(TransactionValues { observed, ranges, receipts: std::mem::take(&mut self.prefetched_receipts) })
     }
 }
 
@@ -131,7 +175,7 @@ impl Drop for Reader {
             let client = self.client.clone();
             runtime.spawn(async move {
                 let request = v1::TransactionReadRequest::from(release);
-                let _ = client.inner.call_with(&request, Instant::now() + RELEASE_WITHIN, Retries::for_read()).await;
+                let _ = client.inner.call(&request, Instant::now() + RELEASE_WITHIN).await;
             });
         }
     }

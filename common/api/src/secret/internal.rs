@@ -8,7 +8,7 @@ use tonic::{Request, Status};
 /// The internal secret in two forms: the header to send, and the hash to check incoming calls against.
 #[derive(Clone, Debug)]
 pub struct InternalSecret {
-    shown: Internal,
+    interceptor: Internal,
     hash: SecretHash,
 }
 
@@ -16,18 +16,18 @@ impl InternalSecret {
     /// Creates the header and the hash from a secret.
     #[must_use]
     pub fn new(secret: &Secret) -> Self {
-        let shown = format!("Bearer {}", secret.to_text(INTERNAL));
-        let mut shown: Option<MetadataValue<Ascii>> = shown.parse().ok();
-        if let Some(shown) = &mut shown {
-            shown.set_sensitive(true);
+        let text = format!("Bearer {}", secret.to_text(INTERNAL));
+        let mut header: Option<MetadataValue<Ascii>> = text.parse().ok();
+        if let Some(header) = &mut header {
+            header.set_sensitive(true);
         }
-        Self { shown: Internal(shown), hash: secret.hash() }
+        Self { interceptor: Internal(header), hash: secret.hash() }
     }
 
     /// Returns the interceptor that adds the secret to this service's outgoing calls.
     #[must_use]
     pub fn to_show(&self) -> Internal {
-        self.shown.clone()
+        self.interceptor.clone()
     }
 
     /// Whether `secret` is the internal secret.
@@ -50,8 +50,8 @@ impl std::fmt::Debug for Internal {
 
 impl Interceptor for Internal {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(shown) = &self.0 {
-            request.metadata_mut().insert("authorization", shown.clone());
+        if let Some(header) = &self.0 {
+            request.metadata_mut().insert("authorization", header.clone());
         }
         Ok(request)
     }

@@ -33,7 +33,20 @@ impl ClientFiles {
 #[derive(Debug)]
 pub struct ClientTls {
     files: ClientFiles,
-    last: Mutex<(u128, Arc<ClientConfig>)>,
+    loaded: Mutex<LoadedConfig>,
+}
+
+/// The configuration from the last valid contents of the files.
+#[derive(Debug)]
+struct LoadedConfig {
+    fingerprint: u128,
+    config: Arc<ClientConfig>,
+}
+
+impl LoadedConfig {
+    fn new(contents: &Contents) -> Result<Self, ConfigError> {
+        Ok(Self { fingerprint: contents.fingerprint(), config: material::client(contents)? })
+    }
 }
 
 impl ClientTls {
@@ -43,9 +56,8 @@ impl ClientTls {
     /// If a file cannot be read, the key does not match the certificate, or the certificate is not valid at this time.
     pub fn open(files: ClientFiles) -> Result<Self, ConfigError> {
         check_server_name("tls.server_name", files.server_name.as_deref())?;
-        let contents = files.read()?;
-        let config = material::client(&contents)?;
-        Ok(Self { files, last: Mutex::new((contents.fingerprint(), config)) })
+        let loaded = LoadedConfig::new(&files.read()?)?;
+        Ok(Self { files, loaded: Mutex::new(loaded) })
     }
 
     /// Returns the configuration built from the current contents of the files. If the contents are invalid or
@@ -53,20 +65,19 @@ impl ClientTls {
     /// connection.
     #[must_use]
     pub fn config(&self) -> Arc<ClientConfig> {
-        let contents = self.files.read();
-        let mut last = self.last.lock();
-        let (fingerprint, config) = &mut *last;
-        let renewed = contents.and_then(|contents| {
-            let found = contents.fingerprint();
-            if found != *fingerprint {
-                (*fingerprint, *config) = (found, material::client(&contents)?);
-            }
-            Ok(())
-        });
-        if let Err(error) = renewed {
+        if let Err(error) = self.reload() {
             tracing::warn!(%error, "cannot use the new certificate files; the previous ones stay in use");
         }
-        config.clone()
+        self.loaded.lock().config.clone()
+    }
+
+    fn reload(&self) -> Result<(), ConfigError> {
+        let contents = self.files.read()?;
+        let mut loaded = self.loaded.lock();
+        if contents.fingerprint() != loaded.fingerprint {
+            *loaded = LoadedConfig::new(&contents)?;
+        }
+        Ok(())
     }
 
     /// The name that the certificate of the server at `host` must contain.
@@ -83,10 +94,12 @@ impl ClientTls {
 /// # Errors
 /// If `name` is neither a DNS name nor an IP address.
 pub fn check_server_name(key: &str, name: Option<&str>) -> Result<(), ConfigError> {
-    match name.map(|name| (name, ServerName::try_from(name))) {
-        Some((name, Err(_))) => Err(invalid(key, format!("'{name}' is neither a DNS name nor an IP address"))),
-        _ => Ok(()),
+    if let Some(name) = name
+        && ServerName::try_from(name).is_err()
+    {
+        return Err(invalid(key, format!("'{name}' is neither a DNS name nor an IP address")));
     }
+    Ok(())
 }
 
 /// Converts a host to the name that its certificate must contain.

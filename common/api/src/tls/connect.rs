@@ -23,17 +23,17 @@ type FirstDataReport = Box<dyn FnOnce(Result<(), String>) + Send>;
 const TLS_ALERT: u8 = 0x15;
 
 /// A connection that reports the outcome of its first read to a callback.
-pub struct Heard<S> {
+pub struct ReportingStream<S> {
     stream: S,
     /// The callback for the outcome of the first read. `None` after that read.
-    heard: Option<FirstDataReport>,
+    report: Option<FirstDataReport>,
 }
 
 /// An encrypted connection.
-pub type Encrypted = Heard<Box<TlsStream<TcpStream>>>;
+pub type EncryptedStream = ReportingStream<Box<TlsStream<TcpStream>>>;
 
-/// Encrypts a connection to a server. The server's certificate must contain `name`. Calls `heard` with `Ok` when the
-/// first data arrives, or with an error if the first read fails. Does not call `heard` if the connection is dropped
+/// Encrypts a connection to a server. The server's certificate must contain `name`. Calls `report` with `Ok` when the
+/// first data arrives, or with an error if the first read fails. Does not call `report` if the connection is dropped
 /// before that read completes.
 ///
 /// # Errors
@@ -42,19 +42,18 @@ pub async fn handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     stream: TcpStream,
-    heard: impl FnOnce(Result<(), String>) + Send + 'static,
-) -> Result<Encrypted, String> {
+    report: impl FnOnce(Result<(), String>) + Send + 'static,
+) -> Result<EncryptedStream, String> {
     let connected = TlsConnector::from(config).connect(name, stream).await;
     let stream = connected.map_err(|error| not_connected(&error))?;
-    Ok(Heard::new(Box::new(stream), heard))
+    Ok(ReportingStream::new(Box::new(stream), report))
 }
 
-impl<S> Heard<S> {
-    /// Wraps a connection. Calls `heard` with `Ok` when the first data arrives, or with an error if the first read
-    /// fails. Does not call `heard` if the connection is dropped before that read completes.
-    pub fn new(stream: S, heard: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
-        let heard: FirstDataReport = Box::new(heard);
-        Self { stream, heard: Some(heard) }
+impl<S> ReportingStream<S> {
+    /// Wraps a connection. Calls `report` with `Ok` when the first data arrives, or with an error if the first read
+    /// fails. Does not call `report` if the connection is dropped before that read completes.
+    pub fn new(stream: S, report: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
+        Self { stream, report: Some(Box::new(report)) }
     }
 }
 
@@ -69,19 +68,19 @@ fn check_first_data(read: &io::Result<()>, data: &[u8]) -> Result<(), String> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Heard<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ReportingStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
-        if let Some(heard) = this.heard.take() {
-            heard(check_first_data(&read, &buffer.filled()[before..]));
+        if let Some(report) = this.report.take() {
+            report(check_first_data(&read, &buffer.filled()[filled_before..]));
         }
         Poll::Ready(read)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Heard<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ReportingStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }

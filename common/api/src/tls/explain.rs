@@ -28,15 +28,16 @@ pub const HUNG_UP: HandshakeFailure =
     failure("hung_up", "the client closed the connection before the TLS handshake was complete");
 const OTHER: HandshakeFailure = failure("other", "the client's TLS handshake is invalid");
 
-fn of_rustls(error: &io::Error) -> Option<&Error> {
+fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref::<Error>())
 }
 
 /// Explains a handshake that failed on the server.
 pub fn handshake_failure(error: &io::Error) -> HandshakeFailure {
-    let Some(error) = of_rustls(error) else {
+    let Some(error) = rustls_error(error) else {
         return HUNG_UP;
     };
+
     match error {
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             failure("plain_text", "the client does not use TLS; configure it with https:// or --tls-ca")
@@ -46,13 +47,13 @@ pub fn handshake_failure(error: &io::Error) -> HandshakeFailure {
         Error::NoCertificatesPresented => {
             failure("no_certificate", "the client presented no certificate; give it one signed by the CA in tls.ca")
         }
-        Error::InvalidCertificate(error) => of_certificate(error),
-        Error::AlertReceived(alert) => of_alert_from_client(*alert),
+        Error::InvalidCertificate(error) => explain_client_certificate(error),
+        Error::AlertReceived(alert) => explain_client_alert(*alert),
         _ => OTHER,
     }
 }
 
-fn of_certificate(error: &CertificateError) -> HandshakeFailure {
+fn explain_client_certificate(error: &CertificateError) -> HandshakeFailure {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             failure("expired", "the client's certificate has expired; renew it, or correct the clock of this machine")
@@ -61,6 +62,7 @@ fn of_certificate(error: &CertificateError) -> HandshakeFailure {
             "not_yet_valid",
             "the client's certificate is not valid yet; check the clocks of this machine and of the issuer",
         ),
+
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             failure("wrong_authority", "the client's certificate is not signed by the authority in tls.ca")
         }
@@ -78,7 +80,7 @@ fn of_certificate(error: &CertificateError) -> HandshakeFailure {
     }
 }
 
-fn of_alert_from_client(alert: AlertDescription) -> HandshakeFailure {
+fn explain_client_alert(alert: AlertDescription) -> HandshakeFailure {
     match alert {
         AlertDescription::UnknownCA | AlertDescription::DecryptError => failure(
             "refused_by_caller",
@@ -103,7 +105,7 @@ fn of_alert_from_client(alert: AlertDescription) -> HandshakeFailure {
 
 /// Explains to the client why a connection failed, or why the server closed it without sending data.
 pub fn not_connected(error: &io::Error) -> String {
-    let Some(error) = of_rustls(error) else {
+    let Some(error) = rustls_error(error) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
                 format!(
@@ -114,9 +116,10 @@ pub fn not_connected(error: &io::Error) -> String {
             _ => error.to_string(),
         };
     };
+
     let advice = match error {
-        Error::InvalidCertificate(error) => of_server_certificate(error),
-        Error::AlertReceived(alert) => of_alert_from_server(*alert),
+        Error::InvalidCertificate(error) => explain_server_certificate(error),
+        Error::AlertReceived(alert) => explain_server_alert(*alert),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the server does not use TLS; connect without TLS, or configure TLS at the server"
         }
@@ -128,7 +131,7 @@ pub fn not_connected(error: &io::Error) -> String {
     format!("{advice} ({error})")
 }
 
-fn of_server_certificate(error: &CertificateError) -> &'static str {
+fn explain_server_certificate(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "the server's certificate has expired; renew it, or correct the clock of this machine"
@@ -152,7 +155,7 @@ fn of_server_certificate(error: &CertificateError) -> &'static str {
     }
 }
 
-fn of_alert_from_server(alert: AlertDescription) -> &'static str {
+fn explain_server_alert(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRequired => {
             "the server requires a certificate; set a client certificate and its key (tls.cert and tls.key, or \

@@ -57,7 +57,10 @@ impl Contents {
 
     /// A hash that detects changed contents.
     pub fn fingerprint(&self) -> u128 {
-        let (cert, key) = self.identity.as_ref().map_or(("", ""), |(cert, key)| (cert, key));
+        let (cert, key) = match &self.identity {
+            Some((cert, key)) => (cert.as_str(), key.as_str()),
+            None => ("", ""),
+        };
         xxh3_128(format!("{}\0{cert}\0{key}", self.authority).as_bytes())
     }
 }
@@ -91,6 +94,7 @@ pub fn client(contents: &Contents) -> Result<Arc<ClientConfig>, ConfigError> {
         Some((cert, key)) => Some(CertificateAndKey::of(cert, key)?),
         None => None,
     };
+
     if let Some(identity) = &identity {
         // Check only the validity period of the client's certificate, not its issuer. The servers may trust a different
         // authority than this client does.
@@ -111,10 +115,12 @@ pub fn authorities(contents: &Contents) -> Result<Arc<RootCertStore>, ConfigErro
 
 /// Verifies a certificate as a server would verify that of a client.
 pub fn as_client(roots: &Arc<RootCertStore>, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
-    let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
-    let (own, behind) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-    verifier.verify_client_cert(own, behind, wall()).map(|_| ())
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
+        .build()
+        .map_err(|error| rustls::Error::General(error.to_string()))?;
+
+    let (own, intermediates) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    verifier.verify_client_cert(own, intermediates, wall()).map(|_| ())
 }
 
 /// Builds a client configuration. `verifier` replaces the usual check of a server's certificate.
@@ -130,6 +136,7 @@ pub fn client_config(
         Some(verifier) => builder.dangerous().with_custom_certificate_verifier(verifier),
         None => builder.with_root_certificates(roots),
     };
+
     let mut config = match identity {
         Some(identity) => {
             let (chain, key) = identity.pair();
@@ -137,6 +144,7 @@ pub fn client_config(
         }
         None => builder.with_no_client_auth(),
     };
+
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))

@@ -12,26 +12,26 @@ pub const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 /// before this suffix.
 pub const KEY: &str = "PRIVATE KEY-----";
 
-/// Reads `file`, the path configured in `setting`. The file must contain `must_have`.
+/// Reads `file`, the path configured in `setting`. The file must contain `marker`.
 ///
 /// # Errors
-/// If the file cannot be read or does not contain `must_have`.
-pub fn read(setting: &str, file: &Path, must_have: &str) -> Result<String, ConfigError> {
+/// If the file cannot be read or does not contain `marker`.
+pub fn read(setting: &str, file: &Path, marker: &str) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| invalid(setting, format!("cannot read {}: {error}", file.display())))?;
-    if text.contains(must_have) {
+    if text.contains(marker) {
         Ok(text)
     } else {
-        let reason = format!("{} contains no '{must_have}'; use a file in PEM format", file.display());
+        let reason = format!("{} contains no '{marker}'; use a file in PEM format", file.display());
         Err(invalid(setting, reason))
     }
 }
 
 /// All certificates in the text, in order.
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    match all {
-        Ok(all) if !all.is_empty() => Ok(all),
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    match parsed {
+        Ok(parsed) if !parsed.is_empty() => Ok(parsed),
         Ok(_) => Err("the file contains no certificate".to_owned()),
         Err(error) => Err(format!("the file is not valid PEM: {error}")),
     }

@@ -20,7 +20,7 @@ struct RecorderInner {
     sink: Box<dyn Sink>,
     /// A request starts a new trace if its random number is below this value.
     threshold: u64,
-    drawn: AtomicU64,
+    id_counter: AtomicU64,
 }
 
 impl Recorder {
@@ -29,24 +29,25 @@ impl Recorder {
     pub fn new(sink: impl Sink, ratio: f64) -> Self {
         // Casts from floats saturate, so a ratio of 1 selects every request.
         let threshold = (ratio * u64::MAX as f64) as u64;
-        Self(Arc::new(RecorderInner { sink: Box::new(sink), threshold, drawn: AtomicU64::new(random_u64()) }))
+        Self(Arc::new(RecorderInner { sink: Box::new(sink), threshold, id_counter: AtomicU64::new(random_u64()) }))
     }
 
     /// Starts a trace for the configured fraction of calls. Otherwise returns an empty span.
     #[must_use]
     pub fn root(&self, kind: SpanSide, name: &'static str) -> Span {
-        match self.0.threshold {
-            0 => Span::none(),
-            threshold if threshold < u64::MAX && self.draw() >= threshold => Span::none(),
-            _ => self.wanted(kind, name),
-        }
+        let is_sampled = match self.0.threshold {
+            0 => false,
+            u64::MAX => true,
+            threshold => self.next_id() < threshold,
+        };
+        if is_sampled { self.always_root(kind, name) } else { Span::none() }
     }
 
     /// Always starts a trace.
     #[must_use]
-    pub fn wanted(&self, kind: SpanSide, name: &'static str) -> Span {
-        let trace = u128::from(self.draw()) << 64 | u128::from(self.draw());
-        let context = TraceContext { trace, span: self.draw(), sampled: true };
+    pub fn always_root(&self, kind: SpanSide, name: &'static str) -> Span {
+        let trace = u128::from(self.next_id()) << 64 | u128::from(self.next_id());
+        let context = TraceContext { trace, span: self.next_id(), sampled: true };
         Span::open(self.clone(), context, None, kind, name)
     }
 
@@ -59,7 +60,7 @@ impl Recorder {
     /// Reserves the context for a child span of `parent`. The caller records that span later.
     #[must_use]
     pub fn reserve(&self, parent: TraceContext) -> TraceContext {
-        TraceContext { span: self.draw(), ..parent }
+        TraceContext { span: self.next_id(), ..parent }
     }
 
     /// Passes a completed span to the exporter.
@@ -69,14 +70,14 @@ impl Recorder {
 
     /// Generates a unique, nonzero id. Ids need not be unpredictable, so this function hashes a counter that starts at
     /// a random value (SplitMix64).
-    fn draw(&self) -> u64 {
+    fn next_id(&self) -> u64 {
         loop {
-            let drawn = self.0.drawn.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-            let drawn = (drawn ^ drawn >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            let drawn = (drawn ^ drawn >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-            let drawn = drawn ^ drawn >> 31;
-            if drawn != 0 {
-                return drawn;
+            let id = self.0.id_counter.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+            let id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            let id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            let id = id ^ (id >> 31);
+            if id != 0 {
+                return id;
             }
         }
     }

@@ -6,6 +6,9 @@ use fulcrum_types::{RequestError, TraceContext};
 use std::borrow::Cow;
 use std::time::SystemTime;
 
+/// The attribute that says how a span has ended: `ok`, `cancelled` or an error code.
+const OUTCOME: &str = "fulcrum.outcome";
+
 /// Side of a call that a span describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpanSide {
@@ -46,14 +49,14 @@ impl From<u64> for Value {
 
 /// The error that a span ended with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failed {
+pub struct SpanError {
     /// Error code.
     pub code: &'static str,
     /// Error message.
     pub reason: String,
 }
 
-impl From<&RequestError> for Failed {
+impl From<&RequestError> for SpanError {
     fn from(error: &RequestError) -> Self {
         Self { code: error.code(), reason: error.to_string() }
     }
@@ -79,11 +82,11 @@ pub struct FinishedSpan {
     /// Events with their times.
     pub events: Vec<(SystemTime, Cow<'static, str>)>,
     /// The error, if the operation failed.
-    pub failed: Option<Failed>,
+    pub failed: Option<SpanError>,
 }
 
 /// An open span, or an empty one for a request that is not traced. All methods of an empty span cost almost nothing.
-/// The span completes with [`Span::end`] or [`Span::end_badly`]. A span that is dropped without either counts as
+/// The span completes with [`Span::end`] or [`Span::end_with_error`]. A span that is dropped without either counts as
 /// cancelled.
 #[derive(Debug, Default)]
 pub struct Span(Option<Box<SpanState>>);
@@ -93,15 +96,16 @@ pub struct Span(Option<Box<SpanState>>);
 enum SpanState {
     Open(ActiveSpan),
     /// This process has no recorder. The context is only forwarded to other processes.
-    Passing(TraceContext),
+    Forwarding(TraceContext),
 }
 
 #[derive(Debug)]
 struct ActiveSpan {
     recorder: Recorder,
+    /// Keeps the times of the span consistent if the wall clock jumps.
     anchor: Anchor,
     record: FinishedSpan,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl Span {
@@ -111,8 +115,8 @@ impl Span {
         Self(None)
     }
 
-    pub(super) fn passing(parent: TraceContext) -> Self {
-        Self(Some(Box::new(SpanState::Passing(parent))))
+    pub(super) fn forwarding(parent: TraceContext) -> Self {
+        Self(Some(Box::new(SpanState::Forwarding(parent))))
     }
 
     pub(super) fn open(
@@ -135,7 +139,7 @@ impl Span {
             events: Vec::new(),
             failed: None,
         };
-        Self(Some(Box::new(SpanState::Open(ActiveSpan { recorder, anchor, record, ended: false }))))
+        Self(Some(Box::new(SpanState::Open(ActiveSpan { recorder, anchor, record, has_ended: false }))))
     }
 
     /// Context for requests that are sent on behalf of this span.
@@ -143,7 +147,7 @@ impl Span {
     pub fn context(&self) -> Option<TraceContext> {
         self.0.as_deref().map(|state| match state {
             SpanState::Open(open) => open.record.context,
-            SpanState::Passing(parent) => *parent,
+            SpanState::Forwarding(parent) => *parent,
         })
     }
 
@@ -184,28 +188,28 @@ impl Span {
     }
 
     /// Adds an event with the current time.
-    pub fn event(&mut self, what: impl FnOnce() -> Cow<'static, str>) {
+    pub fn event(&mut self, describe: impl FnOnce() -> Cow<'static, str>) {
         if let Some(open) = self.recorded() {
             let at = open.anchor.later();
-            open.record.events.push((at, what()));
+            open.record.events.push((at, describe()));
         }
     }
 
-    /// Completes the span, with an error if `refused` is set.
-    pub fn end(mut self, refused: Option<&RequestError>) {
+    /// Completes the span, with an error if `error` is set.
+    pub fn end(mut self, error: Option<&RequestError>) {
         if let Some(open) = self.recorded() {
-            open.ended = true;
-            open.record.failed = refused.map(Into::into);
-            let outcome = refused.map_or("ok", RequestError::code);
-            open.record.attributes.push(("fulcrum.outcome", outcome.into()));
+            open.has_ended = true;
+            open.record.failed = error.map(Into::into);
+            let outcome = error.map_or("ok", RequestError::code);
+            open.record.attributes.push((OUTCOME, outcome.into()));
         }
     }
 
     /// Completes the span with an error that is not a [`RequestError`].
-    pub fn end_badly(mut self, failed: Failed) {
+    pub fn end_with_error(mut self, failed: SpanError) {
         if let Some(open) = self.recorded() {
-            open.ended = true;
-            open.record.attributes.push(("fulcrum.outcome", failed.code.into()));
+            open.has_ended = true;
+            open.record.attributes.push((OUTCOME, failed.code.into()));
             open.record.failed = Some(failed);
         }
     }
@@ -216,8 +220,9 @@ impl Drop for Span {
         let Some(SpanState::Open(mut open)) = self.0.take().map(|state| *state) else {
             return;
         };
-        if !open.ended {
-            open.record.attributes.push(("fulcrum.outcome", "cancelled".into()));
+
+        if !open.has_ended {
+            open.record.attributes.push((OUTCOME, "cancelled".into()));
         }
         open.record.end = open.anchor.later();
         open.recorder.record(open.record);

@@ -47,7 +47,7 @@ fn a_child_span_lies_within_its_parent_and_has_an_outcome() {
 #[test]
 fn a_dropped_span_counts_as_cancelled() {
     let (recorder, kept) = recorder(1.0);
-    drop(recorder.wanted(SpanSide::Internal, "dropped"));
+    drop(recorder.always_root(SpanSide::Internal, "dropped"));
     assert_eq!(kept.all()[0].attributes, [("fulcrum.outcome", "cancelled".into())]);
 }
 
@@ -66,7 +66,7 @@ fn the_ratio_determines_how_many_traces_start() {
 #[test]
 fn requested_traces_are_recorded_at_any_ratio() {
     let (recorder, kept) = recorder(0.0);
-    recorder.wanted(SpanSide::Client, "wanted").end(None);
+    recorder.always_root(SpanSide::Client, "wanted").end(None);
     assert_eq!(kept.all().len(), 1);
 }
 
@@ -75,7 +75,7 @@ fn requested_traces_are_recorded_at_any_ratio() {
 #[test]
 fn without_a_recorder_only_sampled_contexts_are_forwarded() {
     let sampled = TraceContext { trace: 5, span: 6, sampled: true };
-    let passing = Span::passing(sampled);
+    let passing = Span::forwarding(sampled);
     assert_eq!((passing.context(), passing.is_recorded()), (Some(sampled), false));
     let unsampled = TraceContext { sampled: false, ..sampled };
     assert_eq!(begin(SpanSide::Server, "no", Some(unsampled)).context(), None);

@@ -30,9 +30,15 @@ impl Group {
     /// replica counts instead.
     #[must_use]
     pub fn data(&self) -> DataSize {
-        let order = |replica: &&Replica| (Some(replica.node) == self.primary, replica.applied_index, replica.keys);
-        let newest = self.replicas.iter().filter(|replica| replica.reachable).max_by_key(order);
-        newest.map(Replica::data).unwrap_or_default()
+        self.replicas
+            .iter()
+            .filter(|replica| replica.reachable)
+            .max_by_key(|replica| {
+                let is_primary = Some(replica.node) == self.primary;
+                (is_primary, replica.applied_index, replica.keys)
+            })
+            .map(Replica::data)
+            .unwrap_or_default()
     }
 
     /// The requests that the reachable replicas have served recently.
@@ -72,10 +78,12 @@ impl Serialize for v1::TokenRight {
     }
 }
 
+/// Writes the name of a mode instead of its number.
 pub(crate) fn mode_name<S: Serializer>(mode: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     types::mode(*mode).ok().map(Mode::name).serialize(serializer)
 }
 
+/// Writes the name of a role instead of its number.
 pub(crate) fn role_name<S: Serializer>(role: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     types::role(*role).ok().map(Role::name).serialize(serializer)
 }

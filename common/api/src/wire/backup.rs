@@ -6,9 +6,9 @@ use fulcrum_types::{Cut, CutId, CutPoint, Participant, ReplicatedTime};
 /// Converts the cut's point in each group to the wire format.
 #[must_use]
 pub fn points_to_wire(cut: &Cut) -> Vec<v1::cut::Group> {
-    let point = |(at, point): (&Participant, &CutPoint)| v1::cut::Group {
-        keyspace: at.keyspace.0,
-        id: at.group.0,
+    let point = |(participant, point): (&Participant, &CutPoint)| v1::cut::Group {
+        keyspace: participant.keyspace.0,
+        id: participant.group.0,
         at: Some(point.position.into()),
         time_ms: point.time.0,
     };
@@ -20,15 +20,13 @@ pub fn points_to_wire(cut: &Cut) -> Vec<v1::cut::Group> {
 /// # Errors
 /// A required field is missing. The error names it.
 pub fn cut_from_wire(wire: &v1::Cut) -> Result<Cut, Malformed> {
-    let point = |group: &v1::cut::Group| {
-        let at = Participant::new(group.keyspace, group.id);
-        let point = CutPoint {
-            position: group.at.ok_or_else(|| Malformed::missing("cut.group.at"))?.into(),
-            time: ReplicatedTime(group.time_ms),
-        };
-        Ok((at, point))
-    };
-    Ok(Cut { id: CutId(wire.id), points: wire.groups.iter().map(point).collect::<Result<_, Malformed>>()? })
+    let mut cut = Cut { id: CutId(wire.id), points: Default::default() };
+    for group in &wire.groups {
+        let position = group.at.ok_or_else(|| Malformed::missing("cut.group.at"))?.into();
+        let point = CutPoint { position, time: ReplicatedTime(group.time_ms) };
+        cut.points.insert(Participant::new(group.keyspace, group.id), point);
+    }
+    Ok(cut)
 }
 
 #[cfg(test)]

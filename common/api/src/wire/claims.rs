@@ -13,7 +13,29 @@ use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::time::Duration;
 
-const HOLDERS: usize = MAX_REPLICATION_FACTOR as usize;
+const NODES_MAX: usize = MAX_REPLICATION_FACTOR as usize;
+
+/// Field numbers of [`v1::Receipt`].
+mod receipt_field {
+    pub(super) const ACHIEVED: u32 = 3;
+    pub(super) const GROUP: u32 = 4;
+    pub(super) const REPLICA: u32 = 5;
+    pub(super) const ROLE: u32 = 6;
+    pub(super) const EPOCH: u32 = 7;
+    pub(super) const INDEX: u32 = 8;
+    pub(super) const ACKNOWLEDGED_BY: u32 = 9;
+    pub(super) const STALENESS_US: u32 = 11;
+    pub(super) const BASIS: u32 = 12;
+    pub(super) const MAP_VERSION: u32 = 13;
+}
+
+/// Field numbers of [`v1::Consistency`].
+mod level_field {
+    pub(super) const LINEARIZABLE: u32 = 1;
+    pub(super) const BOUNDED_MS: u32 = 2;
+    pub(super) const SESSION: u32 = 3;
+    pub(super) const EVENTUAL: u32 = 4;
+}
 
 /// The fields of a receipt that prove the consistency of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +55,7 @@ pub struct Claims {
     /// Proof of the staleness bound.
     pub basis: StalenessBasis,
     /// Nodes that had made the write durable, or that answered the read of a `leaderless` group.
-    pub acknowledged_by: Holders,
+    pub acknowledged_by: NodeSet,
     /// Version of the cluster map that the node used.
     pub map_version: MapVersion,
 }
@@ -41,12 +63,12 @@ pub struct Claims {
 /// A set of nodes, without allocation. Holds at most [`MAX_REPLICATION_FACTOR`] nodes and ignores further ones, because
 /// no group has more replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Holders {
-    nodes: [NodeId; HOLDERS],
+pub struct NodeSet {
+    nodes: [NodeId; NODES_MAX],
     count: usize,
 }
 
-impl Holders {
+impl NodeSet {
     /// Number of nodes.
     #[must_use]
     pub fn count(&self) -> usize {
@@ -59,8 +81,16 @@ impl Holders {
         self.nodes[..self.count].contains(&node)
     }
 
+    /// Adds the nodes of a packed repeated field.
+    fn add_packed(&mut self, mut packed: &[u8]) -> Result<(), Malformed> {
+        while !packed.is_empty() {
+            self.add(NodeId(decode_varint(&mut packed).map_err(malformed)?));
+        }
+        Ok(())
+    }
+
     fn add(&mut self, node: NodeId) {
-        if self.count < HOLDERS && !self.contains(node) {
+        if self.count < NODES_MAX && !self.contains(node) {
             self.nodes[self.count] = node;
             self.count += 1;
         }
@@ -69,8 +99,11 @@ impl Holders {
 
 impl From<&Receipt> for Claims {
     fn from(receipt: &Receipt) -> Self {
-        let mut acknowledged_by = Holders::default();
-        receipt.acknowledged_by.iter().for_each(|node| acknowledged_by.add(*node));
+        let mut acknowledged_by = NodeSet::default();
+        for node in &receipt.acknowledged_by {
+            acknowledged_by.add(*node);
+        }
+
         Self {
             group: receipt.group,
             replica: receipt.replica,
@@ -91,33 +124,39 @@ impl Claims {
     /// # Errors
     /// Names the missing or invalid field.
     pub fn read(mut receipt: &[u8]) -> Result<Self, Malformed> {
-        let (mut group, mut replica, mut role_of, mut basis, mut position) = (0, 0, 0, 0, LogPosition::default());
-        let (mut achieved, mut staleness, mut acknowledged_by) = (None, None, Holders::default());
+        let mut group = 0;
+        let mut replica = 0;
+        let mut role_number = 0;
+        let mut position = LogPosition::default();
+        let mut achieved = None;
+        let mut staleness = None;
+        let mut basis = 0;
+        let mut acknowledged_by = NodeSet::default();
         let mut map_version = MapVersion::ZERO;
+
         while let Some((tag, value)) = next_field(&mut receipt)? {
             match (tag, value) {
-                (3, FieldValue::Bytes(level)) => achieved = read_level(level)?,
-                (4, FieldValue::Number(number)) => group = number,
-                (5, FieldValue::Number(number)) => replica = number,
-                (6, FieldValue::Number(number)) => role_of = number,
-                (7, FieldValue::Number(number)) => position.epoch = Epoch(number),
-                (8, FieldValue::Number(number)) => position.index = Index(number),
-                (9, FieldValue::Number(number)) => acknowledged_by.add(NodeId(number)),
-                (9, FieldValue::Bytes(mut packed)) => {
-                    while !packed.is_empty() {
-                        acknowledged_by.add(NodeId(decode_varint(&mut packed).map_err(malformed)?));
-                    }
+                (receipt_field::ACHIEVED, FieldValue::Bytes(level)) => achieved = read_level(level)?,
+                (receipt_field::GROUP, FieldValue::Number(number)) => group = number,
+                (receipt_field::REPLICA, FieldValue::Number(number)) => replica = number,
+                (receipt_field::ROLE, FieldValue::Number(number)) => role_number = number,
+                (receipt_field::EPOCH, FieldValue::Number(number)) => position.epoch = Epoch(number),
+                (receipt_field::INDEX, FieldValue::Number(number)) => position.index = Index(number),
+                (receipt_field::ACKNOWLEDGED_BY, FieldValue::Number(number)) => acknowledged_by.add(NodeId(number)),
+                (receipt_field::ACKNOWLEDGED_BY, FieldValue::Bytes(packed)) => acknowledged_by.add_packed(packed)?,
+                (receipt_field::STALENESS_US, FieldValue::Number(number)) => {
+                    staleness = Some(Duration::from_micros(number))
                 }
-                (11, FieldValue::Number(number)) => staleness = Some(Duration::from_micros(number)),
-                (12, FieldValue::Number(number)) => basis = number,
-                (13, FieldValue::Number(number)) => map_version = MapVersion(number),
+                (receipt_field::BASIS, FieldValue::Number(number)) => basis = number,
+                (receipt_field::MAP_VERSION, FieldValue::Number(number)) => map_version = MapVersion(number),
                 _ => {}
             }
         }
+
         Ok(Self {
             group: GroupId(group),
             replica: NodeId(replica),
-            role: role(i32::try_from(role_of).unwrap_or(i32::MAX))?,
+            role: role(i32::try_from(role_number).unwrap_or(i32::MAX))?,
             position,
             achieved: achieved.ok_or_else(|| Malformed::missing("receipt.achieved"))?,
             staleness,
@@ -137,11 +176,13 @@ pub fn receipt_of(mut message: &[u8]) -> Result<&[u8], Malformed> {
     const RECEIPT: u32 = 2;
     let mut found = None;
     while let Some((tag, value)) = next_field(&mut message)? {
-        let (RECEIPT, FieldValue::Bytes(receipt)) = (tag, value) else {
-            continue;
-        };
-        if found.replace(receipt).is_some() {
-            return Err(Malformed("receipt occurs twice".into()));
+        if tag == RECEIPT
+            && let FieldValue::Bytes(receipt) = value
+        {
+            if found.is_some() {
+                return Err(Malformed("receipt occurs twice".into()));
+            }
+            found = Some(receipt);
         }
     }
     found.ok_or_else(|| Malformed::missing("receipt"))
@@ -150,17 +191,19 @@ pub fn receipt_of(mut message: &[u8]) -> Result<&[u8], Malformed> {
 /// Reads a [`v1::Consistency`]. If it contains several levels, the last one counts, as the protobuf specification
 /// requires.
 fn read_level(mut level: &[u8]) -> Result<Option<Level>, Malformed> {
-    use v1::consistency as c;
+    use v1::consistency;
+
     let mut found = None;
     while let Some((tag, value)) = next_field(&mut level)? {
         found = match (tag, value) {
-            (1, _) => Some(c::Level::Linearizable(c::Linearizable {})),
-            (2, FieldValue::Number(ms)) => Some(c::Level::BoundedMs(ms)),
-            (3, _) => Some(c::Level::Session(c::Session {})),
-            (4, _) => Some(c::Level::Eventual(c::Eventual {})),
+            (level_field::LINEARIZABLE, _) => Some(consistency::Level::Linearizable(consistency::Linearizable {})),
+            (level_field::BOUNDED_MS, FieldValue::Number(ms)) => Some(consistency::Level::BoundedMs(ms)),
+            (level_field::SESSION, _) => Some(consistency::Level::Session(consistency::Session {})),
+            (level_field::EVENTUAL, _) => Some(consistency::Level::Eventual(consistency::Eventual {})),
             _ => found,
         };
     }
+
     match found {
         Some(level) => v1::Consistency { level: Some(level) }.try_into().map(Some),
         None => Ok(None),
@@ -179,13 +222,14 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<(u32, FieldValue<'a>)>, 
     if rest.is_empty() {
         return Ok(None);
     }
-    let (tag, kind) = decode_key(rest).map_err(malformed)?;
-    let value = match kind {
+
+    let (tag, wire_type) = decode_key(rest).map_err(malformed)?;
+    let value = match wire_type {
         WireType::Varint => FieldValue::Number(decode_varint(rest).map_err(malformed)?),
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(rest).map_err(malformed)?).unwrap_or(usize::MAX);
-            let (bytes, behind) = rest.split_at_checked(length).ok_or_else(|| Malformed("it is truncated".into()))?;
-            *rest = behind;
+            let (bytes, after) = rest.split_at_checked(length).ok_or_else(|| Malformed("it is truncated".into()))?;
+            *rest = after;
             FieldValue::Bytes(bytes)
         }
         other => {
@@ -261,7 +305,7 @@ mod tests {
         let twice = of(&[3, 1, 3, 1]);
         assert_eq!(twice.count(), 2);
         assert!(twice.contains(NodeId(3)) && !twice.contains(NodeId(0)));
-        assert_eq!(of(&(1..100).collect::<Vec<_>>()).count(), HOLDERS);
+        assert_eq!(of(&(1..100).collect::<Vec<_>>()).count(), NODES_MAX);
     }
 
     #[test]

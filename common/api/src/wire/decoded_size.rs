@@ -3,180 +3,39 @@
 //! An empty element of a list takes 2 bytes on the wire and hundreds of bytes in memory. The estimate follows the
 //! descriptors of the public API, so it also covers fields and methods that are added later.
 
-use super::batch::{Batch, item_id};
-use super::{DESCRIPTORS, Malformed};
-use bytes::{Buf, Bytes};
+mod schema;
+
+use super::Malformed;
+use super::batch::{Batch, ITEMS, item_id};
+use bytes::Bytes;
 use fulcrum_cluster::limits::{MAX_BATCH_OPS, MAX_DECODED_BYTES};
 use prost::Message;
 use prost::encoding::{self, DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_types::field_descriptor_proto::{Label, Type};
-use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
-use std::collections::{BTreeMap, HashMap};
-use std::sync::LazyLock;
+use schema::{MessageType, SCHEMA};
 
-/// Copies of an element that exist at once: in the decoded list, in its spare capacity, and converted.
-const COPIES: usize = 3;
 /// Deepest nesting of messages that the estimate follows.
 const DEPTH_MAX: usize = 16;
-
-static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::new);
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Field {
-    /// The field's type, if it is a message.
-    message: Option<usize>,
-    /// Memory per element. It is 0 unless the field is a list.
-    element_bytes: usize,
-    /// Memory per encoded byte. One byte can be an element of a list of numbers, and errors copy texts.
-    expansion: usize,
-    is_keyspace: bool,
-}
-
-struct Schema {
-    /// The fields of each message, by field number.
-    messages: Vec<Vec<Field>>,
-    methods: HashMap<String, Method>,
-}
 
 /// A method of the public API.
 #[derive(Clone, Copy, Debug)]
 pub struct Method {
-    request: usize,
+    request: MessageType,
     /// Whether the client sends a stream of [`Batch`] messages.
     pub is_pipeline: bool,
     /// Whether the server answers one request with a stream.
     pub is_long_lived: bool,
 }
 
-type Descriptors<'a> = BTreeMap<String, &'a DescriptorProto>;
-
-fn collect<'a>(scope: &str, messages: &'a [DescriptorProto], all: &mut Descriptors<'a>) {
-    for message in messages {
-        let name = format!("{scope}.{}", message.name());
-        collect(&name, &message.nested_type, all);
-        all.insert(name, message);
-    }
-}
-
-/// Size of one value of a field, without the memory that it points to.
-fn inline_bytes(field: &FieldDescriptorProto, all: &Descriptors<'_>, depth: usize) -> usize {
-    let Some(message) = all.get(field.type_name()).filter(|_| depth < DEPTH_MAX) else {
-        let is_buffer = matches!(field.r#type(), Type::Bytes | Type::String);
-        return if is_buffer { size_of::<Bytes>() } else { 8 };
-    };
-    let (mut plain, mut variants) = (0, BTreeMap::new());
-    for field in &message.field {
-        let bytes = match field.label() {
-            Label::Repeated => size_of::<Bytes>(),
-            _ => inline_bytes(field, all, depth + 1),
-        };
-        match field.oneof_index {
-            None => plain += bytes,
-            Some(oneof) => {
-                let largest = variants.entry(oneof).or_insert(0);
-                *largest = bytes.max(*largest);
-            }
-        }
-    }
-    (plain + variants.values().sum::<usize>()).max(8)
-}
-
-impl Schema {
-    fn new() -> Self {
-        let files = FileDescriptorSet::decode(DESCRIPTORS).expect("the build script writes valid descriptors");
-        let public = || files.file.iter().filter(|file| file.package() == "fulcrum.v1");
-        let mut all = Descriptors::new();
-        public().for_each(|file| collect(".fulcrum.v1", &file.message_type, &mut all));
-        let index = |name: &str| all.keys().position(|known| known == name);
-        let fields = |message: &&DescriptorProto| {
-            let highest = message.field.iter().map(FieldDescriptorProto::number).max();
-            let mut fields = vec![Field::default(); highest.unwrap_or(0) as usize + 1];
-            for field in &message.field {
-                let is_list = field.label() == Label::Repeated;
-                let element_bytes = usize::from(is_list) * COPIES * inline_bytes(field, &all, 0);
-                fields[field.number() as usize] = Field {
-                    message: index(field.type_name()),
-                    element_bytes,
-                    expansion: match field.r#type() {
-                        Type::Bytes | Type::Message => 0,
-                        Type::String => 2 * COPIES,
-                        _ => element_bytes,
-                    },
-                    is_keyspace: field.name() == "keyspace" && field.r#type() == Type::String,
-                };
-            }
-            fields
-        };
-        let mut methods = HashMap::new();
-        for service in public().flat_map(|file| &file.service) {
-            for method in &service.method {
-                let path = format!("/fulcrum.v1.{}/{}", service.name(), method.name());
-                let is_pipeline = method.client_streaming();
-                let is_long_lived = method.server_streaming() && !is_pipeline;
-                let of = |request| Method { request, is_pipeline, is_long_lived };
-                methods.extend(index(method.input_type()).map(|request| (path, of(request))));
-            }
-        }
-        let messages = all.values().map(fields).collect();
-        Self { messages, methods }
-    }
-
-    /// Adds the memory of a message's lists to `total`. Stops above [`MAX_DECODED_BYTES`]. Returns `None` if the
-    /// message is malformed. The decoder must not see such a message, because it allocates before it notices.
-    fn measure(&self, message: usize, mut rest: &[u8], depth: usize, total: &mut usize) -> Option<()> {
-        while !rest.is_empty() && *total <= MAX_DECODED_BYTES {
-            let (number, wire_type) = decode_key(&mut rest).ok()?;
-            let field = self.messages[message].get(number as usize).copied().unwrap_or_default();
-            *total += field.element_bytes;
-            if wire_type != WireType::LengthDelimited {
-                skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
-                continue;
-            }
-            let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-            let content = rest.get(..length)?;
-            rest.advance(length);
-            *total += length * field.expansion;
-            if let Some(nested) = field.message {
-                self.measure(nested, content, depth.checked_sub(1)?, total)?;
-            }
-        }
-        Some(())
-    }
-
-    /// Returns the first keyspace that the beginning of a message names.
-    fn keyspace<'a>(&self, message: usize, mut rest: &'a [u8], depth: usize) -> Option<&'a [u8]> {
-        loop {
-            let (number, wire_type) = decode_key(&mut rest).ok()?;
-            if wire_type != WireType::LengthDelimited {
-                skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
-                continue;
-            }
-            let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-            let content;
-            (content, rest) = rest.split_at(length.min(rest.len()));
-            let field = self.messages[message].get(number as usize).copied().unwrap_or_default();
-            let nested = || self.keyspace(field.message?, content, depth.checked_sub(1)?);
-            if let Some(name) = field.is_keyspace.then_some(content).or_else(nested) {
-                return Some(name);
-            }
-        }
-    }
-}
-
-fn damaged() -> Malformed {
-    Malformed("the request is not a valid protocol buffer".into())
-}
-
 impl Method {
     /// Returns the method with this gRPC path.
     #[must_use]
     pub fn at(path: &str) -> Option<Self> {
-        SCHEMA.methods.get(path).copied()
+        SCHEMA.method(path)
     }
 
     /// Returns a hash of this method and the keyspace, given the beginning of a request.
     pub fn class(self, beginning: &[u8]) -> usize {
-        let keyspace = SCHEMA.keyspace(self.request, beginning, DEPTH_MAX).unwrap_or_default();
+        let keyspace = find_keyspace(self.request, beginning, DEPTH_MAX).unwrap_or_default();
         (xxhash_rust::xxh3::xxh3_64(keyspace) as usize).wrapping_add(self.request)
     }
 
@@ -187,41 +46,117 @@ impl Method {
     /// # Errors
     /// The request is malformed, or its lists would need more than [`MAX_DECODED_BYTES`].
     pub fn measure(self, request: Bytes) -> Result<(Bytes, usize), Malformed> {
-        let mut total = 0;
-        let measured = SCHEMA.measure(self.request, &request, DEPTH_MAX, &mut total);
-        measured.ok_or_else(damaged)?;
-        match total {
-            ..=MAX_DECODED_BYTES => Ok((request, total)),
-            _ if self.is_pipeline => self.empty_large_items(request),
-            _ => Err(Malformed(format!(
-                "the lists and texts of the request would need more than {MAX_DECODED_BYTES} bytes of memory; it was \
-                 not applied; a batch has at most {MAX_BATCH_OPS} operations"
-            ))),
+        let bytes = decoded_bytes(self.request, &request)?;
+        if bytes <= MAX_DECODED_BYTES {
+            return Ok((request, bytes));
         }
+        if self.is_pipeline {
+            return self.empty_large_items(request);
+        }
+
+        Err(Malformed(format!(
+            "the lists and texts of the request would need more than {MAX_DECODED_BYTES} bytes of memory; it was \
+             not applied; a batch has at most {MAX_BATCH_OPS} operations"
+        )))
     }
 
     fn empty_large_items(self, request: Bytes) -> Result<(Bytes, usize), Malformed> {
-        let (batch, items) = (Batch::<()>::of(request.clone()), SCHEMA.messages[self.request][1]);
+        let batch = Batch::<()>::of(request.clone());
         if batch.count() > MAX_BATCH_OPS {
             // The service rejects the message without decoding it.
             return Ok((request, 0));
         }
-        let (mut kept, mut total, mut is_full) = (Vec::with_capacity(request.len()), 0, false);
-        let mut rest = batch.items();
-        while let Some(item) = rest.next_encoded() {
-            let (mut item, mut bytes) = (item?, 0);
-            let measured = items.message.and_then(|of| SCHEMA.measure(of, &item, DEPTH_MAX, &mut bytes));
-            measured.ok_or_else(damaged)?;
+        let items_field = SCHEMA.field(self.request, ITEMS);
+        let item_type = items_field.message.ok_or_else(invalid_encoding)?;
+
+        let mut rebuilt = Vec::with_capacity(request.len());
+        let mut total = 0;
+        let mut is_full = false;
+        let mut items = batch.items();
+        while let Some(item) = items.next_encoded() {
+            let mut item = item?;
+            let bytes = decoded_bytes(item_type, &item)?;
+
             // Later operations must not overtake one that only lacks room.
-            is_full |= bytes <= MAX_DECODED_BYTES && total + bytes > MAX_DECODED_BYTES;
-            if is_full || bytes > MAX_DECODED_BYTES {
-                (item, bytes) = (item_id(&item)?.encode_to_vec().into(), 0);
+            let is_oversized = bytes > MAX_DECODED_BYTES;
+            if !is_oversized && total + bytes > MAX_DECODED_BYTES {
+                is_full = true;
             }
-            total += items.element_bytes + bytes;
-            encoding::bytes::encode(1, &item, &mut kept);
+
+            if is_full || is_oversized {
+                item = item_id(&item)?.encode_to_vec().into();
+            } else {
+                total += bytes;
+            }
+            total += items_field.element_bytes;
+            encoding::bytes::encode(ITEMS, &item, &mut rebuilt);
         }
-        Ok((kept.into(), total))
+        Ok((rebuilt.into(), total))
     }
+}
+
+/// Returns the memory of a message's lists and texts. The count stops soon after [`MAX_DECODED_BYTES`].
+///
+/// The decoder must not see a message for which this fails, because it allocates before it notices the fault.
+fn decoded_bytes(message: MessageType, encoded: &[u8]) -> Result<usize, Malformed> {
+    let mut total = 0;
+    add_decoded_bytes(message, encoded, DEPTH_MAX, &mut total).ok_or_else(invalid_encoding)?;
+    Ok(total)
+}
+
+/// Returns `None` if the message is malformed or nested too deeply.
+fn add_decoded_bytes(message: MessageType, mut rest: &[u8], depth_left: usize, total: &mut usize) -> Option<()> {
+    while !rest.is_empty() && *total <= MAX_DECODED_BYTES {
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        let field = SCHEMA.field(message, number);
+        *total += field.element_bytes;
+        if wire_type != WireType::LengthDelimited {
+            skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+            continue;
+        }
+
+        let length = decode_length(&mut rest)?;
+        let content = rest.split_off(..length)?;
+        *total += length * field.expansion;
+        if let Some(nested) = field.message {
+            add_decoded_bytes(nested, content, depth_left.checked_sub(1)?, total)?;
+        }
+    }
+    Some(())
+}
+
+/// Returns the first keyspace that the beginning of a message names.
+fn find_keyspace(message: MessageType, mut rest: &[u8], depth_left: usize) -> Option<&[u8]> {
+    loop {
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        if wire_type != WireType::LengthDelimited {
+            skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+            continue;
+        }
+
+        // The last field may be cut off.
+        let length = decode_length(&mut rest)?.min(rest.len());
+        let content = rest.split_off(..length)?;
+
+        let field = SCHEMA.field(message, number);
+        if field.is_keyspace {
+            return Some(content);
+        }
+        if let Some(nested) = field.message
+            && depth_left > 0
+            && let Some(name) = find_keyspace(nested, content, depth_left - 1)
+        {
+            return Some(name);
+        }
+    }
+}
+
+fn decode_length(rest: &mut &[u8]) -> Option<usize> {
+    usize::try_from(decode_varint(rest).ok()?).ok()
+}
+
+fn invalid_encoding() -> Malformed {
+    Malformed("the request is not a valid protocol buffer".into())
 }
 
 #[cfg(test)]

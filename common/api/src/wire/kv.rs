@@ -145,11 +145,11 @@ impl KeyValues {
     /// Returns the item of a `BatchGet`.
     #[must_use]
     pub fn into_item(self) -> v1::batch_get_response::Item {
-        use v1::batch_get_response::{Item, Missing, Siblings, item::Result as R};
+        use v1::batch_get_response::{Item, Missing, Siblings, item::Result as ItemResult};
         let result = match self.value {
-            Some(value) => R::Value(value),
-            None if self.siblings.is_empty() => R::Missing(Missing {}),
-            None => R::Siblings(Siblings { values: self.siblings }),
+            Some(value) => ItemResult::Value(value),
+            None if self.siblings.is_empty() => ItemResult::Missing(Missing {}),
+            None => ItemResult::Siblings(Siblings { values: self.siblings }),
         };
         Item { result: Some(result), context: self.context }
     }

@@ -7,15 +7,13 @@ use fulcrum_types::{Conflicts, DataId, Dot, QuorumReceipt, Sibling, Siblings, Ve
 /// Converts a clock to the wire.
 #[must_use]
 pub fn clock_to_wire(clock: &VersionVector) -> Vec<v1::Dot> {
-    let dot = |dot: Dot| v1::Dot { actor: dot.actor.0, counter: dot.counter };
-    clock.iter().map(dot).collect()
+    clock.iter().map(|dot| v1::Dot { actor: dot.actor.0, counter: dot.counter }).collect()
 }
 
 /// Converts a clock from the wire. If an actor occurs twice, its higher counter applies.
 #[must_use]
 pub fn clock_from_wire(wire: &[v1::Dot]) -> VersionVector {
-    let dot = |dot: &v1::Dot| Dot { actor: DataId(dot.actor), counter: dot.counter };
-    wire.iter().map(dot).collect()
+    wire.iter().map(|dot| Dot { actor: DataId(dot.actor), counter: dot.counter }).collect()
 }
 
 impl From<QuorumReceipt> for v1::QuorumReceipt {

@@ -111,7 +111,6 @@ impl From<&KeyspaceOptions> for v1::KeyspaceSpec {
 
 impl From<v1::KeyspaceSpec> for KeyspaceSpec {
     fn from(wire: v1::KeyspaceSpec) -> Self {
-        let ms = |value: Option<u64>| value.map(Duration::from_millis);
         Self {
             mode: wire.mode,
             replication_factor: wire.replication_factor,
@@ -120,11 +119,11 @@ impl From<v1::KeyspaceSpec> for KeyspaceSpec {
             fsync: wire.fsync,
             min_in_sync: wire.min_in_sync,
             delimiter: wire.delimiter,
-            idempotency_retention: ms(wire.idempotency_retention_ms),
-            tombstone_retention: ms(wire.tombstone_retention_ms),
-            heartbeat: ms(wire.heartbeat_ms),
-            lease: ms(wire.lease_ms),
-            grace: ms(wire.grace_ms),
+            idempotency_retention: wire.idempotency_retention_ms.map(Duration::from_millis),
+            tombstone_retention: wire.tombstone_retention_ms.map(Duration::from_millis),
+            heartbeat: wire.heartbeat_ms.map(Duration::from_millis),
+            lease: wire.lease_ms.map(Duration::from_millis),
+            grace: wire.grace_ms.map(Duration::from_millis),
             wait_after_restart: wire.wait_after_restart,
             primary_zone: wire.primary_zone,
             conflicts: wire.conflicts,
@@ -157,7 +156,7 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcru
         groups: groups.map(|group| group.0).collect(),
         dropping: keyspace.dropping,
         becoming: keyspace.alteration.becoming.as_ref().map(Into::into),
-        scaling: keyspace.scaling.running().filter(|_| !keyspace.dropping).map(Into::into),
+        scaling: if keyspace.dropping { None } else { keyspace.scaling.running().map(Into::into) },
         retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
         may_repeat_puts: keyspace.options.recognises_late_attempts(),
         may_repeat_increments: keyspace.options.may_repeat_increments(),

@@ -34,6 +34,7 @@ pub fn push_traced_request(
         trace: super::trace::to_wire(trace),
         allowance: u32::try_from(allowance).unwrap_or(u32::MAX),
     };
+
     // Round down to whole milliseconds. A node then rejects a write with less time left, instead of applying it late.
     let deadline = Duration::new(request.deadline.as_secs(), request.deadline.subsec_millis() * 1_000_000);
     batch.push_in_envelope(&envelope, &GroupRequest { deadline, ..*request });
@@ -45,9 +46,12 @@ pub fn push_traced_request(
 /// The request is malformed, or a newer release encoded it.
 pub fn request_from_wire(wire: internal::Request) -> Result<GroupRequest, Malformed> {
     let request: GroupRequest = codec::sharing(&wire.encoded, codec::decode_versioned)?;
+
     match &request.operation {
         Operation::Write(writes) => {
-            writes.iter().flat_map(|write| &write.idempotency).try_for_each(check_idempotency)?
+            for key in writes.iter().flat_map(|write| &write.idempotency) {
+                check_idempotency(key)?;
+            }
         }
         Operation::Outcome { key, .. } => check_idempotency(key)?,
         _ => {}
@@ -63,6 +67,7 @@ pub fn response_to_wire(id: u64, mut result: Result<Answered, RequestError>) -> 
     if let Ok(answered) = &mut result {
         answered.answer.for_each_string(|string| strings.push(std::mem::take(string)));
     }
+
     let encoded = internal::EncodedResult { result: codec::encode_versioned(&result), strings };
     internal::Response { id, result: Some(internal::response::Result::Encoded(encoded)) }
 }
@@ -70,15 +75,22 @@ pub fn response_to_wire(id: u64, mut result: Result<Answered, RequestError>) -> 
 /// Encodes the failed operations of a coalesced request, with their errors.
 #[must_use]
 pub fn operation_errors<T>(results: &[Result<T, RequestError>]) -> Bytes {
-    let errors = results.iter().enumerate().filter_map(|(number, result)| Some((number, result.as_ref().err()?)));
-    let errors: Vec<_> = errors.collect();
+    let mut errors = Vec::new();
+    for (position, result) in results.iter().enumerate() {
+        if let Err(error) = result {
+            errors.push((position, error));
+        }
+    }
     if errors.is_empty() { Bytes::new() } else { codec::encode(&errors) }
 }
 
 /// Decodes the errors of a coalesced request with `count` operations.
 fn operation_errors_from_wire(wire: &[u8], count: usize) -> Result<Vec<(usize, RequestError)>, Malformed> {
     let errors: Vec<(usize, RequestError)> = if wire.is_empty() { Vec::new() } else { codec::decode(wire)? };
-    if !errors.iter().map(|(number, _)| *number).chain([count]).is_sorted_by(|a, b| a < b) {
+
+    let positions_ascend = errors.is_sorted_by(|(earlier, _), (later, _)| earlier < later);
+    let positions_exist = errors.iter().all(|(position, _)| *position < count);
+    if !positions_ascend || !positions_exist {
         return Err(Malformed(format!("the positions of failed operations must ascend and be below {count}")));
     }
     Ok(errors)
@@ -133,13 +145,14 @@ impl Reply {
 /// # Errors
 /// The response is malformed, or a newer release encoded it.
 pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, RequestError>, Malformed> {
-    use internal::response::Result as R;
+    use internal::response::Result as WireResult;
     Ok(match wire.result.ok_or_else(|| Malformed::missing("response.result"))? {
-        R::Encoded(encoded) => result_from_wire(encoded)?.map(Reply::Answered),
-        R::Passthrough(one) => {
-            Ok(Reply::Passthrough { message: one.message, staleness: one.staleness_us.map(Duration::from_micros) })
-        }
-        R::PassthroughMany(many) => Ok(Reply::PassthroughMany {
+        WireResult::Encoded(encoded) => result_from_wire(encoded)?.map(Reply::Answered),
+        WireResult::Passthrough(single) => Ok(Reply::Passthrough {
+            message: single.message,
+            staleness: single.staleness_us.map(Duration::from_micros),
+        }),
+        WireResult::PassthroughMany(many) => Ok(Reply::PassthroughMany {
             errors: operation_errors_from_wire(&many.errors, many.messages.len())?,
             messages: many.messages,
             staleness: many.staleness_us.map(Duration::from_micros),
@@ -147,9 +160,12 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
     })
 }
 
+/// Decodes a result, and puts its keys and values back. See [`response_to_wire`].
 fn result_from_wire(wire: internal::EncodedResult) -> Result<Result<Box<Answered>, RequestError>, Malformed> {
     let mut result: Result<Box<Answered>, RequestError> = codec::decode_versioned(&wire.result)?;
-    let (found, mut expected) = (wire.strings.len(), 0);
+
+    let found = wire.strings.len();
+    let mut expected = 0;
     let mut strings = wire.strings.into_iter();
     if let Ok(answered) = &mut result {
         answered.answer.for_each_string(|string| {
@@ -157,6 +173,7 @@ fn result_from_wire(wire: internal::EncodedResult) -> Result<Result<Box<Answered
             expected += 1;
         });
     }
+
     if found != expected {
         return Err(Malformed(format!("the response has {found} keys and values instead of {expected}")));
     }

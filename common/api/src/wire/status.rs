@@ -7,6 +7,7 @@ use prost::Message;
 use std::time::Duration;
 use tonic::{Code, Status};
 
+/// Longer texts of an error are cut off.
 const TEXT_BYTES_MAX: usize = 1024;
 const ERROR_TYPE: &str = "type.googleapis.com/fulcrum.v1.Error";
 
@@ -28,6 +29,7 @@ pub fn code(error: &RequestError) -> Code {
         RequestError::WrongGroup { .. } | RequestError::NotPrimary { .. } | RequestError::CannotServe { .. } => {
             Code::FailedPrecondition
         }
+
         RequestError::NotReady
         | RequestError::Fenced
         | RequestError::NotEnoughReplicas { .. }
@@ -40,12 +42,14 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
         RequestError::TooManySiblings | RequestError::NotIncremented { .. } => Code::FailedPrecondition,
+
         RequestError::Overloaded
         | RequestError::Throttled { .. }
         | RequestError::TooManyBackups { .. }
         | RequestError::DiskFull { .. } => Code::ResourceExhausted,
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::HistoryLost { .. } => Code::DataLoss,
+
         RequestError::IllegalLevel { .. }
         | RequestError::NotInMode { .. }
         | RequestError::Invalid { .. }
@@ -82,7 +86,17 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
         message: error.to_string(),
         ..v1::Error::default()
     };
+    add_details(&mut wire, error);
+
+    shorten(&mut wire.message);
+    shorten(&mut wire.keyspace);
+    wire
+}
+
+/// Copies the fields of an error. Several errors share each field of the message.
+fn add_details(wire: &mut v1::Error, error: &RequestError) {
     match error {
+        // Redirects.
         RequestError::WrongGroup { map_version } => wire.map_version = Some(map_version.0),
         RequestError::NotPrimary { hint } => wire.primary_hint = hint.map(|node| node.0),
         RequestError::CannotServe { level, bound, hint } => {
@@ -90,6 +104,8 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.bound_us = bound.map(types::micros);
             wire.primary_hint = hint.map(|node| node.0);
         }
+
+        // Missing replicas or memory.
         RequestError::NotEnoughReplicas { have, need } => {
             wire.have = *have;
             wire.need = *need;
@@ -104,11 +120,15 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.need = *required;
         }
         RequestError::Throttled { bytes } => wire.need = *bytes,
+
+        // Writes that the keyspace cannot apply.
         RequestError::NotInMode { feature, mode } => {
             wire.feature = feature.name().into();
             wire.mode = v1::Mode::from(*mode).into();
         }
         RequestError::NotIncremented { overflow } => wire.overflow = *overflow,
+
+        // Stored data.
         RequestError::HistoryLost { group, seen } => {
             wire.group = group.0;
             wire.seen = Some((*seen).into());
@@ -124,6 +144,8 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.group = group.0;
             wire.have = *most;
         }
+
+        // Mistakes of the caller.
         RequestError::IllegalLevel { level, mode } => {
             wire.level = Some((*level).into());
             wire.mode = v1::Mode::from(*mode).into();
@@ -133,6 +155,8 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.keyspace.clone_from(scope);
             wire.right = right.to_string();
         }
+
+        // Transactions.
         RequestError::Aborted { id, cause } => {
             wire.transaction = Some((*id).into());
             wire.abort = Some((*cause).into());
@@ -144,6 +168,8 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.keyspace.clone_from(keyspace);
             wire.mode = v1::Mode::from(*mode).into();
         }
+
+        // The message is only the reason, so that the receiver can build the same error from it.
         RequestError::Invalid { reason }
         | RequestError::Unknown { reason }
         | RequestError::Unfinished { reason }
@@ -152,9 +178,6 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
         | RequestError::Unreachable { reason } => wire.message.clone_from(reason),
         _ => {}
     }
-    shorten(&mut wire.message);
-    shorten(&mut wire.keyspace);
-    wire
 }
 
 /// Shortens a text that may quote a request. A batch repeats its error for every item, and a status that exceeds the
@@ -172,29 +195,38 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
     let hint = error.primary_hint.map(NodeId);
     let level = || error.level.and_then(|level| Level::try_from(level).ok()).unwrap_or(Level::Linearizable);
     let id = || error.transaction.map(Into::into).unwrap_or_default();
+
     match error.code.as_str() {
         "WRONG_GROUP" => RequestError::WrongGroup { map_version: MapVersion(error.map_version.unwrap_or(0)) },
         "NOT_PRIMARY" => RequestError::NotPrimary { hint },
         "CANNOT_SERVE" => {
             RequestError::CannotServe { level: level(), bound: error.bound_us.map(Duration::from_micros), hint }
         }
+
+        // The group cannot serve at the moment.
         "NOT_READY" => RequestError::NotReady,
         "FENCED" => RequestError::Fenced,
         "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: error.have, need: error.need },
         "NO_MAJORITY" => RequestError::NoMajority { group: GroupId(error.group), have: error.have, need: error.need },
         "NO_QUORUM" => RequestError::NoQuorum { reachable: error.have, required: error.need },
+
+        // Writes that the keyspace cannot apply.
         "NOT_IN_MODE" => {
             let feature = Feature::ALL.into_iter().find(|known| known.name() == error.feature);
             match (feature, types::mode(error.mode)) {
                 (Some(feature), Ok(mode)) => RequestError::NotInMode { feature, mode },
-                _ => by_action(error),
+                _ => error_from_action(error),
             }
         }
         "TOO_MANY_SIBLINGS" => RequestError::TooManySiblings,
         "NOT_INCREMENTED" => RequestError::NotIncremented { overflow: error.overflow },
+
+        // Load.
         "OVERLOADED" if error.need > 0 => RequestError::Throttled { bytes: error.need },
         "OVERLOADED" => RequestError::Overloaded,
         "DEADLINE_EXCEEDED" => RequestError::DeadlineExceeded,
+
+        // Stored data.
         "HISTORY_LOST" => RequestError::HistoryLost {
             group: GroupId(error.group),
             seen: error.seen.map(Into::into).unwrap_or_default(),
@@ -204,6 +236,8 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             after: error.seen.map(Into::into).unwrap_or_default(),
             kept_after: Index(error.kept_after),
         },
+
+        // Mistakes of the caller.
         "ILLEGAL_LEVEL" => {
             RequestError::IllegalLevel { level: level(), mode: types::mode(error.mode).unwrap_or(Mode::Async) }
         }
@@ -213,13 +247,15 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             Ok(right) => RequestError::Denied { scope: error.keyspace, right },
             // The error names an access right that this release does not know. Fall back to the error's `action` field,
             // which still says that the request was rejected.
-            Err(_) => by_action(error),
+            Err(_) => error_from_action(error),
         },
+
+        // Transactions, moves and backups.
         "ABORTED" => match error.abort.map(TryInto::try_into) {
             Some(Ok(cause)) => RequestError::Aborted { id: id(), cause },
             // This release does not know the abort cause. Fall back to the error's `action` field, which still says
             // that the attempt was aborted.
-            _ => by_action(error),
+            _ => error_from_action(error),
         },
         "LOCKED" => RequestError::Locked { by: id() },
         "SLOT_MOVING" => RequestError::SlotMoving,
@@ -234,17 +270,20 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         },
         "OUTCOME_EXPIRED" => RequestError::OutcomeExpired,
         "NO_DATA_LEFT" => RequestError::NoDataLeft,
+
+        // Errors that consist of a reason.
         "STOPPED" => RequestError::Stopped { reason: error.message },
         "RECEIPT_VIOLATED" => RequestError::ReceiptViolated { reason: error.message },
         "UNREACHABLE" => RequestError::Unreachable { reason: error.message },
         "INVALID" => RequestError::Invalid { reason: error.message },
         "UNKNOWN" => RequestError::Unknown { reason: error.message },
         "UNFINISHED" => RequestError::Unfinished { reason: error.message },
-        _ => by_action(error),
+        _ => error_from_action(error),
     }
 }
 
-fn by_action(error: v1::Error) -> RequestError {
+/// Converts an error that this release does not fully know to a known one that calls for a similar action.
+fn error_from_action(error: v1::Error) -> RequestError {
     let reason = format!("{}: {}", error.code, error.message);
     match v1::ErrorAction::try_from(error.action) {
         Ok(v1::ErrorAction::Redirect | v1::ErrorAction::Retry | v1::ErrorAction::RestartTransaction) => {
@@ -261,6 +300,7 @@ fn by_action(error: v1::Error) -> RequestError {
 pub fn error_to_status(error: &RequestError) -> Status {
     let code = code(error);
     let wire = error_to_wire(error);
+
     // The code and message in the details must match those of the gRPC status. Clients reject details that do not
     // match.
     let mut message = error.to_string();
@@ -278,11 +318,10 @@ pub fn error_to_status(error: &RequestError) -> Status {
 /// outcome unknown.
 #[must_use]
 pub fn error_from_status(status: &Status) -> RequestError {
-    let details = RpcStatus::decode(status.details()).ok();
-    let ours = details.and_then(|envelope| envelope.details.into_iter().find(|any| any.type_url == ERROR_TYPE));
-    if let Some(error) = ours.and_then(|any| v1::Error::decode(any.value.as_slice()).ok()) {
+    if let Some(error) = typed_details(status) {
         return error_from_wire(error);
     }
+
     let reason = format!("{:?}: {}", status.code(), status.message());
     match status.code() {
         Code::InvalidArgument | Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => {
@@ -292,6 +331,12 @@ pub fn error_from_status(status: &Status) -> RequestError {
         // although its response exceeded a message size limit.
         _ => RequestError::Unknown { reason },
     }
+}
+
+fn typed_details(status: &Status) -> Option<v1::Error> {
+    let envelope = RpcStatus::decode(status.details()).ok()?;
+    let details = envelope.details.iter().find(|details| details.type_url == ERROR_TYPE)?;
+    v1::Error::decode(details.value.as_slice()).ok()
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::time::Duration;
 use tonic::Request;
 
 const HEADER: &str = "grpc-timeout";
+/// The gRPC protocol allows this many digits in a timeout.
+const DIGITS_MAX: usize = 8;
 /// Upper limit of the time reserved for sending the response to the client. A service reserves a tenth of the client's
 /// timeout, up to this value.
 const RESPONSE_RESERVE_MAX: Duration = Duration::from_millis(50);
@@ -14,13 +16,13 @@ pub const LONGEST_DEADLINE: Duration = Duration::from_secs(60);
 /// The client's `grpc-timeout`, if the request has a valid one.
 #[must_use]
 pub fn asked<T>(request: &Request<T>) -> Option<Duration> {
-    grpc_timeout(request.metadata().get(HEADER)?.to_str().ok()?)
+    parse_timeout(request.metadata().get(HEADER)?.to_str().ok()?)
 }
 
 /// The client's `grpc-timeout`, for a request that is not decoded yet.
 #[must_use]
 pub fn in_headers(headers: &HeaderMap) -> Option<Duration> {
-    grpc_timeout(headers.get(HEADER)?.to_str().ok()?)
+    parse_timeout(headers.get(HEADER)?.to_str().ok()?)
 }
 
 /// The part of the client's timeout that a service may use, so that the response arrives in time.
@@ -30,11 +32,12 @@ pub fn in_time(asked: Duration) -> Duration {
 }
 
 /// Parses the gRPC wire format of a timeout: one to eight digits and a unit.
-fn grpc_timeout(text: &str) -> Option<Duration> {
+fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+    if digits.len() > DIGITS_MAX || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
+
     let number: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(number * 3600)),
@@ -59,10 +62,10 @@ mod tests {
             ("99999999u", Duration::from_micros(99_999_999)),
             ("2H", Duration::from_secs(7200)),
         ] {
-            assert_eq!(grpc_timeout(text), Some(time));
+            assert_eq!(parse_timeout(text), Some(time));
         }
         for bad in ["", "S", "5", "5s", "-5S", "+5S", "999999999S", "5\u{e9}"] {
-            assert_eq!(grpc_timeout(bad), None, "{bad}");
+            assert_eq!(parse_timeout(bad), None, "{bad}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Request rates and hot slots.
+//! Conversions of the request rates and hot slots that replicas report in their status.
 
 use super::v1;
 use fulcrum_types::{Rate, SLOTS, Slot, Traffic};
@@ -21,11 +21,12 @@ impl From<&Traffic> for v1::Traffic {
 /// Skips slots that do not exist.
 impl From<&v1::Traffic> for Traffic {
     fn from(wire: &v1::Traffic) -> Self {
-        let rate = |requests, bytes| Rate { requests, bytes };
-        let slots = wire.hot_slots.iter().filter_map(|hot| {
-            let slot = u16::try_from(hot.slot).ok().filter(|slot| *slot < SLOTS)?;
-            Some((Slot(slot), rate(hot.requests_per_second, hot.bytes_per_second)))
-        });
-        Self::new(rate(wire.requests_per_second, wire.bytes_per_second), slots)
+        let total = Rate { requests: wire.requests_per_second, bytes: wire.bytes_per_second };
+        Self::new(total, wire.hot_slots.iter().filter_map(hot_slot_from_wire))
     }
+}
+
+fn hot_slot_from_wire(wire: &v1::traffic::Slot) -> Option<(Slot, Rate)> {
+    let slot = u16::try_from(wire.slot).ok().filter(|slot| *slot < SLOTS)?;
+    Some((Slot(slot), Rate { requests: wire.requests_per_second, bytes: wire.bytes_per_second }))
 }

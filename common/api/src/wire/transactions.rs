@@ -23,6 +23,7 @@ impl From<AbortCause> for v1::AbortCause {
     fn from(cause: AbortCause) -> Self {
         use v1::abort_cause::Kind;
         let mut wire = Self::default();
+
         let kind = match cause {
             AbortCause::Conflict { with } => {
                 wire.other = Some(with.into());
@@ -57,6 +58,7 @@ impl From<AbortCause> for v1::AbortCause {
                 Kind::NotIncremented
             }
         };
+
         wire.kind = kind.into();
         wire
     }
@@ -68,8 +70,8 @@ impl TryFrom<v1::AbortCause> for AbortCause {
         use v1::abort_cause::Kind;
         let unknown = || Malformed(format!("unknown abort_cause.kind {}", wire.kind));
         let group = GroupId(wire.group);
-        let other = wire.other.map(TransactionId::from);
-        let other = || other.ok_or_else(|| Malformed::missing("abort_cause.other"));
+        let other = || wire.other.map(TransactionId::from).ok_or_else(|| Malformed::missing("abort_cause.other"));
+
         Ok(match Kind::try_from(wire.kind).map_err(|_| unknown())? {
             Kind::Unspecified => return Err(unknown()),
             Kind::Conflict => AbortCause::Conflict { with: other()? },
@@ -118,6 +120,7 @@ pub fn pending_to_wire(group: GroupId, info: TransactionInfo) -> v1::PendingTran
         Pending::InDoubt => v1::pending_transaction::Pending::InDoubt,
         Pending::Unresolved => v1::pending_transaction::Pending::Unresolved,
     };
+
     v1::PendingTransaction {
         id: Some(info.id.into()),
         group: group.0,
@@ -136,16 +139,18 @@ pub fn pending_to_wire(group: GroupId, info: TransactionInfo) -> v1::PendingTran
 /// # Errors
 /// Names the missing or invalid field.
 pub fn pending_from_wire(wire: v1::PendingTransaction) -> Result<(GroupId, TransactionInfo), Malformed> {
-    use v1::pending_transaction::Pending as P;
-    let pending = match P::try_from(wire.pending) {
-        Ok(P::InDoubt) => Pending::InDoubt,
-        Ok(P::Unresolved) => Pending::Unresolved,
+    use v1::pending_transaction::Pending as WirePending;
+    let pending = match WirePending::try_from(wire.pending) {
+        Ok(WirePending::InDoubt) => Pending::InDoubt,
+        Ok(WirePending::Unresolved) => Pending::Unresolved,
         _ => {
             return Err(Malformed(format!("unknown pending_transaction.pending {}", wire.pending)));
         }
     };
+
     let wrong_length = |_| Malformed(format!("fingerprint has {} bytes, not 16", wire.fingerprint.len()));
     let fingerprint = wire.fingerprint[..].try_into().map_err(wrong_length)?;
+
     let info = TransactionInfo {
         id: wire.id.ok_or_else(|| Malformed::missing("pending_transaction.id"))?.into(),
         pending,

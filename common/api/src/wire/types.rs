@@ -31,7 +31,7 @@ pub fn ttl_to_wire(ttl: Option<Duration>) -> u64 {
 
 /// Converts the field `ttl_ms`, in which 0 means none.
 pub(super) fn ttl(ttl_ms: u64) -> Option<Duration> {
-    (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))
+    if ttl_ms == 0 { None } else { Some(Duration::from_millis(ttl_ms)) }
 }
 
 impl From<FailoverPauses> for v1::FailoverPauses {
@@ -48,12 +48,12 @@ impl From<v1::FailoverPauses> for FailoverPauses {
 
 impl From<Level> for v1::Consistency {
     fn from(level: Level) -> Self {
-        use v1::consistency as c;
+        use v1::consistency;
         let level = match level {
-            Level::Linearizable => c::Level::Linearizable(c::Linearizable {}),
-            Level::Bounded(bound) => c::Level::BoundedMs(millis(bound)),
-            Level::Session => c::Level::Session(c::Session {}),
-            Level::Eventual => c::Level::Eventual(c::Eventual {}),
+            Level::Linearizable => consistency::Level::Linearizable(consistency::Linearizable {}),
+            Level::Bounded(bound) => consistency::Level::BoundedMs(millis(bound)),
+            Level::Session => consistency::Level::Session(consistency::Session {}),
+            Level::Eventual => consistency::Level::Eventual(consistency::Eventual {}),
         };
         Self { level: Some(level) }
     }
@@ -62,13 +62,15 @@ impl From<Level> for v1::Consistency {
 impl TryFrom<v1::Consistency> for Level {
     type Error = Malformed;
     fn try_from(wire: v1::Consistency) -> Result<Self, Malformed> {
-        use v1::consistency::Level as L;
+        use v1::consistency::Level as WireLevel;
         match wire.level {
-            Some(L::Linearizable(_)) => Ok(Level::Linearizable),
-            Some(L::BoundedMs(0)) => Err(Malformed("bounded_ms is 0; use at least 1 ms, or level linearizable".into())),
-            Some(L::BoundedMs(ms)) => Ok(Level::Bounded(Duration::from_millis(ms))),
-            Some(L::Session(_)) => Ok(Level::Session),
-            Some(L::Eventual(_)) => Ok(Level::Eventual),
+            Some(WireLevel::Linearizable(_)) => Ok(Level::Linearizable),
+            Some(WireLevel::BoundedMs(0)) => {
+                Err(Malformed("bounded_ms is 0; use at least 1 ms, or level linearizable".into()))
+            }
+            Some(WireLevel::BoundedMs(ms)) => Ok(Level::Bounded(Duration::from_millis(ms))),
+            Some(WireLevel::Session(_)) => Ok(Level::Session),
+            Some(WireLevel::Eventual(_)) => Ok(Level::Eventual),
             None => Err(Malformed::missing("consistency.level")),
         }
     }
@@ -99,9 +101,12 @@ impl From<&SessionToken> for v1::SessionToken {
 
 impl From<v1::SessionToken> for SessionToken {
     fn from(wire: v1::SessionToken) -> Self {
-        let clocks = wire.clocks.into_iter();
         Self {
-            clocks: clocks.map(|(group, clock)| (GroupId(group), clock_from_wire(&clock.dots))).collect(),
+            clocks: wire
+                .clocks
+                .into_iter()
+                .map(|(group, clock)| (GroupId(group), clock_from_wire(&clock.dots)))
+                .collect(),
             map_version: MapVersion(wire.map_version),
             groups: wire.groups.into_iter().map(|(group, position)| (GroupId(group), position.into())).collect(),
         }
@@ -298,7 +303,8 @@ impl TryFrom<v1::IdempotencyKey> for IdempotencyKey {
             issued_at_ms: wire.issued_at_ms,
             low_water: Sequence(if wire.tracked { wire.low_water.max(1) } else { 0 }),
         };
-        check_idempotency(&key).map(|()| key)
+        check_idempotency(&key)?;
+        Ok(key)
     }
 }
 
@@ -316,14 +322,14 @@ pub(super) fn check_idempotency(key: &IdempotencyKey) -> Result<(), Malformed> {
 /// Converts a condition to the wire. [`Condition::None`] is left out.
 #[must_use]
 pub fn condition_to_wire(condition: Condition) -> Option<v1::Condition> {
-    use v1::condition as c;
+    use v1::condition;
     let must = match condition {
         Condition::None => return None,
-        Condition::Absent => c::Must::Absent(c::Absent {}),
-        Condition::Exists => c::Must::Exists(c::Exists {}),
-        Condition::VersionIs(version) => c::Must::Version(version.0),
-        Condition::ValueIs(value) => c::Must::Value(value),
-        Condition::UnchangedSince(version) => c::Must::UnchangedSince(version.0),
+        Condition::Absent => condition::Must::Absent(condition::Absent {}),
+        Condition::Exists => condition::Must::Exists(condition::Exists {}),
+        Condition::VersionIs(version) => condition::Must::Version(version.0),
+        Condition::ValueIs(value) => condition::Must::Value(value),
+        Condition::UnchangedSince(version) => condition::Must::UnchangedSince(version.0),
     };
     Some(v1::Condition { must: Some(must) })
 }
@@ -403,20 +409,22 @@ pub fn mutation(value: Bytes, ttl_ms: u64, expires_at_ms: u64) -> Result<Mutatio
 
 impl From<WriteOutcome> for v1::WriteOutcome {
     fn from(outcome: WriteOutcome) -> Self {
-        use v1::write_outcome as o;
+        use v1::write_outcome::{self, Outcome};
         let outcome = match outcome {
             WriteOutcome::Applied { version, existed } => {
-                o::Outcome::Applied(o::Applied { version: version.0, existed })
+                Outcome::Applied(write_outcome::Applied { version: version.0, existed })
             }
-            WriteOutcome::ConditionFailed { current } => {
-                o::Outcome::ConditionFailed(o::ConditionFailed { current_version: current.map(|v| v.0) })
-            }
-            WriteOutcome::Stored { context, siblings } => o::Outcome::Stored(o::Stored { context, siblings }),
+            WriteOutcome::ConditionFailed { current } => Outcome::ConditionFailed(write_outcome::ConditionFailed {
+                current_version: current.map(|version| version.0),
+            }),
+            WriteOutcome::Stored { context, siblings } => Outcome::Stored(write_outcome::Stored { context, siblings }),
             WriteOutcome::Incremented { version, value } => {
-                o::Outcome::Incremented(o::Incremented { version: version.0, value })
+                Outcome::Incremented(write_outcome::Incremented { version: version.0, value })
             }
-            WriteOutcome::NotIncremented { overflow } => o::Outcome::NotIncremented(o::NotIncremented { overflow }),
-            WriteOutcome::TooManySiblings => o::Outcome::TooManySiblings(o::TooManySiblings {}),
+            WriteOutcome::NotIncremented { overflow } => {
+                Outcome::NotIncremented(write_outcome::NotIncremented { overflow })
+            }
+            WriteOutcome::TooManySiblings => Outcome::TooManySiblings(write_outcome::TooManySiblings {}),
         };
         Self { outcome: Some(outcome) }
     }
@@ -427,8 +435,12 @@ impl TryFrom<v1::WriteOutcome> for WriteOutcome {
     fn try_from(wire: v1::WriteOutcome) -> Result<Self, Malformed> {
         use v1::write_outcome::Outcome;
         match wire.outcome {
-            Some(Outcome::Applied(a)) => Ok(Self::Applied { version: Version(a.version), existed: a.existed }),
-            Some(Outcome::ConditionFailed(c)) => Ok(Self::ConditionFailed { current: c.current_version.map(Version) }),
+            Some(Outcome::Applied(applied)) => {
+                Ok(Self::Applied { version: Version(applied.version), existed: applied.existed })
+            }
+            Some(Outcome::ConditionFailed(failed)) => {
+                Ok(Self::ConditionFailed { current: failed.current_version.map(Version) })
+            }
             Some(Outcome::Stored(stored)) => Ok(Self::Stored { context: stored.context, siblings: stored.siblings }),
             Some(Outcome::Incremented(counter)) => {
                 Ok(Self::Incremented { version: Version(counter.version), value: counter.value })

@@ -8,11 +8,11 @@ use fulcrum_types::{
 impl From<WatchPosition> for v1::WatchPosition {
     fn from(position: WatchPosition) -> Self {
         let loading = position.loading.keys().next().cloned();
-        let named = position.loading.into_iter().filter(|(_, slots)| !slots.is_empty());
-        let loading_slots = named.map(|(through, slots)| v1::watch_position::LoadingSlots {
-            through,
-            slots: slots.as_bytes().to_vec().into(),
-        });
+        let loading_slots =
+            position.loading.into_iter().filter(|(_, slots)| !slots.is_empty()).map(|(through, slots)| {
+                v1::watch_position::LoadingSlots { through, slots: slots.as_bytes().to_vec().into() }
+            });
+
         Self {
             position: Some(position.cursor.position.into()),
             part: position.cursor.part,
@@ -29,7 +29,11 @@ impl From<v1::WatchPosition> for WatchPosition {
         for loading in wire.loading_slots {
             position.add_loading(loading.through, SlotSet::from_bytes(&loading.slots).unwrap_or_default());
         }
-        if let (Some(through), true) = (wire.loading, position.loading.is_empty()) {
+
+        // A position that names no slots has only the field `loading`.
+        if let Some(through) = wire.loading
+            && position.loading.is_empty()
+        {
             position.add_loading(through, SlotSet::EMPTY);
         }
         position
@@ -38,10 +42,9 @@ impl From<v1::WatchPosition> for WatchPosition {
 
 impl From<WatchToken> for v1::WatchToken {
     fn from(token: WatchToken) -> Self {
-        let groups = token.groups.into_iter();
         Self {
             map_version: token.map_version.0,
-            groups: groups.map(|(group, position)| (group.0, position.into())).collect(),
+            groups: token.groups.into_iter().map(|(group, position)| (group.0, position.into())).collect(),
             slot: token.slot.map(|slot| slot.0.into()),
         }
     }
@@ -49,10 +52,9 @@ impl From<WatchToken> for v1::WatchToken {
 
 impl From<v1::WatchToken> for WatchToken {
     fn from(wire: v1::WatchToken) -> Self {
-        let groups = wire.groups.into_iter();
         Self {
             map_version: MapVersion(wire.map_version),
-            groups: groups.map(|(group, position)| (GroupId(group), position.into())).collect(),
+            groups: wire.groups.into_iter().map(|(group, position)| (GroupId(group), position.into())).collect(),
             slot: wire.slot.map(|slot| Slot(u16::try_from(slot).unwrap_or(u16::MAX))),
         }
     }
@@ -66,6 +68,7 @@ impl From<Change> for v1::Change {
             ChangeKind::Delete { version } => Kind::Deleted(version.0),
             ChangeKind::Expire { version } => Kind::Expired(version.0),
         };
+
         Self {
             position: Some(change.position.into()),
             ordinal: change.ordinal,
@@ -86,6 +89,7 @@ impl TryFrom<v1::Change> for Change {
             Kind::Deleted(version) => ChangeKind::Delete { version: Version(version) },
             Kind::Expired(version) => ChangeKind::Expire { version: Version(version) },
         };
+
         Ok(Self {
             position: wire.position.ok_or_else(|| Malformed::missing("change.position"))?.into(),
             ordinal: wire.ordinal,

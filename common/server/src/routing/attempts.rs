@@ -1,11 +1,14 @@
-//! The retry policy of one request: where to send it, and how to handle each result.
+//! The retry policy of one request: where to send it, and how to handle each result. It does no I/O.
+//!
+//! A request goes in **rounds**. In each round, it asks replicas until one serves it or none is left. It then pauses,
+//! and the next round asks all replicas again. The policy repeats a request only if the earlier attempt was certainly
+//! not applied, if the request changes nothing, or if it carries an idempotency key.
 
+use super::distance::rotate;
+use super::request_kind::RequestKind;
 use super::view::{RoutingTable, RoutingView};
 use fulcrum_api::error::AttemptError;
-use fulcrum_types::{
-    CutOperation, Epoch, ErrorAction, GroupId, Level, LogPosition, MoveRequest, NodeId, Operation, RequestError,
-    TransactionOperation,
-};
+use fulcrum_types::{Epoch, ErrorAction, GroupId, Level, NodeId, Operation, RequestError, TransactionOperation};
 use std::time::Duration;
 
 /// Longest pause between two attempts.
@@ -54,91 +57,6 @@ pub fn requires_split(error: &RequestError) -> bool {
     )
 }
 
-/// Determines which replicas of an ordered group can serve a request, and whether it can be repeated. Every replica of
-/// a `leaderless` group serves every kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
-    /// A read that any replica may serve at this level.
-    Read(Level),
-    /// A read that only the primary can serve at this level.
-    ReadAtPrimary(Level),
-    /// A write.
-    Write {
-        /// Whether the write can be retried safely, because the group detects duplicates (for example by an idempotency
-        /// key).
-        idempotent: bool,
-    },
-}
-
-impl RequestKind {
-    /// Returns which replicas can serve an operation and whether it can be repeated.
-    #[must_use]
-    pub fn of(operation: &Operation) -> Self {
-        match operation {
-            Operation::Read(read) => Self::of_read(read.level, read.seen),
-            Operation::Outcome { .. } => Self::ReadAtPrimary(Level::Linearizable),
-            Operation::Write(requests) => {
-                Self::Write { idempotent: requests.iter().all(|request| request.idempotency.is_some()) }
-            }
-            // Any replica may report a decision. A replica that does not know the decision redirects to the primary.
-            Operation::Transaction(TransactionOperation::LookUp(_) | TransactionOperation::LookUpBySlot { .. }) => {
-                Self::Read(Level::Eventual)
-            }
-            Operation::Transaction(step) if step.is_read() => Self::ReadAtPrimary(Level::Linearizable),
-            // Only replicas that keep a pinned snapshot of the cut can serve these operations. Other replicas redirect
-            // the request.
-            Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => Self::Read(Level::Eventual),
-            Operation::Move(step) if matches!(step.request, MoveRequest::Pull { .. }) => {
-                Self::ReadAtPrimary(Level::Linearizable)
-            }
-            // The group detects duplicates by the id of the transaction, the cut or the move.
-            Operation::Transaction(_)
-            | Operation::Cut(CutOperation::Step(_) | CutOperation::Probe)
-            | Operation::Move(_) => Self::Write { idempotent: true },
-        }
-    }
-
-    /// Returns the kind of a read at `level` by a client that has seen the group at position `seen`.
-    ///
-    /// If `seen` is `None`, a session read needs the primary, because a backup cannot prove that it has the client's
-    /// earlier writes.
-    #[must_use]
-    pub fn of_read(level: Level, seen: Option<LogPosition>) -> Self {
-        match level {
-            Level::Linearizable => RequestKind::ReadAtPrimary(level),
-            Level::Session if seen.is_none() => RequestKind::ReadAtPrimary(level),
-            _ => RequestKind::Read(level),
-        }
-    }
-
-    /// Returns the level of a read, or `None` for a write.
-    #[must_use]
-    pub fn read_level(self) -> Option<Level> {
-        match self {
-            RequestKind::Read(level) | RequestKind::ReadAtPrimary(level) => Some(level),
-            RequestKind::Write { .. } => None,
-        }
-    }
-
-    /// Converts an error into the error that the caller receives. A read changes nothing, so it never reports an
-    /// unknown outcome.
-    #[must_use]
-    pub fn final_error(self, error: RequestError) -> RequestError {
-        match self {
-            RequestKind::Read(_) | RequestKind::ReadAtPrimary(_) => error.of_read(),
-            RequestKind::Write { .. } => error,
-        }
-    }
-
-    fn may_repeat(self) -> bool {
-        !matches!(self, RequestKind::Write { idempotent: false })
-    }
-
-    fn needs_primary(self) -> bool {
-        !matches!(self, RequestKind::Read(_))
-    }
-}
-
 /// The next step for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
@@ -161,7 +79,9 @@ pub struct Attempts {
     has_fallback: bool,
     /// An arbitrary number that spreads reads over the replicas.
     rotation: u64,
+    /// Number of attempts.
     count: u32,
+    /// Number of growing pauses since the group last got a new primary.
     pauses: u32,
     /// Number of attempts that ended without a result.
     losses: u32,
@@ -169,9 +89,7 @@ pub struct Attempts {
     epoch: Option<Epoch>,
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
-    hint: Option<NodeId>,
-    /// Nodes that failed to serve the request since the last pause.
-    unable: Vec<NodeId>,
+    round: Round,
     /// See [`Self::avoid`].
     suspects: Vec<NodeId>,
     /// See [`Self::avoid_stale`].
@@ -179,22 +97,30 @@ pub struct Attempts {
     /// The node of the last attempt.
     node: Option<NodeId>,
     /// Time from the start of the request until the group first reported too few in-sync or reachable replicas.
-    short_since: Option<Duration>,
+    lacks_replicas_since: Option<Duration>,
     /// Time from the start of the request until it first met a moving slot.
     moving_since: Option<Duration>,
     /// Whether the request fails after `PREPARE_WAITS_FOR_MOVE`.
     is_prepare: bool,
-    last: Option<Box<RequestError>>,
+    last_error: Option<Box<RequestError>>,
     /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
     /// requested data.
-    gone: Option<Box<RequestError>>,
-    /// The `NoMajority` or lasting `NoQuorum` error, if a replica has returned one since the last pause. The request
-    /// fails with this error if no replica gives a different response.
-    too_few_replicas: Option<Box<RequestError>>,
-    /// Whether a replica has responded with an error other than `NoMajority` since the last pause.
-    others_respond: bool,
+    data_removed_error: Option<Box<RequestError>>,
     /// The largest size that a [`RequestError::Throttled`] has named.
     needed_bytes: usize,
+}
+
+/// What the replicas have answered since the last pause.
+#[derive(Clone, Debug, Default)]
+struct Round {
+    /// The node that the last error has named as the one to ask.
+    hint: Option<NodeId>,
+    /// The nodes that have failed to serve the request.
+    unable: Vec<NodeId>,
+    /// A `NoMajority` or lasting `NoQuorum` error. The request fails with it if no replica gives a different response.
+    too_few_replicas: Option<Box<RequestError>>,
+    /// Whether a replica has responded with an error other than `NoMajority`.
+    others_respond: bool,
 }
 
 impl Attempts {
@@ -212,18 +138,16 @@ impl Attempts {
             losses: 0,
             epoch: None,
             in_doubt: false,
-            hint: None,
-            unable: Vec::new(),
+            round: Round::default(),
             suspects: Vec::new(),
             stale: Vec::new(),
             node: None,
-            short_since: None,
+            lacks_replicas_since: None,
             moving_since: None,
             is_prepare: false,
-            last: None,
-            gone: None,
-            too_few_replicas: None,
-            others_respond: false,
+            last_error: None,
+            data_removed_error: None,
+
             needed_bytes: 0,
         }
     }
@@ -300,7 +224,11 @@ impl Attempts {
     /// stays short, so that it does not outlast a failover.
     #[must_use]
     pub fn timeout(&self, first: Duration) -> Duration {
-        first * (1 << self.losses.saturating_sub(1).min(2))
+        match self.losses {
+            0 | 1 => first,
+            2 => first * 2,
+            _ => first * 4,
+        }
     }
 
     /// Returns the number of attempts so far.
@@ -320,101 +248,116 @@ impl Attempts {
 
     /// Returns the step after a failed attempt. `spent` is the time since the start of the request.
     pub fn after(&mut self, view: &RoutingView, node: NodeId, failure: AttemptError, spent: Duration) -> Next {
-        self.hint = None;
+        self.round.hint = None;
         self.note_epoch(view);
+
         match failure {
             AttemptError::NotSent(reason) => {
                 // `NoQuorum` says more than the failure of one of the replicas that it counts as unreachable.
-                if !matches!(self.last.as_deref(), Some(RequestError::NoQuorum { .. })) {
-                    self.last = Some(Box::new(RequestError::Unreachable { reason }));
+                if !matches!(self.last_error.as_deref(), Some(RequestError::NoQuorum { .. })) {
+                    self.last_error = Some(Box::new(RequestError::Unreachable { reason }));
                 }
-                self.another(view, node)
+                self.try_another(view, node)
             }
-            AttemptError::Lost(reason) => self.lost(view, node, reason),
-            AttemptError::Rejected(RequestError::Unknown { reason }) => self.lost(view, node, reason),
-            AttemptError::Rejected(error) => self.rejected(view, node, error, spent),
+            AttemptError::Lost(reason) => self.after_loss(view, node, reason),
+            AttemptError::Rejected(RequestError::Unknown { reason }) => self.after_loss(view, node, reason),
+            AttemptError::Rejected(error) => self.after_rejection(view, node, error, spent),
         }
     }
 
-    fn lost(&mut self, view: &RoutingView, node: NodeId, reason: String) -> Next {
+    fn after_loss(&mut self, view: &RoutingView, node: NodeId, reason: String) -> Next {
         let unknown = RequestError::Unknown { reason };
         if !self.kind.may_repeat() {
             return Next::Fail(unknown);
         }
+
         self.losses += 1;
         self.in_doubt |= matches!(self.kind, RequestKind::Write { .. });
-        self.last = Some(Box::new(unknown));
-        self.another(view, node)
+        self.last_error = Some(Box::new(unknown));
+        self.try_another(view, node)
     }
 
-    fn rejected(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
+    fn after_rejection(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
         if self.coalesced && requires_split(&error) {
             return Next::Fail(error);
         }
-        if let RequestError::Throttled { bytes } = error {
-            return self.throttled(node, bytes as usize);
-        }
-        if let RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } = error {
+
+        match error {
+            RequestError::Throttled { bytes } => self.after_throttle(node, bytes as usize),
             // Another replica may still have the requested data: replicas remove old data at different times.
-            self.gone = Some(Box::new(error));
-            return self.another(view, node);
+            RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } => {
+                self.data_removed_error = Some(Box::new(error));
+                self.try_another(view, node)
+            }
+            // This replica may be cut off by a partition, and the majority on the other side may have a primary.
+            RequestError::NoMajority { .. } => {
+                self.round.too_few_replicas = Some(Box::new(error.clone()));
+                self.last_error = Some(Box::new(error));
+                self.try_another(view, node)
+            }
+            _ if self.other_peer_may_serve(view, &error) => self.try_another_peer(view, node, error, spent),
+            _ => {
+                self.round.others_respond = true;
+                self.after_group_error(view, node, error, spent)
+            }
         }
-        if let RequestError::NoMajority { .. } = error {
-            // Try another replica: this one may be cut off by a partition, and the majority on the other side may have
-            // a primary.
-            self.too_few_replicas = Some(Box::new(error.clone()));
-            self.last = Some(Box::new(error));
-            return self.another(view, node);
-        }
-        if self.other_peer_may_serve(view, &error) {
-            return self.another_peer(view, node, error, spent);
-        }
-        self.others_respond = true;
+    }
+
+    /// Handles an error that shows the state of the group, and not only that of one replica.
+    fn after_group_error(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
+        // The node has already waited for the lock. Ask the same node again, so that the wait continues there.
         if let RequestError::Locked { .. } = error {
-            // The node has already waited for the lock. Ask the same node again, so that the wait continues there.
-            self.last = Some(Box::new(error));
+            self.last_error = Some(Box::new(error));
             return self.send(node);
         }
-        let may_lack_map = |error: &_| matches!(error, RequestError::NotReady | RequestError::WrongGroup { .. });
+
+        // A node that lacks the map may have been replaced. If the others still name it, its error stays the cause.
         if may_lack_map(&error) && spent >= ASK_OTHERS_AFTER {
-            self.last = Some(Box::new(error));
-            return self.another(view, node);
+            self.last_error = Some(Box::new(error));
+            return self.try_another(view, node);
         }
         if let RequestError::NotPrimary { hint: Some(primary) } = error
-            && self.unable.contains(&primary)
-            && self.last.as_deref().is_some_and(may_lack_map)
+            && self.round.unable.contains(&primary)
+            && self.last_error.as_deref().is_some_and(may_lack_map)
         {
-            // That node is still the primary, so its error stays the cause.
             return self.pause();
         }
+
+        // A slot move, and the lag of a near replica, end sooner than the usual pause.
         if self.waits_for_move(view, &error) {
             return self.pause_for_move(error, spent);
         }
         if let Some(pause) = self.catch_up_pause(view, node, &error, spent) {
-            self.last = Some(Box::new(error));
+            self.last_error = Some(Box::new(error));
             return self.pause_for(pause);
         }
-        let action = error.action();
-        let hint = match &error {
-            RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => {
-                hint.filter(|hinted| *hinted != node)
-            }
-            _ => None,
-        };
-        let is_final = match &error {
+
+        self.follow_action(view, node, error, spent)
+    }
+
+    /// Fails, redirects or pauses, as the [`ErrorAction`] of the error says.
+    fn follow_action(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
+        let is_final = match error {
             RequestError::Overloaded | RequestError::DeadlineExceeded => true,
             RequestError::NotEnoughReplicas { .. } => {
-                spent.saturating_sub(*self.short_since.get_or_insert(spent)) >= IN_SYNC_TIMEOUT
+                time_since_first(&mut self.lacks_replicas_since, spent) >= IN_SYNC_TIMEOUT
             }
-            _ => !matches!(action, ErrorAction::Redirect | ErrorAction::Retry),
+            _ => !matches!(error.action(), ErrorAction::Redirect | ErrorAction::Retry),
         };
-        self.last = Some(Box::new(error));
+        // `WrongGroup` calls for a newer map, not for another replica.
+        let is_redirect = error.action() == ErrorAction::Redirect && !matches!(error, RequestError::WrongGroup { .. });
+        let hint = match error {
+            RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } if hint != Some(node) => hint,
+            _ => None,
+        };
+        self.last_error = Some(Box::new(error));
+
         if is_final {
-            return Next::Fail(self.verdict());
+            return Next::Fail(self.final_error());
         }
-        if action == ErrorAction::Redirect && !matches!(self.last.as_deref(), Some(RequestError::WrongGroup { .. })) {
-            self.hint = hint;
-            return self.another(view, node);
+        if is_redirect {
+            self.round.hint = hint;
+            return self.try_another(view, node);
         }
         self.pause()
     }
@@ -431,6 +374,7 @@ impl Attempts {
         if !matches!(error, RequestError::CannotServe { level: Level::Session, .. }) || self.kind.needs_primary() {
             return None;
         }
+
         let near = view.round_trip(node)?;
         let patience = view.round_trip(view.primary(self.group)?.node)?.saturating_sub(near) / 4;
         let pause = CATCH_UP_PAUSE_MIN.max(patience / 4);
@@ -438,8 +382,8 @@ impl Attempts {
     }
 
     /// A read that needs more memory than it had reserved continues at once. Otherwise the node lacks the memory.
-    fn throttled(&mut self, node: NodeId, bytes: usize) -> Next {
-        self.last = Some(Box::new(RequestError::Overloaded));
+    fn after_throttle(&mut self, node: NodeId, bytes: usize) -> Next {
+        self.last_error = Some(Box::new(RequestError::Overloaded));
         if self.kind.read_level().is_none() || bytes <= self.needed_bytes {
             return self.pause();
         }
@@ -456,20 +400,20 @@ impl Attempts {
     }
 
     /// Continues at another replica of a `leaderless` group, without a pause.
-    fn another_peer(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
+    fn try_another_peer(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
         match &error {
             RequestError::NoQuorum { .. } | RequestError::CannotServe { .. } if self.has_fallback => {
-                self.too_few_replicas = Some(Box::new(error.clone()));
+                self.round.too_few_replicas = Some(Box::new(error.clone()));
             }
             RequestError::NoQuorum { .. } => {
-                let waited = spent.saturating_sub(*self.short_since.get_or_insert(spent));
-                self.too_few_replicas = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));
+                let waited = time_since_first(&mut self.lacks_replicas_since, spent);
+                self.round.too_few_replicas = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));
             }
-            RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => self.hint = *hint,
+            RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => self.round.hint = *hint,
             _ => {}
         }
-        self.last = Some(Box::new(error));
-        self.another(view, node)
+        self.last_error = Some(Box::new(error));
+        self.try_another(view, node)
     }
 
     /// Returns whether the error will end with the current step of a slot move. During a move, `WrongGroup` means that
@@ -486,11 +430,12 @@ impl Attempts {
     }
 
     fn pause_for_move(&mut self, error: RequestError, spent: Duration) -> Next {
-        let waited = spent.saturating_sub(*self.moving_since.get_or_insert(spent));
+        let waited = time_since_first(&mut self.moving_since, spent);
         let gives_up = self.is_prepare && error == RequestError::SlotMoving && waited >= PREPARE_WAITS_FOR_MOVE;
-        self.last = Some(Box::new(error));
+        self.last_error = Some(Box::new(error));
+
         if gives_up {
-            return Next::Fail(self.verdict());
+            return Next::Fail(self.final_error());
         }
         if waited >= MOVE_IS_SLOW {
             return self.pause();
@@ -501,23 +446,23 @@ impl Attempts {
     /// Returns the error for a request whose deadline has passed.
     #[must_use]
     pub fn out_of_time(&self) -> RequestError {
-        match (self.last.as_deref(), self.in_doubt) {
-            (Some(last), true) => {
-                RequestError::Unknown { reason: format!("the deadline passed; last error: {}", last.why()) }
+        match (self.last_error.as_deref(), self.in_doubt) {
+            (Some(last_error), true) => {
+                RequestError::Unknown { reason: format!("the deadline passed; last error: {}", last_error.why()) }
             }
             (None | Some(RequestError::Unknown { .. }), false) => RequestError::DeadlineExceeded,
             (Some(RequestError::Unreachable { reason }), false) => RequestError::Unreachable {
                 reason: format!("{reason}; the request was not applied; see `fulcrum status`"),
             },
-            (Some(last), false) => last.clone(),
+            (Some(last_error), false) => last_error.clone(),
             (None, true) => RequestError::Unknown { reason: "the deadline passed".into() },
         }
     }
 
     /// Returns the last attempt's error as the request's final error. Returns `Unknown` instead if an earlier attempt
     /// may have been applied.
-    fn verdict(&self) -> RequestError {
-        self.finally(self.last.as_deref().cloned().unwrap_or(RequestError::DeadlineExceeded))
+    fn final_error(&self) -> RequestError {
+        self.finally(self.last_error.as_deref().cloned().unwrap_or(RequestError::DeadlineExceeded))
     }
 
     /// Converts a final error for the caller. If an earlier attempt may have been applied, the result is
@@ -531,51 +476,87 @@ impl Attempts {
         RequestError::Unknown { reason: format!("an earlier attempt got no response; last error: {}", error.why()) }
     }
 
-    fn another(&mut self, view: &RoutingView, node: NodeId) -> Next {
-        if !self.unable.contains(&node) {
-            self.unable.push(node);
+    /// Gives up on `node` for this round, and continues at another replica if one is left.
+    fn try_another(&mut self, view: &RoutingView, node: NodeId) -> Next {
+        if self.is_able(node) {
+            self.round.unable.push(node);
         }
-        match self.choose(view) {
-            Some(next) => self.send(next),
-            None => match self.exhausted() {
-                Some(error) => Next::Fail(error),
-                None => self.pause(),
-            },
+        if let Some(next) = self.choose(view) {
+            return self.send(next);
+        }
+
+        match self.take_lasting_error() {
+            Some(error) => Next::Fail(error),
+            None => self.pause(),
         }
     }
 
     /// Returns the final error if every replica was asked and a retry would not help.
-    fn exhausted(&mut self) -> Option<RequestError> {
-        if let Some(gone) = self.gone.take() {
-            return Some(*gone);
+    fn take_lasting_error(&mut self) -> Option<RequestError> {
+        if let Some(data_removed_error) = self.data_removed_error.take() {
+            return Some(*data_removed_error);
         }
-        let too_few_replicas = self.too_few_replicas.take().filter(|_| !self.others_respond)?;
+        let too_few_replicas = self.round.too_few_replicas.take()?;
+        if self.round.others_respond {
+            return None;
+        }
         Some(self.finally(*too_few_replicas))
     }
 
+    /// Returns the replica to ask next, if one is left in this round.
     fn choose(&self, view: &RoutingView) -> Option<NodeId> {
-        let able = |node: &NodeId| !self.unable.contains(node);
-        if let Some(hint) = self.hint.filter(able) {
+        if let Some(hint) = self.round.hint
+            && self.is_able(hint)
+        {
             return Some(hint);
         }
-        let replicas = view.map.replicas(self.group);
-        let is_trusted = |node: &NodeId| !self.suspects.contains(node);
         if view.map.is_leaderless(self.group) {
-            // Requests do not rotate among equally near replicas, so that one replica has the writes of a session.
-            let trusts_none = !replicas.iter().any(is_trusted);
-            return view
-                .distances
-                .nearest(&view.map, replicas, 0, |node| able(node) && (trusts_none || is_trusted(node)));
+            return self.choose_peer(view);
         }
-        let primary = view.primary(self.group).map(|primary| primary.node).filter(able);
-        if self.kind.needs_primary() {
-            return primary.or_else(|| self.rotate(replicas).find(able));
+
+        let preferred = if self.kind.needs_primary() { self.able_primary(view) } else { self.choose_reader(view) };
+        if preferred.is_some() {
+            return preferred;
         }
-        let nearest = view.distances.nearest(&view.map, replicas, self.rotation, |node| able(node) && is_trusted(node));
+        rotate(view.map.replicas(self.group).iter().copied(), self.rotation).find(|node| self.is_able(*node))
+    }
+
+    /// Chooses a replica of a `leaderless` group.
+    fn choose_peer(&self, view: &RoutingView) -> Option<NodeId> {
+        let replicas = view.map.replicas(self.group);
+        let trusts_none = !replicas.iter().any(|node| self.is_trusted(*node));
+
+        // Requests do not rotate among equally near replicas, so that one replica has the writes of a session.
+        let rotation = 0;
+        view.distances.nearest(&view.map, replicas, rotation, |node| {
+            self.is_able(*node) && (trusts_none || self.is_trusted(*node))
+        })
+    }
+
+    /// Chooses a replica of an ordered group for a read that any replica may serve.
+    fn choose_reader(&self, view: &RoutingView) -> Option<NodeId> {
+        let replicas = view.map.replicas(self.group);
+        let is_usable = |node: &NodeId| self.is_able(*node) && self.is_trusted(*node);
+        let nearest = view.distances.nearest(&view.map, replicas, self.rotation, is_usable);
+
         // The primary can prove every level, so it takes over from a replica that has failed.
-        let has_failed = !self.unable.is_empty() || nearest.is_some_and(|node| self.stale.contains(&node));
-        let fallback = primary.filter(|node| has_failed && is_trusted(node));
-        fallback.or(nearest).or_else(|| self.rotate(replicas).find(able))
+        let has_failed = !self.round.unable.is_empty() || nearest.is_some_and(|node| self.stale.contains(&node));
+        match self.able_primary(view) {
+            Some(primary) if has_failed && self.is_trusted(primary) => Some(primary),
+            _ => nearest,
+        }
+    }
+
+    fn able_primary(&self, view: &RoutingView) -> Option<NodeId> {
+        view.primary(self.group).map(|primary| primary.node).filter(|node| self.is_able(*node))
+    }
+
+    fn is_able(&self, node: NodeId) -> bool {
+        !self.round.unable.contains(&node)
+    }
+
+    fn is_trusted(&self, node: NodeId) -> bool {
+        !self.suspects.contains(&node)
     }
 
     fn send(&mut self, node: NodeId) -> Next {
@@ -584,39 +565,43 @@ impl Attempts {
         Next::Send(node)
     }
 
-    fn rotate<'a>(&self, replicas: &'a [NodeId]) -> impl Iterator<Item = NodeId> + use<'a> {
-        let count = replicas.len().max(1);
-        let start = usize::try_from(self.rotation % count as u64).unwrap_or(0);
-        replicas.iter().cycle().skip(start).take(replicas.len()).copied()
-    }
-
     /// Starts with short pauses again if the group has a new primary, which will be ready soon.
     fn note_epoch(&mut self, view: &RoutingView) {
         let epoch = view.primary(self.group).map(|primary| primary.epoch);
-        if std::mem::replace(&mut self.epoch, epoch) != epoch {
+        if self.epoch != epoch {
+            self.epoch = epoch;
             self.pauses = 0;
         }
     }
 
+    /// Ends the round with a pause that is twice as long as the last one.
     fn pause(&mut self) -> Next {
         let finds_no_primary = matches!(
-            self.last.as_deref(),
+            self.last_error.as_deref(),
             Some(RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Unreachable { .. })
         );
         let longest = if finds_no_primary && self.pauses < FAILOVER_PAUSES { FAILOVER_PAUSE_MAX } else { PAUSE_MAX };
-        let pause = (PAUSE_MIN * 2u32.saturating_pow(self.pauses.min(10))).min(longest);
+
+        let pause = PAUSE_MIN.saturating_mul(2u32.saturating_pow(self.pauses)).min(longest);
         self.pauses += 1;
         self.pause_for(pause)
     }
 
     fn pause_for(&mut self, pause: Duration) -> Next {
-        self.unable.clear();
-        self.too_few_replicas = None;
-        self.others_respond = false;
-        self.hint = None;
+        self.round = Round::default();
         self.rotation = self.rotation.wrapping_add(1);
         Next::Pause(pause)
     }
+}
+
+/// Whether the node that returned this error may not have the newest cluster map yet.
+fn may_lack_map(error: &RequestError) -> bool {
+    matches!(error, RequestError::NotReady | RequestError::WrongGroup { .. })
+}
+
+/// Returns how long a condition has lasted. The first call notes its start in `first`.
+fn time_since_first(first: &mut Option<Duration>, spent: Duration) -> Duration {
+    spent.saturating_sub(*first.get_or_insert(spent))
 }
 
 #[cfg(test)]

@@ -15,17 +15,23 @@ const TOLERANCE: Duration = Duration::from_millis(5);
 /// The zone of this process, and its round-trip times to the nodes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Distances {
-    pub(super) zone: Option<String>,
+    zone: Option<String>,
     nodes: BTreeMap<NodeId, RoundTrips>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct RoundTrips {
+    /// The latest measurements, newest first.
     samples: VecDeque<Duration>,
     shortest: Duration,
 }
 
 impl Distances {
+    /// Sets the zone of this process. An empty name means no zone.
+    pub(super) fn set_zone(&mut self, zone: Option<String>) {
+        self.zone = zone.filter(|zone| !zone.is_empty());
+    }
+
     /// Records a measurement. Returns the shortest of the node's recent ones.
     pub(super) fn measure(&mut self, node: NodeId, sample: Duration) -> Duration {
         let known = self.nodes.entry(node).or_default();
@@ -36,7 +42,11 @@ impl Distances {
     }
 
     pub(super) fn round_trip(&self, node: NodeId) -> Option<Duration> {
-        self.nodes.get(&node).filter(|known| known.samples.len() >= SAMPLES_NEEDED).map(|known| known.shortest)
+        let known = self.nodes.get(&node)?;
+        if known.samples.len() < SAMPLES_NEEDED {
+            return None;
+        }
+        Some(known.shortest)
     }
 
     pub(super) fn keep_nodes_of(&mut self, map: &ClusterMap) {
@@ -57,15 +67,27 @@ impl Distances {
         rotation: u64,
         is_able: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
-        let able = || replicas.iter().copied().filter(&is_able);
-        let stays_in_zone = able().any(|node| !self.is_outside_zone(map, node));
-        let is_eligible = |node: &NodeId| !(stays_in_zone && self.is_outside_zone(map, *node));
-        let shortest = able().filter(is_eligible).filter_map(|node| self.round_trip(node)).min();
-        let limit = shortest.map_or(Duration::MAX, |shortest| shortest + TOLERANCE.max(shortest / 5));
-        let is_near = |node: &NodeId| is_eligible(node) && self.round_trip(*node).is_none_or(|time| time <= limit);
-        let near = || replicas.iter().copied().filter(is_near);
-        let count = near().count();
-        let start = usize::try_from(rotation % count.max(1) as u64).unwrap_or(0);
-        near().skip(start).chain(near().take(start)).find(&is_able)
+        // Other zones are eligible only if the own zone has no able replica.
+        let stays_in_zone = replicas.iter().any(|node| is_able(node) && !self.is_outside_zone(map, *node));
+        let eligible = replicas.iter().copied().filter(|node| !stays_in_zone || !self.is_outside_zone(map, *node));
+
+        let limit = self.near_limit(eligible.clone().filter(&is_able));
+        let near = eligible.filter(|node| self.round_trip(*node).is_none_or(|time| time <= limit));
+        rotate(near, rotation).find(&is_able)
     }
+
+    /// Returns the longest round-trip time that counts as equal to the shortest one of `nodes`.
+    fn near_limit(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
+        match nodes.filter_map(|node| self.round_trip(node)).min() {
+            Some(shortest) => shortest + TOLERANCE.max(shortest / 5),
+            None => Duration::MAX,
+        }
+    }
+}
+
+/// Returns all `nodes`, beginning with the one that `rotation` selects.
+pub(super) fn rotate(nodes: impl Iterator<Item = NodeId> + Clone, rotation: u64) -> impl Iterator<Item = NodeId> {
+    let count = nodes.clone().count().max(1);
+    let start = (rotation % count as u64) as usize;
+    nodes.clone().skip(start).chain(nodes.take(start))
 }

@@ -55,15 +55,18 @@ pub enum LevelStep {
     Fail,
 }
 
+/// The state of the plain read at one level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     Unsent,
+    /// One of the next steps sends it.
     Due,
     Sent(Mono),
     Answered,
     Failed,
 }
 
+/// The plain read at one level.
 #[derive(Debug)]
 struct LevelRead {
     candidate: Candidate,
@@ -98,9 +101,20 @@ impl LevelRead {
         self.expected < target && self.expected < self.candidate.round_trip + deadline / 2
     }
 
+    /// Decides whether the level is expected in time, and why a weaker level would win.
+    fn assess(&mut self, target: Duration, deadline: Duration, history: &ReadHistory) {
+        self.is_timely = self.fits(target, deadline);
+        self.reason = match self.candidate.excluded {
+            Some(reason) => reason,
+            None if self.is_timely => LoweredBy::Silence,
+            None if self.candidate.round_trip >= target => self.candidate.far_because,
+            None => history.reason(&self.candidate.path),
+        };
+    }
+
     fn is_stalled(&self, now: Mono, history: &ReadHistory) -> bool {
-        let Progress::Sent(sent) = self.progress else { return false };
-        history.is_stalled(now, &self.candidate.path, sent + self.candidate.round_trip)
+        let Progress::Sent(sent_at) = self.progress else { return false };
+        history.is_stalled(now, &self.candidate.path, sent_at + self.candidate.round_trip)
     }
 
     fn is_unsent_and_near(&self, target: Duration) -> bool {
@@ -111,11 +125,16 @@ impl LevelRead {
 /// The state of one read that accepts several levels.
 #[derive(Debug)]
 pub struct LevelChoice {
+    /// In order of preference.
     levels: Vec<LevelRead>,
+    /// The time in which a response should arrive.
     target: Duration,
+    /// When the preferred level counts as overdue.
     hedge_at: Option<Mono>,
-    /// When the first level that was sent counts as late, and its position.
-    late_at: Option<(Mono, usize)>,
+    /// Position of the level that was preferred at the start.
+    first: usize,
+    /// When that level counts as late.
+    late_at: Option<Mono>,
     /// When the read sends the weaker levels regardless of the budget.
     last_call_at: Option<Mono>,
 }
@@ -130,7 +149,8 @@ impl LevelChoice {
         history: &mut ReadHistory,
     ) -> Self {
         history.count_read();
-        let mut levels: Vec<_> = candidates.into_iter().map(|one| LevelRead::new(now, one, history)).collect();
+        let mut levels: Vec<_> =
+            candidates.into_iter().map(|candidate| LevelRead::new(now, candidate, history)).collect();
         let limit = deadline - DEADLINE_MARGIN_MAX.min(deadline / 4);
         let wanted = within.map_or(limit, |within| within.max(JITTER).min(limit));
 
@@ -139,37 +159,36 @@ impl LevelChoice {
         let fastest = usable.map(|level| level.expected).min().unwrap_or_default();
         let target = if fastest < wanted { wanted } else { limit.min(fastest * 3 / 2 + JITTER) };
         for level in &mut levels {
-            level.is_timely = level.fits(target, deadline);
-            level.reason = match level.candidate.excluded {
-                Some(reason) => reason,
-                None if level.is_timely => LoweredBy::Silence,
-                None if level.candidate.round_trip >= target => level.candidate.far_because,
-                None => history.reason(&level.candidate.path),
-            };
+            level.assess(target, deadline, history);
         }
 
-        let mut choice = Self { levels, target, hedge_at: None, late_at: None, last_call_at: None };
+        let mut choice = Self { levels, target, first: 0, hedge_at: None, late_at: None, last_call_at: None };
         if let Some(first) = choice.preferred() {
-            let margin = (target / 10).max(TARGET_MARGIN_MIN.min(target / 4));
-            choice.set_timers(now, first, if target < limit { margin } else { Duration::ZERO }, deadline);
+            // The limit already leaves a margin before the deadline.
+            let margin = if target < limit { target_margin(target) } else { Duration::ZERO };
+            choice.set_timers(now, first, margin, deadline);
             choice.plan_probes(now, first, wanted, deadline, history);
         }
         choice
     }
 
     fn set_timers(&mut self, now: Mono, first: usize, margin: Duration, deadline: Duration) {
+        // The patience is how long the read waits for a stronger level. The margin takes at most half of the slack.
         let expected = self.levels[first].expected;
         let patience = self.target - margin.min(self.target.saturating_sub(expected) / 2);
         for level in &mut self.levels {
-            let for_probe = level.candidate.round_trip * 2 + PROBE_WAIT.min(patience / 2);
-            level.awaited_until = now + if level.is_timely { patience } else { patience.min(for_probe) };
+            let probe_patience = level.candidate.round_trip * 2 + PROBE_WAIT.min(patience / 2);
+            level.awaited_until = now + if level.is_timely { patience } else { patience.min(probe_patience) };
         }
 
+        // Hedges start early enough to arrive within two thirds of the patience.
         let hedges = self.levels[first + 1..].iter().filter(|level| level.is_unsent_and_near(self.target));
-        let needed = hedges.map(|level| level.candidate.round_trip).max().unwrap_or_default();
-        let in_time = (patience * 2 / 3).saturating_sub(needed).min(deadline / 4);
-        self.hedge_at = Some(now + in_time);
-        self.late_at = Some((now + patience, first));
+        let hedge_round_trip = hedges.map(|level| level.candidate.round_trip).max().unwrap_or_default();
+        let hedge_delay = (patience * 2 / 3).saturating_sub(hedge_round_trip).min(deadline / 4);
+        self.hedge_at = Some(now + hedge_delay);
+
+        self.first = first;
+        self.late_at = Some(now + patience);
         self.last_call_at = Some(now + (deadline / 2).saturating_sub(JITTER).min(patience + SILENT_AFTER));
     }
 
@@ -185,10 +204,12 @@ impl LevelChoice {
         let all_are_slow = !self.levels[first].fits(wanted, deadline);
         for (position, level) in self.levels.iter_mut().enumerate() {
             let matters = position < first || (all_are_slow && position > first);
-            if matters
-                && level.is_unsent_and_near(wanted)
-                && history.take_probe(now, &level.candidate.path, all_are_slow)
-            {
+            if !matters || !level.is_unsent_and_near(wanted) {
+                continue;
+            }
+
+            let may_probe = history.take_probe(now, &level.candidate.path, all_are_slow);
+            if may_probe {
                 level.progress = Progress::Due;
             }
         }
@@ -203,9 +224,11 @@ impl LevelChoice {
 
     /// Returns the next step.
     pub fn step(&mut self, now: Mono, history: &mut ReadHistory) -> LevelStep {
-        if let Some((_, first)) = self.late_at.take_if(|(at, _)| *at <= now) {
-            self.record_late(now, first, history);
+        let is_late = fire_timer(&mut self.late_at, now);
+        if is_late {
+            self.record_late(now, self.first, history);
         }
+
         if let Some(best) = self.levels.iter().position(|level| level.progress == Progress::Answered) {
             return self.respond(now, best);
         }
@@ -218,10 +241,12 @@ impl LevelChoice {
             self.levels[due].progress = Progress::Sent(now);
             return LevelStep::Send(due);
         }
-        let timers = [self.hedge_at, self.late_at.map(|(at, _)| at), self.last_call_at];
+
+        let timers = [self.hedge_at, self.late_at, self.last_call_at];
         LevelStep::Wait(timers.into_iter().flatten().min())
     }
 
+    /// Returns the response of the level `best`, unless a stronger one is still worth waiting for.
     fn respond(&self, now: Mono, best: usize) -> LevelStep {
         let stronger = &self.levels[..best];
         let pending = stronger.iter().filter(|level| matches!(level.progress, Progress::Sent(_)));
@@ -231,14 +256,17 @@ impl LevelChoice {
         }
     }
 
+    /// Marks the levels to send now: the preferred one, and weaker ones if a timer has fired.
     fn mark_due(&mut self, now: Mono, preferred: usize, history: &ReadHistory) {
         if self.levels[preferred].progress == Progress::Unsent {
             // A read is not overdue before its usual latency has passed.
             let expected = self.levels[preferred].expected;
             self.hedge_at = self.hedge_at.map(|at| at.max(now + expected + expected / 10 + JITTER));
         }
-        let is_overdue = self.hedge_at.take_if(|at| *at <= now).is_some();
-        let is_last_call = self.last_call_at.take_if(|at| *at <= now).is_some();
+
+        // An overdue read without a budget asks again later, when its node may count as stalled.
+        let is_overdue = fire_timer(&mut self.hedge_at, now);
+        let is_last_call = fire_timer(&mut self.last_call_at, now);
         let may_hedge = history.may_hedge() || self.levels[preferred].is_stalled(now, history);
         if is_overdue && !may_hedge {
             self.hedge_at = Some(now + STALLED_AFTER);
@@ -258,8 +286,8 @@ impl LevelChoice {
 
     fn record_late(&self, now: Mono, position: usize, history: &mut ReadHistory) {
         let level = &self.levels[position];
-        if let Progress::Sent(sent) = level.progress {
-            history.record_late(now, level.candidate.path, sent, self.target, level.reason);
+        if let Progress::Sent(sent_at) = level.progress {
+            history.record_late(now, level.candidate.path, sent_at, self.target, level.reason);
         }
     }
 
@@ -271,16 +299,20 @@ impl LevelChoice {
     /// Notes the response of a level. Call it also after [`LevelStep::Respond`], for up to [`SILENT_AFTER`].
     pub fn answered(&mut self, now: Mono, position: usize, history: &mut ReadHistory) {
         let level = &mut self.levels[position];
-        if let Progress::Sent(sent) = std::mem::replace(&mut level.progress, Progress::Answered) {
-            // Without a measured round trip, distance is the likely cause of a slow response.
-            let is_far = level.candidate.round_trip.is_zero() && level.reason != LoweredBy::Lag;
-            let reason = if is_far { LoweredBy::Distance } else { level.reason };
-            history.record_response(now, level.candidate.path, sent, reason);
-            history.record_node_response(now, &level.candidate.path, sent + level.candidate.round_trip);
-            history.charge_hedges(&level.candidate.path, sent, level.hedges);
-            if !level.is_timely && now.since(sent) < self.target {
-                history.record_timely_probe(now, &level.candidate.path);
-            }
+        let before = std::mem::replace(&mut level.progress, Progress::Answered);
+        let Progress::Sent(sent_at) = before else { return };
+        let Candidate { path, round_trip, .. } = level.candidate;
+
+        // Without a measured round trip, distance is the likely cause of a slow response.
+        let is_far = round_trip.is_zero() && level.reason != LoweredBy::Lag;
+        let reason = if is_far { LoweredBy::Distance } else { level.reason };
+        history.record_response(now, path, sent_at, reason);
+        history.record_node_response(now, &path, sent_at + round_trip);
+        history.charge_hedges(&path, sent_at, level.hedges);
+
+        let has_recovered = !level.is_timely && now.since(sent_at) < self.target;
+        if has_recovered {
+            history.record_timely_probe(now, &path);
         }
     }
 
@@ -288,11 +320,11 @@ impl LevelChoice {
     pub fn failed(&mut self, now: Mono, position: usize, history: &mut ReadHistory) {
         let level = &self.levels[position];
         // A quick failure costs later reads little, and may concern only this read.
-        if let Progress::Sent(sent) = level.progress
-            && now.since(sent) >= self.target.min(SILENT_AFTER)
+        if let Progress::Sent(sent_at) = level.progress
+            && now.since(sent_at) >= self.target.min(SILENT_AFTER)
         {
             self.record_late(now, position, history);
-            history.record_silence(&level.candidate.path, sent);
+            history.record_silence(&level.candidate.path, sent_at);
         }
         self.levels[position].progress = Progress::Failed;
     }
@@ -303,4 +335,15 @@ impl LevelChoice {
             self.failed(now, position, history);
         }
     }
+}
+
+/// The part of a target that is left for the way between client and router.
+fn target_margin(target: Duration) -> Duration {
+    let least = TARGET_MARGIN_MIN.min(target / 4);
+    least.max(target / 10)
+}
+
+/// Clears a timer if it is due. Returns whether it was due.
+fn fire_timer(timer: &mut Option<Mono>, now: Mono) -> bool {
+    timer.take_if(|due_at| *due_at <= now).is_some()
 }

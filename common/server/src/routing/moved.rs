@@ -3,8 +3,9 @@
 //! The check hashes every key of a request, so the first attempt of an `InFlightRequest` skips it.
 
 use bytes::Bytes;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_types::{Operation, Part, Participant, Query, ReadRequest, Slot, SlotSet, TransactionOperation};
+use fulcrum_types::{GroupId, Operation, Part, Participant, Query, ReadRequest, Slot, TransactionOperation};
 
 /// Returns whether `map` shows that a retry of `operation` at the group `to` cannot succeed. This holds if another
 /// group owns a slot of the operation, or if a scale has removed the group.
@@ -16,22 +17,17 @@ pub fn has_moved(map: &ClusterMap, to: Participant, operation: &Operation) -> bo
     if map.is_removed(to.group) {
         return true;
     }
-    let slot_left = |slot: Slot| keyspace.slots.group_of(slot) != to.group;
-    let key_left = |key: &Bytes| slot_left(keyspace.slot_of(key));
+
+    let target = Target { keyspace, group: to.group };
     match operation {
-        Operation::Read(read) => read_has_moved(read, key_left, || keyspace.slots.set_of(to.group)),
-        Operation::Write(requests) => requests.iter().flat_map(|one| &one.ops).any(|op| key_left(&op.key)),
-        Operation::Outcome { slot, .. } => slot_left(*slot),
-        Operation::Transaction(step) => match step {
-            TransactionOperation::Transact(transact) => keys_of(&transact.part).any(key_left),
-            TransactionOperation::Prepare(prepare) => keys_of(&prepare.part).any(key_left),
-            TransactionOperation::Read { keys, ranges, .. } => {
-                keys.iter().chain(ranges.iter().map(|query| &query.range.start)).any(key_left)
-            }
-            TransactionOperation::Validate { reads, ranges, .. } => {
-                reads.iter().map(|read| &read.key).chain(ranges.iter().map(|check| &check.range.start)).any(key_left)
-            }
-            _ => home_slot(operation).is_some_and(slot_left),
+        Operation::Read(read) => target.lacks_slot_of_read(read),
+        Operation::Write(requests) => {
+            requests.iter().flat_map(|request| &request.ops).any(|op| target.lacks_key(&op.key))
+        }
+        Operation::Outcome { slot, .. } => target.lacks_slot(*slot),
+        Operation::Transaction(step) => match home_slot(operation) {
+            Some(slot) => target.lacks_slot(slot),
+            None => target.lacks_key_of_step(step),
         },
         Operation::Cut(_) | Operation::Move(_) => false,
     }
@@ -47,19 +43,58 @@ pub fn home_slot(operation: &Operation) -> Option<Slot> {
     }
 }
 
-fn read_has_moved(read: &ReadRequest, key_left: impl Fn(&Bytes) -> bool, owned: impl Fn() -> SlotSet) -> bool {
-    let expected = read.slots.as_deref();
-    match &read.query {
-        Query::Get { keys, .. } => keys.iter().any(key_left),
-        Query::Scan(_) | Query::Current(_) => expected.is_some_and(|slots| !slots.is_subset(&owned())),
-        Query::Changes(changes) => changes.after.is_none() && expected.is_some_and(|slots| *slots != owned()),
+/// The group that a request was sent to, with the current owners of its keyspace's slots.
+struct Target<'a> {
+    keyspace: &'a Keyspace,
+    group: GroupId,
+}
+
+impl Target<'_> {
+    fn lacks_slot(&self, slot: Slot) -> bool {
+        self.keyspace.slots.group_of(slot) != self.group
+    }
+
+    fn lacks_key(&self, key: &Bytes) -> bool {
+        self.lacks_slot(self.keyspace.slot_of(key))
+    }
+
+    fn lacks_slot_of_read(&self, read: &ReadRequest) -> bool {
+        let slots = &self.keyspace.slots;
+        match (&read.query, read.slots.as_deref()) {
+            (Query::Get { keys, .. }, _) => keys.iter().any(|key| self.lacks_key(key)),
+            (Query::Scan(_) | Query::Current(_), Some(expected)) => !expected.is_subset(&slots.set_of(self.group)),
+            // Only the start of a watch depends on the map. It must name exactly the slots of the group.
+            (Query::Changes(changes), Some(expected)) => {
+                changes.after.is_none() && *expected != slots.set_of(self.group)
+            }
+            (_, None) => false,
+        }
+    }
+
+    /// A range of a transaction lies in one slot, so its first key stands for it.
+    fn lacks_key_of_step(&self, step: &TransactionOperation) -> bool {
+        match step {
+            TransactionOperation::Transact(transact) => keys_of(&transact.part).any(|key| self.lacks_key(key)),
+            TransactionOperation::Prepare(prepare) => keys_of(&prepare.part).any(|key| self.lacks_key(key)),
+            TransactionOperation::Read { keys, ranges, .. } => {
+                keys.iter().any(|key| self.lacks_key(key))
+                    || ranges.iter().any(|query| self.lacks_key(&query.range.start))
+            }
+            TransactionOperation::Validate { reads, ranges, .. } => {
+                reads.iter().any(|read| self.lacks_key(&read.key))
+                    || ranges.iter().any(|check| self.lacks_key(&check.range.start))
+            }
+            _ => false,
+        }
     }
 }
 
 fn keys_of(part: &Part) -> impl Iterator<Item = &Bytes> {
-    let reads = part.reads.iter().map(|read| &read.key).chain(part.ranges.iter().map(|check| &check.range.start));
+    let reads = part.reads.iter().map(|read| &read.key);
+    let ranges = part.ranges.iter().map(|check| &check.range.start);
     let conditions = part.conditions.iter().map(|condition| &condition.key);
-    reads.chain(conditions).chain(part.writes.iter().map(|write| &write.key))
+    let writes = part.writes.iter().map(|write| &write.key);
+    reads.chain(ranges).chain(conditions).chain(writes)
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! The routing view: what this process knows about the cluster.
+//!
+//! A request takes one immutable [`RoutingView`] from the [`RoutingTable`]. The metadata store and the receipts of
+//! responses update the table, which copies the view if a request still uses it.
 
 use super::distance::Distances;
 use bytes::Bytes;
@@ -8,7 +11,7 @@ use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, MapVersion, NodeId, RequestError, Role};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,9 +85,23 @@ impl RoutingView {
 #[derive(Debug)]
 pub struct RoutingTable {
     view: RwLock<Arc<RoutingView>>,
+    /// Counts the changes of the map and the primaries.
     changed: tokio::sync::watch::Sender<u64>,
     /// The last staleness bound that each replica could not prove, and when it failed.
-    unproved: Mutex<BTreeMap<(GroupId, NodeId), (Duration, Instant)>>,
+    unproved: Mutex<BTreeMap<(GroupId, NodeId), UnprovedBound>>,
+}
+
+/// A staleness bound that a replica could not prove.
+#[derive(Debug)]
+struct UnprovedBound {
+    bound: Duration,
+    failed_at: Instant,
+}
+
+impl UnprovedBound {
+    fn is_recent(&self) -> bool {
+        self.failed_at.elapsed() < STALE_FOR
+    }
 }
 
 impl RoutingTable {
@@ -106,7 +123,7 @@ impl RoutingTable {
 
     /// Sets the zone of this process. An empty name means no zone.
     pub fn set_zone(&self, zone: Option<String>) {
-        Arc::make_mut(&mut self.view.write()).distances.zone = zone.filter(|zone| !zone.is_empty());
+        Arc::make_mut(&mut self.view.write()).distances.set_zone(zone);
     }
 
     /// Records how long a call to a node took. Returns the shortest of the recent times.
@@ -117,16 +134,18 @@ impl RoutingTable {
     /// Remembers for 1 s that a replica could not prove a staleness bound. Ignores all other errors.
     pub fn learn_staleness(&self, group: GroupId, node: NodeId, error: &RequestError) {
         if let RequestError::CannotServe { level: Level::Bounded(bound), .. } = error {
-            self.unproved.lock().insert((group, node), (*bound, Instant::now()));
+            self.unproved.lock().insert((group, node), UnprovedBound { bound: *bound, failed_at: Instant::now() });
         }
     }
 
     /// Returns the replicas that have recently failed to prove `bound` or a longer one.
     pub(super) fn stale_replicas(&self, group: GroupId, bound: Duration) -> Vec<NodeId> {
-        let unproved = self.unproved.lock();
-        let of_group = unproved.range((group, NodeId::ZERO)..=(group, NodeId(u64::MAX)));
-        let recent = of_group.filter(|(_, (failed, at))| bound <= *failed && at.elapsed() < STALE_FOR);
-        recent.map(|((_, node), _)| *node).collect()
+        self.unproved
+            .lock()
+            .range((group, NodeId::ZERO)..=(group, NodeId(u64::MAX)))
+            .filter(|(_, unproved)| bound <= unproved.bound && unproved.is_recent())
+            .map(|((_, node), _)| *node)
+            .collect()
     }
 
     /// Returns a receiver that is notified of every change of the map or of a primary.
@@ -155,7 +174,8 @@ impl RoutingTable {
     pub async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
         let mut changes = self.changes();
         while !self.is_current(seen) {
-            if !matches!(tokio::time::timeout_at(until, changes.changed()).await, Ok(Ok(()))) {
+            let change = tokio::time::timeout_at(until, changes.changed()).await;
+            if !matches!(change, Ok(Ok(()))) {
                 let reason = format!(
                     "this server's cluster map is older than the one that the session has seen ({seen}); the request \
                      was not applied; try again"
@@ -179,16 +199,18 @@ impl RoutingTable {
 
     /// Installs a map, unless it is older than the current one. Removes the primaries of groups that no longer exist.
     pub fn set_map(&self, map: Arc<ClusterMap>) {
-        self.unproved.lock().retain(|_, (_, at)| at.elapsed() < STALE_FOR);
-        self.change(|view| {
-            if map.version() < view.map.version() {
-                return false;
-            }
-            view.primaries.retain(|group, _| map.groups().contains_key(group));
-            view.distances.keep_nodes_of(&map);
-            view.map = map;
-            true
-        });
+        self.unproved.lock().retain(|_, unproved| unproved.is_recent());
+
+        let mut current = self.view.write();
+        if map.version() < current.map.version() {
+            return;
+        }
+
+        let view = Arc::make_mut(&mut current);
+        view.primaries.retain(|group, _| map.groups().contains_key(group));
+        view.distances.keep_nodes_of(&map);
+        view.map = map;
+        self.publish(current);
     }
 
     /// Takes the primary from a group's configuration, unless a primary of the same or a later epoch is known.
@@ -201,40 +223,41 @@ impl RoutingTable {
     /// Sets a group's primary, unless one of the same or a later epoch is known.
     pub fn set_primary(&self, group: GroupId, primary: Primary) {
         let is_newer = |view: &RoutingView| view.primary(group).is_none_or(|known| known.epoch < primary.epoch);
-        // Check under the read lock first, because `change` may copy the view.
+
+        // Most calls change nothing, so check under the read lock first.
         if !is_newer(&self.view()) {
             return;
         }
-        self.change(|view| {
-            let changes = is_newer(view);
-            if changes {
-                view.primaries.insert(group, primary);
-            }
-            changes
-        });
+
+        let mut current = self.view.write();
+        if is_newer(&current) {
+            Arc::make_mut(&mut current).primaries.insert(group, primary);
+            self.publish(current);
+        }
     }
 
     /// Updates the group's primary from the receipt of a response. Receipts reveal a failover sooner than the metadata
     /// store does. Groups in `raft` and `paxos` can also fail over while the store is down.
     pub fn learn_primary(&self, reply: &Reply) {
-        let claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
+        let read_claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
         let claims = match reply {
             Reply::Answered(answered) => Some(Claims::from(&answered.receipt)),
-            Reply::Passthrough { message, .. } => claims(message),
-            Reply::PassthroughMany { messages, .. } => messages.iter().find_map(claims),
+            Reply::Passthrough { message, .. } => read_claims(message),
+            Reply::PassthroughMany { messages, .. } => messages.iter().find_map(read_claims),
         };
-        if let Some(claims) = claims.filter(|claims| claims.role == Role::Primary) {
+
+        if let Some(claims) = claims
+            && claims.role == Role::Primary
+        {
             let primary = Primary { node: claims.replica, epoch: claims.position.epoch };
             self.set_primary(claims.group, primary);
         }
     }
 
-    fn change(&self, with: impl FnOnce(&mut RoutingView) -> bool) {
-        let mut guard = self.view.write();
-        if with(Arc::make_mut(&mut guard)) {
-            drop(guard);
-            self.changed.send_modify(|count| *count += 1);
-        }
+    /// Unlocks a view that has changed, and wakes the requests that wait for a change.
+    fn publish(&self, view: RwLockWriteGuard<'_, Arc<RoutingView>>) {
+        drop(view);
+        self.changed.send_modify(|count| *count += 1);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::live::Tls;
 use fulcrum_api::error::chain_of;
-use fulcrum_api::tls::{Encrypted, handshake};
+use fulcrum_api::tls::{EncryptedStream, handshake};
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -117,9 +117,9 @@ struct Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Encrypted>;
+    type Response = TokioIo<EncryptedStream>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<Encrypted>>>;
+    type Future = BoxFuture<'static, io::Result<TokioIo<EncryptedStream>>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -135,7 +135,7 @@ async fn dial(
     tls: &Arc<Tls>,
     address: &Uri,
     waits: Option<oneshot::Sender<Result<(), String>>>,
-) -> io::Result<Encrypted> {
+) -> io::Result<EncryptedStream> {
     let host = address.host().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = tls.server_name(host).map_err(io::Error::other)?;

@@ -5,7 +5,7 @@ use crate::dispatch::Dispatch;
 use crate::dispatch::key_issuer::KeyIssuer;
 use crate::metrics::Metrics;
 use fulcrum_api::SystemClock;
-use fulcrum_api::wire::batch::{About, BatchBuilder, RequestBatch, ResponseBatch};
+use fulcrum_api::wire::batch::{BatchBuilder, PassthroughMetadata, RequestBatch, ResponseBatch};
 use fulcrum_api::wire::internal::shard_server::{Shard, ShardServer};
 use fulcrum_api::wire::shard::request_from_wire;
 use fulcrum_api::wire::{internal, v1};
@@ -385,7 +385,7 @@ struct FixedReceiptShard(Receipt);
 impl FixedReceiptShard {
     fn answer(receipt: &Receipt, request: &internal::Request, answers: &mut BatchBuilder<internal::Response>) {
         let (id, receipt) = (request.id, v1::Receipt::from(receipt.clone()));
-        let about = About::default();
+        let about = PassthroughMetadata::default();
         match request_from_wire(request.clone()).unwrap().operation {
             Operation::Write(requests) if requests.len() > 1 => {
                 let outcomes = vec![Some(v1::WriteOutcome::default()); requests.len()];

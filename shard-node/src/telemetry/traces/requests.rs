@@ -2,7 +2,7 @@
 //! went.
 
 use super::{ACK_TIMEOUT, ChildSpan, TRACES_MAX};
-use fulcrum_api::trace::{self, Failed, FinishedSpan, SpanSide, Value};
+use fulcrum_api::trace::{self, FinishedSpan, SpanError, SpanSide, Value};
 use fulcrum_api::wire::internal::TracedEntry;
 use fulcrum_api::wire::trace::to_wire;
 use fulcrum_node::Node;
@@ -290,7 +290,7 @@ impl RequestTrace {
             end: anchor.at(now),
             attributes,
             events: Vec::new(),
-            failed: result.as_ref().err().map(Failed::from),
+            failed: result.as_ref().err().map(SpanError::from),
         });
 
         let part = |name, start, end| ChildSpan::new(self.context, name, start, end);

@@ -1,6 +1,7 @@
 //! Batches must have the same encoding as ordinary protobuf messages.
 
 use super::*;
+use std::time::Duration;
 
 fn op(id: u64, key: &'static str) -> v1::PipelineOp {
     let get = v1::GetRequest { keyspace: "orders".into(), key: key.into(), options: None };
@@ -20,7 +21,10 @@ struct Plain {
 fn a_batch_is_encoded_like_a_message_with_a_repeated_field() {
     let ops = vec![op(1, "a"), op(2, ""), op(3, "c")];
     let plain = Plain { ops: ops.clone(), other: 0 };
-    let batch: PipelineRequest = ops.iter().cloned().collect();
+    let mut builder = BatchBuilder::default();
+    ops.iter().for_each(|op| builder.push(op));
+    let batch = builder.take();
+    assert_eq!(batch, ops.iter().cloned().collect());
     assert_eq!(batch.encode_to_vec(), plain.encode_to_vec());
     let decoded = PipelineRequest::decode(&plain.encode_to_vec()[..]).unwrap();
     assert_eq!(decoded.count(), 3);
@@ -58,9 +62,9 @@ fn a_passthrough_response_is_encoded_like_an_ordinary_message() {
         context: Default::default(),
     };
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = About { staleness: Some(Duration::from_micros(5)) };
+    let about = PassthroughMetadata { staleness: Some(Duration::from_micros(5)) };
     builder.push_passthrough(300, &message, &about);
-    builder.push_passthrough(0, &v1::WriteResponse::default(), &About::default());
+    builder.push_passthrough(0, &v1::WriteResponse::default(), &PassthroughMetadata::default());
     let expected = [(300, Bytes::from(message.encode_to_vec()), Some(5)), (0, Bytes::new(), None)];
     let expected = expected.map(|(id, message, staleness_us)| internal::Response {
         id,
@@ -78,9 +82,9 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
         Some(v1::Value::default()),
     ];
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = About { staleness: Some(Duration::from_micros(5)) };
+    let about = PassthroughMetadata { staleness: Some(Duration::from_micros(5)) };
     builder.push_passthrough_many(300, &values, receipt.clone(), &about, Bytes::new());
-    builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &About::default(), Bytes::new());
+    builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &PassthroughMetadata::default(), Bytes::new());
     let message = |value| v1::GetResponse {
         value,
         receipt: Some(receipt.clone()),
@@ -111,7 +115,7 @@ fn coalesced_writes_return_one_response_each_and_the_positions_of_failed_ones() 
     let errors = Bytes::from("encoded errors");
     let mut builder = BatchBuilder::<internal::Response>::default();
     let outcomes = [Some(outcome.clone()), None];
-    builder.push_passthrough_many(300, &outcomes, receipt.clone(), &About::default(), errors.clone());
+    builder.push_passthrough_many(300, &outcomes, receipt.clone(), &PassthroughMetadata::default(), errors.clone());
     let response = builder.take().items().next().unwrap().unwrap();
     let Some(internal::response::Result::PassthroughMany(many)) = response.result else { panic!("{response:?}") };
     assert_eq!((response.id, many.messages.len()), (300, 2));

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 /// The two budgets together allow 3.5 % extra reads.
-const HEDGES: Budget = Budget::new(40, 100);
-const PROBES: Budget = Budget::new(100, 10);
+const HEDGES: ExtraReadBudget = ExtraReadBudget::new(40, 100);
+const PROBES: ExtraReadBudget = ExtraReadBudget::new(100, 10);
 /// Interval between probes that get no response.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
 /// Interval between the probes of a slow path while the budget is empty. Rare reads would refill it too slowly.
@@ -42,13 +42,13 @@ impl ReadPath {
 
 /// A token bucket that reads fill. Amounts count reads, and the balance can be negative.
 #[derive(Debug)]
-struct Budget {
+struct ExtraReadBudget {
     price: i64,
     capacity: i64,
     balance: i64,
 }
 
-impl Budget {
+impl ExtraReadBudget {
     /// Allows one extra read per `price` reads, and `burst` of them at once.
     const fn new(price: i64, burst: i64) -> Self {
         Self { price, capacity: price * burst, balance: price * burst }
@@ -67,6 +67,7 @@ impl Budget {
     }
 }
 
+/// The recent reads on one path.
 #[derive(Debug, Default)]
 struct PathRecord {
     /// The last two latencies, newest first. Overlapping reads count once, so that one stall cannot fill both.
@@ -74,15 +75,17 @@ struct PathRecord {
     measured_at: Mono,
     responded_at: Mono,
     probed_at: Mono,
+    /// Whether the path has a fault: its reads get no response at all.
     is_silent: bool,
     /// When the last silence ended.
     recovered_at: Mono,
+    /// Why the path is slow.
     reason: Option<LoweredBy>,
 }
 
 impl PathRecord {
-    fn measure(&mut self, now: Mono, sent: Mono, latency: Duration) {
-        if sent >= self.measured_at {
+    fn measure(&mut self, now: Mono, sent_at: Mono, latency: Duration) {
+        if sent_at >= self.measured_at {
             self.latencies = [latency, self.latencies[0]];
             self.measured_at = now;
         } else {
@@ -104,9 +107,11 @@ struct NodeRecord {
 #[derive(Debug)]
 pub struct ReadHistory {
     paths: HashMap<ReadPath, PathRecord>,
+    /// The keys are those of [`ReadPath::of_node`].
     nodes: HashMap<ReadPath, NodeRecord>,
-    hedges: Budget,
-    probes: Budget,
+    hedges: ExtraReadBudget,
+    probes: ExtraReadBudget,
+    /// When the last probe was sent although the budget was empty.
     unpaid_probe_at: Mono,
 }
 
@@ -119,9 +124,13 @@ impl Default for ReadHistory {
 impl ReadHistory {
     /// Returns the shorter of the last two latencies, or zero.
     pub(super) fn latency(&self, now: Mono, path: &ReadPath) -> Duration {
-        let recent = self.paths.get(path).filter(|record| now.since(record.measured_at) < REMEMBERED_FOR);
-        let valid = recent.filter(|record| record.is_silent || record.measured_at >= self.node(path).recovered_at);
-        valid.map_or(Duration::ZERO, |record| record.latencies[0].min(record.latencies[1]))
+        let Some(record) = self.paths.get(path) else { return Duration::ZERO };
+        let is_forgotten = now.since(record.measured_at) >= REMEMBERED_FOR;
+        let has_recovered = !record.is_silent && record.measured_at < self.node(path).recovered_at;
+        if is_forgotten || has_recovered {
+            return Duration::ZERO;
+        }
+        record.latencies[0].min(record.latencies[1])
     }
 
     /// Returns why a path is slow.
@@ -129,6 +138,7 @@ impl ReadHistory {
         self.paths.get(path).and_then(|record| record.reason).unwrap_or(LoweredBy::Silence)
     }
 
+    /// Refills the budgets by one read.
     pub(super) fn count_read(&mut self) {
         self.hedges.count_read();
         self.probes.count_read();
@@ -160,9 +170,9 @@ impl ReadHistory {
 
     /// Charges the hedges of a read whose overdue `path` has responded after all. Hedges against a silent or stalled
     /// replica are free, so that the budget cannot run out at the moment of a fault.
-    pub(super) fn charge_hedges(&mut self, path: &ReadPath, sent: Mono, hedges: u32) {
-        let was_silent = self.paths.get(path).is_some_and(|record| sent < record.recovered_at);
-        if !was_silent && sent >= self.node(path).stall_ended_at {
+    pub(super) fn charge_hedges(&mut self, path: &ReadPath, sent_at: Mono, hedges: u32) {
+        let was_silent = self.paths.get(path).is_some_and(|record| sent_at < record.recovered_at);
+        if !was_silent && sent_at >= self.node(path).stall_ended_at {
             self.hedges.charge(hedges);
         }
     }
@@ -173,42 +183,57 @@ impl ReadHistory {
             return false;
         };
         let waited = now.since(record.probed_at);
-        if waited < PROBE_EVERY && record.responded_at <= record.probed_at {
+        let is_last_probe_unanswered = record.responded_at <= record.probed_at;
+        if is_last_probe_unanswered && waited < PROBE_EVERY {
             return false;
         }
-        if !record.is_silent && self.probes.has_room() {
-            self.probes.charge(1);
-        } else if !record.is_silent {
-            if all_are_slow || waited < UNPAID_PROBE_EVERY || now.since(self.unpaid_probe_at) < UNPAID_PROBE_GAP {
+
+        // Probes of a silent path are free. All others need the budget, or must be rare.
+        if !record.is_silent {
+            let is_rare = waited >= UNPAID_PROBE_EVERY && now.since(self.unpaid_probe_at) >= UNPAID_PROBE_GAP;
+            if self.probes.has_room() {
+                self.probes.charge(1);
+            } else if is_rare && !all_are_slow {
+                self.unpaid_probe_at = now;
+            } else {
                 return false;
             }
-            self.unpaid_probe_at = now;
         }
+
         record.probed_at = now;
         true
     }
 
-    pub(super) fn record_response(&mut self, now: Mono, path: ReadPath, sent: Mono, reason: LoweredBy) {
+    pub(super) fn record_response(&mut self, now: Mono, path: ReadPath, sent_at: Mono, reason: LoweredBy) {
         let record = self.record(path);
         if record.is_silent {
             // The reads that have waited for the end of the fault say nothing about later ones.
             *record = PathRecord { measured_at: now, recovered_at: now, ..PathRecord::default() };
         }
-        record.measure(now, sent, now.since(sent));
+        record.measure(now, sent_at, now.since(sent_at));
         record.responded_at = now;
         record.reason = Some(reason);
     }
 
     /// Records a read that has missed `target`. Its latency is unknown, so it never shortens the known one.
-    pub(super) fn record_late(&mut self, now: Mono, path: ReadPath, sent: Mono, target: Duration, reason: LoweredBy) {
+    pub(super) fn record_late(
+        &mut self,
+        now: Mono,
+        path: ReadPath,
+        sent_at: Mono,
+        target: Duration,
+        reason: LoweredBy,
+    ) {
         let record = self.record(path);
-        record.measure(now, sent, target.max(record.latencies[0]));
+        record.measure(now, sent_at, target.max(record.latencies[0]));
         record.reason = Some(reason);
     }
 
     /// Records a read that got no response. If no other read got one either, the path has a fault.
-    pub(super) fn record_silence(&mut self, path: &ReadPath, sent: Mono) {
-        if let Some(record) = self.paths.get_mut(path).filter(|record| record.responded_at <= sent) {
+    pub(super) fn record_silence(&mut self, path: &ReadPath, sent_at: Mono) {
+        if let Some(record) = self.paths.get_mut(path)
+            && record.responded_at <= sent_at
+        {
             record.is_silent = true;
         }
     }

@@ -2,24 +2,24 @@
 
 use super::transactions::{pending_from_wire, pending_to_wire};
 use super::{Malformed, types, v1};
+use bytes::Bytes;
 use fulcrum_types::{
     CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, Direction, GroupId, InDoubt, InKeyspace,
     KeyCondition, KeyRange, KeyWrite, ListInDoubt, Locking, NamedKey, OutcomeRequest, OutcomeResponse, Participant,
     Priority, RangeRead, RangeRows, ReadCheck, Receipt, ResolveRequest, SessionToken, TransactionId,
     TransactionOutcome, TransactionRead, TransactionValues, Version, WriteOp,
 };
-use v1::commit_request as r;
-use v1::commit_response as c;
-use v1::transaction_outcome_response as o;
+use v1::transaction_outcome_response as outcome_response;
 use v1::transaction_read_request::Locking as WireLocking;
+use v1::{commit_request, commit_response};
 
-fn id(wire: Option<v1::TransactionId>) -> Result<TransactionId, Malformed> {
+fn id_from_wire(wire: Option<v1::TransactionId>) -> Result<TransactionId, Malformed> {
     Ok(wire.ok_or_else(|| Malformed::missing("id"))?.into())
 }
 
 /// Converts a session token to the wire. An empty token becomes `None`.
 fn session_to_wire(session: &SessionToken) -> Option<v1::SessionToken> {
-    (*session != SessionToken::default()).then(|| session.into())
+    if *session == SessionToken::default() { None } else { Some(session.into()) }
 }
 
 fn session_from_wire(wire: Option<v1::SessionToken>) -> SessionToken {
@@ -56,7 +56,8 @@ impl From<InKeyspace<RangeRead>> for v1::RangeRead {
 impl From<v1::RangeRead> for InKeyspace<RangeRead> {
     fn from(wire: v1::RangeRead) -> Self {
         let v1::RangeRead { keyspace, prefix, start, end, limit, reverse } = wire;
-        let (within, direction) = (KeyRange { start, end }, Direction::reverse_if(reverse));
+        let within = KeyRange { start, end };
+        let direction = Direction::reverse_if(reverse);
         Self { keyspace, what: RangeRead { prefix, within, direction, limit } }
     }
 }
@@ -84,6 +85,7 @@ impl From<TransactionRead> for v1::TransactionReadRequest {
             Locking::Acquire => WireLocking::Acquire,
             Locking::Release => WireLocking::Release,
         };
+
         Self {
             id: Some(read.id.into()),
             keys: read.keys.into_iter().map(Into::into).collect(),
@@ -104,8 +106,9 @@ impl TryFrom<v1::TransactionReadRequest> for TransactionRead {
             WireLocking::Acquire => Locking::Acquire,
             WireLocking::Release => Locking::Release,
         };
+
         Ok(Self {
-            id: id(wire.id)?,
+            id: id_from_wire(wire.id)?,
             keys: wire.keys.into_iter().map(Into::into).collect(),
             ranges: wire.ranges.into_iter().map(Into::into).collect(),
             consistent: wire.consistent,
@@ -137,32 +140,63 @@ impl TryFrom<v1::TransactionReadResponse> for TransactionValues {
     }
 }
 
+impl From<InKeyspace<ReadCheck>> for commit_request::CheckedRead {
+    fn from(read: InKeyspace<ReadCheck>) -> Self {
+        let ReadCheck { key, version, exists } = read.what;
+        Self { keyspace: read.keyspace, key, version: version.0, exists }
+    }
+}
+
+impl From<commit_request::CheckedRead> for InKeyspace<ReadCheck> {
+    fn from(wire: commit_request::CheckedRead) -> Self {
+        let check = ReadCheck { key: wire.key, version: Version(wire.version), exists: wire.exists };
+        Self { keyspace: wire.keyspace, what: check }
+    }
+}
+
+impl From<InKeyspace<Bytes>> for commit_request::CheckedRange {
+    fn from(check: InKeyspace<Bytes>) -> Self {
+        Self { keyspace: check.keyspace, check: check.what }
+    }
+}
+
+impl From<commit_request::CheckedRange> for InKeyspace<Bytes> {
+    fn from(wire: commit_request::CheckedRange) -> Self {
+        Self { keyspace: wire.keyspace, what: wire.check }
+    }
+}
+
+impl From<InKeyspace<KeyCondition>> for commit_request::KeyCondition {
+    fn from(named: InKeyspace<KeyCondition>) -> Self {
+        let KeyCondition { key, condition } = named.what;
+        Self { keyspace: named.keyspace, key, condition: types::condition_to_wire(condition) }
+    }
+}
+
+impl From<commit_request::KeyCondition> for InKeyspace<KeyCondition> {
+    fn from(wire: commit_request::KeyCondition) -> Self {
+        let condition = KeyCondition { key: wire.key, condition: types::condition(wire.condition) };
+        Self { keyspace: wire.keyspace, what: condition }
+    }
+}
+
+impl From<InKeyspace<KeyWrite>> for commit_request::KeyWrite {
+    fn from(write: InKeyspace<KeyWrite>) -> Self {
+        let op = WriteOp::new(write.what.key, write.what.mutation);
+        Self { keyspace: write.keyspace, write: Some(op.into()) }
+    }
+}
+
 impl From<CommitRequest> for v1::CommitRequest {
     fn from(request: CommitRequest) -> Self {
-        let read = |InKeyspace { keyspace, what }: InKeyspace<ReadCheck>| r::CheckedRead {
-            keyspace,
-            key: what.key,
-            version: what.version.0,
-            exists: what.exists,
-        };
-        let condition = |InKeyspace { keyspace, what }: InKeyspace<KeyCondition>| r::KeyCondition {
-            keyspace,
-            key: what.key,
-            condition: types::condition_to_wire(what.condition),
-        };
-        let write = |InKeyspace { keyspace, what }: InKeyspace<KeyWrite>| {
-            let op = WriteOp::new(what.key, what.mutation);
-            r::KeyWrite { keyspace, write: Some(op.into()) }
-        };
-        let range = |InKeyspace { keyspace, what }| r::CheckedRange { keyspace, check: what };
-        let again = request.priority.0 != request.id;
+        let is_first_attempt = request.priority.0 == request.id;
         Self {
             id: Some(request.id.into()),
-            first_attempt: again.then(|| request.priority.0.into()),
-            reads: request.reads.into_iter().map(read).collect(),
-            ranges: request.ranges.into_iter().map(range).collect(),
-            conditions: request.conditions.into_iter().map(condition).collect(),
-            writes: request.writes.into_iter().map(write).collect(),
+            first_attempt: if is_first_attempt { None } else { Some(request.priority.0.into()) },
+            reads: request.reads.into_iter().map(Into::into).collect(),
+            ranges: request.ranges.into_iter().map(Into::into).collect(),
+            conditions: request.conditions.into_iter().map(Into::into).collect(),
+            writes: request.writes.into_iter().map(Into::into).collect(),
             session: session_to_wire(&request.session),
         }
     }
@@ -173,19 +207,11 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
 
     /// Conditions that are attached to writes are appended to the request's explicit conditions.
     fn try_from(wire: v1::CommitRequest) -> Result<Self, Malformed> {
-        let id = id(wire.id)?;
-        let read = |read: r::CheckedRead| InKeyspace {
-            keyspace: read.keyspace,
-            what: ReadCheck { key: read.key, version: Version(read.version), exists: read.exists },
-        };
-        let range = |r::CheckedRange { keyspace, check }| InKeyspace { keyspace, what: check };
-        let condition = |one: r::KeyCondition| InKeyspace {
-            keyspace: one.keyspace,
-            what: KeyCondition { key: one.key, condition: types::condition(one.condition) },
-        };
-        let mut conditions: Vec<_> = wire.conditions.into_iter().map(condition).collect();
+        let id = id_from_wire(wire.id)?;
+
+        let mut conditions: Vec<_> = wire.conditions.into_iter().map(Into::into).collect();
         let mut writes = Vec::with_capacity(wire.writes.len());
-        for r::KeyWrite { keyspace, write } in wire.writes {
+        for commit_request::KeyWrite { keyspace, write } in wire.writes {
             let op = WriteOp::try_from(write.ok_or_else(|| Malformed::missing("writes.write"))?)?;
             if !op.context.is_empty() {
                 return Err(Malformed("writes.write.context is set; transactions have no causal contexts".into()));
@@ -198,11 +224,12 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
             }
             writes.push(InKeyspace { keyspace, what: KeyWrite::new(op.key, op.mutation) });
         }
+
         Ok(Self {
             id,
             priority: Priority(wire.first_attempt.map_or(id, Into::into)),
-            reads: wire.reads.into_iter().map(read).collect(),
-            ranges: wire.ranges.into_iter().map(range).collect(),
+            reads: wire.reads.into_iter().map(Into::into).collect(),
+            ranges: wire.ranges.into_iter().map(Into::into).collect(),
             conditions,
             writes,
             session: session_from_wire(wire.session),
@@ -213,14 +240,18 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
 impl From<Committed> for v1::CommitResponse {
     fn from(committed: Committed) -> Self {
         let outcome = match committed.outcome {
-            CommitOutcome::Committed { versions, rounds } => c::Outcome::Committed(c::Committed {
-                versions: versions.into_iter().map(|version| version.0).collect(),
-                rounds,
-            }),
-            CommitOutcome::ConditionFailed { key, current } => c::Outcome::ConditionFailed(c::ConditionFailed {
-                key: Some(key.into()),
-                current_version: current.map(|version| version.0),
-            }),
+            CommitOutcome::Committed { versions, rounds } => {
+                commit_response::Outcome::Committed(commit_response::Committed {
+                    versions: versions.into_iter().map(|version| version.0).collect(),
+                    rounds,
+                })
+            }
+            CommitOutcome::ConditionFailed { key, current } => {
+                commit_response::Outcome::ConditionFailed(commit_response::ConditionFailed {
+                    key: Some(key.into()),
+                    current_version: current.map(|version| version.0),
+                })
+            }
         };
         Self { outcome: Some(outcome), receipts: receipts_to_wire(committed.receipts) }
     }
@@ -230,11 +261,11 @@ impl TryFrom<v1::CommitResponse> for Committed {
     type Error = Malformed;
     fn try_from(wire: v1::CommitResponse) -> Result<Self, Malformed> {
         let outcome = match wire.outcome.ok_or_else(|| Malformed::missing("outcome"))? {
-            c::Outcome::Committed(committed) => CommitOutcome::Committed {
+            commit_response::Outcome::Committed(committed) => CommitOutcome::Committed {
                 versions: committed.versions.into_iter().map(Version).collect(),
                 rounds: committed.rounds,
             },
-            c::Outcome::ConditionFailed(failed) => CommitOutcome::ConditionFailed {
+            commit_response::Outcome::ConditionFailed(failed) => CommitOutcome::ConditionFailed {
                 key: failed.key.ok_or_else(|| Malformed::missing("condition_failed.key"))?.into(),
                 current: failed.current_version.map(Version),
             },
@@ -257,31 +288,39 @@ impl From<OutcomeRequest> for v1::TransactionOutcomeRequest {
 impl TryFrom<v1::TransactionOutcomeRequest> for OutcomeRequest {
     type Error = Malformed;
     fn try_from(wire: v1::TransactionOutcomeRequest) -> Result<Self, Malformed> {
-        Ok(Self { id: id(wire.id)?, first_written: wire.first_written.map(Into::into), settle: wire.settle })
+        Ok(Self { id: id_from_wire(wire.id)?, first_written: wire.first_written.map(Into::into), settle: wire.settle })
+    }
+}
+
+impl From<CommittedPart> for outcome_response::Part {
+    fn from(part: CommittedPart) -> Self {
+        Self { keyspace: part.participant.keyspace.0, group: part.participant.group.0, version: part.version.0 }
+    }
+}
+
+impl From<outcome_response::Part> for CommittedPart {
+    fn from(wire: outcome_response::Part) -> Self {
+        Self::new(Participant::new(wire.keyspace, wire.group), Version(wire.version))
     }
 }
 
 impl From<OutcomeResponse> for v1::TransactionOutcomeResponse {
     fn from(response: OutcomeResponse) -> Self {
         let mut wire = Self { receipt: Some(response.receipt.into()), ..Self::default() };
-        let part = |part: CommittedPart| o::Part {
-            keyspace: part.participant.keyspace.0,
-            group: part.participant.group.0,
-            version: part.version.0,
-        };
         let state = match response.outcome {
             TransactionOutcome::Committed(parts) => {
-                wire.parts = parts.into_iter().map(part).collect();
-                o::State::Committed
+                wire.parts = parts.into_iter().map(Into::into).collect();
+                outcome_response::State::Committed
             }
             TransactionOutcome::Aborted(cause) => {
                 wire.cause = Some(cause.into());
-                o::State::Aborted
+                outcome_response::State::Aborted
             }
-            TransactionOutcome::Undecided => o::State::Undecided,
-            TransactionOutcome::NotSeen => o::State::NotSeen,
-            TransactionOutcome::Expired => o::State::Expired,
+            TransactionOutcome::Undecided => outcome_response::State::Undecided,
+            TransactionOutcome::NotSeen => outcome_response::State::NotSeen,
+            TransactionOutcome::Expired => outcome_response::State::Expired,
         };
+
         wire.state = state.into();
         wire
     }
@@ -290,18 +329,18 @@ impl From<OutcomeResponse> for v1::TransactionOutcomeResponse {
 impl TryFrom<v1::TransactionOutcomeResponse> for OutcomeResponse {
     type Error = Malformed;
     fn try_from(wire: v1::TransactionOutcomeResponse) -> Result<Self, Malformed> {
-        let part =
-            |part: o::Part| CommittedPart::new(Participant::new(part.keyspace, part.group), Version(part.version));
-        let outcome = match o::State::try_from(wire.state) {
-            Ok(o::State::Committed) => TransactionOutcome::Committed(wire.parts.into_iter().map(part).collect()),
-            Ok(o::State::Aborted) => {
+        let outcome = match outcome_response::State::try_from(wire.state) {
+            Ok(outcome_response::State::Committed) => {
+                TransactionOutcome::Committed(wire.parts.into_iter().map(Into::into).collect())
+            }
+            Ok(outcome_response::State::Aborted) => {
                 let cause = wire.cause.ok_or_else(|| Malformed::missing("cause"))?;
                 TransactionOutcome::Aborted(cause.try_into()?)
             }
-            Ok(o::State::Undecided) => TransactionOutcome::Undecided,
-            Ok(o::State::NotSeen) => TransactionOutcome::NotSeen,
-            Ok(o::State::Expired) => TransactionOutcome::Expired,
-            Ok(o::State::Unspecified) | Err(_) => {
+            Ok(outcome_response::State::Undecided) => TransactionOutcome::Undecided,
+            Ok(outcome_response::State::NotSeen) => TransactionOutcome::NotSeen,
+            Ok(outcome_response::State::Expired) => TransactionOutcome::Expired,
+            Ok(outcome_response::State::Unspecified) | Err(_) => {
                 return Err(Malformed(format!("unknown state {}", wire.state)));
             }
         };
@@ -354,7 +393,7 @@ impl From<ResolveRequest> for v1::ResolveRequest {
 impl TryFrom<v1::ResolveRequest> for ResolveRequest {
     type Error = Malformed;
     fn try_from(wire: v1::ResolveRequest) -> Result<Self, Malformed> {
-        Ok(Self { id: id(wire.id)?, home: GroupId(wire.home_group), commit: wire.commit })
+        Ok(Self { id: id_from_wire(wire.id)?, home: GroupId(wire.home_group), commit: wire.commit })
     }
 }
 
@@ -545,7 +584,7 @@ mod tests {
             context: Default::default(),
         };
         let mut wire = v1::CommitRequest::from(commit());
-        wire.writes = vec![r::KeyWrite { keyspace: "orders".into(), write: Some(op.into()) }];
+        wire.writes = vec![commit_request::KeyWrite { keyspace: "orders".into(), write: Some(op.into()) }];
         let request = CommitRequest::try_from(wire).unwrap();
         let expected = KeyCondition { key: key(), condition: Condition::Exists };
         assert_eq!(request.conditions.last(), Some(&named(expected)));
@@ -558,7 +597,7 @@ mod tests {
         assert!(error(v1::CommitRequest::default()).contains("id is missing"));
         let wire = v1::CommitRequest {
             id: Some(attempt(1).into()),
-            writes: vec![r::KeyWrite::default()],
+            writes: vec![commit_request::KeyWrite::default()],
             ..v1::CommitRequest::default()
         };
         assert!(error(wire).contains("writes.write is missing"));
