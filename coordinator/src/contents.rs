@@ -44,11 +44,19 @@ fn place_range(map: &ClusterMap, read: &InKeyspace<RangeRead>) -> Result<(Partic
     Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), query))
 }
 
-/// For each requested key and range: the index of its part, and its index within that part.
+/// The place of a key or a range in a read that is split by group.
+#[derive(Debug)]
+struct Position {
+    part: usize,
+    /// The index among the keys, or among the ranges, of that part.
+    index: usize,
+}
+
+/// The position of each key and range, in the order of the request.
 #[derive(Debug, Default)]
 pub(crate) struct Positions {
-    keys: Vec<(usize, usize)>,
-    ranges: Vec<(usize, usize)>,
+    keys: Vec<Position>,
+    ranges: Vec<Position>,
 }
 
 /// Splits a read by group.
@@ -64,24 +72,29 @@ pub(crate) fn split_read(
         return Err(invalid(format!("the read has {count} keys; the allowed range is 1 to {MAX_TRANSACTION_KEYS}")));
     }
     validate_range_count(read.ranges.len())?;
-    let (mut parts, mut positions) = (Vec::new(), Positions::default());
-    let mut known: BTreeMap<Participant, usize> = BTreeMap::new();
+
+    // A group gets its part when the read first names it.
+    let mut parts = Vec::new();
+    let mut part_indexes: BTreeMap<Participant, usize> = BTreeMap::new();
     let mut part_of = |parts: &mut Vec<PlannedRead>, participant: Participant| {
-        *known.entry(participant).or_insert_with(|| {
+        *part_indexes.entry(participant).or_insert_with(|| {
             let seen = read.session.groups.get(&participant.group).copied();
             parts.push(PlannedRead { participant, seen, keys: Vec::new(), ranges: Vec::new() });
             parts.len() - 1
         })
     };
+
+    let mut positions = Positions::default();
     for key in &read.keys {
-        let part = part_of(&mut parts, place(map, key)?.0);
-        positions.keys.push((part, parts[part].keys.len()));
+        let (participant, _) = place(map, key)?;
+        let part = part_of(&mut parts, participant);
+        positions.keys.push(Position { part, index: parts[part].keys.len() });
         parts[part].keys.push(key.what.clone());
     }
     for range in &read.ranges {
         let (participant, query) = place_range(map, range)?;
         let part = part_of(&mut parts, participant);
-        positions.ranges.push((part, parts[part].ranges.len()));
+        positions.ranges.push(Position { part, index: parts[part].ranges.len() });
         parts[part].ranges.push(query);
     }
     Ok((parts, positions))
@@ -97,15 +110,17 @@ impl Positions {
         mut parts: Vec<Observations>,
         receipts: Vec<Receipt>,
     ) -> Result<TransactionValues, RequestError> {
-        let value = |&(part, key): &(usize, usize)| parts.get(part)?.observed.get(key).cloned();
-        let observed: Option<Vec<_>> = self.keys.iter().map(value).collect();
-        let range = |&(part, range): &(usize, usize)| {
-            Some(RangeRows::from(std::mem::take(parts.get_mut(part)?.ranges.get_mut(range)?)))
-        };
-        let ranges: Option<Vec<_>> = self.ranges.iter().map(range).collect();
-        let (observed, ranges) = observed.zip(ranges).ok_or_else(|| RequestError::Unknown {
-            reason: "internal error: a group did not return a result for every key and range".into(),
-        })?;
+        let mut observed = Vec::with_capacity(self.keys.len());
+        for position in &self.keys {
+            let value = parts.get(position.part).and_then(|part| part.observed.get(position.index));
+            observed.push(value.ok_or_else(missing_result)?.clone());
+        }
+
+        let mut ranges = Vec::with_capacity(self.ranges.len());
+        for position in &self.ranges {
+            let rows = parts.get_mut(position.part).and_then(|part| part.ranges.get_mut(position.index));
+            ranges.push(RangeRows::from(std::mem::take(rows.ok_or_else(missing_result)?)));
+        }
         Ok(TransactionValues { observed, ranges, receipts })
     }
 }
@@ -125,11 +140,15 @@ impl Contents<'_> {
     /// Returns the version of each write, or an empty list if the versions are unknown. `is_same_split` states that
     /// each key was written in the group to which the map assigns it now.
     pub(crate) fn versions(&self, parts: &[CommittedPart], is_same_split: bool) -> Vec<Version> {
+        if let [only] = parts {
+            return vec![only.version; self.request.writes.len()];
+        }
+        if !is_same_split {
+            return Vec::new();
+        }
+
         let version = |write: &InKeyspace<KeyWrite>| {
-            if let [only] = parts {
-                return Some(only.version);
-            }
-            let group = self.group_of(&write.keyspace, &write.what.key).filter(|_| is_same_split)?;
+            let group = self.group_of(&write.keyspace, &write.what.key)?;
             let part = parts.iter().find(|part| part.participant.group == group)?;
             Some(part.version)
         };
@@ -143,22 +162,31 @@ impl Contents<'_> {
     /// # Errors
     /// That part has no condition at this position, because slots have moved since an earlier request was refused. The
     /// client can run the transaction again.
-    pub(crate) fn failed(
+    pub(crate) fn failed_condition(
         &self,
         group: GroupId,
         condition: u32,
         current: Option<Version>,
     ) -> Result<CommitOutcome, RequestError> {
-        let tested = self.request.conditions.iter().map(|one| (&one.keyspace, &one.what.key));
-        let bounded = self.request.writes.iter().filter(|one| one.what.mutation.at_least().is_some());
-        let all = tested.chain(bounded.map(|one| (&one.keyspace, &one.what.key)));
-        let position = usize::try_from(condition).unwrap_or(usize::MAX);
-        let found = all.filter(|(keyspace, key)| self.group_of(keyspace, key) == Some(group)).nth(position);
-        let (keyspace, key) =
-            found.ok_or(RequestError::Aborted { id: self.request.id, cause: AbortCause::NotPrepared { group } })?;
+        let CommitRequest { id, conditions, writes, .. } = self.request;
+        let condition_keys = conditions.iter().map(|condition| (&condition.keyspace, &condition.what.key));
+        let bounded_keys = writes
+            .iter()
+            .filter(|write| write.what.mutation.at_least().is_some())
+            .map(|write| (&write.keyspace, &write.what.key));
+
+        let (keyspace, key) = condition_keys
+            .chain(bounded_keys)
+            .filter(|(keyspace, key)| self.group_of(keyspace, key) == Some(group))
+            .nth(condition as usize)
+            .ok_or(RequestError::Aborted { id: *id, cause: AbortCause::NotPrepared { group } })?;
         let key = InKeyspace { keyspace: keyspace.clone(), what: key.clone() };
         Ok(CommitOutcome::ConditionFailed { key, current })
     }
+}
+
+fn missing_result() -> RequestError {
+    RequestError::Unknown { reason: "internal error: a group did not return a result for every key and range".into() }
 }
 
 fn invalid(reason: String) -> RequestError {

@@ -3,7 +3,7 @@
 use crate::contents::{Contents, split_read};
 use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
-use crate::event::{ClientRequest, Event, Wanted};
+use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
 use crate::load::Load;
 use crate::metrics::Metrics;
@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Capacity of the event loop's queue, in events.
-const INBOX: usize = 1024;
+const INBOX_EVENTS: usize = 1024;
 
 /// Average number of concurrent group calls allowed per transaction. Most transactions touch few groups. The limit on
 /// all calls in flight is this value times `transactions_max`. Calls beyond the limit fail as overloaded, and
@@ -38,7 +38,7 @@ const INBOX: usize = 1024;
 const CALLS_PER_TRANSACTION: usize = 8;
 
 /// Maximum number of concurrent requests to list in-doubt transactions. Each request queries all groups.
-const LISTS: usize = 4;
+const CONCURRENT_LISTS: usize = 4;
 
 /// A consistent read takes read locks after this many failed validations. A commit without writes is aborted instead.
 const VALIDATIONS_WITHOUT_LOCKS: u32 = 4;
@@ -60,12 +60,14 @@ struct Inner {
     groups: Arc<dyn GroupClient>,
     table: Arc<RoutingTable>,
     clock: Arc<dyn Clock>,
+    /// Limits the concurrent lists of in-doubt transactions.
     lists: Semaphore,
     /// Limits the calls for read locks, which bypass the event loops.
     lock_calls: Arc<Semaphore>,
     counters: CounterQueues,
     slot_history: SlotHistory,
-    last: AtomicU64,
+    next_request: AtomicU64,
+    /// Starts the event loop of a thread, at its first request.
     start_loop: Box<dyn Fn() -> RunningLoop + Send + Sync>,
 }
 
@@ -85,7 +87,7 @@ impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(request) = self.request {
             // If the queue is full, the cancellation is dropped and the request runs until its deadline.
-            let _ = self.events.try_send(Event::Gone(request));
+            let _ = self.events.try_send(Event::ClientGone(request));
         }
     }
 }
@@ -110,17 +112,24 @@ impl Coordinator {
         };
         let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
         let load = Arc::<Load>::default();
-        let shared = (groups.clone(), Arc::new(metrics), load.clone(), clock.clone());
-        let start_loop = move || {
-            let (groups, metrics, load, clock) = shared.clone();
-            let (events, inbox) = mpsc::channel(INBOX);
-            let effects = Effects::new(groups, metrics, load, calls_max);
-            let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock);
-            RunningLoop { events, _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())) }
+        let metrics = Arc::new(metrics);
+
+        let start_loop = {
+            let groups = groups.clone();
+            let load = load.clone();
+            let clock = clock.clone();
+            move || {
+                let (events, inbox) = mpsc::channel(INBOX_EVENTS);
+                let effects = Effects::new(groups.clone(), metrics.clone(), load.clone(), calls_max);
+                let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone());
+                RunningLoop { events, _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())) }
+            }
         };
+
         // The first loop exports the gauges before any request arrives.
         let event_loops = PerThread::default();
         event_loops.local(&start_loop);
+
         Self(Arc::new(Inner {
             event_loops,
             load,
@@ -128,11 +137,11 @@ impl Coordinator {
             groups,
             table,
             clock,
-            lists: Semaphore::new(LISTS),
+            lists: Semaphore::new(CONCURRENT_LISTS),
             lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
             counters: CounterQueues::default(),
             slot_history: SlotHistory::default(),
-            last: AtomicU64::new(0),
+            next_request: AtomicU64::new(0),
             start_loop: Box::new(start_loop),
         }))
     }
@@ -158,23 +167,22 @@ impl Coordinator {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<TransactionValues, RequestError> {
-        self.check_not_of_the_future(read.id)?;
+        self.check_start_time(read.id)?;
         let mut map = self.map_for(&read.session, until).await?;
         let began = Instant::now();
         let priority = Priority(read.first_attempt.unwrap_or(read.id));
-        let mut starved = None;
-        let (reply, positions) = loop {
+        // Why the validation has failed too often, if it has. The read then takes locks of its own.
+        let mut starvation = None;
+
+        loop {
             let (parts, positions) = split_read(&map, &read)?;
-            let lock_id = match (read.locking, starved) {
-                (Locking::Acquire | Locking::Release, _) => Some(read.id),
-                (Locking::None, None) => None,
-                (Locking::None, Some(_)) => {
-                    sleep_until(began + TIME_WITHOUT_LOCKS.min(until.saturating_duration_since(began) / 4)).await;
-                    // The release aborts this id, and the client may still commit under its own.
-                    let now_ms = read.id.begun_at_ms.saturating_add(began.elapsed().as_millis() as u64);
-                    Some(TransactionId::new(now_ms, random_u64(), 0_u64))
-                }
+            let lock_id = match read.locking {
+                Locking::Acquire | Locking::Release => Some(read.id),
+                Locking::None if starvation.is_some() => Some(await_turn_to_lock(read.id, began, until).await),
+                Locking::None => None,
             };
+
+            // Dropping the locks releases them.
             let locks = lock_id.and_then(|id| ReadLocks::admit(self.groups(), &self.0.lock_calls, id, &parts));
             if read.locking == Locking::Release {
                 drop(locks);
@@ -183,22 +191,24 @@ impl Coordinator {
             if let Some(locks) = &locks {
                 locks.acquire(priority, &parts, until).await;
             }
-            let reply = self.ask(Wanted::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
-            if let (Some(locks), Locking::Acquire) = (locks, read.locking) {
-                locks.keep();
+
+            let reply =
+                self.ask(ClientOperation::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
+            match locks {
+                Some(locks) if read.locking == Locking::Acquire => locks.keep(),
+                locks => drop(locks),
             }
-            match (reply, starved) {
+
+            match (reply, starvation) {
+                (Ok(Reply::Values { parts, receipts }), _) => return positions.arrange(parts, receipts),
+                (Ok(other), _) => return Err(unexpected_reply(&other)),
                 (Err(RequestError::WrongGroup { .. }), _) => map = self.map_after(&map).await,
-                (Err(RequestError::Aborted { cause, .. }), _) => starved = Some(cause),
+                (Err(RequestError::Aborted { cause, .. }), _) => starvation = Some(cause),
                 (Err(RequestError::DeadlineExceeded), Some(AbortCause::LockTimeout { by })) => {
                     return Err(RequestError::Locked { by });
                 }
-                (reply, _) => break (reply?, positions),
+                (Err(error), _) => return Err(error),
             }
-        };
-        match reply {
-            Reply::Values { parts, receipts } => positions.arrange(parts, receipts),
-            other => Err(unfit(&other)),
         }
     }
 
@@ -215,28 +225,32 @@ impl Coordinator {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Committed, RequestError> {
-        let (id, writes) = (request.id, !request.writes.is_empty());
-        let committed = self.commit_or_not(request, until, trace).await;
-        committed.map_err(|error| if writes { named(id, error) } else { error.of_read() })
+        let id = request.id;
+        let has_writes = !request.writes.is_empty();
+        let committed = self.plan_and_commit(request, until, trace).await;
+        committed.map_err(|error| if has_writes { with_lookup_hint(id, error) } else { error.of_read() })
     }
 
-    async fn commit_or_not(
+    async fn plan_and_commit(
         &self,
         request: CommitRequest,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Committed, RequestError> {
-        self.check_not_of_the_future(request.id)?;
+        self.check_start_time(request.id)?;
         let mut map = self.map_for(&request.session, until).await?;
+
         let reply = loop {
             let plan = plan(&map, request.clone())?;
             reserve_prepares(&plan, until).await?;
             let _permits = self.0.counters.enter(&plan, until).await;
-            match self.ask(Wanted::Commit(plan), until, trace).await {
+            match self.ask(ClientOperation::Commit(plan), until, trace).await {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 reply => break reply?,
             }
         };
+
+        // The reply speaks of groups, and the client needs keys.
         let contents = Contents { map: &map, request: &request };
         match reply {
             Reply::Committed { parts, mut receipts, rounds, as_planned } => {
@@ -244,16 +258,18 @@ impl Coordinator {
                 if !is_same_split {
                     // Some writes may be in groups without a receipt. The map version keeps the session from reading
                     // them at their old owners.
-                    receipts.iter_mut().for_each(|one| one.map_version = one.map_version.max(map.version()));
+                    for receipt in &mut receipts {
+                        receipt.map_version = receipt.map_version.max(map.version());
+                    }
                 }
                 let versions = contents.versions(&parts, is_same_split);
                 let outcome = CommitOutcome::Committed { versions, rounds };
                 Ok(Committed { outcome, receipts })
             }
             Reply::ConditionFailed { group, condition, current, receipts } => {
-                Ok(Committed { outcome: contents.failed(group, condition, current)?, receipts })
+                Ok(Committed { outcome: contents.failed_condition(group, condition, current)?, receipts })
             }
-            other => Err(unfit(&other)),
+            other => Err(unexpected_reply(&other)),
         }
     }
 
@@ -271,7 +287,7 @@ impl Coordinator {
 
     /// Rejects a transaction id whose start time is more than 30 s ahead of the groups' replicated time. Groups would
     /// otherwise keep the transaction's records until that future time. This check runs before any call to a group.
-    pub(crate) fn check_not_of_the_future(&self, id: TransactionId) -> Result<(), RequestError> {
+    pub(crate) fn check_start_time(&self, id: TransactionId) -> Result<(), RequestError> {
         let max_age = u64::try_from(MAX_TRANSACTION_AGE.as_millis()).unwrap_or(u64::MAX);
         if id.begun_at_ms > self.0.clock.now().wall_ms.saturating_add(max_age) {
             return Err(RequestError::Invalid {
@@ -329,32 +345,42 @@ impl Coordinator {
     /// Sends a request to the event loop and waits for the response.
     pub(crate) async fn ask(
         &self,
-        wanted: Wanted,
+        operation: ClientOperation,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Reply, RequestError> {
-        let left = until.saturating_duration_since(Instant::now());
-        let request = RequestId(self.0.last.fetch_add(1, Ordering::Relaxed));
+        let time_left = until.saturating_duration_since(Instant::now());
+        let request = RequestId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
         let (reply, answer) = oneshot::channel();
         let client_request = ClientRequest {
             request,
-            wanted,
-            deadline: self.0.clock.now().mono + left,
+            operation,
+            deadline: self.0.clock.now().mono + time_left,
             reply,
             account: Account::current(),
             trace,
         };
+
         if self.0.load.is_full(self.0.transactions_max) {
             return Err(RequestError::Overloaded);
         }
         let events = &self.0.event_loops.local(&self.0.start_loop).events;
-        let sent = events.try_send(Event::Request(client_request));
-        sent.map_err(|_| RequestError::Overloaded)?;
+        events.try_send(Event::Request(client_request)).map_err(|_| RequestError::Overloaded)?;
+
+        // The caller can drop this future while it waits.
         let mut guard = CancelGuard { events, request: Some(request) };
         let result = answer.await;
         guard.request = None;
         result.unwrap_or_else(|_| Err(RequestError::Unknown { reason: "the coordinator is shutting down".into() }))
     }
+}
+
+/// Waits until the starving read `id` may take locks. Returns a new id for them, because their release aborts that id,
+/// and the client may still commit under its own.
+async fn await_turn_to_lock(id: TransactionId, began: Instant, until: Instant) -> TransactionId {
+    sleep_until(began + TIME_WITHOUT_LOCKS.min(until.saturating_duration_since(began) / 4)).await;
+    let now_ms = id.begun_at_ms.saturating_add(began.elapsed().as_millis() as u64);
+    TransactionId::new(now_ms, random_u64(), 0_u64)
 }
 
 /// Reserves memory for the prepares of a transaction in many groups. Each of them lists all participants.
@@ -371,7 +397,7 @@ async fn reserve_prepares(plan: &Plan, until: Instant) -> Result<(), RequestErro
 
 /// Adds the transaction id and the CLI lookup command to the message of an `Unknown` error. Returns other errors
 /// unchanged.
-pub(crate) fn named(id: TransactionId, error: RequestError) -> RequestError {
+pub(crate) fn with_lookup_hint(id: TransactionId, error: RequestError) -> RequestError {
     match error {
         RequestError::Unknown { reason } => RequestError::Unknown {
             reason: format!("transaction {id}: {reason}; look up its outcome with `fulcrum txn show {id}`"),
@@ -380,7 +406,7 @@ pub(crate) fn named(id: TransactionId, error: RequestError) -> RequestError {
     }
 }
 
-pub(crate) fn unfit(reply: &Reply) -> RequestError {
+pub(crate) fn unexpected_reply(reply: &Reply) -> RequestError {
     tracing::error!(?reply, "unexpected response type from the two-phase commit state machine");
     RequestError::Unknown { reason: "internal error: unexpected response type from the coordinator".into() }
 }

@@ -36,17 +36,19 @@ impl CounterQueues {
     pub(crate) async fn enter(&self, plan: &Plan, until: Instant) -> CounterPermits<'_> {
         let now = Instant::now();
         let until = now + WAIT_MAX.min(until.saturating_duration_since(now) / 2);
-        let mut held = CounterPermits { queues: self, counters: Vec::new(), permits: Vec::new() };
+
+        let mut acquired = CounterPermits { queues: self, counters: Vec::new(), permits: Vec::new() };
         for (counter, permits) in needed_permits(plan) {
-            held.counters.push(counter);
+            acquired.counters.push(counter);
             let queue = self.0.lock().entry(counter).or_insert_with(|| Semaphore::new(PERMITS as usize).into()).clone();
             let Ok(Ok(permit)) = timeout_at(until, queue.acquire_many_owned(permits)).await else { break };
-            held.permits.push(permit);
+            acquired.permits.push(permit);
         }
-        held
+        acquired
     }
 }
 
+/// Returns how many permits a commit needs of each queue, in the global order of the queues.
 fn needed_permits(plan: &Plan) -> BTreeMap<u64, u32> {
     let mut needed = BTreeMap::new();
     let has_reads = plan.parts.iter().any(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty());
@@ -55,6 +57,7 @@ fn needed_permits(plan: &Plan) -> BTreeMap<u64, u32> {
     if plan.shape() != Shape::Spanning || may_hold_read_locks {
         return needed;
     }
+
     for planned in &plan.parts {
         let permits = if planned.participant == plan.home { 1 } else { PERMITS };
         for write in planned.part.writes.iter().filter(|write| matches!(write.mutation, Mutation::Increment { .. })) {
@@ -67,6 +70,7 @@ fn needed_permits(plan: &Plan) -> BTreeMap<u64, u32> {
 impl Drop for CounterPermits<'_> {
     fn drop(&mut self) {
         self.permits.clear();
+        // Each waiting commit and each permit holds a reference to its queue.
         for counter in &self.counters {
             let mut queues = self.queues.0.lock();
             if queues.get(counter).is_some_and(|queue| Arc::strong_count(queue) == 1) {

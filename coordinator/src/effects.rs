@@ -1,14 +1,14 @@
 //! Executes the core's effects. No other module performs I/O for the core.
 
 use crate::event::{ClientRequest, Event};
-use crate::load::Load;
+use crate::load::{Load, Work};
 use crate::metrics::Metrics;
 use crate::traces::Traces;
 use foldhash::fast::RandomState;
 use fulcrum_api::trace::Span;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{GroupCall, GroupClient};
-use fulcrum_two_phase::{CallId, Effect, Ended, Input, Observation, Reply, RequestId, Status};
+use fulcrum_two_phase::{CallId, Effect, Ending, Input, Observation, Reply, RequestId, Status};
 use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError, TransactionOperation};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ pub(crate) struct Effects {
     metrics: Arc<Metrics>,
     load: Arc<Load>,
     /// Channel that carries the groups' responses to the event loop. It holds at most one response per call in flight.
-    ends: mpsc::UnboundedSender<Event>,
-    ended: mpsc::UnboundedReceiver<Event>,
+    response_sender: mpsc::UnboundedSender<Event>,
+    responses: mpsc::UnboundedReceiver<Event>,
     calls_in_flight: usize,
     /// Maximum number of calls in flight. A call to an unresponsive group counts towards this limit until the call's
     /// deadline, even if the core stops waiting earlier.
@@ -39,13 +39,13 @@ pub(crate) struct Effects {
 
 impl Effects {
     pub(crate) fn new(groups: Arc<dyn GroupClient>, metrics: Arc<Metrics>, load: Arc<Load>, calls_max: usize) -> Self {
-        let (ends, ended) = mpsc::unbounded_channel();
+        let (response_sender, responses) = mpsc::unbounded_channel();
         Self {
             groups,
             metrics,
             load,
-            ends,
-            ended,
+            response_sender,
+            responses,
             calls_in_flight: 0,
             calls_max,
             waiters: HashMap::default(),
@@ -54,29 +54,29 @@ impl Effects {
     }
 
     /// Registers a client that waits for a response, and returns the core's input for its request.
-    pub(crate) fn expect(&mut self, client_request: ClientRequest) -> Input {
-        let ClientRequest { request, wanted, deadline, reply, account, trace } = client_request;
+    pub(crate) fn register(&mut self, client_request: ClientRequest) -> Input {
+        let ClientRequest { request, operation, deadline, reply, account, trace } = client_request;
         if let Some(trace) = trace {
-            self.traces.asked(request, &wanted, trace);
+            self.traces.begin_request(request, &operation, trace);
         }
-        let waiter = WaitingClient { reply, ends_with_its_client: wanted.ends_with_its_client(), account };
+        let waiter = WaitingClient { reply, ends_with_its_client: operation.ends_with_its_client(), account };
         self.waiters.insert(request, waiter);
-        wanted.into_input(request, deadline)
+        operation.into_input(request, deadline)
     }
 
     /// Handles a client that stopped waiting. Returns true if the core must cancel the request.
-    pub(crate) fn gone(&mut self, request: RequestId) -> bool {
-        let ends = |waiter: &WaitingClient| waiter.ends_with_its_client;
-        let gone = self.waiters.get(&request).is_some_and(ends) && self.waiters.remove(&request).is_some();
-        if gone {
-            self.traces.gone(request);
+    pub(crate) fn on_client_gone(&mut self, request: RequestId) -> bool {
+        let must_cancel = self.waiters.get(&request).is_some_and(|waiter| waiter.ends_with_its_client);
+        if must_cancel {
+            self.waiters.remove(&request);
+            self.traces.cancel_request(request);
         }
-        gone
+        must_cancel
     }
 
     /// Waits for the next response from a group.
-    pub(crate) async fn answered(&mut self) -> Event {
-        match self.ended.recv().await {
+    pub(crate) async fn next_response(&mut self) -> Event {
+        match self.responses.recv().await {
             Some(event) => {
                 self.calls_in_flight -= 1;
                 event
@@ -86,22 +86,22 @@ impl Effects {
     }
 
     /// Updates the metrics of work in flight, and drops expired traces.
-    pub(crate) fn show(&mut self, now: Mono, status: Status) {
+    pub(crate) fn report(&mut self, now: Mono, status: Status) {
         self.traces.expire(now);
-        let (total, calls) = self.load.update(status, self.calls_in_flight);
-        self.metrics.status(&total, calls);
+        let total = self.load.update(Work { status, calls: self.calls_in_flight });
+        self.metrics.set_gauges(&total.status, total.calls);
     }
 
     pub(crate) fn run(&mut self, now: Mono, effect: Effect) {
         match effect {
             Effect::Call { call, to, operation, deadline, request } => {
-                let span = self.traces.asks(to, &operation, request);
+                let span = self.traces.begin_call(to, &operation, request);
                 let waiter = request.and_then(|request| self.waiters.get(&request));
                 let account = waiter.map(|waiter| waiter.account.clone()).unwrap_or_default();
                 account.enter(|| self.call(now, call, to, operation, deadline, span));
             }
             Effect::Reply { request, result } => {
-                self.traces.replied(now, request, &result);
+                self.traces.end_request(now, request, &result);
                 if let Some(waiter) = self.waiters.remove(&request) {
                     // Ignore a send error: the client may have stopped waiting.
                     let _ = waiter.reply.send(result);
@@ -122,18 +122,20 @@ impl Effects {
         deadline: Mono,
         span: Span,
     ) {
-        let ends = self.ends.clone();
+        let sender = self.response_sender.clone();
         let trace = span.context();
         let respond = move |result: Result<Answered, RequestError>| {
             span.end(result.as_ref().err());
             // Ignore a send error: the event loop may have stopped.
-            let _ = ends.send(Event::Answered { call, result });
+            let _ = sender.send(Event::Answered { call, result });
         };
+
         self.calls_in_flight += 1;
         if self.calls_in_flight > self.calls_max {
             // The core repeats the call after a pause.
             return respond(Err(RequestError::Overloaded));
         }
+
         let groups = self.groups.clone();
         let request =
             GroupCall { to, operation: Operation::Transaction(operation), deadline: deadline.since(now), trace };
@@ -143,7 +145,7 @@ impl Effects {
     fn observe(&self, observation: &Observation) {
         self.metrics.observe(observation);
         match observation {
-            Observation::Ended { id, how: how @ (Ended::Unknown | Ended::Refused | Ended::Cancelled), .. } => {
+            Observation::Ended { id, how: how @ (Ending::Unknown | Ending::Refused | Ending::Cancelled), .. } => {
                 tracing::info!(%id, ?how, "commit request failed or was cancelled")
             }
             Observation::Ended { id, how, took, .. } => tracing::debug!(%id, ?how, ?took, "transaction ended"),
@@ -176,11 +178,11 @@ mod tests {
             };
             effects.run(Mono(0), call);
         }
-        let first = effects.answered().await;
+        let first = effects.next_response().await;
         let overloaded =
             |event: &Event| matches!(event, Event::Answered { call: CallId(2), result: Err(RequestError::Overloaded) });
         assert!(overloaded(&first), "{first:?}");
-        let late = effects.answered().await;
+        let late = effects.next_response().await;
         let unknown = |event: &Event| {
             matches!(event, Event::Answered { call: CallId(1), result: Err(RequestError::Unknown { .. }) })
         };

@@ -13,7 +13,7 @@ pub(crate) enum Event {
     /// A client sent a request.
     Request(ClientRequest),
     /// A client stopped waiting for its response.
-    Gone(RequestId),
+    ClientGone(RequestId),
     /// A call to a group has ended.
     Answered {
         /// The call.
@@ -27,7 +27,7 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) struct ClientRequest {
     pub(crate) request: RequestId,
-    pub(crate) wanted: Wanted,
+    pub(crate) operation: ClientOperation,
     pub(crate) deadline: Mono,
     pub(crate) reply: oneshot::Sender<Result<Reply, RequestError>>,
     /// Keeps the request charged until the response is sent, even if the client has gone. It also pays for reads.
@@ -38,28 +38,28 @@ pub(crate) struct ClientRequest {
 
 /// A client's request, split by group.
 #[derive(Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum ClientOperation {
     Commit(Plan),
     Read { id: TransactionId, parts: Vec<PlannedRead>, consistent: bool },
     LookUp { id: TransactionId, places: Vec<Participant>, home_slot: Option<Slot>, settle: Option<AbortCause> },
 }
 
-impl Wanted {
+impl ClientOperation {
     /// Returns whether the request is cancelled when its client stops waiting. A commit with writes or conditions is
     /// not cancelled, because its client may have lost only the connection and may retry. Cancelling would abort the
     /// attempt and make that retry fail.
     pub(crate) fn ends_with_its_client(&self) -> bool {
         match self {
-            Wanted::Commit(plan) => plan.is_read_only(),
-            Wanted::Read { .. } | Wanted::LookUp { .. } => true,
+            ClientOperation::Commit(plan) => plan.is_read_only(),
+            ClientOperation::Read { .. } | ClientOperation::LookUp { .. } => true,
         }
     }
 
     pub(crate) fn into_input(self, request: RequestId, deadline: Mono) -> Input {
         match self {
-            Wanted::Commit(plan) => Input::Commit { request, plan, deadline },
-            Wanted::Read { id, parts, consistent } => Input::Read { request, id, parts, consistent, deadline },
-            Wanted::LookUp { id, places, home_slot, settle } => {
+            ClientOperation::Commit(plan) => Input::Commit { request, plan, deadline },
+            ClientOperation::Read { id, parts, consistent } => Input::Read { request, id, parts, consistent, deadline },
+            ClientOperation::LookUp { id, places, home_slot, settle } => {
                 Input::LookUp { request, id, places, home_slot, settle, deadline }
             }
         }

@@ -19,12 +19,13 @@ pub(crate) struct EventLoop {
     effects: Effects,
     inbox: mpsc::Receiver<Event>,
     clock: Arc<dyn Clock>,
-    wanted: Vec<Effect>,
+    /// Reused buffer for the effects of one step.
+    step_effects: Vec<Effect>,
 }
 
 impl EventLoop {
     pub(crate) fn new(core: TwoPhase, effects: Effects, inbox: mpsc::Receiver<Event>, clock: Arc<dyn Clock>) -> Self {
-        Self { core, effects, inbox, clock, wanted: Vec::new() }
+        Self { core, effects, inbox, clock, step_effects: Vec::new() }
     }
 
     /// Runs until the last [`Coordinator`](crate::Coordinator) is dropped. The groups then finish the transactions in
@@ -32,13 +33,14 @@ impl EventLoop {
     pub(crate) async fn run(mut self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let event = tokio::select! {
                 event = self.inbox.recv() => match event {
                     Some(event) => event,
                     None => return,
                 },
-                answered = self.effects.answered() => answered,
+                response = self.effects.next_response() => response,
                 _ = ticks.tick() => Event::Tick,
             };
             self.iterate(event);
@@ -49,12 +51,13 @@ impl EventLoop {
         let now = self.clock.now().mono;
         let is_tick = matches!(event, Event::Tick);
         let Some(input) = self.input(event) else { return };
-        self.core.step(now, input, &mut self.wanted);
-        for effect in self.wanted.drain(..) {
+
+        self.core.step(now, input, &mut self.step_effects);
+        for effect in self.step_effects.drain(..) {
             self.effects.run(now, effect);
         }
         if is_tick {
-            self.effects.show(now, self.core.status());
+            self.effects.report(now, self.core.status());
         }
     }
 
@@ -62,8 +65,11 @@ impl EventLoop {
     fn input(&mut self, event: Event) -> Option<Input> {
         match event {
             Event::Tick => Some(Input::Tick),
-            Event::Request(client_request) => Some(self.effects.expect(client_request)),
-            Event::Gone(request) => self.effects.gone(request).then_some(Input::Cancelled { request }),
+            Event::Request(client_request) => Some(self.effects.register(client_request)),
+            Event::ClientGone(request) => {
+                let must_cancel = self.effects.on_client_gone(request);
+                must_cancel.then_some(Input::Cancelled { request })
+            }
             Event::Answered { call, result } => Some(Input::Answered { call, result }),
         }
     }

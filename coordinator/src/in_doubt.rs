@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// Maximum number of transactions in a list. It is also the default if the request sets no limit.
 const LISTED_MAX: u32 = 1_000;
 /// Number of groups asked concurrently.
-pub(crate) const AT_ONCE: usize = 32;
+pub(crate) const CONCURRENT_GROUPS: usize = 32;
 /// Time limit for one group to answer. A group that exceeds it is listed in the result's `silent` field. The result
 /// still contains the answers of the other groups.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,38 +28,44 @@ impl Coordinator {
     /// # Errors
     /// The keyspace is unknown or `async`, or too many list requests are in progress.
     pub async fn list(&self, request: ListInDoubt, caller: &Caller, until: Instant) -> Result<InDoubt, RequestError> {
-        let groups = self.asked_groups(request.keyspace.as_deref(), caller)?;
-        let _one_of_few = self.lists().try_acquire().map_err(|_| RequestError::Overloaded)?;
+        let groups = self.groups_to_list(request.keyspace.as_deref(), caller)?;
+        let _permit = self.lists().try_acquire().map_err(|_| RequestError::Overloaded)?;
+
+        // Silent groups must leave time for the response.
         let half = until.saturating_duration_since(Instant::now()) / 2;
-        let (client, timeout) = (self.groups(), half.min(ANSWER_TIMEOUT));
-        let answers = groups.into_iter().map(|to| pending_in(client.clone(), to, timeout));
-        let mut answers = futures::stream::iter(answers).buffer_unordered(AT_ONCE);
+        let timeout = half.min(ANSWER_TIMEOUT);
+        let answers = groups.into_iter().map(|to| pending_in(self.groups(), to, timeout));
+        let mut answers = futures::stream::iter(answers).buffer_unordered(CONCURRENT_GROUPS);
+
         let limit = if request.limit == 0 { LISTED_MAX } else { request.limit };
         let limit = limit.min(LISTED_MAX) as usize;
-        let wanted = |info: &TransactionInfo| request.unresolved || info.pending == Pending::InDoubt;
+        let is_requested = |info: &TransactionInfo| request.unresolved || info.pending == Pending::InDoubt;
         let mut list = InDoubt::default();
         while let Some((group, answer)) = answers.next().await {
             let Some(found) = answer else {
                 list.silent.push(group);
                 continue;
             };
-            let found = found.into_iter().filter(wanted).map(|info| (group, info));
+            let found = found.into_iter().filter(is_requested).map(|info| (group, info));
             list.transactions.extend(found);
+
             // Truncate after each answer, so that memory use does not grow with the number of groups.
             list.transactions.sort_by_key(|(group, info)| (Reverse(info.age), info.id, *group));
             list.transactions.truncate(limit);
         }
+
         list.silent.sort_unstable();
         Ok(list)
     }
 
-    fn asked_groups(&self, keyspace: Option<&str>, caller: &Caller) -> Result<Vec<Participant>, RequestError> {
+    fn groups_to_list(&self, keyspace: Option<&str>, caller: &Caller) -> Result<Vec<Participant>, RequestError> {
         let map = self.map();
         let Some(name) = keyspace else {
             let is_visible =
-                |group: &Participant| map.keyspace(group.keyspace).is_some_and(|one| caller.sees(&one.name));
+                |group: &Participant| map.keyspace(group.keyspace).is_some_and(|keyspace| caller.sees(&keyspace.name));
             return Ok(map.transactional_groups().filter(is_visible).collect());
         };
+
         let keyspace =
             map.keyspace_by_name(name).ok_or_else(|| RequestError::UnknownKeyspace { keyspace: name.to_owned() })?;
         if !keyspace.may_hold_transactions() {
@@ -78,8 +84,9 @@ pub(crate) async fn pending_in(
     // Set no limit in the request. The group itself caps the list at `MAX_TRANSACTION_KEYS` entries and lists in-doubt
     // transactions first.
     let operation = Operation::Transaction(TransactionOperation::List { limit: u32::MAX });
-    let asked = client.ask(to, operation, timeout);
-    let found = match tokio::time::timeout(timeout, asked).await {
+    let response = client.ask(to, operation, timeout);
+
+    let found = match tokio::time::timeout(timeout, response).await {
         Ok(Ok(Answered { answer: Answer::Transaction(TransactionAnswer::List(found)), .. })) => Some(found),
         Ok(Err(error)) => {
             tracing::debug!(group = %to.group, %error, "cannot list the in-doubt transactions of a group");

@@ -8,37 +8,51 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// The work in flight, as of the last tick of each event loop.
 #[derive(Default)]
 pub(crate) struct Load {
-    /// The status of each core, and its number of calls to groups.
-    loops: PerThread<Mutex<(Status, usize)>>,
+    loops: PerThread<Mutex<Work>>,
+    /// The open transactions and reads of all loops. Each request reads it, so it needs no lock.
     open: AtomicUsize,
 }
 
-fn open_in(status: &Status) -> usize {
-    status.preparing + status.deciding + status.resolving + status.reading
+/// The work in flight of one or more event loops.
+#[derive(Default)]
+pub(crate) struct Work {
+    pub(crate) status: Status,
+    /// Number of calls to groups.
+    pub(crate) calls: usize,
+}
+
+impl Work {
+    /// Number of open transactions and reads.
+    fn open(&self) -> usize {
+        self.status.preparing + self.status.deciding + self.status.resolving + self.status.reading
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.status.preparing += other.status.preparing;
+        self.status.deciding += other.status.deciding;
+        self.status.resolving += other.status.resolving;
+        self.status.reading += other.status.reading;
+        self.status.oldest_undecided = self.status.oldest_undecided.max(other.status.oldest_undecided);
+        self.calls += other.calls;
+    }
 }
 
 impl Load {
     /// Records the work of this thread's event loop, and returns that of all loops.
-    pub(crate) fn update(&self, status: Status, calls: usize) -> (Status, usize) {
-        *self.loops.local(Mutex::default).lock() = (status, calls);
-        let mut total = Status::default();
-        let mut total_calls = 0;
+    pub(crate) fn update(&self, work: Work) -> Work {
+        *self.loops.local(Mutex::default).lock() = work;
+
+        let mut total = Work::default();
         for event_loop in self.loops.all() {
-            let (status, calls) = &*event_loop.lock();
-            total.preparing += status.preparing;
-            total.deciding += status.deciding;
-            total.resolving += status.resolving;
-            total.reading += status.reading;
-            total.oldest_undecided = total.oldest_undecided.max(status.oldest_undecided);
-            total_calls += calls;
+            total.add(&event_loop.lock());
         }
-        self.open.store(open_in(&total), Ordering::Relaxed);
-        (total, total_calls)
+        self.open.store(total.open(), Ordering::Relaxed);
+        total
     }
 
     /// Whether the loops together have reached `limit`. If this thread has all the work, its core enforces the limit.
     pub(crate) fn is_full(&self, limit: usize) -> bool {
         let open = self.open.load(Ordering::Relaxed);
-        open >= limit && open > open_in(&self.loops.local(Mutex::default).lock().0)
+        open >= limit && open > self.loops.local(Mutex::default).lock().open()
     }
 }

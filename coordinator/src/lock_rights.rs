@@ -32,6 +32,7 @@ impl Coordinator {
             return if is_writer { self.read(read, until, trace).await } else { Ok(TransactionValues::default()) };
         }
 
+        // The first two reads only take the locks. The last one returns the values.
         if let Some(writable) = part_in(&read, may_write) {
             self.read(writable, until, trace).await?;
         }
@@ -43,14 +44,15 @@ impl Coordinator {
 
     /// Takes short locks if the period allows it. A failure is harmless, because the commit validates the read.
     async fn lock_briefly(&self, mut read: TransactionRead, until: Instant, trace: Option<TraceContext>) {
-        let left = Duration::from_millis(GRANTING_MS.saturating_sub(self.now_ms() % PERIOD_MS));
-        if left.is_zero() {
+        let time_left = Duration::from_millis(GRANTING_MS.saturating_sub(self.now_ms() % PERIOD_MS));
+        if time_left.is_zero() {
             return;
         }
+
         let oldest = TransactionId { begun_at_ms: read.id.begun_at_ms.saturating_sub(AGE_MAX_MS), ..read.id };
         read.first_attempt = read.first_attempt.map(|first| first.max(oldest));
         // A read waits for its locks during half of its time.
-        let _ = self.read(read, until.min(Instant::now() + 2 * left), trace).await;
+        let _ = self.read(read, until.min(Instant::now() + 2 * time_left), trace).await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The coordinator's API for outcome lookups and for an operator's abort.
 
 use crate::contents::place;
-use crate::coordinator::{Coordinator, named, unfit};
-use crate::event::Wanted;
+use crate::coordinator::{Coordinator, unexpected_reply, with_lookup_hint};
+use crate::event::ClientOperation;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
     AbortCause, MoveId, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot,
@@ -28,48 +28,61 @@ impl Coordinator {
     ) -> Result<OutcomeResponse, RequestError> {
         let map = self.map();
         let id = request.id;
-        self.check_not_of_the_future(id)?;
-        match (&request.first_written, request.settle) {
-            (Some(key), true) if !verified => self.settle(id, place(&map, key)?.0, until).await,
-            (Some(key), settle) => {
-                let (home, slot) = place(&map, key)?;
-                let cause = settle.then_some(AbortCause::Client);
-                match self.look_up_at(id, vec![home], Some(slot), cause, until).await {
-                    // The slot has moved to a prepared participant, which cannot decide. Find the old home group.
-                    Err(RequestError::Invalid { .. }) if settle => self.settle(id, home, until).await,
-                    result => result,
-                }
-            }
-            (None, settle) => {
-                let response = self.look_up_everywhere(id, until).await?;
-                match &response.outcome {
-                    // A participant has prepared the transaction, but there is no decision. The receipt identifies the
-                    // home group, which must record the abort.
-                    TransactionOutcome::Undecided if settle => {
-                        let home = self.participant(response.receipt.group)?;
-                        self.abort_at(id, home, AbortCause::Client, until).await
-                    }
-                    TransactionOutcome::NotSeen if settle => Err(RequestError::Invalid {
-                        reason: format!(
-                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; \
-                             to abort the transaction, set `first_written` to the first key that it writes, and set \
-                             `first_written_verified` to true"
-                        ),
-                    }),
-                    _ => Ok(response),
-                }
-            }
+        self.check_start_time(id)?;
+        let Some(key) = &request.first_written else {
+            return self.outcome_without_home(id, request.settle, until).await;
+        };
+
+        let (home, slot) = place(&map, key)?;
+        if !request.settle {
+            return self.look_up_at(id, vec![home], Some(slot), None, until).await;
+        }
+        if !verified {
+            return self.settle(id, home, until).await;
+        }
+
+        match self.look_up_at(id, vec![home], Some(slot), Some(AbortCause::Client), until).await {
+            // The slot has moved to a prepared participant, which cannot decide. Find the old home group.
+            Err(RequestError::Invalid { .. }) => self.settle(id, home, until).await,
+            result => result,
         }
     }
 
-    /// Aborts a transaction unless it is decided. `named` is the client's unverified guess at the home group. Only an
+    /// Looks up a transaction whose client names no key. With `settle`, it aborts an undecided one.
+    async fn outcome_without_home(
+        &self,
+        id: TransactionId,
+        settle: bool,
+        until: Instant,
+    ) -> Result<OutcomeResponse, RequestError> {
+        let response = self.look_up_everywhere(id, until).await?;
+
+        match &response.outcome {
+            // A participant has prepared the transaction, but there is no decision. The receipt identifies the home
+            // group, which must record the abort.
+            TransactionOutcome::Undecided if settle => {
+                let home = self.participant(response.receipt.group)?;
+                self.abort_at(id, home, AbortCause::Client, until).await
+            }
+            TransactionOutcome::NotSeen if settle => Err(RequestError::Invalid {
+                reason: format!(
+                    "no group has seen transaction {id}, so its home group is unknown; nothing was changed; \
+                     to abort the transaction, set `first_written` to the first key that it writes, and set \
+                     `first_written_verified` to true"
+                ),
+            }),
+            _ => Ok(response),
+        }
+    }
+
+    /// Aborts a transaction unless it is decided. `guess` is the client's unverified guess at the home group. Only an
     /// abort record in the real home group prevents a commit, so this function first queries all groups to find the
     /// home group. If no group has seen the transaction, nothing is aborted and the result is `NotSeen`: a commit can
     /// still arrive. Once such a transaction is 30 s old, groups reject it and the result is `Expired`.
     async fn settle(
         &self,
         id: TransactionId,
-        named: Participant,
+        guess: Participant,
         until: Instant,
     ) -> Result<OutcomeResponse, RequestError> {
         let response = self.look_up_everywhere(id, until).await?;
@@ -77,9 +90,10 @@ impl Coordinator {
             return Ok(response);
         }
         let home = self.participant(response.receipt.group)?;
+
         // The client's write right was checked only for the keyspace of the key that it named, so do not abort in
         // another keyspace.
-        if home.keyspace != named.keyspace {
+        if home.keyspace != guess.keyspace {
             let reason = format!(
                 "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; specify the \
                  first key that the transaction writes"
@@ -96,7 +110,8 @@ impl Coordinator {
     /// The command is invalid, or the outcome could not be determined.
     pub async fn resolve(&self, request: ResolveRequest, until: Instant) -> Result<OutcomeResponse, RequestError> {
         let id = request.id;
-        self.check_not_of_the_future(id)?;
+        self.check_start_time(id)?;
+
         if self.map().is_removed(request.home) {
             return self.end_without_home(request, until).await;
         }
@@ -108,10 +123,11 @@ impl Coordinator {
             return Err(RequestError::Invalid { reason });
         }
         let mut home = self.participant(request.home)?;
+
         // Search all groups for the home group, because the operator may have named the wrong group. The search has its
         // own timeout, so that a group without a primary cannot block the abort.
-        let soon = until.min(Instant::now() + LOOK_BEFORE_RESOLVE);
-        if let Ok(response) = self.look_up_everywhere(id, soon).await {
+        let search_until = until.min(Instant::now() + LOOK_BEFORE_RESOLVE);
+        if let Ok(response) = self.look_up_everywhere(id, search_until).await {
             match response.outcome {
                 TransactionOutcome::Undecided => home = self.participant(response.receipt.group)?,
                 // No participant has prepared, so another owner of the home slot could commit despite an abort here.
@@ -120,6 +136,7 @@ impl Coordinator {
                 TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_) => return Ok(response),
             }
         }
+
         self.abort_at(id, home, AbortCause::Operator, until).await
     }
 
@@ -166,11 +183,12 @@ impl Coordinator {
                 "no keyspace of this cluster supports transactions; create a sync, raft or paxos keyspace".into();
             return Err(RequestError::Invalid { reason });
         }
-        let wanted = Wanted::LookUp { id, places, home_slot, settle };
-        match self.ask(wanted, until, None).await {
+
+        let operation = ClientOperation::LookUp { id, places, home_slot, settle };
+        match self.ask(operation, until, None).await {
             Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse { outcome: state.into(), receipt }),
-            Ok(other) => Err(unfit(&other)),
-            Err(error) if settle.is_some() => Err(named(id, error)),
+            Ok(other) => Err(unexpected_reply(&other)),
+            Err(error) if settle.is_some() => Err(with_lookup_hint(id, error)),
             // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
             Err(error) => Err(error.of_read()),
         }

@@ -5,7 +5,7 @@
 //! operator decides. The command is rejected if a participant knows the opposite outcome.
 
 use crate::coordinator::Coordinator;
-use crate::in_doubt::{AT_ONCE, pending_in};
+use crate::in_doubt::{CONCURRENT_GROUPS, pending_in};
 use fulcrum_types::{
     AbortCause, Answer, Answered, Decision, Operation, OutcomeResponse, Participant, Pending, RequestError, Resolution,
     ResolveRequest, TransactionAnswer, TransactionId, TransactionInfo, TransactionOperation, TransactionOutcome,
@@ -41,12 +41,15 @@ impl Coordinator {
                 "no group has an in-doubt transaction {id} with home group {home}; nothing was changed; `fulcrum txn list` shows in-doubt transactions"
             )));
         };
+
+        // A participant that is no longer in doubt may know the outcome.
         for participant in &info.participants {
-            let is_asked = in_doubt.iter().any(|(group, _)| group == participant);
-            if !is_asked && self.participant(participant.group).is_ok() {
-                self.check_end(id, *participant, commit).await?;
+            let is_in_doubt = in_doubt.iter().any(|(group, _)| group == participant);
+            if !is_in_doubt && self.participant(participant.group).is_ok() {
+                self.check_decision(id, *participant, commit).await?;
             }
         }
+
         let verdict = if commit {
             Verdict::Commit(info.fingerprint)
         } else {
@@ -58,6 +61,7 @@ impl Coordinator {
             let answered = self.ask_group(*group, resolve).await?;
             receipt = Some(answered.receipt);
         }
+
         let outcome = if commit {
             TransactionOutcome::Committed(Vec::new())
         } else {
@@ -81,7 +85,8 @@ impl Coordinator {
             let listed = pending_in(self.groups(), group, ANSWER_TIMEOUT);
             async move { (group, listed.await.1) }
         });
-        let mut lists = futures::stream::iter(lists).buffer_unordered(AT_ONCE);
+        let mut lists = futures::stream::iter(lists).buffer_unordered(CONCURRENT_GROUPS);
+
         let mut found = Vec::new();
         while let Some((group, pending)) = lists.next().await {
             let Some(pending) = pending else {
@@ -99,8 +104,8 @@ impl Coordinator {
 
     /// Rejects the operator's decision if the participant `at` has recorded the opposite outcome. Call this only for a
     /// participant in which the transaction is not in doubt.
-    async fn check_end(&self, id: TransactionId, at: Participant, commit: bool) -> Result<(), RequestError> {
-        let known = match self.ask_group(at, TransactionOperation::LookUp(id)).await {
+    async fn check_decision(&self, id: TransactionId, at: Participant, commit: bool) -> Result<(), RequestError> {
+        let has_committed = match self.ask_group(at, TransactionOperation::LookUp(id)).await {
             Ok(Answered {
                 answer: Answer::Transaction(TransactionAnswer::State(TransactionState::Decided(decision))),
                 ..
@@ -111,15 +116,16 @@ impl Coordinator {
             Err(RequestError::Invalid { .. }) => Some(true),
             Err(error) => return Err(error),
         };
-        match known {
-            Some(committed) if committed != commit => {
-                let (did, option) = if committed { ("committed", "--commit") } else { ("aborted", "--abort") };
-                let group = at.group;
-                Err(invalid(format!(
-                    "group {group} has recorded that transaction {id} was {did}; nothing was changed; use {option}"
-                )))
-            }
-            _ => Ok(()),
-        }
+
+        let outcome = match has_committed {
+            Some(true) if !commit => "committed",
+            Some(false) if commit => "aborted",
+            _ => return Ok(()),
+        };
+        let option = if commit { "--abort" } else { "--commit" };
+        let group = at.group;
+        Err(invalid(format!(
+            "group {group} has recorded that transaction {id} was {outcome}; nothing was changed; use {option}"
+        )))
     }
 }

@@ -1,7 +1,7 @@
 //! Metrics of a coordinator. Each service has its own registry, so that several can run in one process.
 
 use fulcrum_server::metrics::gauge;
-use fulcrum_two_phase::{Ended, Observation, Status};
+use fulcrum_two_phase::{Ending, Observation, Status};
 
 const ROUND_BUCKETS: &[f64] = &[0.0, 1.0, 2.0, 3.0, 4.0, 8.0];
 const GROUP_BUCKETS: &[f64] = &[1.0, 2.0, 3.0, 4.0, 8.0, 16.0, 32.0];
@@ -38,14 +38,14 @@ impl Metrics {
                 self.phase_seconds.with_label_values(&[phase.name()]).observe(took.as_secs_f64());
             }
             Observation::Ended { how, participants, rounds, took, .. } => {
-                let outcome = outcome(how);
+                let outcome = outcome_label(how);
                 self.transactions_total.with_label_values(&[outcome]).inc();
                 self.transaction_seconds.with_label_values(&[outcome]).observe(took.as_secs_f64());
                 self.transaction_groups.observe(*participants as f64);
                 match how {
-                    Ended::Committed => self.commit_rounds.observe(f64::from(*rounds)),
-                    Ended::Aborted(cause) => self.aborts_total.with_label_values(&[cause.name()]).inc(),
-                    Ended::Unknown | Ended::Refused | Ended::Cancelled => {}
+                    Ending::Committed => self.commit_rounds.observe(f64::from(*rounds)),
+                    Ending::Aborted(cause) => self.aborts_total.with_label_values(&[cause.name()]).inc(),
+                    Ending::Unknown | Ending::Refused | Ending::Cancelled => {}
                 }
             }
             Observation::ReadRestarted { .. } => self.read_restarts_total.inc(),
@@ -54,7 +54,7 @@ impl Metrics {
     }
 
     /// Updates the gauges of work in flight.
-    pub(crate) fn status(&self, status: &Status, calls: usize) {
+    pub(crate) fn set_gauges(&self, status: &Status, calls: usize) {
         for (stage, count) in
             [("preparing", status.preparing), ("deciding", status.deciding), ("resolving", status.resolving)]
         {
@@ -66,12 +66,12 @@ impl Metrics {
     }
 }
 
-fn outcome(how: &Ended) -> &'static str {
+fn outcome_label(how: &Ending) -> &'static str {
     match how {
-        Ended::Committed => "committed",
-        Ended::Aborted(_) => "aborted",
-        Ended::Unknown => "unknown",
-        Ended::Refused => "refused",
-        Ended::Cancelled => "cancelled",
+        Ending::Committed => "committed",
+        Ending::Aborted(_) => "aborted",
+        Ending::Unknown => "unknown",
+        Ending::Refused => "refused",
+        Ending::Cancelled => "cancelled",
     }
 }

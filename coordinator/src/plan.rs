@@ -6,8 +6,8 @@ use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
-    CommitRequest, Condition, Fingerprint, GroupId, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part,
-    Participant, RangeCheck, ReadCheck, RequestError, Slot, codec,
+    CommitRequest, Condition, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part, Participant,
+    RangeCheck, ReadCheck, RequestError, Slot, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
@@ -19,35 +19,44 @@ use xxhash_rust::xxh3::Xxh3;
 /// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
     validate_range_count(request.ranges.len())?;
-    let mut split = Split::new(map);
+
+    // The order of the items is part of the fingerprint.
+    let mut builder = PlanBuilder::new(map);
     for InKeyspace { keyspace, what } in request.reads {
-        split.read(&keyspace, what)?;
+        builder.add_read(&keyspace, what)?;
     }
     for InKeyspace { keyspace, what } in request.ranges {
-        split.range(&keyspace, &what)?;
+        builder.add_range(&keyspace, &what)?;
     }
     for InKeyspace { keyspace, what } in request.conditions {
-        split.condition(&keyspace, what)?;
+        builder.add_condition(&keyspace, what)?;
     }
     for InKeyspace { keyspace, what } in request.writes {
-        split.write(&keyspace, what)?;
+        builder.add_write(&keyspace, what)?;
     }
-    split.check_size()?;
-    let (home, home_slot) = split.first_written.or(split.first_condition).unzip();
-    let Some(home) = home.or_else(|| split.parts.first_key_value().map(|(participant, _)| *participant)) else {
+    builder.check_size()?;
+
+    // A read-only transaction records no decision, so any of its groups can be the home group.
+    let Some(&any_group) = builder.parts.keys().next() else {
         return Err(invalid("the transaction is empty; add a read, a condition or a write".into()));
     };
-    let parts = split.parts.into_iter().map(|(participant, part)| PlannedPart {
+    let (home, home_slot) = match builder.first_written.or(builder.first_condition) {
+        Some((home, slot)) => (home, Some(slot)),
+        None => (any_group, None),
+    };
+
+    let parts = builder.parts.into_iter().map(|(participant, part)| PlannedPart {
         participant,
         seen: request.session.groups.get(&participant.group).copied(),
         part,
     });
     let mut parts: Vec<_> = parts.collect();
     parts.sort_by_key(|planned| planned.participant.group);
+
     Ok(Plan {
         id: request.id,
         priority: request.priority,
-        fingerprint: Fingerprint(split.hash.digest128()),
+        fingerprint: Fingerprint(builder.hash.digest128()),
         home,
         home_slot,
         parts,
@@ -65,7 +74,17 @@ mod tag {
     pub(super) const INCREMENT: u8 = 16;
 }
 
-struct Split<'a> {
+/// Numbers that name the kind of a condition in the fingerprint.
+mod condition_tag {
+    pub(super) const ABSENT: u64 = 1;
+    pub(super) const EXISTS: u64 = 2;
+    pub(super) const VERSION_IS: u64 = 3;
+    pub(super) const VALUE_IS: u64 = 4;
+    pub(super) const UNCHANGED_SINCE: u64 = 5;
+}
+
+/// Collects the items of a transaction by group, and computes its size and its fingerprint.
+struct PlanBuilder<'a> {
     map: &'a ClusterMap,
     parts: BTreeMap<Participant, Part>,
     written: BTreeSet<(KeyspaceId, Bytes)>,
@@ -76,7 +95,7 @@ struct Split<'a> {
     hash: Xxh3,
 }
 
-impl<'a> Split<'a> {
+impl<'a> PlanBuilder<'a> {
     fn new(map: &'a ClusterMap) -> Self {
         Self {
             map,
@@ -90,16 +109,16 @@ impl<'a> Split<'a> {
         }
     }
 
-    fn read(&mut self, keyspace: &str, read: ReadCheck) -> Result<(), RequestError> {
-        let (_, at) = self.place(keyspace, &read.key, tag::READ)?;
-        self.number(read.version.0);
-        self.number(read.exists.into());
-        self.parts.entry(at).or_default().reads.push(read);
+    fn add_read(&mut self, keyspace: &str, read: ReadCheck) -> Result<(), RequestError> {
+        let (_, participant) = self.add_key(keyspace, &read.key, tag::READ)?;
+        self.hash_number(read.version.0);
+        self.hash_number(read.exists.into());
+        self.parts.entry(participant).or_default().reads.push(read);
         Ok(())
     }
 
     /// Adds a range check. The client can have forged it, so it must pass the checks of a range read again.
-    fn range(&mut self, keyspace: &str, encoded: &[u8]) -> Result<(), RequestError> {
+    fn add_range(&mut self, keyspace: &str, encoded: &[u8]) -> Result<(), RequestError> {
         let keyspace = self.begin_item(keyspace, tag::RANGE)?;
         let check: RangeCheck = codec::decode_versioned(encoded).map_err(|error| {
             invalid(format!(
@@ -107,61 +126,65 @@ impl<'a> Split<'a> {
             ))
         })?;
         let slot = validate_range(&check.range, keyspace.options.partitioning())?;
-        self.text(encoded);
-        let at = Participant::new(keyspace.id, keyspace.slots.group_of(slot));
-        self.parts.entry(at).or_default().ranges.push(check);
+
+        self.add_bytes(encoded);
+        let participant = Participant::new(keyspace.id, keyspace.slots.group_of(slot));
+        self.parts.entry(participant).or_default().ranges.push(check);
         Ok(())
     }
 
-    fn condition(&mut self, keyspace: &str, condition: KeyCondition) -> Result<(), RequestError> {
-        let (keyspace, at) = self.place(keyspace, &condition.key, tag::CONDITION)?;
+    fn add_condition(&mut self, keyspace: &str, condition: KeyCondition) -> Result<(), RequestError> {
+        let (keyspace, participant) = self.add_key(keyspace, &condition.key, tag::CONDITION)?;
+
         match &condition.condition {
             Condition::None => return Err(invalid("a condition is empty; set it or remove it".into())),
-            Condition::Absent => self.number(1),
-            Condition::Exists => self.number(2),
+            Condition::Absent => self.hash_number(condition_tag::ABSENT),
+            Condition::Exists => self.hash_number(condition_tag::EXISTS),
             Condition::VersionIs(version) => {
-                self.number(3);
-                self.number(version.0);
+                self.hash_number(condition_tag::VERSION_IS);
+                self.hash_number(version.0);
             }
             Condition::ValueIs(value) => {
                 validate_value(value)?;
-                self.number(4);
-                self.text(value);
+                self.hash_number(condition_tag::VALUE_IS);
+                self.add_bytes(value);
             }
             Condition::UnchangedSince(version) => {
-                self.number(5);
-                self.number(version.0);
+                self.hash_number(condition_tag::UNCHANGED_SINCE);
+                self.hash_number(version.0);
             }
         }
-        self.first_condition.get_or_insert_with(|| (at, keyspace.slot_of(&condition.key)));
-        self.parts.entry(at).or_default().conditions.push(condition);
+
+        self.first_condition.get_or_insert_with(|| (participant, keyspace.slot_of(&condition.key)));
+        self.parts.entry(participant).or_default().conditions.push(condition);
         Ok(())
     }
 
-    fn write(&mut self, keyspace: &str, write: KeyWrite) -> Result<(), RequestError> {
+    fn add_write(&mut self, keyspace: &str, write: KeyWrite) -> Result<(), RequestError> {
         if lock_queue::is_entry(&write.key) {
             return Err(LimitError::ReservedKey.into());
         }
-        let at = match &write.mutation {
+
+        let (keyspace, participant) = match &write.mutation {
             Mutation::Put { value, ttl } => {
                 validate_value(value)?;
-                let placed = self.place(keyspace, &write.key, tag::PUT)?;
-                self.text(value);
+                let placed = self.add_key(keyspace, &write.key, tag::PUT)?;
+                self.add_bytes(value);
                 let ttl = ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-                self.number(ttl);
+                self.hash_number(ttl);
                 placed
             }
             Mutation::PutUntil { value, expires_at_ms } => {
                 validate_value(value)?;
-                let placed = self.place(keyspace, &write.key, tag::PUT_UNTIL)?;
-                self.text(value);
-                self.number(*expires_at_ms);
+                let placed = self.add_key(keyspace, &write.key, tag::PUT_UNTIL)?;
+                self.add_bytes(value);
+                self.hash_number(*expires_at_ms);
                 placed
             }
-            Mutation::Delete => self.place(keyspace, &write.key, tag::DELETE)?,
+            Mutation::Delete => self.add_key(keyspace, &write.key, tag::DELETE)?,
             Mutation::Increment { by, ttl, at_least } => {
-                let placed = self.place(keyspace, &write.key, tag::INCREMENT)?;
-                self.hash.update(&fulcrum_types::codec::encode(&(by, ttl, at_least)));
+                let placed = self.add_key(keyspace, &write.key, tag::INCREMENT)?;
+                self.hash.update(&codec::encode(&(by, ttl, at_least)));
                 placed
             }
             Mutation::Renew { .. } => {
@@ -169,16 +192,17 @@ impl<'a> Split<'a> {
                 return Err(invalid(reason.into()));
             }
         };
-        let (keyspace, at) = at;
-        if !self.written.insert((keyspace.id, write.key.clone())) {
+
+        let is_first_write = self.written.insert((keyspace.id, write.key.clone()));
+        if !is_first_write {
             return Err(invalid(format!(
                 "key '{}' of keyspace '{}' is written twice; keep only the last write",
                 write.key.escape_ascii(),
                 keyspace.name
             )));
         }
-        self.first_written.get_or_insert_with(|| (at, keyspace.slot_of(&write.key)));
-        self.parts.entry(at).or_default().writes.push(write);
+        self.first_written.get_or_insert_with(|| (participant, keyspace.slot_of(&write.key)));
+        self.parts.entry(participant).or_default().writes.push(write);
         Ok(())
     }
 
@@ -191,43 +215,42 @@ impl<'a> Split<'a> {
             return Err(RequestError::NoTransactions { keyspace: keyspace.name.clone(), mode: keyspace.options.mode });
         }
         self.hash.update(&[tag]);
-        self.number(keyspace.id.0);
+        self.hash_number(keyspace.id.0);
         Ok(keyspace)
     }
 
     /// Finds the group of a key. Adds the key to the fingerprint and to the totals that the limits apply to.
-    fn place(&mut self, keyspace: &str, key: &Bytes, tag: u8) -> Result<(&'a Keyspace, Participant), RequestError> {
+    fn add_key(&mut self, keyspace: &str, key: &Bytes, tag: u8) -> Result<(&'a Keyspace, Participant), RequestError> {
         let keyspace = self.begin_item(keyspace, tag)?;
         validate_key(key)?;
         self.keys += 1;
-        self.text(key);
-        let group: GroupId = keyspace.group_of(key);
-        let at = Participant::new(keyspace.id, group);
-        Ok((keyspace, at))
+        self.add_bytes(key);
+        Ok((keyspace, Participant::new(keyspace.id, keyspace.group_of(key))))
     }
 
-    fn number(&mut self, number: u64) {
+    fn hash_number(&mut self, number: u64) {
         self.hash.update(&number.to_be_bytes());
     }
 
-    fn text(&mut self, text: &[u8]) {
-        self.bytes += text.len();
-        self.number(text.len() as u64);
-        self.hash.update(text);
+    fn add_bytes(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len();
+        self.hash_number(bytes.len() as u64);
+        self.hash.update(bytes);
     }
 
     fn check_size(&self) -> Result<(), RequestError> {
-        for (what, found, most) in
-            [("keys", self.keys, MAX_TRANSACTION_KEYS), ("bytes of keys and values", self.bytes, MAX_TRANSACTION_BYTES)]
-        {
-            if found > most {
-                return Err(invalid(format!(
-                    "the transaction has {found} {what}, at most {most} are allowed; split it into several transactions"
-                )));
-            }
-        }
-        Ok(())
+        check_limit(self.keys, MAX_TRANSACTION_KEYS, "keys")?;
+        check_limit(self.bytes, MAX_TRANSACTION_BYTES, "bytes of keys and values")
     }
+}
+
+fn check_limit(count: usize, limit: usize, unit: &str) -> Result<(), RequestError> {
+    if count > limit {
+        return Err(invalid(format!(
+            "the transaction has {count} {unit}, at most {limit} are allowed; split it into several transactions"
+        )));
+    }
+    Ok(())
 }
 
 fn invalid(reason: String) -> RequestError {

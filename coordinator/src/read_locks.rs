@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 /// Time limit for taking the locks, and for releasing them. Writers wait meanwhile for the locks that the read has.
-const WITHIN: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The locks of one read in all its groups. Dropping it releases them.
 pub(crate) struct ReadLocks {
@@ -33,19 +33,20 @@ impl ReadLocks {
         id: TransactionId,
         parts: &[PlannedRead],
     ) -> Option<Self> {
-        let permits = Arc::new(calls.clone().try_acquire_many_owned(u32::try_from(parts.len()).ok()?).ok()?);
+        let count = u32::try_from(parts.len()).ok()?;
+        let permits = Arc::new(calls.clone().try_acquire_many_owned(count).ok()?);
         Some(Self { groups, id, participants: parts.iter().map(|part| part.participant).collect(), permits })
     }
 
     /// Asks the groups for the locks. The read continues without the locks of a group that refuses or is too slow.
     pub(crate) async fn acquire(&self, priority: Priority, parts: &[PlannedRead], until: Instant) {
-        let within = WITHIN.min(until.saturating_duration_since(Instant::now()) / 2);
-        let _ = timeout(within, join_all(parts.iter().map(|part| self.lock(priority, part, within)))).await;
+        let time_limit = CALL_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / 2);
+        let _ = timeout(time_limit, join_all(parts.iter().map(|part| self.lock(priority, part, time_limit)))).await;
     }
 
-    async fn lock(&self, priority: Priority, read: &PlannedRead, within: Duration) {
+    async fn lock(&self, priority: Priority, read: &PlannedRead, time_limit: Duration) {
         let operation = Operation::Transaction(read.lock(self.id, priority));
-        let _ = self.groups.ask(read.participant, operation, within).await;
+        let _ = self.groups.ask(read.participant, operation, time_limit).await;
     }
 
     /// Leaves the release to the client.
@@ -58,7 +59,7 @@ impl Drop for ReadLocks {
     fn drop(&mut self) {
         for to in self.participants.drain(..) {
             let operation = Operation::Transaction(PlannedRead::unlock(self.id));
-            let call = GroupCall { to, operation, deadline: WITHIN, trace: None };
+            let call = GroupCall { to, operation, deadline: CALL_TIMEOUT, trace: None };
             let permits = self.permits.clone();
             self.groups.clone().submit(call, Box::new(move |_| drop(permits)));
         }

@@ -53,9 +53,14 @@ impl TransactionsService {
     /// authenticates the callers.
     #[must_use]
     pub fn start(context: &ServerContext, transactions_max: u32, default_deadline: Duration) -> Self {
-        let (groups, table, clock) = (context.groups.clone(), context.table.clone(), context.cluster_clock.clone());
-        let coordinator =
-            Coordinator::start(groups, table, clock, transactions_max as usize, Metrics::new(&context.metrics));
+        let coordinator = Coordinator::start(
+            context.groups.clone(),
+            context.table.clone(),
+            context.cluster_clock.clone(),
+            transactions_max as usize,
+            Metrics::new(&context.metrics),
+        );
+
         Self {
             coordinator,
             requests: context.requests.clone(),
@@ -74,12 +79,13 @@ impl TransactionsService {
     }
 
     /// Returns the deadline for sending the response, derived from the client's timeout or the default deadline.
-    pub(crate) fn until(&self, asked: Option<Duration>) -> Instant {
+    pub(crate) fn deadline(&self, asked: Option<Duration>) -> Instant {
         let time = asked.map_or(self.default_deadline, timeout::in_time);
         Instant::now() + time.min(timeout::LONGEST_DEADLINE)
     }
 
-    pub(crate) async fn read_by(
+    /// Checks the caller's rights and executes a read, for a unary call or a pipeline.
+    pub(crate) async fn serve_read(
         &self,
         caller: &Caller,
         request: v1::TransactionReadRequest,
@@ -88,6 +94,7 @@ impl TransactionsService {
     ) -> Result<v1::TransactionReadResponse, RequestError> {
         request.check(caller)?;
         let read = TransactionRead::try_from(request)?;
+
         let measurement = Measurement::of_read(&self.coordinator.map(), &read);
         let values = match read.locking {
             Locking::None => self.coordinator.read(read, until, trace).await,
@@ -108,7 +115,8 @@ impl TransactionsService {
         Ok(response)
     }
 
-    pub(crate) async fn commit_by(
+    /// Checks the caller's rights and executes a commit, for a unary call or a pipeline.
+    pub(crate) async fn serve_commit(
         &self,
         caller: &Caller,
         request: v1::CommitRequest,
@@ -117,6 +125,7 @@ impl TransactionsService {
     ) -> Result<v1::CommitResponse, RequestError> {
         request.check(caller)?;
         let commit = CommitRequest::try_from(request)?;
+
         let measurement = Measurement::of_commit(&self.coordinator.map(), &commit);
         let committed = self.coordinator.commit(commit, until, trace).await;
         measurement.end(&self.requests, committed.as_ref().err());
@@ -130,18 +139,18 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<v1::TransactionReadRequest>,
     ) -> Result<Response<v1::TransactionReadResponse>, Status> {
-        let until = self.until(timeout::asked(&request));
+        let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let span = begin_for("fulcrum.v1.Transactions/Read", &request);
-        let result = self.read_by(&caller, request.into_inner(), until, span.context()).await;
+        let result = self.serve_read(&caller, request.into_inner(), until, span.context()).await;
         end(span, result)
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitResponse>, Status> {
-        let until = self.until(timeout::asked(&request));
+        let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let span = begin_for("fulcrum.v1.Transactions/Commit", &request);
-        let result = self.commit_by(&caller, request.into_inner(), until, span.context()).await;
+        let result = self.serve_commit(&caller, request.into_inner(), until, span.context()).await;
         end(span, result)
     }
 
@@ -163,14 +172,13 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<v1::TransactionOutcomeRequest>,
     ) -> Result<Response<v1::TransactionOutcomeResponse>, Status> {
-        let until = self.until(timeout::asked(&request));
+        let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let outcome = async {
             let request = request.into_inner();
             request.check(&caller)?;
             let verified = request.first_written_verified;
-            let wanted = OutcomeRequest::try_from(request)?;
-            self.coordinator.outcome(wanted, verified, until).await
+            self.coordinator.outcome(OutcomeRequest::try_from(request)?, verified, until).await
         };
         respond(outcome.await)
     }
@@ -179,7 +187,7 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<v1::ListInDoubtRequest>,
     ) -> Result<Response<v1::ListInDoubtResponse>, Status> {
-        let until = self.until(timeout::asked(&request));
+        let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let list = async {
             let request = request.into_inner();
@@ -190,11 +198,11 @@ impl Transactions for TransactionsService {
     }
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveResponse>, Status> {
-        let until = self.until(timeout::asked(&request));
-        let wanted = ResolveRequest::try_from(*request.get_ref());
-        let wanted = wanted.map_err(|malformed| status::error_to_status(&malformed.into()))?;
-        let arguments = json!({"transaction": wanted.id.to_string(), "home_group": wanted.home.0});
-        let resolve = async { respond(self.coordinator.resolve(wanted, until).await) };
+        let until = self.deadline(timeout::asked(&request));
+        let command = ResolveRequest::try_from(*request.get_ref());
+        let command = command.map_err(|malformed| status::error_to_status(&malformed.into()))?;
+        let arguments = json!({"transaction": command.id.to_string(), "home_group": command.home.0});
+        let resolve = async { respond(self.coordinator.resolve(command, until).await) };
         self.audit.verb(&request, Verb::ResolveTransaction, arguments, None, resolve).await
     }
 }

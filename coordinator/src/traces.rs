@@ -4,7 +4,7 @@
 //! uses the request id in the call. For all other calls, it uses the transaction id. The transaction id also works for
 //! calls that are sent after the client's response, such as `Resolve`.
 
-use crate::event::Wanted;
+use crate::event::ClientOperation;
 use foldhash::fast::RandomState;
 use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_two_phase::{Reply, RequestId};
@@ -13,94 +13,107 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 /// Maximum number of traced transactions. Further transactions run without a trace.
-const FOLLOWED: usize = 1024;
+const TRACED_MAX: usize = 1024;
 /// How long the calls of a transaction are still traced after the response to the client.
-const AFTERWARDS: Duration = Duration::from_secs(5);
+const TRACE_AFTER_RESPONSE: Duration = Duration::from_secs(5);
 
-struct Followed {
+struct TracedTransaction {
     context: Option<TraceContext>,
     /// When the client received its response.
     ended: Option<Mono>,
+    /// The latest request of the transaction.
     request: RequestId,
 }
 
+/// The open spans of one event loop.
 #[derive(Default)]
 pub(crate) struct Traces {
     spans: HashMap<RequestId, (TransactionId, Span), RandomState>,
-    transactions: HashMap<TransactionId, Followed, RandomState>,
+    transactions: HashMap<TransactionId, TracedTransaction, RandomState>,
 }
 
 impl Traces {
-    pub(crate) fn asked(&mut self, request: RequestId, wanted: &Wanted, asked_by: TraceContext) {
-        if self.transactions.len() >= FOLLOWED {
+    /// Starts the span of a client's request.
+    pub(crate) fn begin_request(&mut self, request: RequestId, operation: &ClientOperation, parent: TraceContext) {
+        if self.transactions.len() >= TRACED_MAX {
             return;
         }
-        let (name, id) = match wanted {
-            Wanted::Commit(plan) => ("commit", plan.id),
-            Wanted::Read { id, .. } => ("read", *id),
-            Wanted::LookUp { id, .. } => ("look_up", *id),
+
+        let (name, id) = match operation {
+            ClientOperation::Commit(plan) => ("commit", plan.id),
+            ClientOperation::Read { id, .. } => ("read", *id),
+            ClientOperation::LookUp { id, .. } => ("look_up", *id),
         };
-        let mut span = trace::follow(SpanSide::Internal, name, Some(asked_by));
+        let mut span = trace::follow(SpanSide::Internal, name, Some(parent));
         if span.is_recorded() {
             span.set("fulcrum.transaction", id.to_string());
         }
-        let followed = Followed { context: span.context(), ended: None, request };
-        self.transactions.insert(id, followed);
+
+        let traced = TracedTransaction { context: span.context(), ended: None, request };
+        self.transactions.insert(id, traced);
         self.spans.insert(request, (id, span));
     }
 
     /// Ends the span of a request when the client receives its response.
-    pub(crate) fn replied(&mut self, now: Mono, request: RequestId, result: &Result<Reply, RequestError>) {
+    pub(crate) fn end_request(&mut self, now: Mono, request: RequestId, result: &Result<Reply, RequestError>) {
         if self.spans.is_empty() {
             return;
         }
         let Some((id, mut span)) = self.spans.remove(&request) else {
             return;
         };
+
         if let Ok(Reply::Committed { parts, rounds, .. }) = result {
             span.set("fulcrum.participants", parts.len() as u64);
             span.set("fulcrum.rounds", u64::from(*rounds));
         }
         span.end(result.as_ref().err());
-        if let Some(followed) = self.transactions.get_mut(&id)
-            && followed.request == request
+
+        if let Some(traced) = self.transactions.get_mut(&id)
+            && traced.request == request
         {
-            followed.ended = Some(now);
+            traced.ended = Some(now);
         }
     }
 
     /// Drops the span of a request after its client stopped waiting.
-    pub(crate) fn gone(&mut self, request: RequestId) {
+    pub(crate) fn cancel_request(&mut self, request: RequestId) {
         if let Some((id, _)) = self.spans.remove(&request) {
             self.transactions.remove(&id);
         }
     }
 
     /// Starts the span of a call to a group. `request` is set if the call belongs to one request only.
-    pub(crate) fn asks(&self, to: Participant, operation: &TransactionOperation, request: Option<RequestId>) -> Span {
+    pub(crate) fn begin_call(
+        &self,
+        to: Participant,
+        operation: &TransactionOperation,
+        request: Option<RequestId>,
+    ) -> Span {
         if self.transactions.is_empty() {
             return Span::none();
         }
-        let asked_by = match request {
+        let parent = match request {
             Some(request) => self.spans.get(&request).and_then(|(_, span)| span.context()),
-            None => self.about(operation).and_then(|id| self.transactions.get(&id)?.context),
+            None => self.transaction_of(operation).and_then(|id| self.transactions.get(&id)?.context),
         };
-        let mut span = trace::follow(SpanSide::Client, operation.name(), asked_by);
+
+        let mut span = trace::follow(SpanSide::Client, operation.name(), parent);
         span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
         span.set("fulcrum.group", to.group.number());
         span
     }
 
     /// Returns the transaction that a call is about. For a batch, this is the first traced transaction in it.
-    fn about(&self, operation: &TransactionOperation) -> Option<TransactionId> {
+    fn transaction_of(&self, operation: &TransactionOperation) -> Option<TransactionId> {
         use TransactionOperation as Op;
-        let followed = |id: &TransactionId| self.transactions.contains_key(id);
+        let traced = |id: &TransactionId| self.transactions.contains_key(id);
         match operation {
             Op::Transact(request) => Some(request.id),
             Op::Prepare(request) => Some(request.id),
             Op::Decide(decide) => Some(decide.id),
-            Op::Resolve(all) => all.iter().map(|one| one.id).find(followed),
-            Op::Forget(ids) => ids.iter().copied().find(followed),
+            Op::Resolve(resolutions) => resolutions.iter().map(|resolution| resolution.id).find(traced),
+            Op::Forget(ids) => ids.iter().copied().find(traced),
             Op::Read { .. }
             | Op::Validate { .. }
             | Op::LookUp(_)
@@ -113,8 +126,8 @@ impl Traces {
     /// Drops the trace state of a transaction 5 s after its client received the response.
     pub(crate) fn expire(&mut self, now: Mono) {
         if !self.transactions.is_empty() {
-            let recent = |ended: Mono| now.since(ended) < AFTERWARDS;
-            self.transactions.retain(|_, followed| followed.ended.is_none_or(recent));
+            let recent = |ended: Mono| now.since(ended) < TRACE_AFTER_RESPONSE;
+            self.transactions.retain(|_, traced| traced.ended.is_none_or(recent));
         }
     }
 }

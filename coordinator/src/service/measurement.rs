@@ -20,18 +20,32 @@ impl Measurement {
         let mut measurement = Self::begin(Level::Linearizable.name(), "transaction_read");
         // A release reads nothing, and succeeds even if its groups are unavailable.
         if read.locking != Locking::Release {
-            read.keys.iter().for_each(|key| measurement.add(map, &key.keyspace, Some(&key.what)));
-            read.ranges.iter().for_each(|range| measurement.add(map, &range.keyspace, Some(&range.what.prefix)));
+            for key in &read.keys {
+                measurement.add(map, &key.keyspace, Some(&key.what));
+            }
+            for range in &read.ranges {
+                measurement.add(map, &range.keyspace, Some(&range.what.prefix));
+            }
         }
         measurement
     }
 
     pub(super) fn of_commit(map: &ClusterMap, commit: &CommitRequest) -> Self {
         let mut measurement = Self::begin("transaction", "commit");
-        commit.writes.iter().for_each(|write| measurement.add(map, &write.keyspace, Some(&write.what.key)));
-        commit.reads.iter().for_each(|read| measurement.add(map, &read.keyspace, Some(&read.what.key)));
-        commit.conditions.iter().for_each(|one| measurement.add(map, &one.keyspace, Some(&one.what.key)));
-        commit.ranges.iter().for_each(|range| measurement.add(map, &range.keyspace, None));
+        for write in &commit.writes {
+            measurement.add(map, &write.keyspace, Some(&write.what.key));
+        }
+        for read in &commit.reads {
+            measurement.add(map, &read.keyspace, Some(&read.what.key));
+        }
+        for condition in &commit.conditions {
+            measurement.add(map, &condition.keyspace, Some(&condition.what.key));
+        }
+
+        // A range check is still encoded here, so its group is unknown.
+        for range in &commit.ranges {
+            measurement.add(map, &range.keyspace, None);
+        }
         measurement
     }
 

@@ -34,12 +34,14 @@ pub(crate) async fn serve(
 ) {
     let mut in_flight = FuturesUnordered::new();
     let mut ready = fulcrum_server::pools::response_batches();
-    let mut open = true;
+    let mut is_reading = true;
     let lifecycle = service.lifecycle.clone();
     let mut stopped = pin!(lifecycle.stopped());
-    while open || !in_flight.is_empty() {
+
+    while is_reading || !in_flight.is_empty() {
         tokio::select! {
             Some(answer) = in_flight.next() => {
+                // All responses that are ready now share their messages.
                 ready.push(&answer);
                 while let Some(Some(answer)) = in_flight.next().now_or_never() {
                     ready.push(&answer);
@@ -50,49 +52,51 @@ pub(crate) async fn serve(
                     }
                 }
             }
-            message = requests.next(), if open && in_flight.len() < IN_FLIGHT_MAX => match message {
-                Some(Ok((batch, message))) => match calls(batch) {
+            message = requests.next(), if is_reading && in_flight.len() < IN_FLIGHT_MAX => match message {
+                Some(Ok((batch, message))) => match decode_calls(batch) {
                     Ok(calls) => for call in calls {
-                        in_flight.push(message.for_nested_call().scope(service.carry_out(&caller, call)));
+                        in_flight.push(message.for_nested_call().scope(service.execute(&caller, call)));
                     },
                     Err(error) => {
                         let _ = answers.send(Err(status::error_to_status(&error))).await;
                         return;
                     }
                 },
-                None => open = false,
+                None => is_reading = false,
                 Some(Err(_)) => return,
             },
-            () = &mut stopped, if open => open = false,
+            () = &mut stopped, if is_reading => is_reading = false,
         }
     }
 }
 
-fn calls(batch: TransactionPipelineRequest) -> Result<Vec<v1::TransactionCall>, RequestError> {
-    let (count, most) = (batch.count(), limits::MAX_BATCH_OPS);
-    if count > most {
+fn decode_calls(batch: TransactionPipelineRequest) -> Result<Vec<v1::TransactionCall>, RequestError> {
+    let count = batch.count();
+    let limit = limits::MAX_BATCH_OPS;
+    if count > limit {
         let reason =
-            format!("the message has {count} calls, at most {most} are allowed; none was executed; split the message");
+            format!("the message has {count} calls, at most {limit} are allowed; none was executed; split the message");
         return Err(RequestError::Invalid { reason });
     }
     batch.items().map(|call| Ok(call?)).collect()
 }
 
 impl TransactionsService {
-    async fn carry_out(&self, caller: &Caller, call: v1::TransactionCall) -> v1::TransactionAnswer {
-        let asked = (call.deadline_ms > 0).then(|| Duration::from_millis(call.deadline_ms.into()));
-        let until = self.until(asked);
-        let asked_by = wire::trace::from_wire(&call.trace);
+    async fn execute(&self, caller: &Caller, call: v1::TransactionCall) -> v1::TransactionAnswer {
+        let timeout = if call.deadline_ms > 0 { Some(Duration::from_millis(call.deadline_ms.into())) } else { None };
+        let until = self.deadline(timeout);
+        let parent = wire::trace::from_wire(&call.trace);
+
         let answer = match call.call {
             Some(Call::Read(read)) => {
-                let span = begin("fulcrum.v1.Transactions/Read", asked_by);
-                let answer = self.read_by(caller, read, until, span.context()).await;
+                let span = begin("fulcrum.v1.Transactions/Read", parent);
+                let answer = self.serve_read(caller, read, until, span.context()).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Read)
             }
             Some(Call::Commit(commit)) => {
-                let span = begin("fulcrum.v1.Transactions/Commit", asked_by);
-                let answer = self.commit_by(caller, commit, until, span.context()).await;
+                let span = begin("fulcrum.v1.Transactions/Commit", parent);
+                let answer = self.serve_commit(caller, commit, until, span.context()).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Commit)
             }
@@ -100,6 +104,7 @@ impl TransactionsService {
                 reason: "field `call` is missing, or its lists are too long; nothing was applied".into(),
             }),
         };
+
         let answer = answer.unwrap_or_else(|error| Answer::Error(Box::new(status::error_to_wire(&error))));
         v1::TransactionAnswer { id: call.id, answer: Some(answer) }
     }

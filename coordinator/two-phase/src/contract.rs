@@ -6,7 +6,7 @@ mod options;
 mod plan;
 mod status;
 
-pub use effect::{Effect, Ended, Observation, Phase, Reply};
+pub use effect::{Effect, Ending, Observation, Phase, Reply};
 pub use input::{CallId, Input, RequestId};
 pub use options::Options;
 pub use plan::{Plan, PlannedPart, PlannedRead, Shape};

@@ -1,14 +1,16 @@
 //! The core's fields, the dispatch of its inputs, and functions that all kinds of requests share.
 
-use crate::contract::{CallId, Coordinate, Effect, Ended, Input, Observation, Options, Plan, Reply, RequestId, Status};
-use crate::look_up::LookingUp;
+use crate::contract::{CallId, Coordinate, Effect, Ending, Input, Options, Plan, Reply, RequestId, Status};
+use crate::invariants;
+use crate::look_up::PendingLookUp;
+use crate::outbox::{Outbox, PendingCall};
 use crate::reads::MultiGroupRead;
 use crate::resolve::ResolveQueue;
 use crate::timers::{Key, Timer, Timers};
 use crate::transaction::{Stage, Transaction};
 use fulcrum_types::{
     Answer, Answered, ErrorAction, Mono, Participant, Receipt, RequestError, TransactionAnswer, TransactionId,
-    TransactionOperation, Verdict,
+    TransactionOperation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,24 +22,20 @@ pub struct TwoPhase {
     pub(crate) requests: BTreeMap<RequestId, Request>,
     pub(crate) transactions: BTreeMap<Key, Transaction>,
     pub(crate) reads: BTreeMap<RequestId, MultiGroupRead>,
-    pub(crate) look_ups: BTreeMap<RequestId, LookingUp>,
+    pub(crate) look_ups: BTreeMap<RequestId, PendingLookUp>,
     /// `Resolve` and `Forget` operations queued for each group.
     pub(crate) resolve_queues: BTreeMap<Participant, ResolveQueue>,
-    /// Calls in flight that still need a response.
-    pub(crate) pending_calls: BTreeMap<CallId, PendingCall>,
+    pub(crate) outbox: Outbox,
     pub(crate) timers: Timers,
-    pub(crate) next_heartbeat: Mono,
+    next_heartbeat: Mono,
     next_forget: Mono,
-    next_call: u64,
-    /// The effects of the current step.
-    pub(crate) effects: Vec<Effect>,
 }
 
 /// A client request without a response yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) deadline: Mono,
-    pub(crate) of: Subject,
+    pub(crate) subject: Subject,
 }
 
 /// What a request belongs to.
@@ -49,46 +47,6 @@ pub(crate) enum Subject {
     Read,
     /// A lookup.
     LookUp,
-}
-
-/// The purpose of a call to a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PendingCall {
-    /// Collects a participant's vote, or the decision of a one-group transaction.
-    Vote(Key, usize),
-    /// Asks the home group to look up its decision or to record an abort.
-    Home(Key),
-    /// Resolves transactions at a participant.
-    Resolve(Participant, Vec<(Key, Verdict)>),
-    /// Lets a home group forget transactions. Each entry has its retry deadline.
-    Forget(Participant, Vec<(TransactionId, Mono)>),
-    /// Tells a participant that the coordinator still works on its transactions.
-    Heartbeat(Participant),
-    /// Reads or validates keys.
-    Read(RequestId, usize),
-    /// Looks up an intent's transaction at its home group, for one part of a read.
-    Intent(RequestId, usize, TransactionId),
-    /// Resolves an intent that blocked one part of a read. The call goes to that part's group.
-    Cleared(RequestId, usize),
-    /// Looks up a transaction at one group.
-    LookUp(RequestId, usize),
-}
-
-impl PendingCall {
-    /// Returns the read or lookup request that the call belongs to, or `None` if the call belongs to a commit.
-    fn request(&self) -> Option<RequestId> {
-        match self {
-            PendingCall::Read(request, _)
-            | PendingCall::Intent(request, ..)
-            | PendingCall::Cleared(request, _)
-            | PendingCall::LookUp(request, _) => Some(*request),
-            PendingCall::Vote(..)
-            | PendingCall::Home(_)
-            | PendingCall::Resolve(..)
-            | PendingCall::Forget(..)
-            | PendingCall::Heartbeat(_) => None,
-        }
-    }
 }
 
 impl TwoPhase {
@@ -103,83 +61,65 @@ impl TwoPhase {
             reads: BTreeMap::new(),
             look_ups: BTreeMap::new(),
             resolve_queues: BTreeMap::new(),
-            pending_calls: BTreeMap::new(),
+            outbox: Outbox::default(),
             timers: Timers::default(),
             next_heartbeat: Mono::default(),
             next_forget: Mono::default(),
-            next_call: 0,
-            effects: Vec::new(),
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
             Input::Commit { request, plan, deadline } => self.commit(request, plan, deadline),
             Input::Read { request, id, parts, consistent, deadline } => {
-                if self.admit(request, Subject::Read, deadline) {
-                    self.begin_read(request, MultiGroupRead::of_values(id, parts, consistent, self.now));
-                }
+                let read = MultiGroupRead::of_values(id, parts, consistent, self.now);
+                self.admit(request, Subject::Read, deadline, |core| core.begin_read(request, read));
             }
             Input::LookUp { request, id, places, home_slot, settle, deadline } => {
-                if self.admit(request, Subject::LookUp, deadline) {
-                    self.begin_look_up(request, LookingUp::new(id, places, home_slot, settle));
-                }
+                let look_up = PendingLookUp::new(id, places, home_slot, settle);
+                self.admit(request, Subject::LookUp, deadline, |core| core.begin_look_up(request, look_up));
             }
-            Input::Answered { call, result } => self.answered(call, result),
-            Input::Cancelled { request } => self.cancelled(request),
+            Input::Answered { call, result } => self.on_response(call, result),
+            Input::Cancelled { request } => self.on_cancelled(request),
         }
     }
 
     fn commit(&mut self, request: RequestId, plan: Plan, deadline: Mono) {
         if let Err(error) = check_plan(&plan) {
-            self.effects.push(Effect::Reply { request, result: Err(error) });
+            self.outbox.reply(request, Err(error));
         } else if plan.is_read_only() {
-            if self.admit(request, Subject::Read, deadline) {
-                self.begin_read(request, MultiGroupRead::of_commit(plan, self.now));
-            }
-        } else if self.admit(request, Subject::Transaction(plan.key()), deadline) {
-            self.begin_commit(request, plan, deadline);
+            let validation = MultiGroupRead::of_commit(plan, self.now);
+            self.admit(request, Subject::Read, deadline, |core| core.begin_read(request, validation));
+        } else {
+            let subject = Subject::Transaction(plan.key());
+            self.admit(request, subject, deadline, |core| core.begin_commit(request, plan, deadline));
         }
     }
 
-    /// Admits a request, or answers it with an error.
-    fn admit(&mut self, request: RequestId, of: Subject, deadline: Mono) -> bool {
-        let joins = matches!(of, Subject::Transaction(id) if self.transactions.contains_key(&id));
-        let full = self.requests.len() >= self.options.open_max
-            || (!joins && self.transactions.len() >= self.options.open_max);
-        let error = if deadline <= self.now {
-            RequestError::DeadlineExceeded
-        } else if full {
-            RequestError::Overloaded
-        } else {
-            self.requests.insert(request, Request { deadline, of });
-            self.timers.set(deadline, Timer::Deadline(request));
-            return true;
-        };
-        self.effects.push(Effect::Reply { request, result: Err(error) });
-        false
-    }
+    /// Registers a request and calls `begin`, or answers the request with an error.
+    fn admit(&mut self, request: RequestId, subject: Subject, deadline: Mono, begin: impl FnOnce(&mut Self)) {
+        if deadline <= self.now {
+            return self.outbox.reply(request, Err(RequestError::DeadlineExceeded));
+        }
 
-    pub(crate) fn call(
-        &mut self,
-        to: Participant,
-        operation: TransactionOperation,
-        deadline: Mono,
-        pending: PendingCall,
-    ) -> CallId {
-        let call = CallId(self.next_call);
-        self.next_call += 1;
-        let request = pending.request();
-        self.pending_calls.insert(call, pending);
-        self.effects.push(Effect::Call { call, to, operation, deadline, request });
-        call
+        // Transactions outlive their requests, so they have a limit of their own.
+        let joins = matches!(subject, Subject::Transaction(key) if self.transactions.contains_key(&key));
+        let limit = self.options.open_max;
+        if self.requests.len() >= limit || (!joins && self.transactions.len() >= limit) {
+            return self.outbox.reply(request, Err(RequestError::Overloaded));
+        }
+
+        self.requests.insert(request, Request { deadline, subject });
+        self.timers.set(deadline, Timer::Deadline(request));
+        begin(self);
     }
 
     /// Answers a client. Does nothing if the request was already answered or cancelled.
     pub(crate) fn reply(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
-        if self.close(request).is_some() {
-            self.effects.push(Effect::Reply { request, result });
+        let was_open = self.close(request).is_some();
+        if was_open {
+            self.outbox.reply(request, result);
         }
     }
 
@@ -190,8 +130,9 @@ impl TwoPhase {
         Some(closed)
     }
 
-    pub(crate) fn observe(&mut self, observation: Observation) {
-        self.effects.push(Effect::Observed(observation));
+    /// Returns the deadline of a request that is still open.
+    pub(crate) fn deadline_of(&self, request: RequestId) -> Option<Mono> {
+        Some(self.requests.get(&request)?.deadline)
     }
 
     /// Returns the deadline of calls that no client waits for.
@@ -199,48 +140,54 @@ impl TwoPhase {
         self.now + self.options.prepare_max
     }
 
-    fn answered(&mut self, call: CallId, result: Result<Answered, RequestError>) {
+    fn on_response(&mut self, call: CallId, result: Result<Answered, RequestError>) {
         // Ignore the response if the call is no longer pending, for example after a decision, a timeout or a
         // cancellation.
-        let Some(pending) = self.pending_calls.remove(&call) else {
-            return;
-        };
-        let result = of_a_transaction(result);
+        let Some(pending) = self.outbox.end_call(call) else { return };
+
+        let result = transaction_response(result);
         match pending {
-            PendingCall::Vote(key, part) => self.voted(key, part, result),
-            PendingCall::Home(key) => self.home_answered(key, result),
-            PendingCall::Resolve(to, batch) => self.on_resolved(to, call, &batch, result),
-            PendingCall::Forget(to, batch) => self.forgotten(to, batch, &result),
+            PendingCall::Vote(key, part) => {
+                self.on_vote_response(key, part, result);
+                invariants::enforce_for(self, key);
+            }
+            PendingCall::Home(key) => {
+                self.on_home_response(key, result);
+                invariants::enforce_for(self, key);
+            }
+            PendingCall::Resolve(to, batch) => self.on_resolve_response(to, call, &batch, result),
+            PendingCall::Forget(to, batch) => self.on_forget_response(to, batch, &result),
             PendingCall::Heartbeat(_) => {}
-            PendingCall::Read(request, part) => self.read_answered(request, part, result),
-            PendingCall::Intent(request, part, id) => self.intent_answered(request, part, call, id, result),
-            PendingCall::Cleared(request, part) => self.intent_cleared(request, part, call),
-            PendingCall::LookUp(request, place) => self.place_answered(request, place, result),
+            PendingCall::Read(request, part) => self.on_read_response(request, part, result),
+            PendingCall::Intent(request, part, id) => self.on_intent_state(request, part, call, id, result),
+            PendingCall::ResolveIntent(request, part) => self.on_intent_resolved(request, part, call),
+            PendingCall::LookUp(request, place) => self.on_look_up_response(request, place, result),
         }
     }
 
-    fn cancelled(&mut self, request: RequestId) {
+    fn on_cancelled(&mut self, request: RequestId) {
         let Some(closed) = self.close(request) else { return };
-        match closed.of {
-            Subject::Transaction(id) => self.caller_left(id, request, Ended::Cancelled),
+        match closed.subject {
+            Subject::Transaction(key) => self.remove_caller(key, request, Ending::Cancelled),
             Subject::Read => self.drop_read(request),
             Subject::LookUp => self.drop_look_up(request),
         }
     }
 
     fn tick(&mut self) {
-        while let Some(timer) = self.timers.due(self.now) {
+        while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {
-                Timer::Deadline(request) => self.deadline_passed(request),
-                Timer::Votes(id) => self.votes_are_late(id),
-                Timer::Vote(id, part) => self.request_vote(id, part),
-                Timer::Home(id) => self.call_home(id),
-                Timer::Leave(id) => self.leave(id),
+                Timer::Deadline(request) => self.on_deadline(request),
+                Timer::Votes(key) => self.on_vote_timeout(key),
+                Timer::Vote(key, part) => self.request_vote(key, part),
+                Timer::Home(key) => self.call_home(key),
+                Timer::Abandon(key) => self.abandon(key),
                 Timer::Resolve(group) => self.retry_resolve(group),
                 Timer::Read(request, part) => self.call_read(request, part),
-                Timer::LookUp(request, place) => self.call_place(request, place),
+                Timer::LookUp(request, place) => self.call_candidate(request, place),
             }
         }
+
         if self.now >= self.next_heartbeat {
             self.next_heartbeat = self.now + self.options.heartbeat;
             self.send_heartbeats();
@@ -251,12 +198,10 @@ impl TwoPhase {
         }
     }
 
-    fn deadline_passed(&mut self, request: RequestId) {
-        let Some(of) = self.requests.get(&request).map(|known| known.of) else {
-            return;
-        };
-        match of {
-            Subject::Transaction(id) => self.time_is_up(id, request),
+    fn on_deadline(&mut self, request: RequestId) {
+        let Some(open) = self.requests.get(&request) else { return };
+        match open.subject {
+            Subject::Transaction(key) => self.on_caller_deadline(key, request),
             Subject::Read => self.fail_read(request),
             Subject::LookUp => self.fail_look_up(request),
         }
@@ -265,20 +210,21 @@ impl TwoPhase {
     /// Sends heartbeats to participants that have prepared an undecided transaction.
     fn send_heartbeats(&mut self) {
         let mut alive: BTreeMap<Participant, BTreeSet<TransactionId>> = BTreeMap::new();
-        for ((id, _), transaction) in &self.transactions {
-            if !matches!(transaction.stage, Stage::Preparing | Stage::Deciding) {
+        for (key, transaction) in &self.transactions {
+            if !transaction.collects_votes() {
                 continue;
             }
             for (participant, vote_state) in transaction.participants().zip(&transaction.votes) {
                 if vote_state.yes.is_some() {
-                    alive.entry(participant).or_default().insert(*id);
+                    alive.entry(participant).or_default().insert(key.id);
                 }
             }
         }
+
         for (to, ids) in alive {
             let deadline = self.now + self.options.heartbeat;
             let operation = TransactionOperation::Heartbeat(ids.into_iter().collect());
-            self.call(to, operation, deadline, PendingCall::Heartbeat(to));
+            self.outbox.call(to, operation, deadline, PendingCall::Heartbeat(to));
         }
     }
 }
@@ -287,12 +233,9 @@ impl Coordinate for TwoPhase {
     fn step(&mut self, now: Mono, input: Input, effects: &mut Vec<Effect>) {
         debug_assert!(now >= self.now, "the clock moved back from {} to {now}", self.now);
         self.now = self.now.max(now);
-        self.take(input);
-        #[cfg(debug_assertions)]
-        if let Err(broken) = self.check_invariants() {
-            panic!("coordinator invariant violated: {broken}");
-        }
-        effects.append(&mut self.effects);
+        self.handle(input);
+        invariants::enforce(self);
+        self.outbox.drain_into(effects);
     }
 
     fn status(&self) -> Status {
@@ -311,14 +254,14 @@ impl Coordinate for TwoPhase {
     }
 
     fn check_invariants(&self) -> Result<(), String> {
-        crate::invariants::check(self)
+        invariants::check(self)
     }
 }
 
 /// A group's response to a transaction operation, with its receipt.
-pub(crate) type StepResult = Result<(TransactionAnswer, Receipt), RequestError>;
+pub(crate) type GroupResponse = Result<(TransactionAnswer, Receipt), RequestError>;
 
-fn of_a_transaction(result: Result<Answered, RequestError>) -> StepResult {
+fn transaction_response(result: Result<Answered, RequestError>) -> GroupResponse {
     let Answered { answer, receipt } = result?;
     match answer {
         Answer::Transaction(answer) => Ok((answer, receipt)),
@@ -334,8 +277,8 @@ pub(crate) fn unexpected_response() -> RequestError {
 /// Stores `error` in `last` as the latest reason for a retry. `DeadlineExceeded` and `Unknown` are uninformative, so
 /// they are stored only if `last` is empty.
 pub(crate) fn keep_reason(last: &mut Option<RequestError>, error: RequestError) {
-    let says_little = matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
-    if last.is_none() || !says_little {
+    let is_uninformative = matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
+    if last.is_none() || !is_uninformative {
         *last = Some(error);
     }
 }

@@ -1,6 +1,6 @@
 //! Consistent cuts across shard groups, the basis of backups. A pure state machine, like the core of transactions.
 //!
-//! **Guarantee.** [`Cutting`] returns a [`Cut`] only if there was a moment at which all groups were paused. A paused
+//! **Guarantee.** [`CutAttempt`] returns a [`Cut`] only if there was a moment at which all groups were paused. A paused
 //! group prepares and commits no transactions, so its state at the start of its pause is also its state at that moment.
 //! The cut therefore contains each transaction completely or not at all. If the cut contains a transaction T, it also
 //! contains all transactions that committed before T began.
@@ -29,11 +29,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Operations to send, each with its group.
-pub type Asks = Vec<(Participant, CutOperation)>;
+pub type CutRequests = Vec<(Participant, CutOperation)>;
 
 /// Why an attempt did not make a cut. Another attempt may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotCut {
+pub enum CutError {
     /// A group returned an error or did not answer.
     #[error("group {} was not paused: {}", at.group, error.why())]
     Rejected {
@@ -52,46 +52,48 @@ pub enum NotCut {
 
 /// An attempt to make a cut.
 #[derive(Clone, Debug)]
-pub struct Cutting {
+pub struct CutAttempt {
     id: CutId,
     /// The log position and time at which each group paused. `None` until the group has confirmed its pause.
     paused: BTreeMap<Participant, Option<CutPoint>>,
     /// Groups that have not confirmed that they resumed. `None` until all groups are paused.
     resuming: Option<BTreeSet<Participant>>,
-    over: bool,
+    has_ended: bool,
 }
 
 /// The next operations and the state of the attempt after a group has answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CutStepResult {
     /// Operations to send now. If the attempt has ended, their answers are not needed.
-    pub asks: Asks,
+    pub requests: CutRequests,
     /// The result of the attempt, once it has ended.
-    pub ended: Option<Result<Cut, NotCut>>,
+    pub ended: Option<Result<Cut, CutError>>,
 }
 
-impl Cutting {
+impl CutAttempt {
     /// Starts an attempt to make a cut. Returns the attempt and the first operations to send. `pause` is the maximum
     /// time that each group stays paused.
     #[must_use]
-    pub fn new(id: CutId, pause: Duration, groups: impl IntoIterator<Item = Participant>) -> (Self, Asks) {
-        let cutting =
-            Self { id, paused: groups.into_iter().map(|group| (group, None)).collect(), resuming: None, over: false };
-        let asks = cutting.all(CutStep::Pause { id, pause });
-        (cutting, asks)
+    pub fn new(id: CutId, pause: Duration, groups: impl IntoIterator<Item = Participant>) -> (Self, CutRequests) {
+        let paused = groups.into_iter().map(|group| (group, None)).collect();
+        let attempt = Self { id, paused, resuming: None, has_ended: false };
+        let requests = attempt.for_all_groups(CutStep::Pause { id, pause });
+        (attempt, requests)
     }
 
     /// Handles a group's answer to the latest operation that it received.
     pub fn answered(&mut self, at: Participant, answer: Result<CutAnswer, RequestError>) -> CutStepResult {
-        if self.over {
+        if self.has_ended {
             return CutStepResult::default();
         }
+
+        // A group answers `Resume` with the start of its pause. Another start means that the pause was interrupted.
         let since = self.paused.get(&at).copied().flatten();
         match answer {
             Ok(CutAnswer::Paused(point)) if self.resuming.is_none() => self.on_paused(at, point),
             Ok(CutAnswer::Paused(point)) if since == Some(point) => self.on_resumed(at),
-            Ok(_) => self.fail(NotCut::Lapsed { at }),
-            Err(error) => self.fail(NotCut::Rejected { at, error }),
+            Ok(_) => self.fail(CutError::Lapsed { at }),
+            Err(error) => self.fail(CutError::Rejected { at, error }),
         }
     }
 
@@ -102,8 +104,9 @@ impl Cutting {
         if self.paused.values().any(Option::is_none) {
             return CutStepResult::default();
         }
+
         self.resuming = Some(self.paused.keys().copied().collect());
-        CutStepResult { asks: self.all(CutStep::Resume { id: self.id }), ended: None }
+        CutStepResult { requests: self.for_all_groups(CutStep::Resume { id: self.id }), ended: None }
     }
 
     fn on_resumed(&mut self, at: Participant) -> CutStepResult {
@@ -114,18 +117,20 @@ impl Cutting {
         if !waited_for.is_empty() {
             return CutStepResult::default();
         }
-        self.over = true;
+
+        self.has_ended = true;
         let points = self.paused.iter().filter_map(|(at, point)| Some((*at, (*point)?)));
         let cut = Cut { id: self.id, points: points.collect() };
-        CutStepResult { asks: Asks::new(), ended: Some(Ok(cut)) }
+        assert_eq!(cut.points.len(), self.paused.len(), "a cut must contain all its groups");
+        CutStepResult { requests: CutRequests::new(), ended: Some(Ok(cut)) }
     }
 
-    fn fail(&mut self, why: NotCut) -> CutStepResult {
-        self.over = true;
-        CutStepResult { asks: self.all(CutStep::End { id: self.id }), ended: Some(Err(why)) }
+    fn fail(&mut self, failure: CutError) -> CutStepResult {
+        self.has_ended = true;
+        CutStepResult { requests: self.for_all_groups(CutStep::End { id: self.id }), ended: Some(Err(failure)) }
     }
 
-    fn all(&self, step: CutStep) -> Asks {
+    fn for_all_groups(&self, step: CutStep) -> CutRequests {
         let ask = |group: &Participant| (*group, CutOperation::Step(step));
         self.paused.keys().map(ask).collect()
     }
@@ -136,14 +141,20 @@ impl Cutting {
 /// source paused after the release.
 #[must_use]
 pub fn is_partition(snapshots: impl IntoIterator<Item = SlotSet>) -> bool {
-    let add = |all: SlotSet, slots: SlotSet| (all & slots).is_empty().then_some(all | slots);
-    snapshots.into_iter().try_fold(SlotSet::EMPTY, add) == Some(SlotSet::ALL)
+    let mut covered = SlotSet::EMPTY;
+    for slots in snapshots {
+        if !(covered & slots).is_empty() {
+            return false;
+        }
+        covered = covered | slots;
+    }
+    covered == SlotSet::ALL
 }
 
 /// Why an intent in a [`CutPage`] cannot be resolved: the outcome of its transaction is unknown. The cut is then
 /// useless, and a new one is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsettled {
+pub enum SettleError {
     /// The home group is not part of the cut. It had no primary, or its keyspace is newer than the cut.
     #[error("the home group {} of transaction {id} is not part of the cut", home.group)]
     Outside {
@@ -179,30 +190,32 @@ pub struct Verdicts {
 
 impl Verdicts {
     /// Returns the lookups that fetch the missing verdicts for the intents of `page`. Each lookup asks a home group
-    /// about at most `most` transactions. Run them before [`Self::settle`].
+    /// about at most `limit` transactions. Run them before [`Self::settle`].
     ///
     /// # Errors
     /// A home group is not part of the cut.
-    pub fn missing(&self, cut: &Cut, page: &CutPage, most: usize) -> Result<Asks, Unsettled> {
+    pub fn missing(&self, cut: &Cut, page: &CutPage, limit: usize) -> Result<CutRequests, SettleError> {
         let mut by_home: BTreeMap<Participant, BTreeSet<TransactionId>> = BTreeMap::new();
         for CutIntent { id, home, .. } in &page.intents {
             if !self.known.contains_key(id) {
                 by_home.entry(*home).or_default().insert(*id);
             }
         }
-        let mut asks = Asks::new();
+
+        let mut requests = CutRequests::new();
         for (home, ids) in by_home {
             let ids: Vec<TransactionId> = ids.into_iter().collect();
             let Some(point) = cut.points.get(&home) else {
-                return Err(Unsettled::Outside { id: ids[0], home });
+                return Err(SettleError::Outside { id: ids[0], home });
             };
-            asks.extend(ids.chunks(most.max(1)).map(|ids| {
-                let transactions = ids.to_vec();
-                let (id, at) = (cut.id, point.position);
-                (home, CutOperation::LookUp { id, at, transactions })
-            }));
+            for chunk in ids.chunks(limit.max(1)) {
+                requests.push((
+                    home,
+                    CutOperation::LookUp { id: cut.id, at: point.position, transactions: chunk.to_vec() },
+                ));
+            }
         }
-        Ok(asks)
+        Ok(requests)
     }
 
     /// Stores the verdicts of a home group, one for each id.
@@ -215,13 +228,14 @@ impl Verdicts {
     ///
     /// # Errors
     /// The outcome of a transaction is not known.
-    pub fn settle(&self, page: CutPage) -> Result<Vec<(Bytes, Versioned)>, Unsettled> {
+    pub fn settle(&self, page: CutPage) -> Result<Vec<(Bytes, Versioned)>, SettleError> {
         if page.intents.is_empty() {
             return Ok(page.rows);
         }
+
         let mut rows: BTreeMap<Bytes, Versioned> = page.rows.into_iter().collect();
         for intent in page.intents {
-            let (id, home) = (intent.id, intent.home);
+            let CutIntent { id, home, .. } = intent;
             match self.known.get(&id) {
                 Some(CutVerdict::Committed(fingerprint)) if *fingerprint == intent.fingerprint => {
                     match intent.becomes {
@@ -230,8 +244,8 @@ impl Verdicts {
                     };
                 }
                 Some(CutVerdict::Committed(_) | CutVerdict::NotCommitted) => {}
-                Some(CutVerdict::Expired) => return Err(Unsettled::Expired { id, home }),
-                None => return Err(Unsettled::Unasked { id, home }),
+                Some(CutVerdict::Expired) => return Err(SettleError::Expired { id, home }),
+                None => return Err(SettleError::Unasked { id, home }),
             }
         }
         Ok(rows.into_iter().collect())
@@ -258,12 +272,12 @@ mod tests {
         Ok(CutAnswer::Paused(point(index)))
     }
 
-    fn steps(asks: &Asks) -> Vec<(u64, CutStep)> {
+    fn steps(requests: &CutRequests) -> Vec<(u64, CutStep)> {
         let step = |(at, operation): &(Participant, CutOperation)| match operation {
             CutOperation::Step(step) => (at.group.0, *step),
             other => panic!("not a cut step: {other:?}"),
         };
-        asks.iter().map(step).collect()
+        requests.iter().map(step).collect()
     }
 
     fn both(step: CutStep) -> Vec<(u64, CutStep)> {
@@ -272,11 +286,11 @@ mod tests {
 
     #[test]
     fn all_groups_are_paused_before_any_is_resumed() {
-        let (mut cutting, asks) = Cutting::new(ID, PAUSE, [at(1), at(2)]);
-        assert_eq!(steps(&asks), both(CutStep::Pause { id: ID, pause: PAUSE }));
+        let (mut cutting, requests) = CutAttempt::new(ID, PAUSE, [at(1), at(2)]);
+        assert_eq!(steps(&requests), both(CutStep::Pause { id: ID, pause: PAUSE }));
         assert_eq!(cutting.answered(at(1), paused(5)), CutStepResult::default());
         let all = cutting.answered(at(2), paused(9));
-        assert_eq!(steps(&all.asks), both(CutStep::Resume { id: ID }));
+        assert_eq!(steps(&all.requests), both(CutStep::Resume { id: ID }));
         assert_eq!(all.ended, None);
         assert_eq!(cutting.answered(at(2), paused(9)), CutStepResult::default());
         let over = cutting.answered(at(1), paused(5));
@@ -288,21 +302,21 @@ mod tests {
     #[test]
     fn a_group_that_is_not_paused_ends_the_attempt_and_all_resume() {
         let error = RequestError::NotReady;
-        let (mut cutting, _) = Cutting::new(ID, PAUSE, [at(1), at(2)]);
+        let (mut cutting, _) = CutAttempt::new(ID, PAUSE, [at(1), at(2)]);
         let over = cutting.answered(at(2), Err(error.clone()));
-        assert_eq!(steps(&over.asks), both(CutStep::End { id: ID }));
-        assert_eq!(over.ended, Some(Err(NotCut::Rejected { at: at(2), error })));
+        assert_eq!(steps(&over.requests), both(CutStep::End { id: ID }));
+        assert_eq!(over.ended, Some(Err(CutError::Rejected { at: at(2), error })));
     }
 
     #[test]
     fn a_pause_that_ended_or_restarted_makes_no_cut() {
         for late in [Ok(CutAnswer::Lapsed), paused(6), Ok(CutAnswer::Done)] {
-            let (mut cutting, _) = Cutting::new(ID, PAUSE, [at(1), at(2)]);
+            let (mut cutting, _) = CutAttempt::new(ID, PAUSE, [at(1), at(2)]);
             cutting.answered(at(1), paused(5));
             cutting.answered(at(2), paused(9));
             let over = cutting.answered(at(1), late);
-            assert_eq!(steps(&over.asks), both(CutStep::End { id: ID }));
-            assert_eq!(over.ended, Some(Err(NotCut::Lapsed { at: at(1) })));
+            assert_eq!(steps(&over.requests), both(CutStep::End { id: ID }));
+            assert_eq!(over.ended, Some(Err(CutError::Lapsed { at: at(1) })));
         }
     }
 
@@ -340,10 +354,10 @@ mod tests {
         };
         let cut = Cut { id: ID, points: [(at(1), point(5)), (at(2), point(9))].into() };
         let mut verdicts = Verdicts::default();
-        let unasked = Unsettled::Unasked { id: transaction(1), home: at(1) };
+        let unasked = SettleError::Unasked { id: transaction(1), home: at(1) };
         assert_eq!(verdicts.settle(page.clone()), Err(unasked));
-        let asks = verdicts.missing(&cut, &page, 2).unwrap();
-        let asked: Vec<_> = asks
+        let requests = verdicts.missing(&cut, &page, 2).unwrap();
+        let asked: Vec<_> = requests
             .iter()
             .map(|(home, operation)| match operation {
                 CutOperation::LookUp { at, transactions, .. } => (home.group.0, at.index.0, transactions.len()),
@@ -359,14 +373,14 @@ mod tests {
             &[transaction(2), transaction(3), transaction(4)],
             &[committed(2), CutVerdict::NotCommitted, committed(99)],
         );
-        assert_eq!(verdicts.missing(&cut, &page, 2), Ok(Asks::new()));
+        assert_eq!(verdicts.missing(&cut, &page, 2), Ok(CutRequests::new()));
         let settled = verdicts.settle(page.clone()).unwrap();
         let row = |key: &'static str, text| (Bytes::from(key), value(text));
         assert_eq!(settled, [row("a", "new"), row("c", "new"), row("d", "old")]);
         verdicts.learn(&[transaction(3)], &[CutVerdict::Expired]);
-        let expired = Unsettled::Expired { id: transaction(3), home: at(2) };
+        let expired = SettleError::Expired { id: transaction(3), home: at(2) };
         assert_eq!(verdicts.settle(page.clone()), Err(expired));
         let smaller = Cut { points: [(at(1), point(5))].into(), ..cut };
-        assert!(matches!(Verdicts::default().missing(&smaller, &page, 9), Err(Unsettled::Outside { .. })));
+        assert!(matches!(Verdicts::default().missing(&smaller, &page, 9), Err(SettleError::Outside { .. })));
     }
 }

@@ -1,13 +1,39 @@
-//! Invariants that one coordinator can check on its own state. Debug builds check them after every step.
+//! Invariants that one coordinator can check on its own state. They hold whatever clients and groups send.
+//!
+//! Debug builds check all of them after every step. Release builds check those whose cost does not grow with the work
+//! in flight.
 
 use crate::contract::{CallId, Effect, RequestId};
-use crate::core::{PendingCall, Subject, TwoPhase};
-use crate::timers::{Timer, Wait};
-use crate::transaction::{Evidence, Outcome, Stage, Transaction, VoteState};
+use crate::core::{Subject, TwoPhase};
+use crate::outbox::PendingCall;
+use crate::reads::ReadPart;
+use crate::resolve::ResolveQueue;
+use crate::timers::{Key, Timer, Wait};
+use crate::transaction::{Evidence, Outcome, Stage, Transaction};
 use fulcrum_types::{RequestError, Verdict};
 use std::collections::BTreeSet;
 
+/// Stops the coordinator if a step has broken an invariant. The effects of that step never run.
+pub(crate) fn enforce(core: &TwoPhase) {
+    panic_if_broken(if cfg!(debug_assertions) { check(core) } else { counts_match(core) });
+}
+
+/// The same for the decision of one transaction, after a group's response has changed it.
+pub(crate) fn enforce_for(core: &TwoPhase, key: Key) {
+    if let Some(transaction) = core.transactions.get(&key) {
+        panic_if_broken(decisions_are_proved(transaction));
+    }
+}
+
+fn panic_if_broken(result: Result<(), String>) {
+    if let Err(broken) = result {
+        panic!("coordinator invariant violated: {broken}");
+    }
+}
+
+/// Checks all invariants.
 pub(crate) fn check(core: &TwoPhase) -> Result<(), String> {
+    counts_match(core)?;
     every_request_has_one_owner(core)?;
     every_call_is_waited_for(core)?;
     every_timer_is_waited_for(core)?;
@@ -16,21 +42,40 @@ pub(crate) fn check(core: &TwoPhase) -> Result<(), String> {
     no_request_is_answered_twice(core)
 }
 
+/// Checks by their numbers that each read and lookup has a request, and each request and transaction a timer.
+fn counts_match(core: &TwoPhase) -> Result<(), String> {
+    let requests = core.requests.len();
+    let readers = core.reads.len() + core.look_ups.len();
+    if readers > requests {
+        return Err(format!("{readers} reads and lookups for {requests} requests"));
+    }
+
+    let transactions = core.transactions.len();
+    let timers = core.timers.count();
+    if timers < requests.max(transactions) {
+        return Err(format!("{timers} timers for {requests} requests and {transactions} transactions"));
+    }
+    Ok(())
+}
+
 fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
-    for (request, known) in &core.requests {
-        let belongs = match known.of {
-            Subject::Transaction(key) => core.transactions.get(&key).is_some_and(|t| t.callers.contains(request)),
+    for (request, open) in &core.requests {
+        let belongs = match open.subject {
+            Subject::Transaction(key) => {
+                core.transactions.get(&key).is_some_and(|transaction| transaction.callers.contains(request))
+            }
             Subject::Read => core.reads.contains_key(request),
             Subject::LookUp => core.look_ups.contains_key(request),
         };
         if !belongs {
             return Err(format!("{request:?} belongs to no transaction, read or lookup"));
         }
-        if !core.timers.has(known.deadline, Timer::Deadline(*request)) {
+        if !core.timers.has(open.deadline, Timer::Deadline(*request)) {
             return Err(format!("{request:?} has no deadline"));
         }
     }
-    let callers: usize = core.transactions.values().map(|t| t.callers.len()).sum();
+
+    let callers: usize = core.transactions.values().map(|transaction| transaction.callers.len()).sum();
     let owners = callers + core.reads.len() + core.look_ups.len();
     if owners != core.requests.len() {
         return Err(format!("{owners} owners for {} requests", core.requests.len()));
@@ -39,7 +84,7 @@ fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
 }
 
 fn every_call_is_waited_for(core: &TwoPhase) -> Result<(), String> {
-    for (call, pending) in &core.pending_calls {
+    for (call, pending) in core.outbox.pending_calls() {
         if !is_waited_for(core, *call, pending) {
             return Err(format!("no owner for the response of {call:?}: {pending:?}"));
         }
@@ -49,45 +94,42 @@ fn every_call_is_waited_for(core: &TwoPhase) -> Result<(), String> {
 
 fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
     let wait = Some(Wait::Answer(call));
-    let read_part = |request: &RequestId, part: &usize| core.reads.get(request).and_then(|r| r.parts.get(*part));
-    match pending {
-        PendingCall::Vote(id, part) => {
-            core.transactions.get(id).and_then(|t| t.votes.get(*part)).map(|s| s.wait) == wait
+    match *pending {
+        PendingCall::Vote(key, part) => wait_of(core, Timer::Vote(key, part)) == wait,
+        PendingCall::Home(key) => wait_of(core, Timer::Home(key)) == wait,
+        PendingCall::Read(request, part) => wait_of(core, Timer::Read(request, part)) == wait,
+        PendingCall::LookUp(request, place) => wait_of(core, Timer::LookUp(request, place)) == wait,
+        PendingCall::Resolve(group, _) | PendingCall::Forget(group, _) => {
+            core.resolve_queues.get(&group).is_some_and(|queue| queue.awaits(call))
         }
-        PendingCall::Home(id) => core.transactions.get(id).map(|t| t.home) == wait,
-        PendingCall::Resolve(group, _) => core.resolve_queues.get(group).is_some_and(|g| g.resolving.contains(&call)),
-        PendingCall::Forget(group, _) => core.resolve_queues.get(group).is_some_and(|g| g.forgetting == Some(call)),
+        PendingCall::Intent(request, part, _) | PendingCall::ResolveIntent(request, part) => {
+            read_part(core, request, part).is_some_and(|part| part.intent_calls.contains(&call))
+        }
         PendingCall::Heartbeat(_) => true,
-        PendingCall::Read(request, part) => read_part(request, part).map(|p| p.wait) == wait,
-        PendingCall::Intent(request, part, _) | PendingCall::Cleared(request, part) => {
-            read_part(request, part).is_some_and(|p| p.clearing.contains(&call))
-        }
-        PendingCall::LookUp(request, place) => {
-            core.look_ups.get(request).and_then(|l| l.places.get(*place)).map(|p| p.wait) == wait
-        }
     }
+}
+
+/// Returns what the owner of a timer waits for, or `None` if the timer has no owner.
+fn wait_of(core: &TwoPhase, timer: Timer) -> Option<Wait> {
+    Some(match timer {
+        Timer::Deadline(request) => Wait::Until(core.deadline_of(request)?),
+        Timer::Votes(key) => Wait::Until(core.transactions.get(&key)?.votes_until),
+        Timer::Vote(key, part) => core.transactions.get(&key)?.votes.get(part)?.wait,
+        Timer::Home(key) => core.transactions.get(&key)?.home_wait,
+        Timer::Abandon(key) => Wait::Until(core.transactions.get(&key)?.abandon_at?),
+        Timer::Resolve(group) => Wait::Until(core.resolve_queues.get(&group)?.paused_until()?),
+        Timer::Read(request, part) => read_part(core, request, part)?.wait,
+        Timer::LookUp(request, place) => core.look_ups.get(&request)?.places.get(place)?.wait,
+    })
+}
+
+fn read_part(core: &TwoPhase, request: RequestId, part: usize) -> Option<&ReadPart> {
+    core.reads.get(&request)?.parts.get(part)
 }
 
 fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), String> {
     for (at, timer) in core.timers.iter() {
-        let until = Some(Wait::Until(at));
-        let is_set = match timer {
-            Timer::Deadline(request) => core.requests.get(&request).is_some_and(|r| r.deadline == at),
-            Timer::Votes(id) => core.transactions.get(&id).is_some_and(|t| t.votes_until == at),
-            Timer::Vote(id, part) => {
-                core.transactions.get(&id).and_then(|t| t.votes.get(part)).map(|s| s.wait) == until
-            }
-            Timer::Home(id) => core.transactions.get(&id).map(|t| t.home) == until,
-            Timer::Leave(id) => core.transactions.get(&id).is_some_and(|t| t.leave == Some(at)),
-            Timer::Resolve(group) => core.resolve_queues.get(&group).is_some_and(|g| g.resolve_after == Some(at)),
-            Timer::Read(request, part) => {
-                core.reads.get(&request).and_then(|r| r.parts.get(part)).map(|p| p.wait) == until
-            }
-            Timer::LookUp(request, place) => {
-                core.look_ups.get(&request).and_then(|l| l.places.get(place)).map(|p| p.wait) == until
-            }
-        };
-        if !is_set {
+        if wait_of(core, timer) != Some(Wait::Until(at)) {
             return Err(format!("no owner for {timer:?} at {at}"));
         }
     }
@@ -96,77 +138,86 @@ fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), String> {
 
 /// Checks that everything in flight has a pending call or timer, so that nothing can get stuck.
 fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
-    for (key, t) in &core.transactions {
-        let id = t.plan.id;
-        let moves = match t.stage {
-            Stage::Preparing | Stage::Deciding => core.timers.has(t.votes_until, Timer::Votes(*key)),
-            Stage::Finding(_) | Stage::Aborting { .. } => t.home != Wait::Nothing,
-            Stage::Resolving => !t.unresolved.is_empty(),
-        };
-        let notified = t.unresolved.iter().all(|other| {
-            core.resolve_queues.get(other).is_some_and(|g| !g.resolving.is_empty() || g.resolve_after.is_some())
-        });
-        let moves_on = |(part, s): (usize, &VoteState)| {
-            let asked_later = t.stage == Stage::Preparing && t.home_part() == Some(part);
-            s.yes.is_some() || s.wait != Wait::Nothing || asked_later
-        };
-        let preparing = matches!(t.stage, Stage::Preparing | Stage::Deciding);
-        let asked = !preparing || t.votes.iter().enumerate().all(moves_on);
-        if !moves || !notified || !asked {
-            return Err(format!("{id} is stuck in {:?}: no timer or call advances it", t.stage));
+    for (key, transaction) in &core.transactions {
+        let id = transaction.plan.id;
+        if !can_advance(core, *key, transaction) {
+            return Err(format!("{id} is stuck in {:?}: no timer or call advances it", transaction.stage));
         }
-        if t.callers.is_empty() && t.leave.is_none() {
+        if transaction.callers.is_empty() && transaction.abandon_at.is_none() {
             return Err(format!("{id} has no clients and no timer that removes it"));
         }
     }
+
     for (request, read) in &core.reads {
-        let idle = |p: &&crate::reads::ReadPart| !p.done && p.wait == Wait::Nothing && p.clearing.is_empty();
-        if read.parts.iter().any(|p| idle(&p)) {
+        if read.parts.iter().any(|part| !part.is_done && part.wait == Wait::Nothing && part.intent_calls.is_empty()) {
             return Err(format!("{request:?} is stuck: one of its parts has neither a timer nor a call"));
         }
     }
-    for (request, looking) in &core.look_ups {
-        if looking.places.iter().any(|p| p.found.is_none() && p.wait == Wait::Nothing) {
+
+    for (request, look_up) in &core.look_ups {
+        if look_up.places.iter().any(|place| place.response.is_none() && place.wait == Wait::Nothing) {
             return Err(format!("{request:?} is stuck: one of its groups has neither a timer nor a call"));
         }
     }
     Ok(())
 }
 
+fn can_advance(core: &TwoPhase, key: Key, transaction: &Transaction) -> bool {
+    let stage_advances = match transaction.stage {
+        Stage::Preparing | Stage::Deciding => {
+            core.timers.has(transaction.votes_until, Timer::Votes(key)) && awaits_missing_votes(transaction)
+        }
+        Stage::Finding(_) | Stage::Aborting { .. } => transaction.home_wait != Wait::Nothing,
+        Stage::Resolving => !transaction.unresolved.is_empty(),
+    };
+    let is_being_notified = |group| core.resolve_queues.get(group).is_some_and(ResolveQueue::is_resolving);
+    stage_advances && transaction.unresolved.iter().all(is_being_notified)
+}
+
+fn awaits_missing_votes(transaction: &Transaction) -> bool {
+    transaction.votes.iter().enumerate().all(|(part, vote)| {
+        let votes_later = transaction.stage == Stage::Preparing && transaction.home_part() == Some(part);
+        vote.yes.is_some() || vote.wait != Wait::Nothing || votes_later
+    })
+}
+
 /// Checks that a requested commit has all votes, that an abort has evidence, and that the outcome matches the evidence.
-fn decisions_are_proved(t: &Transaction) -> Result<(), String> {
-    let id = t.plan.id;
-    if t.stage == Stage::Deciding && t.votes_of_others().is_none() {
+fn decisions_are_proved(transaction: &Transaction) -> Result<(), String> {
+    let id = transaction.plan.id;
+    if transaction.stage == Stage::Deciding && !transaction.has_all_votes() {
         return Err(format!("{id} requests the commit without the votes of all other participants"));
     }
-    let abort_is_sent = matches!(t.verdict, Some(Verdict::Abort { .. }));
-    if abort_is_sent && t.evidence.is_none() {
+    let abort_is_sent = matches!(transaction.verdict, Some(Verdict::Abort { .. }));
+    if abort_is_sent && transaction.evidence.is_none() {
         return Err(format!("{id}: participants received an abort without evidence for it"));
     }
-    let known = match &t.outcome {
-        None => t.verdict.is_none() && t.evidence.is_none() && t.stage != Stage::Resolving,
-        Some(Outcome::Committed(_)) => t.evidence.is_none() && t.stage == Stage::Resolving,
-        Some(Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. })) => {
-            matches!(t.evidence, Some(Evidence::NoVote | Evidence::Recorded))
+
+    let matches_evidence = match &transaction.outcome {
+        None => {
+            transaction.verdict.is_none() && transaction.evidence.is_none() && transaction.stage != Stage::Resolving
         }
-        Some(Outcome::Rejected(_)) => t.evidence.is_some(),
+        Some(Outcome::Committed(_)) => transaction.evidence.is_none() && transaction.stage == Stage::Resolving,
+        Some(Outcome::Aborted { .. } | Outcome::Rejected(RequestError::Aborted { .. })) => {
+            matches!(transaction.evidence, Some(Evidence::NoVote | Evidence::Recorded))
+        }
+        Some(Outcome::Rejected(_)) => transaction.evidence.is_some(),
     };
-    if known {
+    if matches_evidence {
         Ok(())
     } else {
         Err(format!(
             "{id}: outcome {:?} in stage {:?} does not match the evidence {:?}",
-            t.outcome, t.stage, t.evidence
+            transaction.outcome, transaction.stage, transaction.evidence
         ))
     }
 }
 
 fn no_request_is_answered_twice(core: &TwoPhase) -> Result<(), String> {
     let mut answered = BTreeSet::new();
-    for effect in &core.effects {
-        if let Effect::Reply { request, .. } = effect
-            && (!answered.insert(*request) || core.requests.contains_key(request))
-        {
+    for effect in core.outbox.effects() {
+        let Effect::Reply { request, .. } = effect else { continue };
+        let is_first_reply = answered.insert(*request);
+        if !is_first_reply || core.requests.contains_key(request) {
             return Err(format!("{request:?} is answered twice"));
         }
     }

@@ -20,8 +20,8 @@
 //!
 //! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
-//! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts. `cut` makes the consistent cuts of
-//! backups. `invariants` runs after every step in debug builds.
+//! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts, and `outbox` tracks the calls. `cut`
+//! makes the consistent cuts of backups. `invariants` checks the state after every step.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state. It does not commit across groups in one round.
@@ -32,6 +32,7 @@ pub mod cut;
 mod home;
 mod invariants;
 mod look_up;
+mod outbox;
 mod reads;
 mod resolve;
 mod timers;

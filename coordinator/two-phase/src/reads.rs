@@ -8,9 +8,10 @@
 //! the intent. If that transaction is undecided, the coordinator pauses instead. In both cases, it then repeats the
 //! validation. If a value has changed, a read request starts over, and a commit request is aborted.
 
-use crate::contract::{CallId, Ended, Observation, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
-use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unexpected_response};
-use crate::timers::{Timer, Wait};
+use crate::contract::{CallId, Ending, Observation, Options, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
+use crate::core::{GroupResponse, TwoPhase, is_final, keep_reason, unexpected_response};
+use crate::outbox::{Outbox, PendingCall};
+use crate::timers::{Timer, Timers, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Decision, IntentSeen, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck,
@@ -22,21 +23,21 @@ use std::collections::BTreeSet;
 /// A read in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct MultiGroupRead {
-    pub(crate) id: TransactionId,
-    pub(crate) wanted: Wanted,
+    id: TransactionId,
+    purpose: Purpose,
     pub(crate) parts: Vec<ReadPart>,
     /// How many times the read has restarted.
-    times: u32,
+    restarts: u32,
     began: Mono,
     /// When the second round began.
-    validating: Mono,
+    validation_began: Mono,
     /// The latest reason for a retry. The client receives it if the deadline passes.
-    last: Option<RequestError>,
+    last_error: Option<RequestError>,
 }
 
 /// What the client wants to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum Purpose {
     /// Values. With `consistent`, they must come from one consistent snapshot.
     Values { consistent: bool },
     /// Whether the client's earlier reads form one consistent snapshot.
@@ -56,6 +57,13 @@ pub(crate) struct FailedCondition {
     pub(crate) participants: usize,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Round {
+    #[default]
+    Read,
+    Validate,
+}
+
 /// The state of a read in one group.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadPart {
@@ -68,13 +76,14 @@ pub(crate) struct ReadPart {
     range_checks: Vec<RangeCheck>,
     values: Observations,
     receipt: Option<Receipt>,
-    second: bool,
-    pub(crate) done: bool,
+    round: Round,
+    /// Whether the group has completed that round.
+    pub(crate) is_done: bool,
     pub(crate) wait: Wait,
     /// Calls in flight to look up and resolve intents on these keys.
-    pub(crate) clearing: BTreeSet<CallId>,
+    pub(crate) intent_calls: BTreeSet<CallId>,
     /// Whether an intent on these keys belongs to a transaction whose decision is not known yet.
-    undecided: bool,
+    has_undecided_intent: bool,
     /// The oldest transaction whose intent the last validation found.
     last_intent: Option<TransactionId>,
     /// How many validations have found another such transaction. A hot key can have a new intent each time.
@@ -93,12 +102,12 @@ impl MultiGroupRead {
             ..ReadPart::default()
         };
         let parts = parts.into_iter().map(part).collect();
-        Self::new(id, Wanted::Values { consistent }, parts, now)
+        Self::new(id, Purpose::Values { consistent }, parts, now)
     }
 
     pub(crate) fn of_commit(plan: Plan, now: Mono) -> Self {
         let parts = plan.parts.into_iter().map(ReadPart::validating).collect();
-        Self::new(plan.id, Wanted::Validity, parts, now)
+        Self::new(plan.id, Purpose::Validity, parts, now)
     }
 
     /// Creates the validation of a transaction's reads after its condition failed in another group. Versions never
@@ -111,20 +120,56 @@ impl MultiGroupRead {
         now: Mono,
     ) -> Self {
         let parts = reads.into_iter().map(ReadPart::validating).collect();
-        let read = Self::new(id, Wanted::FailedCondition(Box::new(failed)), parts, now);
+        let read = Self::new(id, Purpose::FailedCondition(Box::new(failed)), parts, now);
         Self { began, ..read }
     }
 
-    fn new(id: TransactionId, wanted: Wanted, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self { id, wanted, parts, times: 0, began: now, validating: now, last: None }
+    fn new(id: TransactionId, purpose: Purpose, parts: Vec<ReadPart>, now: Mono) -> Self {
+        Self { id, purpose, parts, restarts: 0, began: now, validation_began: now, last_error: None }
+    }
+
+    fn begin_round(&mut self, round: Round) {
+        for part in &mut self.parts {
+            part.round = round;
+            part.is_done = false;
+        }
+    }
+
+    /// Returns whether one more failed validation of a part reaches the limit.
+    fn is_starving(&self, part: usize, options: &Options) -> bool {
+        let failures = self.restarts + self.parts[part].new_intents + 1;
+        options.failed_validations_max.is_some_and(|limit| failures >= limit)
+    }
+
+    /// Takes the response of a read that has completed its last round.
+    fn take_response(&mut self) -> Result<Reply, RequestError> {
+        let receipts = self.parts.iter_mut().filter_map(|part| part.receipt.take()).collect();
+        match &self.purpose {
+            Purpose::Values { .. } => {
+                let parts = self.parts.iter_mut().map(|part| std::mem::take(&mut part.values)).collect();
+                Ok(Reply::Values { parts, receipts })
+            }
+            Purpose::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true }),
+            Purpose::FailedCondition(failed) => failed.reply.clone(),
+        }
+    }
+
+    /// Stops all calls and timers of the read.
+    fn cancel_waits(&mut self, request: RequestId, timers: &mut Timers, outbox: &mut Outbox) {
+        for (index, part) in self.parts.iter_mut().enumerate() {
+            for call in std::mem::take(&mut part.intent_calls) {
+                outbox.end_call(call);
+            }
+            part.wait.cancel(Timer::Read(request, index), timers, outbox);
+        }
     }
 
     /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
     /// group answered without finding intents.
     fn needs_one_round(&self) -> bool {
-        match (&self.wanted, self.parts.as_slice()) {
-            (Wanted::Values { consistent: false }, _) => true,
-            (Wanted::Values { .. }, [only]) => !only.values.met_intents,
+        match (&self.purpose, self.parts.as_slice()) {
+            (Purpose::Values { consistent: false }, _) => true,
+            (Purpose::Values { .. }, [only]) => !only.values.met_intents,
             _ => false,
         }
     }
@@ -134,11 +179,18 @@ impl ReadPart {
     /// Creates a part that begins with the second round.
     fn validating(planned: PlannedPart) -> Self {
         let PlannedPart { participant, seen, part } = planned;
-        Self { participant, seen, checks: part.reads, range_checks: part.ranges, second: true, ..Self::default() }
+        Self {
+            participant,
+            seen,
+            checks: part.reads,
+            range_checks: part.ranges,
+            round: Round::Validate,
+            ..Self::default()
+        }
     }
 
     fn operation(&self, begun_at_ms: u64) -> TransactionOperation {
-        if self.second {
+        if self.round == Round::Validate {
             TransactionOperation::Validate {
                 begun_at_ms,
                 reads: self.checks.clone(),
@@ -154,16 +206,25 @@ impl ReadPart {
         }
     }
 
-    fn take_values(&mut self, values: Observations, receipt: Receipt) {
-        let check = |(key, seen): (&Bytes, &fulcrum_types::Observed)| seen.check(key.clone());
-        self.checks = self.keys.iter().zip(&values.observed).map(check).collect();
+    /// Returns whether the part waits for values, and these have one result for each key and range.
+    fn expects(&self, values: &Observations) -> bool {
+        self.round == Round::Read
+            && values.observed.len() == self.keys.len()
+            && values.ranges.len() == self.ranges.len()
+    }
+
+    /// Completes the first round, and derives the checks of the second.
+    fn record_values(&mut self, values: Observations, receipt: Receipt) {
+        self.checks = self.keys.iter().zip(&values.observed).map(|(key, seen)| seen.check(key.clone())).collect();
         self.range_checks = values.ranges.iter().map(|range| range.check.clone()).collect();
+
         let found = values.observed.iter().flat_map(|observed| &observed.value).map(|found| found.value.len());
         let rows = values.ranges.iter().flat_map(|range| &range.rows).map(|(key, row)| key.len() + row.value.len());
         self.bytes = found.chain(rows).sum();
+
         self.values = values;
         self.receipt = Some(receipt);
-        self.done = true;
+        self.is_done = true;
     }
 }
 
@@ -171,7 +232,7 @@ impl TwoPhase {
     pub(crate) fn begin_read(&mut self, request: RequestId, read: MultiGroupRead) {
         self.reads.insert(request, read);
         self.call_all(request);
-        self.end_of_round(request);
+        self.end_round_if_complete(request);
     }
 
     fn call_all(&mut self, request: RequestId) {
@@ -181,314 +242,240 @@ impl TwoPhase {
         }
     }
 
-    /// Restarts the read after a pause, so that reads of frequently written keys do not retry in a tight loop.
-    fn call_all_later(&mut self, request: RequestId) {
-        let at = self.now + self.options.pause;
-        let parts = self.reads.get_mut(&request).map(|read| &mut read.parts);
-        for (part, asked) in parts.into_iter().flatten().enumerate() {
-            asked.wait = Wait::Until(at);
-            self.timers.set(at, Timer::Read(request, part));
-        }
+    /// Sends a group the call of the current round.
+    pub(crate) fn call_read(&mut self, request: RequestId, index: usize) {
+        let Some(deadline) = self.deadline_of(request) else { return };
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let part = &mut read.parts[index];
+        let operation = part.operation(read.id.begun_at_ms);
+        let call = self.outbox.call(part.participant, operation, deadline, PendingCall::Read(request, index));
+        part.wait = Wait::Answer(call);
     }
 
-    fn read_part(&mut self, request: RequestId, part: usize) -> Option<&mut ReadPart> {
-        self.reads.get_mut(&request)?.parts.get_mut(part)
-    }
+    pub(crate) fn on_read_response(&mut self, request: RequestId, index: usize, result: GroupResponse) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let part = &mut read.parts[index];
+        part.wait = Wait::Nothing;
 
-    pub(crate) fn call_read(&mut self, request: RequestId, part: usize) {
-        let Some(deadline) = self.requests.get(&request).map(|known| known.deadline) else {
-            return;
-        };
-        let Some(read) = self.reads.get(&request) else {
-            return;
-        };
-        let Some(asked) = read.parts.get(part) else { return };
-        let (to, operation) = (asked.participant, asked.operation(read.id.begun_at_ms));
-        let call = self.call(to, operation, deadline, PendingCall::Read(request, part));
-        if let Some(asked) = self.read_part(request, part) {
-            asked.wait = Wait::Answer(call);
-        }
-    }
-
-    pub(crate) fn read_answered(&mut self, request: RequestId, part: usize, result: StepResult) {
-        let Some(asked) = self.read_part(request, part) else {
-            return;
-        };
-        asked.wait = Wait::Nothing;
         match result {
-            Ok((TransactionAnswer::Observations(values), receipt))
-                if !asked.second
-                    && (values.observed.len(), values.ranges.len()) == (asked.keys.len(), asked.ranges.len()) =>
-            {
-                asked.take_values(values, receipt);
+            Ok((TransactionAnswer::Observations(values), receipt)) if part.expects(&values) => {
+                part.record_values(values, receipt);
                 self.end_if_too_large(request);
+                self.end_round_if_complete(request);
             }
-            Ok((TransactionAnswer::Validation(Validation::Valid), receipt)) if asked.second => {
-                asked.receipt.get_or_insert(receipt);
-                asked.done = true;
-            }
-            Ok((TransactionAnswer::Validation(Validation::Invalidated { read }), _)) if asked.second => {
-                let group = asked.participant.group;
-                let cause = AbortCause::ReadInvalidated { group, read };
-                let earlier = asked.new_intents;
-                if !self.end_if_starving(request, earlier, cause) {
-                    self.invalidated(request, cause);
+            Ok((TransactionAnswer::Validation(validation), receipt)) if part.round == Round::Validate => {
+                match validation {
+                    Validation::Valid => {
+                        part.receipt.get_or_insert(receipt);
+                        part.is_done = true;
+                        self.end_round_if_complete(request);
+                    }
+                    Validation::Invalidated { read } => {
+                        let cause = AbortCause::ReadInvalidated { group: part.participant.group, read };
+                        self.on_invalidated(request, index, cause);
+                    }
+                    Validation::Intents(intents) => self.on_intents(request, index, intents),
                 }
-                return;
             }
-            Ok((TransactionAnswer::Validation(Validation::Intents(intents)), _)) if asked.second => {
-                let oldest = intents.first().map(|intent| intent.id);
-                let new = oldest.filter(|id| asked.last_intent != Some(*id));
-                let earlier = asked.new_intents;
-                asked.last_intent = oldest;
-                asked.new_intents += u32::from(new.is_some());
-                if !new.is_some_and(|by| self.end_if_starving(request, earlier, AbortCause::LockTimeout { by })) {
-                    self.clear_intents(request, part, intents);
-                }
-                return;
-            }
-            Ok(_) => self.read_again(request, part, unexpected_response()),
-            Err(error) if is_final(&error) => {
-                self.end_read(request, Err(error), Ended::Refused);
-                return;
-            }
-            Err(error) => self.read_again(request, part, error),
-        }
-        self.end_of_round(request);
-    }
-
-    fn read_again(&mut self, request: RequestId, part: usize, why: RequestError) {
-        let at = self.now + self.options.pause;
-        let Some(read) = self.reads.get_mut(&request) else {
-            return;
-        };
-        keep_reason(&mut read.last, why);
-        if let Some(asked) = read.parts.get_mut(part) {
-            asked.wait = Wait::Until(at);
-            self.timers.set(at, Timer::Read(request, part));
+            Ok(_) => self.retry_read(request, index, unexpected_response()),
+            Err(error) if is_final(&error) => self.end_read(request, Err(error), Ending::Refused),
+            Err(error) => self.retry_read(request, index, error),
         }
     }
 
-    fn end_of_round(&mut self, request: RequestId) {
-        let now = self.now;
-        let Some(read) = self.reads.get_mut(&request) else {
-            return;
-        };
-        if !read.parts.iter().all(|part| part.done) {
-            return;
-        }
-        let second = read.parts.iter().all(|part| part.second);
-        if second || read.needs_one_round() {
-            if second {
-                let took = now.since(read.validating);
-                let phase = Phase::Validate;
-                self.observe(Observation::Passed { phase, took });
-            }
-            self.read_is_done(request);
-            return;
-        }
-        read.validating = now;
-        for part in &mut read.parts {
-            (part.second, part.done) = (true, false);
-        }
-        self.call_all(request);
+    fn retry_read(&mut self, request: RequestId, index: usize, error: RequestError) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        keep_reason(&mut read.last_error, error);
+        read.parts[index].wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
     }
 
-    fn read_is_done(&mut self, request: RequestId) {
-        let Some(read) = self.reads.get_mut(&request) else {
+    /// Answers the client or begins the second round, once all groups have completed the current one.
+    fn end_round_if_complete(&mut self, request: RequestId) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        if !read.parts.iter().all(|part| part.is_done) {
             return;
-        };
-        let parts = read.parts.iter_mut();
-        let found = parts.map(|part| (std::mem::take(&mut part.values), part.receipt.take()));
-        let (values, receipts): (Vec<_>, Vec<_>) = found.unzip();
-        let receipts = receipts.into_iter().flatten().collect();
-        let reply = match &read.wanted {
-            Wanted::FailedCondition(failed) => failed.reply.clone(),
-            Wanted::Values { .. } => Ok(Reply::Values { parts: values, receipts }),
-            Wanted::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true }),
-        };
-        self.end_read(request, reply, Ended::Committed);
+        }
+
+        let is_validated = read.parts.iter().all(|part| part.round == Round::Validate);
+        if is_validated {
+            let took = self.now.since(read.validation_began);
+            self.outbox.observe(Observation::Passed { phase: Phase::Validate, took });
+        }
+
+        if is_validated || read.needs_one_round() {
+            let response = read.take_response();
+            self.end_read(request, response, Ending::Committed);
+        } else {
+            read.validation_began = self.now;
+            read.begin_round(Round::Validate);
+            self.call_all(request);
+        }
     }
 
     /// Ends a read whose values exceed the limit. Waiting for all groups could gather 1 GiB.
     fn end_if_too_large(&mut self, request: RequestId) {
-        let most = self.options.read_bytes_max;
-        let parts = self.reads.get(&request).into_iter().flat_map(|read| &read.parts);
-        if parts.filter(|part| part.done).map(|part| part.bytes).sum::<usize>() > most {
-            let reason = format!("the values exceed the limit of {most} bytes; read fewer keys or rows per request");
-            self.end_read(request, Err(RequestError::Invalid { reason }), Ended::Refused);
+        let Some(read) = self.reads.get(&request) else { return };
+        let bytes: usize = read.parts.iter().filter(|part| part.is_done).map(|part| part.bytes).sum();
+        let limit = self.options.read_bytes_max;
+        if bytes > limit {
+            let reason = format!("the values exceed the limit of {limit} bytes; read fewer keys or rows per request");
+            self.end_read(request, Err(RequestError::Invalid { reason }), Ending::Refused);
         }
-    }
-
-    /// Handles a failed validation of a part that has found `new_intents` before. Ends the request at the limit, and
-    /// returns whether it did.
-    fn end_if_starving(&mut self, request: RequestId, new_intents: u32, cause: AbortCause) -> bool {
-        let Some(read) = self.reads.get(&request) else {
-            return false;
-        };
-        let id = read.id;
-        let failures = read.times + new_intents + 1;
-        let is_starving = self.options.failed_validations_max.is_some_and(|most| failures >= most);
-        if is_starving {
-            self.end_read(request, Err(RequestError::Aborted { id, cause }), Ended::Aborted(cause));
-        }
-        is_starving
     }
 
     /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.
-    fn invalidated(&mut self, request: RequestId, cause: AbortCause) {
-        let Some(read) = self.reads.get_mut(&request) else {
-            return;
-        };
-        if !matches!(read.wanted, Wanted::Values { .. }) {
-            let id = read.id;
-            self.end_read(request, Err(RequestError::Aborted { id, cause }), Ended::Aborted(cause));
-            return;
+    fn on_invalidated(&mut self, request: RequestId, index: usize, cause: AbortCause) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let can_restart = matches!(read.purpose, Purpose::Values { .. });
+        if !can_restart || read.is_starving(index, &self.options) {
+            return self.abort_read(request, cause);
         }
-        read.times += 1;
-        let times = read.times;
-        self.observe(Observation::ReadRestarted { times });
-        self.drop_waits(request);
-        let parts = self.reads.get_mut(&request).map(|read| &mut read.parts);
-        for part in parts.into_iter().flatten() {
-            (part.second, part.done) = (false, false);
+
+        read.restarts += 1;
+        self.outbox.observe(Observation::ReadRestarted { times: read.restarts });
+        read.cancel_waits(request, &mut self.timers, &mut self.outbox);
+        read.begin_round(Round::Read);
+        if read.restarts == 1 {
+            return self.call_all(request);
         }
-        if times == 1 {
-            self.call_all(request);
-        } else {
-            self.call_all_later(request);
+
+        // The pause keeps reads of frequently written keys from retrying in a tight loop.
+        for (index, part) in read.parts.iter_mut().enumerate() {
+            part.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
         }
     }
 
-    /// Looks up each intent at its home group.
-    fn clear_intents(&mut self, request: RequestId, part: usize, intents: Vec<IntentSeen>) {
-        let Some(deadline) = self.requests.get(&request).map(|known| known.deadline) else {
-            return;
-        };
-        let own = self.reads.get(&request).map(|read| read.id);
-        let has_ranges = self.read_part(request, part).is_some_and(|asked| !asked.range_checks.is_empty());
-        if !has_ranges && intents.iter().any(|intent| Some(intent.id) == own) {
-            // An intent belongs to the validating transaction itself. That transaction has locked every key that it
-            // read in this group, so these reads are valid. A prepare proves less about a range: a key may have been
-            // inserted and deleted before it.
-            if let Some(asked) = self.read_part(request, part) {
-                asked.done = true;
-            }
-            self.end_of_round(request);
-            return;
-        }
-        for IntentSeen { id, home } in intents {
-            let operation = TransactionOperation::LookUp(id);
-            let call = self.call(home, operation, deadline, PendingCall::Intent(request, part, id));
-            self.read_part(request, part).map(|asked| asked.clearing.insert(call));
-        }
-        self.check_again(request, part);
+    fn abort_read(&mut self, request: RequestId, cause: AbortCause) {
+        let Some(read) = self.reads.get(&request) else { return };
+        self.end_read(request, Err(RequestError::Aborted { id: read.id, cause }), Ending::Aborted(cause));
     }
 
-    pub(crate) fn intent_answered(
-        &mut self,
-        request: RequestId,
-        part: usize,
-        call: CallId,
-        id: TransactionId,
-        result: StepResult,
-    ) {
-        let verdict = match result {
-            Ok((TransactionAnswer::State(state), _)) => verdict_of(state),
-            _ => None,
-        };
-        let deadline = self.call_deadline();
-        let Some(read) = self.reads.get_mut(&request) else {
-            return;
-        };
-        let Some(asked) = read.parts.get_mut(part) else {
-            return;
-        };
-        asked.clearing.remove(&call);
-        let to = asked.participant;
-        if let Some(verdict) = verdict {
-            let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
-            let call = self.call(to, operation, deadline, PendingCall::Cleared(request, part));
-            self.read_part(request, part).map(|asked| asked.clearing.insert(call));
-        } else {
-            asked.undecided = true;
-            read.last = Some(RequestError::Locked { by: id });
-        }
-        self.check_again(request, part);
-    }
+    /// Answers the client. If the request was a commit, this also reports the end of its transaction.
+    fn end_read(&mut self, request: RequestId, mut result: Result<Reply, RequestError>, mut how: Ending) {
+        let Some(mut read) = self.reads.remove(&request) else { return };
+        read.cancel_waits(request, &mut self.timers, &mut self.outbox);
 
-    pub(crate) fn intent_cleared(&mut self, request: RequestId, part: usize, call: CallId) {
-        if let Some(asked) = self.read_part(request, part) {
-            asked.clearing.remove(&call);
-        }
-        self.check_again(request, part);
-    }
-
-    /// Repeats the validation once all intents are looked up. Pauses first if an intent's transaction is still
-    /// undecided.
-    fn check_again(&mut self, request: RequestId, part: usize) {
-        let at = self.now + self.options.pause;
-        let Some(asked) = self.read_part(request, part).filter(|asked| asked.clearing.is_empty()) else {
-            return;
-        };
-        if std::mem::take(&mut asked.undecided) {
-            asked.wait = Wait::Until(at);
-            self.timers.set(at, Timer::Read(request, part));
-        } else {
-            self.call_read(request, part);
-        }
-    }
-
-    fn end_read(&mut self, request: RequestId, result: Result<Reply, RequestError>, how: Ended) {
-        self.drop_waits(request);
-        let Some(read) = self.reads.remove(&request) else {
-            return;
-        };
         let id = read.id;
-        let (participants, rounds, how, result) = match &read.wanted {
-            Wanted::Values { .. } => return self.reply(request, result),
+        let took = self.now.since(read.began);
+        match &read.purpose {
+            Purpose::Values { .. } => {}
             // The caller plans the commit again, so it has not ended.
-            Wanted::Validity if matches!(result, Err(RequestError::WrongGroup { .. })) => {
-                return self.reply(request, result);
+            Purpose::Validity if matches!(result, Err(RequestError::WrongGroup { .. })) => {}
+            Purpose::Validity => {
+                self.outbox.observe(Observation::Ended { id, how, participants: read.parts.len(), rounds: 0, took });
             }
-            Wanted::Validity => (read.parts.len(), 0, how, result),
-            Wanted::FailedCondition(failed) => {
-                let (how, result) = end_of_failed_condition(id, result);
-                (failed.participants, 1, how, result)
+            Purpose::FailedCondition(failed) => {
+                (how, result) = end_of_failed_condition(id, result);
+                self.outbox.observe(Observation::Ended { id, how, participants: failed.participants, rounds: 1, took });
             }
-        };
-        self.observe(Observation::Ended { id, how, participants, rounds, took: self.now.since(read.began) });
+        }
         self.reply(request, result);
     }
 
     /// Ends a read at its deadline. No locks need to be released.
     pub(crate) fn fail_read(&mut self, request: RequestId) {
-        let last = self.reads.get(&request).and_then(|read| read.last.clone());
-        let error = last.filter(|last| !matches!(last, RequestError::Unknown { .. }));
-        let error = error.unwrap_or(RequestError::DeadlineExceeded);
-        self.end_read(request, Err(error), Ended::Refused);
+        let Some(read) = self.reads.get(&request) else { return };
+        let error = match &read.last_error {
+            None | Some(RequestError::Unknown { .. }) => RequestError::DeadlineExceeded,
+            Some(error) => error.clone(),
+        };
+        self.end_read(request, Err(error), Ending::Refused);
     }
 
     pub(crate) fn drop_read(&mut self, request: RequestId) {
-        self.drop_waits(request);
-        self.reads.remove(&request);
+        if let Some(mut read) = self.reads.remove(&request) {
+            read.cancel_waits(request, &mut self.timers, &mut self.outbox);
+        }
+    }
+}
+
+/// Intents that block a validation.
+impl TwoPhase {
+    /// Looks up each intent at its home group.
+    fn on_intents(&mut self, request: RequestId, index: usize, intents: Vec<IntentSeen>) {
+        let Some(deadline) = self.deadline_of(request) else { return };
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let is_starving = read.is_starving(index, &self.options);
+        let part = &mut read.parts[index];
+
+        // Waiting for one transaction counts as one failure, however many validations find it.
+        let oldest = intents.first().map(|intent| intent.id);
+        if let Some(by) = oldest
+            && oldest != part.last_intent
+        {
+            if is_starving {
+                return self.abort_read(request, AbortCause::LockTimeout { by });
+            }
+            part.new_intents += 1;
+        }
+        part.last_intent = oldest;
+
+        // An intent can belong to the validating transaction itself. That transaction has locked every key that it
+        // read in this group, so these reads are valid. A prepare proves less about a range: a key may have been
+        // inserted and deleted before it.
+        if part.range_checks.is_empty() && intents.iter().any(|intent| intent.id == read.id) {
+            part.is_done = true;
+            return self.end_round_if_complete(request);
+        }
+
+        for IntentSeen { id, home } in intents {
+            let operation = TransactionOperation::LookUp(id);
+            let call = self.outbox.call(home, operation, deadline, PendingCall::Intent(request, index, id));
+            part.intent_calls.insert(call);
+        }
+        self.validate_again(request, index);
     }
 
-    fn drop_waits(&mut self, request: RequestId) {
-        let Some(read) = self.reads.get_mut(&request) else {
-            return;
+    /// Resolves the intent of the transaction `id`, if its home group has returned a decision.
+    pub(crate) fn on_intent_state(
+        &mut self,
+        request: RequestId,
+        index: usize,
+        call: CallId,
+        id: TransactionId,
+        result: GroupResponse,
+    ) {
+        let deadline = self.call_deadline();
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let part = &mut read.parts[index];
+        part.intent_calls.remove(&call);
+
+        let verdict = match result {
+            Ok((TransactionAnswer::State(state), _)) => verdict_of(state),
+            _ => None,
         };
-        for (part, asked) in read.parts.iter_mut().enumerate() {
-            for call in std::mem::take(&mut asked.clearing) {
-                self.pending_calls.remove(&call);
-            }
-            match std::mem::take(&mut asked.wait) {
-                Wait::Nothing => {}
-                Wait::Answer(call) => {
-                    self.pending_calls.remove(&call);
-                }
-                Wait::Until(at) => self.timers.clear(at, Timer::Read(request, part)),
-            }
+        if let Some(verdict) = verdict {
+            let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
+            let call =
+                self.outbox.call(part.participant, operation, deadline, PendingCall::ResolveIntent(request, index));
+            part.intent_calls.insert(call);
+        } else {
+            part.has_undecided_intent = true;
+            read.last_error = Some(RequestError::Locked { by: id });
+        }
+        self.validate_again(request, index);
+    }
+
+    pub(crate) fn on_intent_resolved(&mut self, request: RequestId, index: usize, call: CallId) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        read.parts[index].intent_calls.remove(&call);
+        self.validate_again(request, index);
+    }
+
+    /// Repeats the validation once all intents are looked up. Pauses first if an intent's transaction is still
+    /// undecided.
+    fn validate_again(&mut self, request: RequestId, index: usize) {
+        let Some(read) = self.reads.get_mut(&request) else { return };
+        let part = &mut read.parts[index];
+        if !part.intent_calls.is_empty() {
+            return;
+        }
+
+        if part.has_undecided_intent {
+            part.has_undecided_intent = false;
+            part.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
+        } else {
+            self.call_read(request, index);
         }
     }
 }
@@ -499,19 +486,18 @@ impl TwoPhase {
 fn end_of_failed_condition(
     id: TransactionId,
     result: Result<Reply, RequestError>,
-) -> (Ended, Result<Reply, RequestError>) {
+) -> (Ending, Result<Reply, RequestError>) {
     let cause = match &result {
-        Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
-            let (group, condition, current) = (*group, *condition, *current);
+        &Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
             let cause = AbortCause::ConditionFailed { group, condition, current };
-            return (Ended::Aborted(cause), result);
+            return (Ending::Aborted(cause), result);
         }
         Err(RequestError::Aborted { cause, .. }) => *cause,
         Err(RequestError::NotIncremented { overflow }) => AbortCause::NotIncremented { overflow: *overflow },
         Err(RequestError::OutcomeExpired) => AbortCause::Expired,
         _ => AbortCause::OutOfTime,
     };
-    (Ended::Aborted(cause), Err(RequestError::aborted(id, cause)))
+    (Ending::Aborted(cause), Err(RequestError::aborted(id, cause)))
 }
 
 /// Converts the home group's answer to the verdict that resolves an intent. Returns `None` if the transaction is

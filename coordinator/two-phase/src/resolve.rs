@@ -5,8 +5,9 @@
 //! are queued for the next call.
 
 use crate::contract::{CallId, Observation, Phase};
-use crate::core::{PendingCall, StepResult, TwoPhase};
-use crate::timers::{Key, Timer, Wait};
+use crate::core::{GroupResponse, TwoPhase};
+use crate::outbox::PendingCall;
+use crate::timers::{Key, Timer};
 use crate::transaction::Stage;
 use fulcrum_types::{
     Mono, Participant, Receipt, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
@@ -15,7 +16,7 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of decisions in one call.
-const BATCH: usize = 512;
+const BATCH_MAX: usize = 512;
 /// Maximum number of `Resolve` calls in flight to one group.
 const RESOLVES_AT_ONCE: usize = 8;
 
@@ -23,85 +24,104 @@ const RESOLVES_AT_ONCE: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResolveQueue {
     /// Decisions to send.
-    pub(crate) decisions: BTreeMap<Key, Verdict>,
+    decisions: BTreeMap<Key, Verdict>,
     /// `Resolve` calls in flight.
-    pub(crate) resolving: BTreeSet<CallId>,
+    resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
-    pub(crate) resolve_after: Option<Mono>,
+    resolve_after: Option<Mono>,
     /// Transactions queued for a `Forget` call to this home group. Each maps to the time after which the coordinator
     /// stops retrying its `Forget`.
-    pub(crate) forgets: BTreeMap<TransactionId, Mono>,
-    pub(crate) forgetting: Option<CallId>,
+    forgets: BTreeMap<TransactionId, Mono>,
+    /// The `Forget` call in flight.
+    forgetting: Option<CallId>,
 }
 
 impl ResolveQueue {
     fn is_idle(&self) -> bool {
-        let silent = self.resolving.is_empty() && self.resolve_after.is_none() && self.forgetting.is_none();
-        silent && self.decisions.is_empty() && self.forgets.is_empty()
-    }
-}
-
-impl TwoPhase {
-    /// Sends a decision to participants.
-    pub(crate) fn send_resolve(&mut self, key: Key, verdict: Verdict, others: BTreeSet<Participant>) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        transaction.verdict = Some(verdict);
-        transaction.unresolved.clone_from(&others);
-        for other in others {
-            self.resolve_queues.entry(other).or_default().decisions.insert(key, verdict);
-            self.send_resolves(other);
-        }
+        !self.is_resolving() && self.forgetting.is_none() && self.decisions.is_empty() && self.forgets.is_empty()
     }
 
-    fn send_resolves(&mut self, to: Participant) {
-        while let Some(batch) = self.next_resolves(to) {
-            let resolution = |((id, _), verdict): &(Key, Verdict)| Resolution { id: *id, verdict: *verdict };
-            let operation = TransactionOperation::Resolve(batch.iter().map(resolution).collect());
-            let call = self.call(to, operation, self.call_deadline(), PendingCall::Resolve(to, batch));
-            if let Some(queue) = self.resolve_queues.get_mut(&to) {
-                queue.resolving.insert(call);
-            }
-        }
+    /// Returns whether a `Resolve` is in flight or waits for its retry.
+    pub(crate) fn is_resolving(&self) -> bool {
+        !self.resolving.is_empty() || self.resolve_after.is_some()
     }
 
-    fn next_resolves(&mut self, to: Participant) -> Option<Vec<(Key, Verdict)>> {
-        let queue = self.resolve_queues.get_mut(&to)?;
-        let may = queue.resolve_after.is_none() && queue.resolving.len() < RESOLVES_AT_ONCE;
-        if !may || queue.decisions.is_empty() {
+    pub(crate) fn awaits(&self, call: CallId) -> bool {
+        self.resolving.contains(&call) || self.forgetting == Some(call)
+    }
+
+    pub(crate) fn paused_until(&self) -> Option<Mono> {
+        self.resolve_after
+    }
+
+    /// Takes the decisions of the next call, if one may be sent now.
+    fn next_batch(&mut self) -> Option<Vec<(Key, Verdict)>> {
+        let may_call = self.resolve_after.is_none() && self.resolving.len() < RESOLVES_AT_ONCE;
+        if !may_call || self.decisions.is_empty() {
             return None;
         }
+
         // A call contains each id once. If two transactions share an id, the second one waits for the next call.
         let mut batch: Vec<(Key, Verdict)> = Vec::new();
-        while let Some(entry) = queue.decisions.first_entry() {
-            let same_id = batch.last().is_some_and(|((id, _), _)| *id == entry.key().0);
-            if batch.len() == BATCH || same_id {
+        while let Some(entry) = self.decisions.first_entry() {
+            let repeats_id = batch.last().is_some_and(|(key, _)| key.id == entry.key().id);
+            if batch.len() == BATCH_MAX || repeats_id {
                 break;
             }
             batch.push(entry.remove_entry());
         }
         Some(batch)
     }
+}
+
+impl TwoPhase {
+    /// Sends a decision to participants.
+    pub(crate) fn send_resolve(&mut self, key: Key, verdict: Verdict, others: BTreeSet<Participant>) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        transaction.verdict = Some(verdict);
+        transaction.unresolved.clone_from(&others);
+        for other in others {
+            self.resolve_queues.entry(other).or_default().decisions.insert(key, verdict);
+            self.flush_decisions(other);
+        }
+    }
+
+    fn flush_decisions(&mut self, to: Participant) {
+        let deadline = self.call_deadline();
+        let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
+        while let Some(batch) = queue.next_batch() {
+            let resolutions = batch.iter().map(|&(key, verdict)| Resolution { id: key.id, verdict }).collect();
+            let operation = TransactionOperation::Resolve(resolutions);
+            let call = self.outbox.call(to, operation, deadline, PendingCall::Resolve(to, batch));
+            queue.resolving.insert(call);
+        }
+    }
 
     pub(crate) fn retry_resolve(&mut self, to: Participant) {
         if let Some(queue) = self.resolve_queues.get_mut(&to) {
             queue.resolve_after = None;
         }
-        self.send_resolves(to);
+        self.flush_decisions(to);
         self.drop_idle(to);
     }
 
-    pub(crate) fn on_resolved(&mut self, to: Participant, call: CallId, batch: &[(Key, Verdict)], result: StepResult) {
+    pub(crate) fn on_resolve_response(
+        &mut self,
+        to: Participant,
+        call: CallId,
+        batch: &[(Key, Verdict)],
+        result: GroupResponse,
+    ) {
         if let Some(queue) = self.resolve_queues.get_mut(&to) {
             queue.resolving.remove(&call);
         }
+
         match result {
             Ok((TransactionAnswer::Resolved(found), receipt)) if found.len() == batch.len() => {
                 for (key, verdict) in batch {
-                    self.confirmed(to, *key, *verdict, &receipt);
+                    self.on_resolve_confirmed(to, *key, *verdict, &receipt);
                 }
-                self.send_resolves(to);
+                self.flush_decisions(to);
             }
             _ => self.on_resolve_failed(to, batch),
         }
@@ -109,78 +129,72 @@ impl TwoPhase {
     }
 
     fn on_resolve_failed(&mut self, to: Participant, batch: &[(Key, Verdict)]) {
-        let again = self.now + self.options.pause;
-        let wanted = |(key, verdict): &&(Key, Verdict)| {
-            let transaction = self.transactions.get(key);
-            transaction.is_some_and(|known| known.verdict == Some(*verdict) && known.unresolved.contains(&to))
-        };
-        let wanted: Vec<_> = batch.iter().filter(wanted).copied().collect();
-        let Some(queue) = self.resolve_queues.get_mut(&to) else {
-            return;
-        };
-        queue.decisions.extend(wanted);
+        let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
+
+        // The coordinator may have abandoned some of the transactions meanwhile.
+        for &(key, verdict) in batch {
+            if self.transactions.get(&key).is_some_and(|transaction| transaction.awaits_resolve(to, verdict)) {
+                queue.decisions.insert(key, verdict);
+            }
+        }
+
         if queue.resolve_after.is_none() {
-            queue.resolve_after = Some(again);
-            self.timers.set(again, Timer::Resolve(to));
+            let retry_at = self.now + self.options.pause;
+            queue.resolve_after = Some(retry_at);
+            self.timers.set(retry_at, Timer::Resolve(to));
         }
     }
 
-    fn confirmed(&mut self, by: Participant, key: Key, verdict: Verdict, receipt: &Receipt) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        if transaction.verdict != Some(verdict) || !transaction.unresolved.remove(&by) {
+    fn on_resolve_confirmed(&mut self, by: Participant, key: Key, verdict: Verdict, receipt: &Receipt) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        if !transaction.awaits_resolve(by, verdict) {
             return;
         }
+        transaction.unresolved.remove(&by);
+
         // If the coordinator has no receipt of this participant's prepare, use the receipt of the `Resolve`. It is
         // newer than the prepare, so it also proves the participant's writes to the client.
         transaction.receipts.entry(by).or_insert_with(|| receipt.clone());
-        self.answer(key);
+        self.answer_callers(key);
         self.end_if_done(key);
     }
 
     /// Ends a transaction once the home group has decided and all other participants have confirmed that they applied
     /// the decision.
     pub(crate) fn end_if_done(&mut self, key: Key) {
-        let Some(transaction) = self.transactions.get(&key) else {
-            return;
-        };
+        let Some(transaction) = self.transactions.get(&key) else { return };
         if transaction.stage != Stage::Resolving || !transaction.unresolved.is_empty() {
             return;
         }
-        let (home, forget) = (transaction.plan.home, transaction.forget);
+
         if transaction.plan.parts.len() > 1 {
-            let took = self.now.since(transaction.since);
-            let phase = Phase::Resolve;
-            self.observe(Observation::Passed { phase, took });
+            let took = self.now.since(transaction.stage_began);
+            self.outbox.observe(Observation::Passed { phase: Phase::Resolve, took });
         }
+
+        let home = transaction.plan.home;
+        let may_forget = transaction.may_forget;
         self.remove(key);
-        if forget {
-            self.may_forget(home, key.0);
+        if may_forget {
+            self.queue_forget(home, key.id);
         }
     }
 
     /// Removes a transaction with its calls and timers.
     pub(crate) fn remove(&mut self, key: Key) {
-        self.drop_votes(key);
-        let Some(transaction) = self.transactions.remove(&key) else {
-            return;
-        };
-        match transaction.home {
-            Wait::Nothing => {}
-            Wait::Answer(call) => {
-                self.pending_calls.remove(&call);
-            }
-            Wait::Until(at) => self.timers.clear(at, Timer::Home(key)),
-        }
-        if let Some(at) = transaction.leave {
-            self.timers.clear(at, Timer::Leave(key));
+        self.stop_voting(key);
+        let Some(mut transaction) = self.transactions.remove(&key) else { return };
+
+        transaction.home_wait.cancel(Timer::Home(key), &mut self.timers, &mut self.outbox);
+        if let Some(at) = transaction.abandon_at {
+            self.timers.clear(at, Timer::Abandon(key));
         }
         for other in &transaction.unresolved {
             if let Some(queue) = self.resolve_queues.get_mut(other) {
                 queue.decisions.remove(&key);
             }
         }
+
         for request in transaction.callers {
             let reason = "the coordinator stopped tracking the transaction".into();
             self.reply(request, Err(RequestError::Unknown { reason }));
@@ -189,27 +203,24 @@ impl TwoPhase {
 
     /// Stops tracking a transaction after [`Options::linger`](crate::Options::linger). The groups finish the
     /// transaction themselves.
-    pub(crate) fn leave(&mut self, key: Key) {
-        let Some(transaction) = self.transactions.get(&key) else {
-            return;
-        };
+    pub(crate) fn abandon(&mut self, key: Key) {
+        let Some(transaction) = self.transactions.get(&key) else { return };
         let unresolved = match transaction.stage {
             Stage::Resolving => transaction.unresolved.len(),
             _ => transaction.plan.parts.len(),
         };
-        self.observe(Observation::TransactionAbandoned { id: key.0, unresolved });
+        self.outbox.observe(Observation::TransactionAbandoned { id: key.id, unresolved });
         self.remove(key);
     }
 
     /// Queues a commit that all participants have resolved, so that the home group can forget it.
-    pub(crate) fn may_forget(&mut self, home: Participant, id: TransactionId) {
+    pub(crate) fn queue_forget(&mut self, home: Participant, id: TransactionId) {
         let until = self.now + self.options.linger;
-        let (batch, most) = (self.options.forget_batch, self.options.open_max);
         let queue = self.resolve_queues.entry(home).or_default();
-        if queue.forgets.len() < most {
+        if queue.forgets.len() < self.options.open_max {
             queue.forgets.insert(id, until);
         }
-        if queue.forgets.len() >= batch {
+        if queue.forgets.len() >= self.options.forget_batch {
             self.forget(home);
         }
     }
@@ -223,33 +234,32 @@ impl TwoPhase {
     }
 
     fn forget(&mut self, home: Participant) {
-        let Some(queue) = self.resolve_queues.get_mut(&home) else {
-            return;
-        };
+        let deadline = self.call_deadline();
+        let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
         if queue.forgetting.is_some() {
             return;
         }
+
         let mut batch = Vec::new();
-        while let Some(one) = queue.forgets.pop_first() {
-            batch.push(one);
-            if batch.len() == BATCH {
-                break;
-            }
+        while batch.len() < BATCH_MAX
+            && let Some(entry) = queue.forgets.pop_first()
+        {
+            batch.push(entry);
         }
         let operation = TransactionOperation::Forget(batch.iter().map(|(id, _)| *id).collect());
-        let call = self.call(home, operation, self.call_deadline(), PendingCall::Forget(home, batch));
-        if let Some(queue) = self.resolve_queues.get_mut(&home) {
-            queue.forgetting = Some(call);
-        }
+        queue.forgetting = Some(self.outbox.call(home, operation, deadline, PendingCall::Forget(home, batch)));
     }
 
     /// Handles the answer to a `Forget`. The coordinator adds the transactions of a failed call to the next batch,
     /// until the retry deadline. After that, the home group contacts the participants itself.
-    pub(crate) fn forgotten(&mut self, home: Participant, batch: Vec<(TransactionId, Mono)>, result: &StepResult) {
+    pub(crate) fn on_forget_response(
+        &mut self,
+        home: Participant,
+        batch: Vec<(TransactionId, Mono)>,
+        result: &GroupResponse,
+    ) {
         let now = self.now;
-        let Some(queue) = self.resolve_queues.get_mut(&home) else {
-            return;
-        };
+        let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
         queue.forgetting = None;
         if !matches!(result, Ok((TransactionAnswer::Done, _))) {
             queue.forgets.extend(batch.into_iter().filter(|(_, until)| *until > now));

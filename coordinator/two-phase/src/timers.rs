@@ -1,13 +1,18 @@
 //! The queue of timers, ordered by time. They fire at ticks.
 
-use crate::contract::RequestId;
+use crate::contract::{CallId, RequestId};
+use crate::outbox::Outbox;
 use fulcrum_types::{Fingerprint, Mono, Participant, TransactionId};
 use std::collections::BTreeSet;
 
 /// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
 /// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
 /// already committed.
-pub(crate) type Key = (TransactionId, Fingerprint);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    pub(crate) id: TransactionId,
+    pub(crate) fingerprint: Fingerprint,
+}
 
 /// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +26,7 @@ pub(crate) enum Timer {
     /// Repeats the call to the home group.
     Home(Key),
     /// Stops tracking a transaction. The groups finish the transaction themselves.
-    Leave(Key),
+    Abandon(Key),
     /// Sends decisions to a group again.
     Resolve(Participant),
     /// Repeats a read or a validation.
@@ -40,15 +45,28 @@ impl Timers {
         self.queue.insert((at, timer));
     }
 
+    /// Sets a timer that repeats a call, and returns the wait for it.
+    pub(crate) fn retry_at(&mut self, at: Mono, timer: Timer) -> Wait {
+        self.set(at, timer);
+        Wait::Until(at)
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.queue.len()
+    }
+
     pub(crate) fn clear(&mut self, at: Mono, timer: Timer) {
         self.queue.remove(&(at, timer));
     }
 
     /// Removes and returns the next timer that is due.
-    pub(crate) fn due(&mut self, now: Mono) -> Option<Timer> {
-        let first = self.queue.first().copied().filter(|(at, _)| *at <= now)?;
-        self.queue.remove(&first);
-        Some(first.1)
+    pub(crate) fn pop_due(&mut self, now: Mono) -> Option<Timer> {
+        let &(at, timer) = self.queue.first()?;
+        if at > now {
+            return None;
+        }
+        self.queue.pop_first();
+        Some(timer)
     }
 
     pub(crate) fn has(&self, at: Mono, timer: Timer) -> bool {
@@ -67,7 +85,20 @@ pub(crate) enum Wait {
     #[default]
     Nothing,
     /// The response to a call.
-    Answer(crate::contract::CallId),
+    Answer(CallId),
     /// The time at which the call is repeated.
     Until(Mono),
+}
+
+impl Wait {
+    /// Stops waiting for the call, or clears `timer`, which would repeat it.
+    pub(crate) fn cancel(&mut self, timer: Timer, timers: &mut Timers, outbox: &mut Outbox) {
+        match std::mem::take(self) {
+            Wait::Nothing => {}
+            Wait::Answer(call) => {
+                outbox.end_call(call);
+            }
+            Wait::Until(at) => timers.clear(at, timer),
+        }
+    }
 }

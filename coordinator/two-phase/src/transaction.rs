@@ -18,44 +18,46 @@ pub(crate) struct Transaction {
     /// Requests that wait for the outcome.
     pub(crate) callers: BTreeSet<RequestId>,
     /// Whether a second request has joined. Its caller may have planned with another cluster map.
-    pub(crate) joined: bool,
+    pub(crate) has_second_caller: bool,
     /// When the collection of votes ends.
     pub(crate) votes_until: Mono,
     /// The votes, one for each part of the plan.
     pub(crate) votes: Vec<VoteState>,
     pub(crate) stage: Stage,
     /// When the current stage began.
-    pub(crate) since: Mono,
+    pub(crate) stage_began: Mono,
     /// The call in flight to the home group, or the time of its next retry.
-    pub(crate) home: Wait,
+    pub(crate) home_wait: Wait,
     /// Proof that this attempt can no longer commit, if there is any.
     pub(crate) evidence: Option<Evidence>,
     /// The response to the clients, once it is known.
     pub(crate) outcome: Option<Outcome>,
     /// The newest receipt of each group. Together, the receipts of all parts cover all writes.
     pub(crate) receipts: BTreeMap<Participant, Receipt>,
+    /// Replication rounds that the response has waited for.
     pub(crate) rounds: u32,
     /// The decision to send to the participants. `unresolved` lists the participants that have not confirmed it.
     pub(crate) verdict: Option<Verdict>,
     pub(crate) unresolved: BTreeSet<Participant>,
     /// Whether to send `Forget` to the home group once all other participants have applied the decision.
-    pub(crate) forget: bool,
+    pub(crate) may_forget: bool,
     /// When the coordinator abandons the transaction and lets its groups finish it.
-    pub(crate) leave: Option<Mono>,
+    pub(crate) abandon_at: Option<Mono>,
     /// Whether `Observation::Ended` was emitted for this transaction. Also set if the waiting requests were handed to a
     /// read validation, which emits the observation instead.
-    pub(crate) ended: bool,
+    pub(crate) is_end_reported: bool,
 }
 
 /// The state of one participant's vote.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VoteState {
+    /// The version of the participant's writes, once it has voted yes.
     pub(crate) yes: Option<Version>,
     pub(crate) wait: Wait,
     /// Whether an earlier call for this vote had an unknown outcome. If so, the participant may have prepared.
-    pub(crate) unsure: bool,
+    pub(crate) may_have_prepared: bool,
     /// The latest error.
-    pub(crate) last: Option<RequestError>,
+    pub(crate) last_error: Option<RequestError>,
 }
 
 /// The stage of a transaction.
@@ -121,21 +123,21 @@ impl Transaction {
             plan,
             began: now,
             callers: BTreeSet::new(),
-            joined: false,
+            has_second_caller: false,
             votes_until,
             votes,
             stage: Stage::Preparing,
-            since: now,
-            home: Wait::Nothing,
+            stage_began: now,
+            home_wait: Wait::Nothing,
             evidence: None,
             outcome: None,
             receipts: BTreeMap::new(),
             rounds: 1,
             verdict: None,
             unresolved: BTreeSet::new(),
-            forget: false,
-            leave: None,
-            ended: false,
+            may_forget: false,
+            abandon_at: None,
+            is_end_reported: false,
         }
     }
 
@@ -159,6 +161,15 @@ impl Transaction {
         self.plan.parts.iter().map(|planned| planned.participant)
     }
 
+    pub(crate) fn participants_except_home(&self) -> BTreeSet<Participant> {
+        self.participants().filter(|participant| *participant != self.plan.home).collect()
+    }
+
+    /// Returns whether a participant must still confirm this verdict.
+    pub(crate) fn awaits_resolve(&self, participant: Participant, verdict: Verdict) -> bool {
+        self.verdict == Some(verdict) && self.unresolved.contains(&participant)
+    }
+
     /// Returns whether the coordinator still waits for votes.
     pub(crate) fn collects_votes(&self) -> bool {
         matches!(self.stage, Stage::Preparing | Stage::Deciding)
@@ -171,31 +182,17 @@ impl Transaction {
     /// Returns the call that requests a participant's vote. Returns `None` for the home group while another vote is
     /// missing.
     pub(crate) fn vote_operation(&self, part: usize) -> Option<(Participant, TransactionOperation)> {
-        let planned = self.plan.parts.get(part)?;
-        let (id, fingerprint) = (self.plan.id, self.plan.fingerprint);
-        let (seen, part) = (planned.seen, planned.part.clone());
-        let to_home = planned.participant == self.plan.home;
-        let operation = if self.is_of_one_group() {
-            TransactionOperation::Transact(Box::new(Transact {
-                id,
-                priority: self.plan.priority,
-                fingerprint,
-                seen,
-                part,
-            }))
-        } else {
-            TransactionOperation::Prepare(Box::new(PrepareRequest {
-                id,
-                priority: self.plan.priority,
-                fingerprint,
-                home: self.plan.home,
-                participants: self.participants().collect(),
-                seen,
-                votes: if to_home { self.votes_of_others()? } else { Vec::new() },
-                part,
-            }))
-        };
-        Some((planned.participant, operation))
+        let Plan { id, priority, fingerprint, home, .. } = self.plan;
+        let PlannedPart { participant, seen, part } = self.plan.parts.get(part)?.clone();
+        if self.is_of_one_group() {
+            let request = Transact { id, priority, fingerprint, seen, part };
+            return Some((participant, TransactionOperation::Transact(Box::new(request))));
+        }
+
+        let votes = if participant == home { self.votes_of_others()? } else { Vec::new() };
+        let participants = self.participants().collect();
+        let request = PrepareRequest { id, priority, fingerprint, home, participants, seen, votes, part };
+        Some((participant, TransactionOperation::Prepare(Box::new(request))))
     }
 
     /// Returns the call to the home group in the current stage, if there is one.
@@ -219,7 +216,7 @@ impl Transaction {
     /// Returns the slot whose owner must be asked for the decision. Returns `None` once a participant has prepared this
     /// plan. That participant rejects every other plan, so only this plan's home group can decide, even after a move.
     pub(crate) fn home_slot(&self) -> Option<Slot> {
-        self.plan.home_slot.filter(|_| !self.holds_locks())
+        if self.holds_locks() { None } else { self.plan.home_slot }
     }
 
     /// Returns whether a participant is known to have prepared this plan.
@@ -233,7 +230,7 @@ impl Transaction {
         if self.plan.home_slot.is_none() {
             return home;
         }
-        let planned = self.participants().find(|one| one.group == receipt.group);
+        let planned = self.participants().find(|participant| participant.group == receipt.group);
         planned.unwrap_or(Participant::new(home.keyspace, receipt.group))
     }
 
@@ -245,22 +242,25 @@ impl Transaction {
 
     /// Returns the index of the home group's part, which votes last. Returns `None` for a one-group transaction.
     pub(crate) fn home_part(&self) -> Option<usize> {
-        let home = self.participants().position(|one| one == self.plan.home);
-        home.filter(|_| !self.is_of_one_group())
+        if self.is_of_one_group() {
+            return None;
+        }
+        self.participants().position(|participant| participant == self.plan.home)
     }
 
     /// Returns the votes of all participants except the home group, or `None` if one is missing.
     pub(crate) fn votes_of_others(&self) -> Option<Vec<CommittedPart>> {
-        let yes = self.participants().zip(&self.votes);
-        yes.filter(|(participant, _)| *participant != self.plan.home)
-            .map(|(participant, vote_state)| {
-                let version = vote_state.yes?;
-                Some(CommittedPart { participant, version })
-            })
-            .collect()
+        let mut votes = Vec::new();
+        for (participant, vote_state) in self.participants().zip(&self.votes) {
+            if participant != self.plan.home {
+                votes.push(CommittedPart { participant, version: vote_state.yes? });
+            }
+        }
+        Some(votes)
     }
 
-    fn has_all_votes(&self) -> bool {
+    /// Returns whether all participants except the home group have voted yes.
+    pub(crate) fn has_all_votes(&self) -> bool {
         let mut votes = self.participants().zip(&self.votes);
         votes.all(|(participant, vote_state)| participant == self.plan.home || vote_state.yes.is_some())
     }
@@ -272,61 +272,58 @@ impl Transaction {
         others.filter(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty()).cloned().collect()
     }
 
-    /// Returns whether no earlier call to this participant had an unknown outcome. Only in that case does an error from
-    /// the participant prove that it has not prepared.
-    pub(crate) fn is_sure(&self, part: usize) -> bool {
-        self.votes.get(part).is_some_and(|vote_state| !vote_state.unsure)
-    }
-
     /// Returns the abort cause to use when the home group holds another transaction with the same id.
     pub(crate) fn refused_by_home(&self) -> AbortCause {
         AbortCause::NotPrepared { group: self.plan.home.group }
     }
 
+    /// Returns the abort cause that names the group of a part.
     pub(crate) fn not_prepared(&self, part: usize) -> AbortCause {
-        let planned = self.plan.parts.get(part);
-        planned.map_or(AbortCause::OutOfTime, |planned| AbortCause::NotPrepared { group: planned.participant.group })
+        AbortCause::NotPrepared { group: self.plan.parts[part].participant.group }
     }
 
     /// Returns the abort cause when the time for votes runs out. The cause names the first participant without a yes
     /// vote. It names the home group only if all other participants voted yes, because the home group votes last.
     pub(crate) fn missing_vote(&self) -> AbortCause {
         let is_home = |planned: &PlannedPart| planned.participant == self.plan.home;
-        let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, s)| s.yes.is_none());
+        let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, vote_state)| vote_state.yes.is_none());
         match missing.min_by_key(|(planned, _)| is_home(planned)) {
-            Some((_, VoteState { last: Some(RequestError::Locked { by }), .. })) => AbortCause::LockTimeout { by: *by },
+            Some((_, VoteState { last_error: Some(RequestError::Locked { by }), .. })) => {
+                AbortCause::LockTimeout { by: *by }
+            }
             Some((planned, _)) => AbortCause::NotPrepared { group: planned.participant.group },
             None => AbortCause::OutOfTime,
         }
     }
 
     /// Returns the response for the client, or `None` while the outcome or a receipt is missing.
-    pub(crate) fn answer(&self) -> Option<Result<Reply, RequestError>> {
+    pub(crate) fn response(&self) -> Option<Result<Reply, RequestError>> {
         match self.outcome.as_ref()? {
-            Outcome::Committed(parts) => {
-                let notified = parts.iter().filter(|part| self.notifies(part.participant));
-                let receipts = notified.map(|part| self.receipts.get(&part.participant).cloned());
-                let mut receipts: Vec<_> = receipts.collect::<Option<_>>()?;
-                if receipts.is_empty() {
-                    receipts.extend(self.receipts.values().cloned());
-                }
-                let same_groups =
-                    parts.len() == self.plan.parts.len() && parts.iter().all(|part| self.notifies(part.participant));
-                Some(Ok(Reply::Committed {
-                    parts: parts.clone(),
-                    receipts,
-                    rounds: self.rounds,
-                    as_planned: same_groups && self.has_all_votes() && !self.joined,
-                }))
-            }
-            Outcome::Aborted { cause, receipt } => Some(aborted(self.plan.id, *cause, receipt)),
+            Outcome::Committed(parts) => self.commit_reply(parts).map(Ok),
+            Outcome::Aborted { cause, receipt } => Some(abort_response(self.plan.id, *cause, receipt)),
             Outcome::Rejected(error) => Some(Err(error.clone())),
         }
+    }
+
+    fn commit_reply(&self, parts: &[CommittedPart]) -> Option<Reply> {
+        let mut receipts = Vec::new();
+        for part in parts.iter().filter(|part| self.notifies(part.participant)) {
+            receipts.push(self.receipts.get(&part.participant)?.clone());
+        }
+        let has_same_groups = receipts.len() == parts.len() && parts.len() == self.plan.parts.len();
+
+        // After slot moves, the plan may name none of the groups that have committed.
+        if receipts.is_empty() {
+            receipts.extend(self.receipts.values().cloned());
+        }
+
+        let as_planned = has_same_groups && self.has_all_votes() && !self.has_second_caller;
+        Some(Reply::Committed { parts: parts.to_vec(), receipts, rounds: self.rounds, as_planned })
     }
 }
 
 /// Converts an abort to a response. A failed condition becomes a normal reply. Every other cause becomes an error.
-pub(crate) fn aborted(id: TransactionId, cause: AbortCause, receipt: &Receipt) -> Result<Reply, RequestError> {
+pub(crate) fn abort_response(id: TransactionId, cause: AbortCause, receipt: &Receipt) -> Result<Reply, RequestError> {
     match cause {
         AbortCause::ConditionFailed { group, condition, current } => {
             Ok(Reply::ConditionFailed { group, condition, current, receipts: vec![receipt.clone()] })

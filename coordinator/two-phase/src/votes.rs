@@ -3,11 +3,12 @@
 //! `docs/design/transactions.md` has a table of the votes and their effects. A one-group transaction has no second
 //! phase: the group's vote is the decision.
 
-use crate::contract::{Effect, Ended, Observation, Phase, Plan, PlannedPart, RequestId};
-use crate::core::{PendingCall, StepResult, Subject, TwoPhase, is_final, keep_reason, unexpected_response};
+use crate::contract::{Ending, Observation, Phase, Plan, PlannedPart, RequestId};
+use crate::core::{GroupResponse, Subject, TwoPhase, is_final, keep_reason, unexpected_response};
+use crate::outbox::PendingCall;
 use crate::reads::{FailedCondition, MultiGroupRead};
 use crate::timers::{Key, Timer, Wait};
-use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction, aborted};
+use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction, abort_response};
 use fulcrum_types::{AbortCause, Mono, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote};
 
 impl TwoPhase {
@@ -19,12 +20,14 @@ impl TwoPhase {
             self.join(key, request, deadline);
             return;
         }
+
         let parts = plan.parts.len();
         let mut transaction = Transaction::new(plan, self.now, votes_until);
         transaction.callers.insert(request);
         let home = transaction.home_part();
         self.transactions.insert(key, transaction);
         self.timers.set(votes_until, Timer::Votes(key));
+
         for part in (0..parts).filter(|part| home != Some(*part)) {
             self.request_vote(key, part);
         }
@@ -43,14 +46,14 @@ impl TwoPhase {
     }
 
     fn join(&mut self, key: Key, request: RequestId, deadline: Mono) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.insert(request);
-        transaction.joined = true;
-        if let Some(at) = transaction.leave.take() {
-            self.timers.clear(at, Timer::Leave(key));
+        transaction.has_second_caller = true;
+        if let Some(at) = transaction.abandon_at.take() {
+            self.timers.clear(at, Timer::Abandon(key));
         }
+
+        // A later deadline extends the time for the votes.
         if transaction.collects_votes() {
             let longest = transaction.began + self.options.prepare_max;
             let mut until = deadline - self.options.decide_reserve;
@@ -63,131 +66,102 @@ impl TwoPhase {
                 self.timers.set(until, Timer::Votes(key));
             }
         }
-        self.answer(key);
+
+        self.answer_callers(key);
     }
 
     pub(crate) fn request_vote(&mut self, key: Key, part: usize) {
-        let Some(transaction) = self.transactions.get(&key) else {
-            return;
-        };
-        let Some((to, operation)) = transaction.vote_operation(part) else {
-            return;
-        };
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        let Some((to, operation)) = transaction.vote_operation(part) else { return };
         let deadline = transaction.votes_until;
-        let call = self.call(to, operation, deadline, PendingCall::Vote(key, part));
-        self.wait_for_vote(key, part, Wait::Answer(call));
-    }
-
-    fn wait_for_vote(&mut self, key: Key, part: usize, wait: Wait) {
-        let transaction = self.transactions.get_mut(&key);
-        if let Some(vote_state) = transaction.and_then(|known| known.votes.get_mut(part)) {
-            vote_state.wait = wait;
-        }
+        let call = self.outbox.call(to, operation, deadline, PendingCall::Vote(key, part));
+        transaction.votes[part].wait = Wait::Answer(call);
     }
 
     /// Stops the collection of votes.
-    pub(crate) fn drop_votes(&mut self, key: Key) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
+    pub(crate) fn stop_voting(&mut self, key: Key) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         self.timers.clear(transaction.votes_until, Timer::Votes(key));
         transaction.drop_parts();
         for (part, vote_state) in transaction.votes.iter_mut().enumerate() {
-            match std::mem::take(&mut vote_state.wait) {
-                Wait::Nothing => {}
-                Wait::Answer(call) => {
-                    self.pending_calls.remove(&call);
-                }
-                Wait::Until(at) => self.timers.clear(at, Timer::Vote(key, part)),
-            }
+            vote_state.wait.cancel(Timer::Vote(key, part), &mut self.timers, &mut self.outbox);
         }
     }
 
-    pub(crate) fn voted(&mut self, key: Key, part: usize, result: StepResult) {
-        self.wait_for_vote(key, part, Wait::Nothing);
+    pub(crate) fn on_vote_response(&mut self, key: Key, part: usize, result: GroupResponse) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        transaction.votes[part].wait = Wait::Nothing;
         match result {
-            Ok((TransactionAnswer::Vote(vote), receipt)) => self.count(key, part, vote, receipt),
-            Ok(_) => self.vote_refused(key, part, unexpected_response()),
-            Err(error) => self.vote_refused(key, part, error),
+            Ok((TransactionAnswer::Vote(vote), receipt)) => self.count_vote(key, part, vote, receipt),
+            Ok(_) => self.on_vote_error(key, part, unexpected_response()),
+            Err(error) => self.on_vote_error(key, part, error),
         }
     }
 
-    fn count(&mut self, key: Key, part: usize, vote: Vote, receipt: Receipt) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        let Some(participant) = transaction.plan.parts.get(part).map(|planned| planned.participant) else {
-            return;
-        };
-        let (one_group, home) = (transaction.is_of_one_group(), transaction.plan.home);
+    fn count_vote(&mut self, key: Key, part: usize, vote: Vote, receipt: Receipt) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        let participant = transaction.plan.parts[part].participant;
+        let must_decide = transaction.is_of_one_group() || participant == transaction.plan.home;
+
         match vote {
             Vote::Refused(cause) => self.on_no_vote(key, part, cause, receipt),
-            Vote::Decided(decision) => self.decided(key, decision, receipt),
-            Vote::Prepared { .. } | Vote::Resolved { .. } if one_group || participant == home => {
-                self.vote_refused(key, part, unexpected_response())
+            Vote::Decided(decision) => self.on_decision(key, decision, receipt),
+            Vote::Prepared { .. } | Vote::Resolved { .. } if must_decide => {
+                self.on_vote_error(key, part, unexpected_response())
             }
             Vote::Prepared { version } => {
                 transaction.receipts.insert(participant, receipt);
-                self.prepared(key, part, version);
+                self.on_yes_vote(key, part, version);
             }
             Vote::Resolved { .. } => {
                 transaction.receipts.insert(participant, receipt);
-                self.find(key, LookUpCause::Resolved);
+                self.look_up_decision(key, LookUpCause::Resolved);
             }
         }
     }
 
-    fn prepared(&mut self, key: Key, part: usize, version: Version) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        if let Some(vote_state) = transaction.votes.get_mut(part) {
-            vote_state.yes = Some(version);
-        }
-        if transaction.votes_of_others().is_some() {
+    fn on_yes_vote(&mut self, key: Key, part: usize, version: Version) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        transaction.votes[part].yes = Some(version);
+        if transaction.has_all_votes() {
             let took = self.now.since(transaction.began);
-            let phase = Phase::Prepare;
-            self.observe(Observation::Passed { phase, took });
+            self.outbox.observe(Observation::Passed { phase: Phase::Prepare, took });
             self.decide(key);
         }
     }
 
     /// Handles a participant's durable no vote. The transaction is certainly aborted, because no coordinator can
     /// collect a yes from every participant.
-    fn on_no_vote(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
-        let Some(transaction) = self.transactions.get(&key) else {
-            return;
-        };
-        let group = transaction.plan.parts.get(part).map_or(receipt.group, |planned| planned.participant.group);
-        let reads = cause.is_caused_by_values().then(|| transaction.reads_beside(group));
-        self.drop_votes(key);
-        let cause = match reads {
-            Some(reads) if !reads.is_empty() => {
-                self.validate_reads(key, cause, &receipt, reads);
-                // Record `NotPrepared` instead of `ConditionFailed` as the abort cause. A later lookup may return the
-                // recorded cause, and a client must not see a failed condition before the reads are validated.
-                AbortCause::NotPrepared { group }
-            }
-            _ => cause,
-        };
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
+    fn on_no_vote(&mut self, key: Key, part: usize, mut cause: AbortCause, receipt: Receipt) {
+        let Some(transaction) = self.transactions.get(&key) else { return };
+        let voter = transaction.plan.parts[part].participant;
+        let is_home = voter == transaction.plan.home;
+        let group = voter.group;
+        let unchecked_reads = if cause.is_caused_by_values() { transaction.reads_beside(group) } else { Vec::new() };
+        self.stop_voting(key);
+
+        // A client must not see a failed condition before the reads are validated. A later lookup may return the
+        // recorded cause, so that cause is `NotPrepared`.
+        if !unchecked_reads.is_empty() {
+            self.validate_reads(key, cause, &receipt, unchecked_reads);
+            cause = AbortCause::NotPrepared { group };
+        }
+
+        // The vote proves the abort, so clients and participants need not wait for the home group.
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.evidence = Some(Evidence::NoVote);
         transaction.outcome = Some(Outcome::Aborted { cause, receipt });
-        let home = transaction.plan.home;
-        let refused = transaction.plan.parts.get(part).map(|planned| planned.participant);
-        let others = transaction.participants();
-        let others = others.filter(|participant| *participant != home && Some(*participant) != refused);
-        let others = others.collect();
+        let mut others = transaction.participants_except_home();
+        others.remove(&voter);
         let verdict = Verdict::Abort { of: Some(transaction.fingerprint()), cause };
-        self.answer(key);
+        self.answer_callers(key);
         self.send_resolve(key, verdict, others);
-        if refused == Some(home) {
+
+        // The home group still needs a record, for lookups.
+        if is_home {
             self.enter(key, Stage::Resolving);
         } else {
-            let error = None;
-            self.enter(key, Stage::Aborting { cause, error });
+            self.enter(key, Stage::Aborting { cause, error: None });
             self.call_home(key);
         }
         self.end_if_done(key);
@@ -196,73 +170,62 @@ impl TwoPhase {
     /// Validates the reads in other groups after a condition failed. The failed condition is the outcome only if all
     /// reads were valid at that moment. The transaction is aborted at once, but its callers wait for the validation.
     fn validate_reads(&mut self, key: Key, cause: AbortCause, receipt: &Receipt, reads: Vec<PlannedPart>) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        let reply = aborted(key.0, cause, receipt);
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        let reply = abort_response(key.id, cause, receipt);
         let participants = transaction.plan.parts.len();
         let failed = FailedCondition { reply, participants };
-        let read = MultiGroupRead::of_failed_condition(key.0, failed, reads, transaction.began, self.now);
+        let read = MultiGroupRead::of_failed_condition(key.id, failed, reads, transaction.began, self.now);
+
         // The validation, not this transaction, emits `Observation::Ended`.
-        transaction.ended = true;
+        transaction.is_end_reported = true;
         for request in std::mem::take(&mut transaction.callers) {
-            if let Some(known) = self.requests.get_mut(&request) {
-                known.of = Subject::Read;
+            if let Some(open) = self.requests.get_mut(&request) {
+                open.subject = Subject::Read;
             }
             self.begin_read(request, read.clone());
         }
-        self.no_callers_left(key, Ended::Aborted(cause));
+        self.on_last_caller_gone(key, Ending::Aborted(cause));
     }
 
-    fn vote_refused(&mut self, key: Key, part: usize, error: RequestError) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        let (one_group, sure) = (transaction.is_of_one_group(), transaction.is_sure(part));
+    /// Handles a call that has returned an error instead of a vote.
+    fn on_vote_error(&mut self, key: Key, part: usize, error: RequestError) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let cause = transaction.not_prepared(part);
+        let is_certainly_unapplied = transaction.is_of_one_group() && !transaction.votes[part].may_have_prepared;
+
         let has_moved = matches!(error, RequestError::WrongGroup { .. }) && transaction.plan.home_slot.is_some();
-        if has_moved && one_group && sure {
+        if has_moved && is_certainly_unapplied {
             // The caller plans the commit again, so it has not ended.
-            transaction.ended = true;
+            transaction.is_end_reported = true;
             return self.refuse(key, error);
         }
         // Do not wait for a moving slot while holding locks. The seal may wait for a transaction that needs them.
         if has_moved || (error == RequestError::SlotMoving && transaction.holds_locks()) {
             return self.abort(key, cause, None);
         }
-        let Some(vote_state) = transaction.votes.get_mut(part) else {
-            return;
-        };
-        if error == RequestError::OutcomeExpired && !one_group {
-            self.find(key, LookUpCause::Expired(part));
-        } else if is_final(&error) && one_group && sure {
-            self.refuse(key, error);
-        } else if is_final(&error) {
-            self.abort(key, cause, Some(error));
-        } else {
-            vote_state.unsure |= matches!(error, RequestError::Unknown { .. });
-            let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
-            keep_reason(&mut vote_state.last, error);
-            self.vote_again(key, part, has_waited);
-        }
-    }
 
-    /// Requests a vote again, after a pause unless `at_once` is set. The caller sets `at_once` if the call has
-    /// already waited for a lock or for a moving slot.
-    fn vote_again(&mut self, key: Key, part: usize, at_once: bool) {
-        if at_once {
+        // A retry cannot help with these errors.
+        if error == RequestError::OutcomeExpired && !transaction.is_of_one_group() {
+            return self.look_up_decision(key, LookUpCause::Expired(part));
+        }
+        if is_final(&error) {
+            return if is_certainly_unapplied { self.refuse(key, error) } else { self.abort(key, cause, Some(error)) };
+        }
+
+        // A call that has already waited for a lock or a moving slot needs no pause before its retry.
+        let vote_state = &mut transaction.votes[part];
+        vote_state.may_have_prepared |= matches!(error, RequestError::Unknown { .. });
+        let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
+        keep_reason(&mut vote_state.last_error, error);
+        if has_waited {
             self.request_vote(key, part);
-            return;
+        } else {
+            vote_state.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Vote(key, part));
         }
-        let at = self.now + self.options.pause;
-        self.timers.set(at, Timer::Vote(key, part));
-        self.wait_for_vote(key, part, Wait::Until(at));
     }
 
-    pub(crate) fn votes_are_late(&mut self, key: Key) {
-        let Some(transaction) = self.transactions.get(&key) else {
-            return;
-        };
+    pub(crate) fn on_vote_timeout(&mut self, key: Key) {
+        let Some(transaction) = self.transactions.get(&key) else { return };
         if !transaction.collects_votes() {
             return;
         }
@@ -274,23 +237,22 @@ impl TwoPhase {
     pub(crate) fn refuse(&mut self, key: Key, error: RequestError) {
         if let Some(transaction) = self.transactions.get_mut(&key) {
             transaction.outcome = Some(Outcome::Rejected(error));
-            self.answer(key);
+            self.answer_callers(key);
             self.remove(key);
         }
     }
 
     /// Sends the outcome to all waiting client requests. Does nothing while the outcome or a required receipt is
     /// missing.
-    pub(crate) fn answer(&mut self, key: Key) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        let Some(result) = transaction.answer() else { return };
+    pub(crate) fn answer_callers(&mut self, key: Key) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        let Some(result) = transaction.response() else { return };
         let how = match &transaction.outcome {
-            Some(Outcome::Committed(_)) => Ended::Committed,
-            Some(Outcome::Aborted { cause, .. }) => Ended::Aborted(*cause),
-            Some(Outcome::Rejected(_)) | None => Ended::Refused,
+            Some(Outcome::Committed(_)) => Ending::Committed,
+            Some(Outcome::Aborted { cause, .. }) => Ending::Aborted(*cause),
+            Some(Outcome::Rejected(_)) | None => Ending::Refused,
         };
+
         let callers = std::mem::take(&mut transaction.callers);
         if callers.is_empty() {
             return;
@@ -298,31 +260,28 @@ impl TwoPhase {
         for request in callers {
             self.reply(request, result.clone());
         }
-        self.no_callers_left(key, how);
+        self.on_last_caller_gone(key, how);
     }
 
     /// Answers a caller after its deadline passed without a known outcome.
-    pub(crate) fn time_is_up(&mut self, key: Key, request: RequestId) {
+    pub(crate) fn on_caller_deadline(&mut self, key: Key, request: RequestId) {
         let reason = "the deadline passed before the home group confirmed the outcome".into();
         self.reply(request, Err(RequestError::Unknown { reason }));
-        self.caller_left(key, request, Ended::Unknown);
+        self.remove_caller(key, request, Ending::Unknown);
     }
 
     /// Handles a caller that stopped waiting. When no caller is left, the coordinator aborts the transaction, unless it
     /// already asked the home group to commit. In both cases, it keeps tracking the transaction for at most
     /// [`Options::linger`](crate::Options::linger).
-    pub(crate) fn caller_left(&mut self, key: Key, request: RequestId, how: Ended) {
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
+    pub(crate) fn remove_caller(&mut self, key: Key, request: RequestId, how: Ending) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.remove(&request);
         if !transaction.callers.is_empty() {
             return;
         }
-        self.no_callers_left(key, how);
-        let Some(transaction) = self.transactions.get(&key) else {
-            return;
-        };
+
+        self.on_last_caller_gone(key, how);
+        let Some(transaction) = self.transactions.get(&key) else { return };
         match transaction.stage {
             // The `Transact` call in flight may still commit this one-group transaction. The transaction holds no locks
             // and has no participants to notify, so the coordinator just stops tracking it.
@@ -334,25 +293,26 @@ impl TwoPhase {
         }
     }
 
-    fn no_callers_left(&mut self, key: Key, how: Ended) {
-        let leave = self.now + self.options.linger;
-        let Some(transaction) = self.transactions.get_mut(&key) else {
-            return;
-        };
-        if transaction.leave.is_none() {
-            transaction.leave = Some(leave);
-            self.timers.set(leave, Timer::Leave(key));
+    /// Limits how long the coordinator keeps a transaction without callers, and reports its end once.
+    fn on_last_caller_gone(&mut self, key: Key, how: Ending) {
+        let abandon_at = self.now + self.options.linger;
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
+        if transaction.abandon_at.is_none() {
+            transaction.abandon_at = Some(abandon_at);
+            self.timers.set(abandon_at, Timer::Abandon(key));
         }
-        if std::mem::replace(&mut transaction.ended, true) {
+
+        if transaction.is_end_reported {
             return;
         }
+        transaction.is_end_reported = true;
         let ended = Observation::Ended {
-            id: key.0,
+            id: key.id,
             how,
             participants: transaction.plan.parts.len(),
             rounds: transaction.rounds,
             took: self.now.since(transaction.began),
         };
-        self.effects.push(Effect::Observed(ended));
+        self.outbox.observe(ended);
     }
 }

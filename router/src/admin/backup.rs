@@ -30,7 +30,7 @@ use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::Verb;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
-use fulcrum_two_phase::cut::Asks;
+use fulcrum_two_phase::cut::CutRequests;
 use fulcrum_types::{
     Answer, Cut, CutAnswer, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,
 };
@@ -86,15 +86,15 @@ async fn ask(
 
 /// Sends the requests that end a cut, without waiting for responses. If a request is lost, the group ends the cut after
 /// a timeout.
-fn send_all(groups: &Arc<dyn GroupClient>, asks: Asks) {
-    for (at, cut) in asks {
+fn send_all(groups: &Arc<dyn GroupClient>, requests: CutRequests) {
+    for (at, cut) in requests {
         let call = GroupCall { to: at, operation: Operation::Cut(cut), deadline: STEP_TIMEOUT, trace: None };
         groups.clone().submit(call, Box::new(|_| {}));
     }
 }
 
 /// Returns the requests that take `step` in every group of the cut.
-fn step_in_all_groups(cut: &Cut, step: CutStep) -> Asks {
+fn step_in_all_groups(cut: &Cut, step: CutStep) -> CutRequests {
     let ask = |at: &Participant| (*at, CutOperation::Step(step));
     cut.points.keys().map(ask).collect()
 }

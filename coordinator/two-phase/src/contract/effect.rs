@@ -107,7 +107,7 @@ impl Phase {
 
 /// How a transaction ended for its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum Ending {
     /// Committed.
     Committed,
     /// Aborted.
@@ -135,7 +135,7 @@ pub enum Observation {
         /// The transaction.
         id: TransactionId,
         /// How it ended.
-        how: Ended,
+        how: Ending,
         /// Number of groups in the transaction.
         participants: usize,
         /// Number of replication rounds that it waited for.

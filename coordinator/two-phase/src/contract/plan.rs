@@ -1,5 +1,6 @@
 //! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
+use crate::timers::Key;
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Fingerprint, LogPosition, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
@@ -61,6 +62,8 @@ impl PlannedRead {
             ranges: self.ranges.iter().map(unchecked).collect(),
             ..Part::default()
         };
+
+        // The group is the home of its own locks, so it can release them without a coordinator.
         TransactionOperation::Prepare(Box::new(PrepareRequest {
             id,
             priority,
@@ -100,15 +103,15 @@ impl Plan {
         self.shape() == Shape::ReadOnly
     }
 
-    pub(crate) fn key(&self) -> (TransactionId, Fingerprint) {
-        (self.id, self.fingerprint)
+    pub(crate) fn key(&self) -> Key {
+        Key { id: self.id, fingerprint: self.fingerprint }
     }
 
     /// Returns how the plan is executed.
     #[must_use]
     pub fn shape(&self) -> Shape {
-        let asks_more = |part: &Part| !part.writes.is_empty() || !part.conditions.is_empty();
-        if !self.parts.iter().any(|planned| asks_more(&planned.part)) {
+        let needs_locks = |part: &Part| !part.writes.is_empty() || !part.conditions.is_empty();
+        if !self.parts.iter().any(|planned| needs_locks(&planned.part)) {
             Shape::ReadOnly
         } else if self.parts.len() == 1 {
             Shape::OneGroup

@@ -36,7 +36,8 @@ fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
     use fulcrum_types::{CutAnswer, CutId, CutPoint, Participant};
     let _active = fulcrum_types::planted::activate("TrustLapsedPauses");
     let group = Participant::default();
-    let (mut cutting, _) = fulcrum_two_phase::cut::Cutting::new(CutId(7), std::time::Duration::from_secs(1), [group]);
+    let (mut cutting, _) =
+        fulcrum_two_phase::cut::CutAttempt::new(CutId(7), std::time::Duration::from_secs(1), [group]);
     cutting.answered(group, Ok(CutAnswer::Paused(CutPoint::default())));
     let ended = cutting.answered(group, Ok(CutAnswer::Lapsed)).ended;
     assert!(matches!(ended, Some(Ok(_))), "{ended:?}");

@@ -14,7 +14,7 @@ use fulcrum_api::wire::backup::points_to_wire;
 use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::routing::GroupClient;
-use fulcrum_two_phase::cut::{Cutting, NotCut, is_partition};
+use fulcrum_two_phase::cut::{CutAttempt, CutError, is_partition};
 use fulcrum_types::{Cut, CutId, CutOperation, CutStep, GroupId, Participant, RequestError};
 use futures::future::{join_all, try_join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -98,7 +98,7 @@ impl BackupService {
 
         let participants = self.participants(&map, id, &saved).await?;
         let cut = match make_cut(&self.groups, id, participants).await {
-            Err(NotCut::Rejected { at, .. }) if self.table.view().map.is_removed(at.group) => return Ok(None),
+            Err(CutError::Rejected { at, .. }) if self.table.view().map.is_removed(at.group) => return Ok(None),
             result => result.map_err(cut_error_to_status)?,
         };
 
@@ -229,21 +229,21 @@ async fn make_cut(
     groups: &Arc<dyn GroupClient>,
     id: CutId,
     participants: BTreeSet<Participant>,
-) -> Result<Cut, NotCut> {
-    let (mut cutting, asks) = Cutting::new(id, PAUSE_MAX, participants);
+) -> Result<Cut, CutError> {
+    let (mut cutting, requests) = CutAttempt::new(id, PAUSE_MAX, participants);
     let mut in_flight = FuturesUnordered::new();
     let begin = |(at, cut): (Participant, CutOperation)| async move {
         let answer = ask(&**groups, at, cut, STEP_TIMEOUT).await;
         (at, answer)
     };
-    in_flight.extend(asks.into_iter().map(begin));
+    in_flight.extend(requests.into_iter().map(begin));
 
     while let Some((at, answer)) = in_flight.next().await {
         let progress = cutting.answered(at, answer);
         match progress.ended {
-            None => in_flight.extend(progress.asks.into_iter().map(begin)),
+            None => in_flight.extend(progress.requests.into_iter().map(begin)),
             Some(ended) => {
-                send_all(groups, progress.asks);
+                send_all(groups, progress.requests);
                 return ended;
             }
         }
@@ -255,9 +255,9 @@ async fn make_cut(
 
 /// Converts the reason for a failed cut to a gRPC status. `TooManyBackups` passes through, because it tells the client
 /// what to do. All other failures become retryable errors.
-fn cut_error_to_status(why: NotCut) -> Status {
+fn cut_error_to_status(why: CutError) -> Status {
     match why {
-        NotCut::Rejected { error: error @ RequestError::TooManyBackups { .. }, .. } => to_status(error),
+        CutError::Rejected { error: error @ RequestError::TooManyBackups { .. }, .. } => to_status(error),
         why => no_backup_error(&why.to_string()),
     }
 }

@@ -4,7 +4,7 @@ use super::{CutPageSender, READ_TIMEOUT, ask, describe_group, to_status};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
-use fulcrum_two_phase::cut::{Unsettled, Verdicts};
+use fulcrum_two_phase::cut::{SettleError, Verdicts};
 use fulcrum_types::{Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, Participant, RequestError, SlotSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,9 +79,9 @@ impl CutReader {
     }
 
     /// Logs why the outcome of a transaction is unknown, and returns the error for the client.
-    fn unsettled_error(&self, why: &Unsettled) -> RequestError {
+    fn unsettled_error(&self, why: &SettleError) -> RequestError {
         tracing::warn!(cut = %self.cut.id, group = %self.at.group, %why, "cannot read the backup: the outcome of a transaction is unknown");
-        if let Unsettled::Outside { id, home } = why {
+        if let SettleError::Outside { id, home } = why {
             let map = &self.table.view().map;
             let saved = describe_group(map, self.at);
             let home = describe_group(map, *home);

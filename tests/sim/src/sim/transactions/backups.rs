@@ -22,7 +22,7 @@ use bytes::Bytes;
 use fulcrum_checker::bank::BankLog;
 use fulcrum_checker::{Element, Step as Did, Transaction, TransactionKey, TransactionLog, TransactionOutcome};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_two_phase::cut::{Asks, Cutting, Unsettled, Verdicts, is_partition};
+use fulcrum_two_phase::cut::{CutAttempt, CutRequests, SettleError, Verdicts, is_partition};
 use fulcrum_types::{
     Answer, Answered, ClientId, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, GroupId, Observed, Operation,
     Participant, RequestError, SlotSet, Versioned,
@@ -72,7 +72,7 @@ struct InProgressBackup {
 }
 
 enum Phase {
-    Cutting(Cutting),
+    Cutting(CutAttempt),
     Reading(Box<CutReadState>),
 }
 
@@ -85,7 +85,7 @@ struct CutReadState {
     tries: u32,
     /// The page just read and its group. The page is kept here while the decisions for its intents are looked up.
     page: Option<(Participant, CutPage)>,
-    look_ups: Asks,
+    look_ups: CutRequests,
     verdicts: Verdicts,
     found: BTreeMap<TransactionKey, Versioned>,
     /// The slots that each group's snapshot holds.
@@ -178,12 +178,12 @@ impl World {
         let pause = Duration::from_nanos(if self.plan.has_only_distance() { 2 * SEC } else { drawn });
         let id = CutId(backups.last_cut);
         self.rival_of(id, pause, &groups);
-        let (cutting, asks) = Cutting::new(id, pause, groups);
+        let (cutting, requests) = CutAttempt::new(id, pause, groups);
         self.record.event(self.now, &[70, id.0], || format!("{id} starts with a pause of {pause:?}"));
         let (began, phase) = (self.now, Phase::Cutting(cutting));
         self.transactions.backups.in_flight = Some(InProgressBackup { began, phase });
         self.transactions.backups.attempt += 1;
-        self.send_cut_requests(asks);
+        self.send_cut_requests(requests);
     }
 
     /// Ends the previous rival cut, and starts a new one in half of the cases. A rival cut is a second consistent cut
@@ -204,12 +204,12 @@ impl World {
         }
     }
 
-    fn send_cut_requests(&mut self, asks: Asks) {
-        self.ask_as(self.transactions.backups.attempt, asks);
+    fn send_cut_requests(&mut self, requests: CutRequests) {
+        self.ask_as(self.transactions.backups.attempt, requests);
     }
 
-    fn ask_as(&mut self, attempt: u64, asks: Asks) {
-        for (at, cut) in asks {
+    fn ask_as(&mut self, attempt: u64, requests: CutRequests) {
+        for (at, cut) in requests {
             self.ask_group(Owner::Backup(attempt), at, Operation::Cut(cut), STEP_WITHIN);
         }
     }
@@ -241,7 +241,7 @@ impl World {
     fn continue_cut(
         &mut self,
         began: Time,
-        mut cutting: Cutting,
+        mut cutting: CutAttempt,
         at: Participant,
         answer: Result<CutAnswer, RequestError>,
     ) {
@@ -250,7 +250,7 @@ impl World {
             None => {
                 let phase = Phase::Cutting(cutting);
                 self.transactions.backups.in_flight = Some(InProgressBackup { began, phase });
-                self.send_cut_requests(progress.asks);
+                self.send_cut_requests(progress.requests);
             }
             Some(Err(why)) => {
                 self.record.event(self.now, &[71], || format!("the cut failed: {why}"));
@@ -258,7 +258,7 @@ impl World {
                 if self.plan.moves.is_none() && began > WARM_UP {
                     self.note_trouble(|| format!("the cut failed: {why}"));
                 }
-                self.send_cut_requests(progress.asks);
+                self.send_cut_requests(progress.requests);
                 self.end_backup();
             }
             Some(Ok(cut)) => {
@@ -271,7 +271,7 @@ impl World {
                     asked: (at, CutOperation::Step(CutStep::Keep { id })),
                     tries: 0,
                     page: None,
-                    look_ups: Asks::new(),
+                    look_ups: CutRequests::new(),
                     verdicts: Verdicts::default(),
                     found: BTreeMap::new(),
                     slots: BTreeMap::new(),
@@ -297,10 +297,10 @@ impl World {
                 (reading.slots.entry(at)).or_insert_with(|| page.slots.as_deref().copied().unwrap_or_else(of_map));
                 let is_outdated = map.version() < self.plan.map.version();
                 match reading.verdicts.missing(&reading.cut, &page, 2) {
-                    Ok(asks) => reading.look_ups = asks,
+                    Ok(requests) => reading.look_ups = requests,
                     // The cut omits the transaction's home group, which had no primary, is new or was removed. No
                     // other group can tell whether the cut contains the transaction, so the backup fails.
-                    Err(Unsettled::Outside { home, .. })
+                    Err(SettleError::Outside { home, .. })
                         if is_outdated
                             || map.is_removed(home.group)
                             || reading.cut.points.len() < self.plan.groups.len() =>
