@@ -77,8 +77,8 @@ pub use release::{ClusterVersion, Release, UnsupportedVersion};
 pub use right::Right;
 pub use session::SessionToken;
 pub use slot_move::{
-    Adoption, MoveAnswer, MoveAssignment, MoveChange, MoveOperation, MovePage, MoveRequest, MoveState, MoveStep,
-    OwnershipChange, Pull, Seal, SlotMove,
+    Adoption, MoveAnswer, MoveAssignment, MoveChange, MoveOperation, MovePage, MoveRequest, MoveStartId, MoveState,
+    MoveStep, OwnershipChange, Pull, Seal, SlotMove,
 };
 pub use slots::SlotSet;
 pub use time::{Mono, Now, ReplicatedTime};

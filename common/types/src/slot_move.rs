@@ -38,6 +38,23 @@ pub struct SlotMove {
     pub sealed: SlotSet,
 }
 
+/// Identifies one beginning of a move at its source. A source that has lost its progress begins with another id, and
+/// the driver then cancels the move.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveStartId {
+    /// Names the replica that has begun the move: a primary by its epoch, or a leaderless one by its node's boot id.
+    pub issuer: u64,
+    /// A number that the issuer uses only once.
+    pub sequence: u64,
+}
+
+impl From<LogPosition> for MoveStartId {
+    /// The id of the move that the entry at this position has begun.
+    fn from(position: LogPosition) -> Self {
+        Self { issuer: position.epoch.0, sequence: position.index.0 }
+    }
+}
+
 /// The point in the source's log after which the source neither reads nor writes some slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -147,8 +164,8 @@ pub enum MoveStep {
         owned: SlotSet,
         /// The moving slots.
         moving: SlotSet,
-        /// Position of `Begin` in the source's log.
-        begun: LogPosition,
+        /// The source's id of its `Begin`.
+        begun: MoveStartId,
     },
     /// The source confirms that no failover can lose the state from which a page was read. `async` keyspaces need this
     /// step before each import.
@@ -269,8 +286,8 @@ pub struct MoveAnswer {
 pub enum MoveState {
     /// The group is the source.
     Source {
-        /// Position of `Begin`.
-        begun: LogPosition,
+        /// The id of its `Begin`.
+        begun: MoveStartId,
         /// Whether the group has removed every value that a read can have found expired.
         is_swept: bool,
         /// The slots that the group owns, including sealed ones.
@@ -281,7 +298,7 @@ pub enum MoveState {
     /// The group is the destination.
     Destination {
         /// The `begun` with which the move was opened.
-        begun: LogPosition,
+        begun: MoveStartId,
         /// Every imported value that expires by this time of the source has expired here, too.
         time: ReplicatedTime,
         /// The key at which the copy continues. `None` if the copy is complete.

@@ -4,7 +4,7 @@ use super::event::{Content, DottedValue, Kind, Pairing, Party, Replica, Traffic}
 use bytes::Bytes;
 use fulcrum_node::ReplicaView;
 use fulcrum_replication::Message;
-use fulcrum_replication::leaderless::{self, Imported, Outline, Purpose};
+use fulcrum_replication::leaderless::{self, Outline, PortableValue, Purpose};
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{
     Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, MoveOperation,
@@ -153,7 +153,7 @@ fn outline(body: &Outline) -> Content {
         Purpose::Repair => (Kind::Repair, Pairing::None),
         Purpose::Compare => return Content::default(),
     };
-    let equals = |values: &[Imported]| match values {
+    let equals = |values: &[PortableValue]| match values {
         [] => String::new(),
         _ => format!(" = {}", list(values.iter().map(|value| short(&value.sibling.value)))),
     };
@@ -167,10 +167,10 @@ fn outline(body: &Outline) -> Content {
     }
 }
 
-fn dotted_values(keys: &[(Bytes, Vec<Imported>)]) -> Vec<DottedValue> {
+fn dotted_values(keys: &[(Bytes, Vec<PortableValue>)]) -> Vec<DottedValue> {
     let values = keys.iter().filter(|(key, _)| !is_workload(key)).flat_map(|(key, values)| {
         values.iter().map(move |value| {
-            let Imported { sibling, origin, .. } = value;
+            let PortableValue { sibling, origin, .. } = value;
             let dot = origin.unwrap_or_default();
             DottedValue {
                 key: short(key),

@@ -63,5 +63,5 @@ pub struct ReplicaView {
     /// The writes that a leaderless replica has seen without a gap.
     pub clock: VersionVector,
     /// The values that a leaderless replica has for the requested keys.
-    pub values: Vec<(Bytes, Vec<leaderless::Imported>)>,
+    pub values: Vec<(Bytes, Vec<leaderless::PortableValue>)>,
 }

@@ -7,13 +7,14 @@
 //! iteration, the service flushes the core. The core then stages its clock, asks for a disk write, and sends one
 //! message to each peer. The core itself holds back acknowledgements until the service reports that write as durable.
 //!
-//! `admission` checks requests and builds receipts. `membership` follows the group's configuration in the metadata
-//! store. `moves` takes part in slot moves.
+//! `admission` checks requests, and `responses` adds receipts. `membership` follows the group's configuration in the
+//! metadata store. `moves` takes part in slot moves.
 
 mod admission;
 mod membership;
 mod moves;
 mod records;
+mod responses;
 mod status;
 
 use crate::context::NodeContext;
@@ -28,10 +29,11 @@ use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, 
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message};
 use fulcrum_storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
-use fulcrum_types::{Answered, ConfigVersion, DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
+use fulcrum_types::{ConfigVersion, DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
 use membership::Membership;
 use moves::Moves;
 use records::Records;
+use responses::EvaluatedRead;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,8 +60,8 @@ pub(crate) struct LeaderlessService {
     requests: HashMap<RequestId, PendingRequest, RandomState>,
     large_gets: LargeRequests,
     large_writes: LargeRequests,
-    /// Responses that wait for [`Self::release`], each with the clock reading of its evaluation.
-    evaluated_reads: Vec<(RequestId, Mono, Answered)>,
+    /// Responses that wait for [`Self::release`].
+    evaluated_reads: Vec<EvaluatedRead>,
     /// Disk writes of the core that are not durable yet, each with its storage batch, in order.
     writes: VecDeque<(WriteId, BatchId)>,
     /// The core's timeline at its last disk write.
@@ -87,12 +89,14 @@ impl LeaderlessService {
         start: Start,
         is_disk_unchecked: bool,
     ) -> Result<Self, ReplicaFault> {
-        let (id, storage) = (opened.storage.group(), opened.storage);
+        let storage = opened.storage;
+        let id = storage.group();
         let options = options(node, id, &keyspace, is_disk_unchecked);
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
         let mut records = Records::new(id, storage.generation(), node.cache_share);
         let core =
             records.with(&mut node.io.store, &keyspace, |store| Core::open(options.clone(), start, now, store))?;
+
         let mut service = Self {
             id,
             mapped_slots: keyspace.slots.set_of(id),
@@ -118,6 +122,7 @@ impl LeaderlessService {
             is_disk_unchecked,
             is_stopping: false,
         };
+
         service.load_oldest_map(node)?;
         service.resume_membership(node, now)?;
         service.check(node, now)?;
@@ -131,6 +136,7 @@ impl LeaderlessService {
         if now.mono >= self.next_check {
             self.check(node, now)?;
         }
+
         if now.mono >= self.core.next_tick() {
             self.core.share_thread(tick.replicas);
             self.step(node, now, Input::Tick)?;
@@ -139,6 +145,7 @@ impl LeaderlessService {
         self.flush(node, now)
     }
 
+    /// Passes changed options to the core, follows the membership, and reports the counts.
     fn check(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.next_check = now.mono + CHECK_EVERY;
         let options = options(node, self.id, &self.keyspace, self.is_disk_unchecked);
@@ -146,6 +153,7 @@ impl LeaderlessService {
             self.options = options.clone();
             self.step(node, now, Input::Alter(Box::new(options)))?;
         }
+
         let status = self.core.status(now.mono);
         self.check_membership(node, now.mono, &status);
         self.report(node, status.counts);
@@ -166,6 +174,7 @@ impl LeaderlessService {
         if !self.admit_message(node, from, &message.header) {
             return Ok(());
         }
+
         match message.body {
             Body::MoveProbe(probe) => {
                 self.receive_probe(from, probe);
@@ -194,9 +203,9 @@ impl LeaderlessService {
         use fulcrum_replication::Input as Control;
         match input {
             Control::Configuration { configuration } => self.adopt(node, now, configuration)?,
-            Control::CasOutcome { attempt, outcome } => self.admission_ended(node, now, attempt, outcome)?,
+            Control::CasOutcome { attempt, outcome } => self.on_proposal_outcome(node, now, attempt, outcome)?,
             // The node opens the replica again if the disk is an older copy.
-            Control::DiskChecked { reverted } => self.is_disk_unchecked &= reverted,
+            Control::DiskChecked { reverted: false } => self.is_disk_unchecked = false,
             Control::Leave => self.is_stopping = true,
             _ => {}
         }
@@ -207,6 +216,8 @@ impl LeaderlessService {
     pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
         self.send_probe_reply(node, done);
         self.send_proposal(node, done);
+
+        // The last durable write stands for all earlier ones.
         let count = self.writes.partition_point(|(_, batch)| *batch <= done);
         let last = self.writes.drain(..count).next_back();
         match last {
@@ -249,6 +260,7 @@ impl LeaderlessService {
         let fullness = node.io.store.fullness();
         self.core.pause_transfers(fullness == Fullness::Full, fullness == Fullness::Exhausted);
         self.with_core(node, |core, store| core.step(now, input, store, &mut effects))?;
+
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, message } => self.send(node, to, Body::Leaderless(message.0)),
@@ -265,14 +277,16 @@ impl LeaderlessService {
     }
 
     fn send(&self, node: &mut NodeContext, to: NodeId, body: Body) {
+        // A leaderless group uses the header's version for that of the cluster map. See `moves/barrier.rs`.
         let header =
-            Header { version: ConfigVersion(node.map_version().0), data: self.membership.data, ..Header::default() };
-        let (group, message) = (self.id, Message { header, body });
-        node.io.out.push(Output::Send { to, group, message });
+            Header { version: ConfigVersion(node.map_version().0), data: self.membership.data(), ..Header::default() };
+        node.io.out.push(Output::Send { to, group: self.id, message: Message { header, body } });
     }
 
     fn persist(&mut self, node: &mut NodeContext, write: WriteId) {
-        if std::mem::replace(&mut self.synced_timeline, self.core.timeline()) != self.synced_timeline {
+        // The admission to a timeline must survive a crash, whatever the keyspace's `fsync` is.
+        if self.core.timeline() != self.synced_timeline {
+            self.synced_timeline = self.core.timeline();
             node.io.store.require(Durability::Synced);
         }
         let batch = node.io.store.require(durability(self.keyspace.options.fsync));
@@ -290,9 +304,11 @@ impl LeaderlessService {
     /// Fails all reads with `error`, because this replica is stopping. Writes get an unknown outcome.
     pub(crate) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
         self.fail_waiting_step(node, error.clone());
-        for (id, ..) in self.evaluated_reads.drain(..) {
+        for EvaluatedRead { id, .. } in self.evaluated_reads.drain(..) {
             node.reply(id, Err(error.clone()));
         }
+
+        // The simulation needs a deterministic order.
         let mut requests: Vec<_> = self.requests.drain().collect();
         requests.sort_unstable_by_key(|(id, _)| *id);
         for (id, request) in requests {
@@ -309,10 +325,11 @@ impl LeaderlessService {
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.mapped_slots = keyspace.slots.set_of(self.id);
         let served = keyspace.served_slots(self.id);
-        if !std::mem::replace(&mut self.served_slots, served).is_subset(&served) {
+        if !self.served_slots.is_subset(&served) {
             // The replica may confirm the seal at once, and must not apply a write of a sealed slot afterwards.
             self.core.cancel_attempts();
         }
+        self.served_slots = served;
         self.keyspace = keyspace;
         self.next_check = Mono::default();
     }

@@ -13,51 +13,59 @@
 //!
 //! - `contract` - inputs, effects, options and status.
 //! - `object`, `counter`, `context` and `clock` - the data, and how it merges.
-//! - `core`, `peers` and `records` - the step function, outgoing messages, and the stored state.
-//! - `attempts`, `writes` and `reads` - requests of clients.
-//! - `marks` - how all attempts of a write become one write.
-//! - `time` - how a group tolerates a wrong wall clock.
-//! - `membership` - which replicas count for a quorum.
-//! - `timeline` - how a group continues after all members have lost their data.
-//! - `repair`, `read_repair`, `copy` and `scrub` - how replicas become equal.
-//! - `collect` - garbage collection, expiry and the retirement of actors.
-//! - `message`, `codec` and `outline` - encodings.
+//! - `core` - the step function, and the procedures that involve several parts: repair, full copies and retirement.
+//! - `replica` - what all parts share. It consists of `state`, `actor`, `peers`, `dot_index` and `transfer`.
+//! - `attempts`, `apply`, `mutation` and `writes` - the path of a write.
+//! - `reads` and `read_repair` - the path of a read.
+//! - `marks` and `inquiry` - how all attempts of a write become one write.
+//! - `quorums`, `takeover` and `handover` - which replicas count for a quorum, and how that changes.
+//! - `time` and `timeline` - how a group tolerates a wrong wall clock, and the loss of all members' data.
+//! - `garbage`, `collect` and `scrub` - background work on the store.
+//! - `message`, `records`, `codec` and `outline` - encodings.
 
+mod actor;
+mod apply;
 mod attempts;
 mod clock;
 mod codec;
 mod collect;
 mod context;
 mod contract;
-mod copy;
 mod core;
 mod counter;
+mod dot_index;
+mod garbage;
+mod handover;
+mod inquiry;
 mod marks;
 mod membership;
 mod memory;
 mod message;
+mod mutation;
 mod object;
 mod outline;
+mod pages;
+mod peer;
 mod peers;
-mod prefetch;
+mod quorums;
 mod read_repair;
 mod reads;
 mod records;
-mod repair;
-mod rewrites;
+mod replica;
 mod scrub;
-#[cfg(test)]
-mod tests;
+mod state;
+mod step;
+mod takeover;
 mod time;
 mod timeline;
+mod transfer;
 mod writes;
 
-pub use self::core::Core;
+pub use self::core::{Core, StoredBytes};
 pub use clock::Clock;
 pub use context::context_entries;
 pub use contract::*;
 pub use marks::Request;
 pub use memory::MemoryStore;
-pub use object::{Imported, Object};
+pub use object::{Object, PortableValue};
 pub use outline::{Outline, Purpose};
-pub use rewrites::StoredBytes;

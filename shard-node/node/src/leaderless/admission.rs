@@ -1,19 +1,17 @@
-//! Checks requests before they reach the core, and adds receipts to the core's responses. A request that fails a check
-//! was not applied.
+//! Checks requests before they reach the core. A request that fails a check was not applied.
 
 use super::LeaderlessService;
 use crate::context::NodeContext;
-use crate::event::{Observation, RequestId};
+use crate::event::RequestId;
 use crate::kv::scan_bounds;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_cluster::key::{validate_keys, validate_writes};
 use fulcrum_cluster::limits::LARGE_BYTES;
-use fulcrum_replication::leaderless::{self, Core, Input, Reply, StoredBytes};
+use fulcrum_replication::leaderless::{self, Core, Input, StoredBytes};
 use fulcrum_types::budget::{Budget, Share};
 use fulcrum_types::{
-    Answer, Answered, Epoch, Fsync, GroupRequest, Index, Level, Mode, Mono, MoveAnswer, Now, Operation, Query,
-    QuorumReceipt, ReadRequest, Receipt, RequestError, Role, Siblings, Slot, SlotSet, StalenessBasis, WriteRequest,
+    GroupRequest, Level, Mono, Now, Operation, Query, ReadRequest, RequestError, Slot, SlotSet, WriteRequest,
 };
 use std::time::Duration;
 
@@ -21,6 +19,8 @@ use std::time::Duration;
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// Limits for the stored data that the writes of one request handle in one step of the event loop.
 const STORED_MAX: StoredBytes = StoredBytes { read: 64 * 1024 * 1024, rewritten: 8 * 1024 * 1024 };
+/// Large writes are throttled once the staged bytes exceed their limit divided by this number.
+const BUSY_DIVISOR: usize = 8;
 /// Limit for the large objects of the gets that a replica has started and not answered. Writes have the same limit.
 const LARGE_OBJECTS_BYTES: usize = 8 * 1024 * 1024;
 
@@ -47,14 +47,14 @@ impl LargeRequests {
 
 /// A request that the core has not answered yet.
 pub(super) struct PendingRequest {
-    arrived: Mono,
-    level: Level,
-    kind: RequestKind,
+    pub(super) arrived: Mono,
+    pub(super) level: Level,
+    pub(super) kind: RequestKind,
     /// See [`LargeRequests`].
     _share: Option<Share>,
 }
 
-enum RequestKind {
+pub(super) enum RequestKind {
     Write,
     /// The slot and the length of each key.
     Get(Vec<(Slot, usize)>),
@@ -62,6 +62,10 @@ enum RequestKind {
 }
 
 impl PendingRequest {
+    pub(super) fn new(arrived: Mono, level: Level, kind: RequestKind) -> Self {
+        Self { arrived, level, kind, _share: None }
+    }
+
     pub(super) fn is_write(&self) -> bool {
         matches!(self.kind, RequestKind::Write)
     }
@@ -88,28 +92,30 @@ impl LeaderlessService {
             node.reply(id, Err(error));
             return Ok(());
         }
+
         let core_id = leaderless::RequestId(id.0);
-        let admitted = match request.operation {
-            Operation::Write(requests) => self.admit_writes(node, now.mono, &requests).map(|()| {
-                let id = core_id;
-                (Level::Eventual, RequestKind::Write, Input::Write { id, requests, deadline })
-            }),
-            Operation::Read(mut request) => self.admit_read(node, &mut request).map(|kind| {
-                let id = core_id;
-                (request.level, kind, Input::Read { id, request, deadline })
-            }),
+        match request.operation {
+            Operation::Write(requests) => match self.admit_writes(node, now.mono, &requests) {
+                Ok(()) => {
+                    let pending = PendingRequest::new(now.mono, Level::Eventual, RequestKind::Write);
+                    self.start_request(node, now, id, pending, Input::Write { id: core_id, requests, deadline })?;
+                }
+                Err(error) => node.reply(id, Err(error)),
+            },
+            Operation::Read(mut request) => match self.admit_read(node, &mut request) {
+                Ok(kind) => {
+                    let pending = PendingRequest::new(now.mono, request.level, kind);
+                    self.start_request(node, now, id, pending, Input::Read { id: core_id, request, deadline })?;
+                }
+                Err(error) => node.reply(id, Err(error)),
+            },
             Operation::Move(operation) => return self.admit_move(node, now, id, deadline, *operation),
-            Operation::Cut(_) | Operation::Transaction(_) | Operation::Outcome { .. } => Err(self.has_no_log()),
-        };
-        let (level, kind, input) = match admitted {
-            Ok(admitted) => admitted,
-            Err(error) => {
-                node.reply(id, Err(error));
-                return Ok(());
+            Operation::Cut(_) | Operation::Transaction(_) | Operation::Outcome { .. } => {
+                node.reply(id, Err(self.no_log_error()))
             }
-        };
-        let request = PendingRequest { arrived: now.mono, level, kind, _share: None };
-        self.start_request(node, now, id, request, input)?;
+        }
+
+        // A request that is already answered needs no timer.
         if self.requests.contains_key(&id) {
             node.requests.insert(id, self.id, deadline + DEADLINE_MARGIN);
         }
@@ -125,10 +131,14 @@ impl LeaderlessService {
         if let Operation::Move(operation) = operation {
             return self.prefetch_move(node, &operation.request);
         }
+
+        // A scan gets its default limits only with its admission.
         let mut bounded = None;
         if let Operation::Read(request @ ReadRequest { query: Query::Scan(_), .. }) = operation {
             let mut request = request.clone();
-            bounded = self.admit_read(node, &mut request).is_ok().then_some(Operation::Read(request));
+            if self.admit_read(node, &mut request).is_ok() {
+                bounded = Some(Operation::Read(request));
+            }
         }
         self.with_core(node, |_, store| Core::prefetch_request(bounded.as_ref().unwrap_or(operation), store))
     }
@@ -142,17 +152,24 @@ impl LeaderlessService {
         request: PendingRequest,
         input: Input,
     ) -> Result<(), ReplicaFault> {
-        let (is_get, is_write) = (matches!(request.kind, RequestKind::Get(_)), request.is_write());
+        let is_get = matches!(request.kind, RequestKind::Get(_));
+        let is_write = request.is_write();
         if is_get && self.large_gets.budget.is_spent() {
             node.reply(id, Err(RequestError::throttled(self.large_gets.latest_bytes)));
             return Ok(());
         }
+
         self.requests.insert(id, request);
-        self.records.loaded_bytes = 0;
+        self.records.take_loaded_bytes();
         self.step(node, now, input)?;
-        let bytes = self.records.loaded_bytes;
-        let large = if is_get { &mut self.large_gets } else { &mut self.large_writes };
-        let share = (bytes > 0 && (is_get || is_write)).then(|| large.count(bytes));
+
+        // The large objects that this step has read count until the response is sent.
+        let share = match self.records.take_loaded_bytes() {
+            0 => None,
+            bytes if is_get => Some(self.large_gets.count(bytes)),
+            bytes if is_write => Some(self.large_writes.count(bytes)),
+            _ => None,
+        };
         match self.requests.get_mut(&id) {
             Some(waiting) => waiting._share = share,
             None => node.replied.extend(share),
@@ -175,32 +192,36 @@ impl LeaderlessService {
         node: &mut NodeContext,
         requests: &[WriteRequest],
     ) -> Result<Option<RequestError>, ReplicaFault> {
-        let is_busy =
-            self.large_writes.budget.is_spent() || node.io.store.pending_bytes() > node.settings.staged_bytes_max / 8;
+        let is_busy = self.large_writes.budget.is_spent()
+            || node.io.store.pending_bytes() > node.settings.staged_bytes_max / BUSY_DIVISOR;
         if !is_busy && matches!(requests, [request] if request.ops.len() == 1) {
             return Ok(None);
         }
+
         // A throttled request returns many times, so its check must stop early.
         let rewritten = if is_busy { LARGE_BYTES } else { STORED_MAX.rewritten };
         let limit = StoredBytes { rewritten, ..STORED_MAX };
         let ops = requests.iter().flat_map(|request| &request.ops);
         let bytes = self.with_core(node, |core, store| core.stored_bytes(ops, limit, store))?;
-        let reason = if bytes.read > limit.read {
-            format!("the keys hold more than {} bytes; no write was applied; split the batch", limit.read)
-        } else if bytes.rewritten <= rewritten {
+
+        if bytes.read > limit.read {
+            let reason = format!("the keys hold more than {} bytes; no write was applied; split the batch", limit.read);
+            return Ok(Some(RequestError::Invalid { reason }));
+        }
+        if bytes.rewritten <= rewritten {
             return Ok(None);
-        } else if is_busy {
+        }
+        if is_busy {
             return Ok(Some(RequestError::throttled(bytes.rewritten)));
-        } else {
-            format!(
-                "the writes leave more than {rewritten} bytes of siblings in place; none was applied; split the batch, \
-                 or send the contexts of the keys"
-            )
-        };
+        }
+        let reason = format!(
+            "the writes leave more than {rewritten} bytes of siblings in place; none was applied; split the batch, \
+             or send the contexts of the keys"
+        );
         Ok(Some(RequestError::Invalid { reason }))
     }
 
-    fn has_no_log(&self) -> RequestError {
+    fn no_log_error(&self) -> RequestError {
         let reason = format!(
             "{} is leaderless and has no log; the request was not applied; use a sync, async, raft or paxos keyspace",
             self.id
@@ -209,20 +230,22 @@ impl LeaderlessService {
     }
 
     fn admit_writes(&self, node: &NodeContext, now: Mono, requests: &[WriteRequest]) -> Result<(), RequestError> {
-        let mut ops = requests.iter().flat_map(|request| &request.ops);
+        let ops = requests.iter().flat_map(|request| &request.ops);
         validate_writes(ops.clone())?;
+
         // The write would wait for the disk. The router sends it to another replica instead.
         if !self.disk_healthy {
             return Err(RequestError::NotReady);
         }
         node.check_room(self.id, ops.clone().map(|op| &op.mutation))?;
-        ops.try_for_each(|op| {
+
+        for op in ops {
             let slot = self.keyspace.slot_of(&op.key);
             self.check_slot(node, slot)?;
-            let bytes = || op.key.len() + op.mutation.value().map_or(0, Bytes::len);
-            self.hot_slots.count(now, || (slot, bytes()));
-            Ok(())
-        })
+            let bytes = op.key.len() + op.mutation.value().map_or(0, Bytes::len);
+            self.hot_slots.count(now, || (slot, bytes));
+        }
+        Ok(())
     }
 
     /// Checks a read, and fills in its defaults.
@@ -237,21 +260,23 @@ impl LeaderlessService {
                 let slots = request.slots.get_or_insert_with(|| Box::new(self.mapped_slots));
                 RequestKind::Scan(slots.clone())
             }
-            Query::Current(_) | Query::Changes(_) => return Err(self.has_no_log()),
+            Query::Current(_) | Query::Changes(_) => return Err(self.no_log_error()),
         };
         self.check_read_slots(node, &kind)?;
         Ok(kind)
     }
 
     fn check_slot(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
-        match self.served_slots.contains(slot) {
-            true => Ok(()),
-            false if self.mapped_slots.contains(slot) => Err(RequestError::SlotMoving),
-            false => Err(wrong_group(node)),
+        if self.served_slots.contains(slot) {
+            Ok(())
+        } else if self.mapped_slots.contains(slot) {
+            Err(RequestError::SlotMoving)
+        } else {
+            Err(wrong_group(node))
         }
     }
 
-    fn check_read_slots(&self, node: &NodeContext, kind: &RequestKind) -> Result<(), RequestError> {
+    pub(super) fn check_read_slots(&self, node: &NodeContext, kind: &RequestKind) -> Result<(), RequestError> {
         match kind {
             RequestKind::Write => Ok(()),
             RequestKind::Get(keys) => keys.iter().try_for_each(|(slot, _)| self.check_slot(node, *slot)),
@@ -260,118 +285,8 @@ impl LeaderlessService {
             RequestKind::Scan(_) => Err(wrong_group(node)),
         }
     }
-
-    /// Sends the core's response, unless the request was cancelled or has expired.
-    pub(super) fn reply(
-        &mut self,
-        node: &mut NodeContext,
-        now: Mono,
-        id: RequestId,
-        result: Result<Reply, RequestError>,
-    ) {
-        let Some(request) = self.requests.remove(&id) else {
-            return;
-        };
-        // The slots of a read can have left the group while the read waited.
-        let result = self.check_read_slots(node, &request.kind).and(result).and_then(|reply| {
-            let share = node.hold_result(&reply.answer)?;
-            node.replied.extend(share);
-            self.count(node, now, &request, &reply.answer);
-            Ok(self.answered(node, now, &request, reply))
-        });
-        match result {
-            Ok(answered) if answered.receipt.basis == StalenessBasis::Repair => {
-                node.requests.remove(id);
-                self.evaluated_reads.push((id, now, answered));
-            }
-            result => node.reply(id, result),
-        }
-    }
-
-    /// Sends the responses whose staleness bound depends on this node's clock, with a fresh reading of that clock. The
-    /// event loop can stall after it has read the clock, and then handle a request that arrived much later.
-    pub(crate) fn release(&mut self, node: &mut NodeContext, now: Mono) {
-        for (id, evaluated, mut answered) in self.evaluated_reads.drain(..) {
-            let (added, level) = (self.options.with_drift(now.since(evaluated)), answered.receipt.achieved);
-            let bound = answered.receipt.staleness.map(|bound| bound + added);
-            answered.receipt.staleness = bound;
-            let result = match level {
-                Level::Bounded(asked) if bound > Some(asked) => {
-                    let hint = None;
-                    Err(RequestError::CannotServe { level, bound, hint })
-                }
-                _ => Ok(answered),
-            };
-            node.reply(id, result);
-        }
-    }
-
-    fn count(&self, node: &mut NodeContext, now: Mono, request: &PendingRequest, answer: &Answer) {
-        let bytes = |found: &Siblings| found.values.iter().map(|sibling| sibling.value.len()).sum::<usize>();
-        match (&request.kind, answer) {
-            (RequestKind::Get(keys), Answer::Objects(objects)) => {
-                for ((slot, key_bytes), found) in keys.iter().zip(objects) {
-                    self.hot_slots.count(now, || (*slot, key_bytes + bytes(found)));
-                    if let siblings @ 2.. = found.values.len() {
-                        let group = self.id;
-                        node.observe(Observation::SiblingsRead { group, siblings });
-                    }
-                }
-            }
-            (_, Answer::ObjectRows { rows, .. }) => {
-                for (key, found) in rows {
-                    let describe = || (self.keyspace.slot_of(key), key.len() + bytes(found));
-                    self.hot_slots.count(now, describe);
-                }
-            }
-            _ => node.last_write = Some(now),
-        }
-    }
-
-    /// Adds a receipt to the response to a step of a slot move.
-    pub(super) fn move_answered(&self, node: &NodeContext, now: Mono, answer: MoveAnswer) -> Answered {
-        let request =
-            PendingRequest { arrived: now, level: Level::Eventual, kind: RequestKind::Get(Vec::new()), _share: None };
-        let reply = Reply {
-            answer: Answer::Move(Box::new(answer)),
-            achieved: request.level,
-            replicas: vec![node.io.node],
-            quorum: QuorumReceipt::default(),
-            staleness: None,
-            basis: StalenessBasis::None,
-            rounds: 0,
-        };
-        self.answered(node, now, &request, reply)
-    }
-
-    fn answered(&self, node: &NodeContext, now: Mono, request: &PendingRequest, mut reply: Reply) -> Answered {
-        reply.replicas.sort_unstable();
-        let receipt = Receipt {
-            mode: Mode::Leaderless,
-            asked: request.level,
-            achieved: reply.achieved,
-            lowered: None,
-            group: self.id,
-            replica: node.io.node,
-            zone: node.zone(),
-            role: Role::Peer,
-            epoch: Epoch::ZERO,
-            index: Index::ZERO,
-            acknowledged_by: reply.replicas,
-            durable: request.is_write() && self.keyspace.options.fsync == Fsync::Always,
-            staleness: reply.staleness,
-            basis: reply.basis,
-            map_version: node.map_version(),
-            rounds: reply.rounds,
-            elapsed: now.since(request.arrived),
-            quorum: Some(Box::new(reply.quorum)),
-        };
-        let answer = reply.answer;
-        Answered { answer, receipt }
-    }
 }
 
 fn wrong_group(node: &NodeContext) -> RequestError {
-    let map_version = node.map_version();
-    RequestError::WrongGroup { map_version }
+    RequestError::WrongGroup { map_version: node.map_version() }
 }

@@ -14,12 +14,13 @@ use fulcrum_replication::leaderless::{Input, Status};
 use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};
 use fulcrum_storage::{BatchId, Durability};
 use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Member, Mono, Now};
+use std::time::Duration;
 
 /// What a replica knows about its membership.
 pub(super) struct Membership {
-    pub(super) data: DataId,
+    data: DataId,
     /// The newest known configuration.
-    pub(super) configuration: GroupConfiguration,
+    configuration: GroupConfiguration,
     /// Whether a configuration has arrived from the metadata store since the replica started.
     is_confirmed: bool,
     /// The next compare-and-swap, and the storage batch that it waits for.
@@ -27,7 +28,7 @@ pub(super) struct Membership {
     /// The compare-and-swap in flight.
     attempt: Option<CasId>,
     /// Since when this replica has been removed and has reached all members, and `backlog` has not changed.
-    handing_over_since: Option<Mono>,
+    stalled_since: Option<Mono>,
     /// The writes of this replica that the members lacked at the last check.
     backlog: u64,
     has_handed_over: bool,
@@ -41,10 +42,33 @@ impl Membership {
             is_confirmed: false,
             proposal: None,
             attempt: None,
-            handing_over_since: None,
+            stalled_since: None,
             backlog: 0,
             has_handed_over: false,
         }
+    }
+
+    pub(super) fn data(&self) -> DataId {
+        self.data
+    }
+
+    pub(super) fn configuration(&self) -> &GroupConfiguration {
+        &self.configuration
+    }
+
+    /// Follows the hand-over of a removed replica. Returns for how long the members have answered but fetched nothing.
+    fn measure_stall(&mut self, now: Mono, status: &Status, is_removed: bool) -> Duration {
+        let members = status.peers.iter().filter(|peer| peer.in_sync);
+        let reaches_members = members.clone().all(|peer| peer.reachable);
+        let backlog = members.map(|peer| peer.backlog).fold(0, u64::saturating_add);
+
+        let since = match self.stalled_since {
+            Some(since) if backlog == self.backlog => since,
+            _ => now,
+        };
+        self.backlog = backlog;
+        self.stalled_since = if is_removed && reaches_members { Some(since) } else { None };
+        now.since(since)
     }
 }
 
@@ -81,6 +105,7 @@ impl LeaderlessService {
         if configuration.version < known {
             return Ok(());
         }
+
         self.membership.is_confirmed = true;
         if configuration.version > known {
             // Every member reports it, because the outcome of the compare-and-swap can be late or unknown.
@@ -92,6 +117,7 @@ impl LeaderlessService {
             self.membership.has_handed_over = false;
             self.store_membership(node)?;
         }
+
         self.step(node, now, Input::Configuration(configuration))
     }
 
@@ -102,6 +128,7 @@ impl LeaderlessService {
         if known.has_member(me) {
             return;
         }
+
         let mut proposal = known.clone();
         proposal.in_sync.retain(|member| member.node != me.node);
         proposal.in_sync.push(me);
@@ -136,7 +163,9 @@ impl LeaderlessService {
     fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
         let membership = &mut self.membership;
         let is_busy = membership.proposal.is_some() || membership.attempt.is_some();
-        if !is_busy && proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node) {
+        // A replica joins only while placement wants it, and leaves only while placement does not.
+        let follows_placement = proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node);
+        if !is_busy && follows_placement {
             membership.proposal = Some((node.io.store.require(Durability::Synced), proposal));
         }
     }
@@ -146,6 +175,7 @@ impl LeaderlessService {
         let Some((_, proposal)) = self.membership.proposal.take_if(|(batch, _)| *batch <= done) else {
             return;
         };
+
         // The id is unique on this node, because the outcome can arrive after the replica was opened again.
         let attempt = CasId(node.own_proposal().0);
         node.io.out.push(Output::CompareAndSwap {
@@ -158,7 +188,7 @@ impl LeaderlessService {
     }
 
     /// Handles the outcome of a compare-and-swap. After an unknown outcome, the core asks for another attempt.
-    pub(super) fn admission_ended(
+    pub(super) fn on_proposal_outcome(
         &mut self,
         node: &mut NodeContext,
         now: Now,
@@ -168,9 +198,8 @@ impl LeaderlessService {
         self.membership.attempt.take_if(|pending| *pending == attempt);
         match outcome {
             CasOutcome::Won(configuration) => {
-                let (group, admitted) = (self.id, node.io.node);
-                if configuration.is_in_sync(admitted) {
-                    node.observe(Observation::Admitted { group, node: admitted });
+                if configuration.is_in_sync(node.io.node) {
+                    node.observe(Observation::Admitted { group: self.id, node: node.io.node });
                 }
                 self.adopt(node, now, configuration)
             }
@@ -187,20 +216,18 @@ impl LeaderlessService {
         if !membership.is_confirmed || status.version > known.version || differs_from_map {
             node.io.out.push(Output::ReadConfiguration { group: self.id });
         }
+
+        // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
         let is_removed =
             membership.is_confirmed && !known.replicas.contains(&node.io.node) && !known.is_in_sync(node.io.node);
-        let reaches_members = status.peers.iter().all(|peer| peer.reachable || !peer.in_sync);
-        let members = status.peers.iter().filter(|peer| peer.in_sync);
-        let backlog = members.map(|peer| peer.backlog).fold(0, u64::saturating_add);
-        let is_stalled = std::mem::replace(&mut membership.backlog, backlog) == backlog;
-        let since = membership.handing_over_since.filter(|_| is_stalled).unwrap_or(now);
-        membership.handing_over_since = (is_removed && reaches_members).then_some(since);
-        // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
-        let is_refused = now.since(since) > 2 * self.options.hand_over_within;
+        let stalled_for = membership.measure_stall(now, status, is_removed);
+        let is_refused = stalled_for > 2 * self.options.hand_over_within;
         let is_done = is_removed && (status.handed_over || is_refused);
-        if !std::mem::replace(&mut membership.has_handed_over, is_done) && is_done && !status.handed_over {
+
+        if is_done && !membership.has_handed_over && !status.handed_over {
             node.observe(Observation::DataDiscarded { group: self.id });
         }
+        membership.has_handed_over = is_done;
     }
 
     /// Whether the replica was removed and has no write that it can still pass to the group.

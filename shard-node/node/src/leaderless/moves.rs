@@ -23,7 +23,7 @@ use super::LeaderlessService;
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
-use barrier::{Barrier, HeldProbe};
+use barrier::{Barrier, PendingProbe};
 use bytes::Bytes;
 use destination::Incoming;
 use fulcrum_cluster::keyspace::Keyspace;
@@ -32,9 +32,8 @@ use fulcrum_types::{
     MapVersion, Mono, MoveAnswer, MoveId, MoveOperation, MoveRequest, MoveState, MoveStep, Now, RequestError, SlotMove,
     SlotSet,
 };
-use page::{Budget, content};
+use page::{Budget, decode_records};
 use source::Outgoing;
-use std::sync::Arc;
 
 /// Maximum number of records of an ended move that one tick deletes.
 const TIDIED_PER_TICK: usize = 1_000;
@@ -47,12 +46,26 @@ pub(super) struct Moves {
     oldest_map: MapVersion,
     /// The move that this replica leads for its group, and its progress.
     task: Option<(MoveId, Task)>,
-    /// The driver's request that waits for all replicas.
-    waiting: Option<(RequestId, MoveOperation, Barrier)>,
+    waiting: Option<WaitingStep>,
     /// The newest probe that this replica has not answered yet.
-    probe: Option<HeldProbe>,
+    probe: Option<PendingProbe>,
 }
 
+/// A request of the driver that waits for all replicas.
+struct WaitingStep {
+    id: RequestId,
+    operation: MoveOperation,
+    barrier: Barrier,
+}
+
+/// Whether all replicas have passed a barrier for a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Confirmation {
+    Missing,
+    Complete,
+}
+
+/// The role of the first replica in the current move.
 enum Task {
     Source(Box<Outgoing>),
     Destination(Box<Incoming>),
@@ -78,7 +91,7 @@ struct Attempt<'a> {
     is_confirmed: bool,
 }
 
-fn is_over(record: &SlotMove) -> bool {
+fn has_ended(record: &SlotMove) -> bool {
     record.cancelled || record.remaining.is_empty()
 }
 
@@ -86,8 +99,8 @@ fn done(state: MoveState) -> Outcome {
     Outcome::Done(Ok(state))
 }
 
-fn rejected(reason: String) -> Outcome {
-    Outcome::Done(Err(RequestError::Invalid { reason }))
+fn failed(error: RequestError) -> Outcome {
+    Outcome::Done(Err(error))
 }
 
 impl LeaderlessService {
@@ -102,7 +115,7 @@ impl LeaderlessService {
                 self.select_keys(node, SlotSet::ALL - self.mapped_slots, start, *budget).map(drop)
             }
             (MoveRequest::Step(MoveStep::Import { page, .. }), Some((_, Task::Destination(_)))) => {
-                let objects = content(page.records.clone()).map(|content| content.objects).unwrap_or_default();
+                let objects = decode_records(page.records.clone()).map(|content| content.objects).unwrap_or_default();
                 self.with_core(node, |_, store| {
                     objects.iter().try_for_each(|(key, _)| store.get(Table::Objects, key).map(drop))
                 })
@@ -120,13 +133,16 @@ impl LeaderlessService {
         deadline: Mono,
         operation: MoveOperation,
     ) -> Result<(), ReplicaFault> {
-        if let Outcome::Done(result) = self.attempt(node, now, &operation, false)? {
+        let outcome = self.attempt(node, now, &operation, Confirmation::Missing)?;
+        if let Outcome::Done(result) = outcome {
             self.reply_to_driver(node, now, id, result);
             return Ok(());
         }
+
+        // A driver has one request in flight, so it has given up any earlier one.
         self.fail_waiting_step(node, RequestError::NotReady);
         let barrier = Barrier::new(node, self.id, self.core.clock().clone(), deadline);
-        self.moves.waiting = Some((id, operation, barrier));
+        self.moves.waiting = Some(WaitingStep { id, operation, barrier });
         Ok(())
     }
 
@@ -134,19 +150,20 @@ impl LeaderlessService {
     pub(super) fn continue_moves(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.send_probes(node, now.mono);
         self.prepare_probe_reply(node);
-        let clock = self.core.clock();
-        let is_due = |(_, _, barrier): &mut (_, _, Barrier)| barrier.result(now.mono, clock).is_some();
-        let Some((id, operation, barrier)) = self.moves.waiting.take_if(is_due) else {
-            return Ok(());
-        };
-        let result = match barrier.result(now.mono, clock) {
+
+        let Some(waiting) = self.moves.waiting.take() else { return Ok(()) };
+        let result = match waiting.barrier.result(now.mono, self.core.clock()) {
+            None => {
+                self.moves.waiting = Some(waiting);
+                return Ok(());
+            }
             Some(Err(error)) => Err(error),
-            _ => match self.attempt(node, now, &operation, true)? {
+            Some(Ok(())) => match self.attempt(node, now, &waiting.operation, Confirmation::Complete)? {
                 Outcome::Done(result) => result,
                 Outcome::AwaitsReplicas => Err(RequestError::NotReady),
             },
         };
-        self.reply_to_driver(node, now, id, result);
+        self.reply_to_driver(node, now, waiting.id, result);
         Ok(())
     }
 
@@ -155,39 +172,43 @@ impl LeaderlessService {
         let current = self.keyspace.scaling.current.as_ref().map(|record| record.id);
         self.moves.task.take_if(|(id, _)| Some(*id) != current);
         if !matches!(self.moves.task, Some((_, Task::Source(_)))) {
-            (self.records.touched).tidy(&mut node.io.store, TIDIED_PER_TICK)?;
+            self.records.touched.tidy(&mut node.io.store, TIDIED_PER_TICK)?;
         }
         Ok(())
     }
 
     /// Fails the driver's request that waits for the replicas. The driver may repeat every request.
     pub(super) fn fail_waiting_step(&mut self, node: &mut NodeContext, error: RequestError) {
-        if let Some((id, ..)) = self.moves.waiting.take() {
+        if let Some(WaitingStep { id, .. }) = self.moves.waiting.take() {
             node.reply(id, Err(error));
         }
     }
 
+    /// Passes a request to the role that this group has in the move.
     fn attempt(
         &mut self,
         node: &mut NodeContext,
         now: Now,
         operation: &MoveOperation,
-        is_confirmed: bool,
+        confirmation: Confirmation,
     ) -> Result<Outcome, ReplicaFault> {
         let map = node.map.as_ref();
         let first = map.and_then(|map| map.replicas(self.id).first().copied());
-        let keyspace: Option<Arc<Keyspace>> = map.and_then(|map| map.keyspace_of(self.id).cloned());
-        let Some(keyspace) = keyspace.filter(|_| first == Some(node.io.node)) else {
-            return Ok(Outcome::Done(Err(RequestError::NotPrimary { hint: first })));
+        let keyspace = match map.and_then(|map| map.keyspace_of(self.id)) {
+            Some(keyspace) if first == Some(node.io.node) => keyspace.clone(),
+            _ => return Ok(failed(RequestError::NotPrimary { hint: first })),
         };
-        let Some(record) = keyspace.scaling.current.as_ref().filter(|one| one.id == operation.id) else {
+
+        let Some(record) = keyspace.scaling.current.as_ref().filter(|record| record.id == operation.id) else {
             return Ok(done(MoveState::Ended));
         };
         self.moves.task.take_if(|(id, _)| *id != record.id);
+
+        let is_confirmed = confirmation == Confirmation::Complete;
         let attempt = Attempt { now, keyspace: &keyspace, record, request: &operation.request, is_confirmed };
         match operation.request {
             MoveRequest::Step(MoveStep::End { .. } | MoveStep::Purge { .. }) => self.purge(node, &attempt),
-            _ if !self.core.is_ready() => Ok(Outcome::Done(Err(RequestError::NotReady))),
+            _ if !self.core.is_ready() => Ok(failed(RequestError::NotReady)),
             _ if record.from == self.id => self.serve_as_source(node, &attempt),
             _ if record.to == self.id => self.serve_as_destination(node, &attempt),
             _ => Ok(done(MoveState::NotBegun)),
@@ -201,8 +222,8 @@ impl LeaderlessService {
         id: RequestId,
         result: Result<MoveState, RequestError>,
     ) {
-        let answer = |state| MoveAnswer { state, added: self.records.added, time: None };
-        let result = result.map(|state| self.move_answered(node, now.mono, answer(state)));
+        let answer = |state| MoveAnswer { state, added: self.records.added(), time: None };
+        let result = result.map(|state| self.move_response(node, now.mono, answer(state)));
         node.reply(id, result);
     }
 }

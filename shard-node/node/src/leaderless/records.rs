@@ -25,11 +25,11 @@ pub(super) struct Records {
     cache: Cache,
     pub(super) touched: TouchedKeys,
     /// See `MoveAnswer::added`. It grows only while the keyspace has a move.
-    pub(super) added: u64,
-    /// Total size of the large objects that the core has read. The service resets it.
-    pub(super) loaded_bytes: usize,
+    added: u64,
+    /// Total size of the large objects that the core has read since [`Self::take_loaded_bytes`].
+    loaded_bytes: usize,
     /// The reads of the core's background work.
-    chores: Fetch,
+    background_reads: Fetch,
 }
 
 impl Records {
@@ -41,8 +41,16 @@ impl Records {
             touched: TouchedKeys::new(group, generation),
             added: 0,
             loaded_bytes: 0,
-            chores: Fetch::default(),
+            background_reads: Fetch::default(),
         }
+    }
+
+    pub(super) fn added(&self) -> u64 {
+        self.added
+    }
+
+    pub(super) fn take_loaded_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.loaded_bytes)
     }
 
     pub(super) fn resize_cache(&mut self, bytes: usize) {
@@ -85,8 +93,10 @@ impl Records {
         if table != Table::Objects {
             return store.get(Space::State, &self.key(table, key));
         }
+
+        // The cache holds an empty record for an absent key.
         if let Some(cached) = self.cache.get(key, Bytes::copy_from_slice) {
-            return Ok(Some(cached).filter(|record| !record.is_empty()));
+            return Ok(if cached.is_empty() { None } else { Some(cached) });
         }
         let found = store.get(Space::State, &self.key(table, key))?;
         self.cache.insert(key, found.as_deref().unwrap_or_default());
@@ -138,12 +148,14 @@ impl leaderless::Store for Tables<'_> {
         if table == Table::Objects {
             self.records.touched.prefetch(self.store, self.keyspace, key);
         }
+
         let found = self.records.get(self.store, table, key);
         if let Ok(Some(record)) = &found
             && record.len() >= LARGE_RECORD_BYTES
         {
             self.records.loaded_bytes = self.records.loaded_bytes.saturating_add(record.len());
         }
+
         match found {
             // The attempt has failed. It continues, so that the pool reads its other keys at the same time.
             Err(StorageError::NotInMemory) => Ok(None),
@@ -162,10 +174,14 @@ impl leaderless::Store for Tables<'_> {
         let mut overhead = 0;
         for record in self.records.range(self.store, table, start, end, direction) {
             let record = record.map_err(|error| unreadable(&mut self.error, error))?;
+
             // The core limits the number of deleted records in a step. The overhead of the previous key counts as such
             // records before this key, so that the core always advances.
-            if !(0..overhead).all(|_| visit(&record.key, None)) || !visit(&record.key, record.value) {
-                break;
+            for value in std::iter::repeat_n(None, overhead).chain([record.value]) {
+                let continues = visit(&record.key, value);
+                if !continues {
+                    return Ok(());
+                }
             }
             overhead = record.overhead;
         }
@@ -173,19 +189,24 @@ impl leaderless::Store for Tables<'_> {
     }
 
     fn begin_attempt(&mut self) -> bool {
-        let is_ready = !self.records.chores.is_pending();
-        is_ready.then(|| self.records.chores.begin()).is_some()
+        if self.records.background_reads.is_pending() {
+            return false;
+        }
+        self.records.background_reads.begin();
+        true
     }
 
     fn end_attempt(&mut self) -> bool {
         self.error.take_if(|error| *error == StorageError::NotInMemory);
-        self.records.chores.end()
+        self.records.background_reads.end()
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
+        // A slot move copies all changes of objects and new marks. Each group removes old marks by itself.
         if table == Table::Objects || (table == Table::Marks && value.is_some()) {
             self.records.touched.touch(self.store, self.keyspace, table, key);
-            if let Some(value) = value.as_ref().filter(|_| self.keyspace.scaling.current.is_some())
+            if let Some(value) = &value
+                && self.keyspace.scaling.current.is_some()
                 && matches!(self.records.get(self.store, table, key), Ok(None))
             {
                 self.records.added += added_cost(key, value);

@@ -37,6 +37,7 @@ impl LeaderlessService {
             let object = Object::decode(&record.value?)?;
             Some((key.clone(), object.visible(self.keyspace.options.conflicts, now.wall_ms)))
         });
+
         ReplicaView {
             status: self.status(now),
             epoch_starts: Vec::new(),
@@ -48,7 +49,7 @@ impl LeaderlessService {
 
     /// Returns the status in the form that all modes share. Epoch and indexes are 0.
     fn common_status(&self, status: &leaderless::Status) -> Status {
-        let configuration = self.membership.configuration.clone();
+        let configuration = self.membership.configuration().clone();
         let peer = |peer: &leaderless::PeerStatus| PeerStatus {
             node: peer.node,
             in_sync: peer.in_sync,
@@ -58,6 +59,7 @@ impl LeaderlessService {
             lag: peer.blocking,
             snapshot: false,
         };
+
         Status {
             role: if status.ready { Role::Peer } else { Role::Learner },
             epoch: Epoch::ZERO,
@@ -94,6 +96,7 @@ impl LeaderlessService {
         if before == Some(counts) {
             return;
         }
+
         let before = before.unwrap_or_default();
         node.observe(Observation::LeaderlessCounts {
             group: self.id,
@@ -106,8 +109,12 @@ impl LeaderlessService {
 
     /// Reads all records of a table.
     pub(crate) fn table(&self, store: &Store, table: Table) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-        let live = |record: Record| Some((record.key, record.value?));
-        let records = self.records.range(store, table, &[], &[], Direction::Forward);
-        records.filter_map(|record| record.map(live).transpose()).collect()
+        let mut records = Vec::new();
+        for record in self.records.range(store, table, &[], &[], Direction::Forward) {
+            if let Record { key, value: Some(value), .. } = record? {
+                records.push((key, value));
+            }
+        }
+        Ok(records)
     }
 }

@@ -46,10 +46,11 @@ impl Clock {
         base
     }
 
+    /// Whether the replica has seen the write. Unlike [`Self::contains`], this ignores retirement.
     pub(super) fn lists(&self, dot: Dot) -> bool {
         let ranges = self.ranges_of(dot.actor);
-        let at = ranges.partition_point(|range| range.1 < dot.counter);
-        ranges.get(at).is_some_and(|range| range.0 <= dot.counter)
+        let at = ranges.partition_point(|(_, last)| *last < dot.counter);
+        ranges.get(at).is_some_and(|(first, _)| *first <= dot.counter)
     }
 
     /// Whether the clock can take `dot` without a new gap.
@@ -60,18 +61,25 @@ impl Clock {
 
     pub(super) fn insert(&mut self, actor: DataId, (first, last): Range) {
         let ranges = self.actors.entry(actor).or_default();
-        let from = ranges.partition_point(|range| range.1.saturating_add(1) < first);
-        let to = ranges.partition_point(|range| range.0 <= last.saturating_add(1));
+
+        // The ranges in `from..to` overlap or touch the new one, and merge with it.
+        let from = ranges.partition_point(|(_, end)| end.saturating_add(1) < first);
+        let to = ranges.partition_point(|(start, _)| *start <= last.saturating_add(1));
         if from == to {
             return ranges.insert(from, (first, last));
         }
-        ranges[from] = (first.min(ranges[from].0), last.max(ranges[to - 1].1));
+
+        let (lowest, _) = ranges[from];
+        let (_, highest) = ranges[to - 1];
+        ranges[from] = (first.min(lowest), last.max(highest));
         ranges.drain(from + 1..to);
     }
 
     /// Adds all writes of `vector`, and forgets the actors that it has retired.
     pub(super) fn absorb(&mut self, vector: &VersionVector) {
-        vector.actors().for_each(|dot| self.insert(dot.actor, (1, dot.counter)));
+        for dot in vector.actors() {
+            self.insert(dot.actor, (1, dot.counter));
+        }
         self.forgotten = self.forgotten.max(vector.retired_below());
         self.retired = self.retired.max(self.forgotten);
         self.actors = self.actors.split_off(&self.forgotten);
@@ -109,6 +117,7 @@ impl Clock {
         self.actors.keys().copied()
     }
 
+    /// Number of ranges. It exceeds the number of actors if the clock has gaps.
     pub(super) fn ranges(&self) -> usize {
         self.actors.values().map(Vec::len).sum()
     }
@@ -118,6 +127,7 @@ impl Clock {
     }
 }
 
+/// Decodes the ranges of a clock, and rejects those that break its invariant.
 fn sorted_ranges<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<DataId, Vec<Range>>, D::Error> {
     let are_valid = |ranges: &Vec<Range>| {
         ranges.iter().all(|(first, last)| (1..=*last).contains(first))
@@ -129,15 +139,16 @@ fn sorted_ranges<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<DataId, 
 /// The parts of a range that none of `others` contains.
 fn subtract((mut first, last): Range, others: &[Range]) -> Vec<Range> {
     let mut parts = Vec::new();
-    let overlapping = others[others.partition_point(|other| other.1 < first)..].iter();
-    for other in overlapping.take_while(|other| other.0 <= last) {
-        if other.0 > first {
-            parts.push((first, other.0 - 1));
+    let first_overlap = others.partition_point(|(_, end)| *end < first);
+
+    for &(start, end) in others[first_overlap..].iter().take_while(|(start, _)| *start <= last) {
+        if start > first {
+            parts.push((first, start - 1));
         }
-        if other.1 >= last {
+        if end >= last {
             return parts;
         }
-        first = other.1 + 1;
+        first = end + 1;
     }
     parts.push((first, last));
     parts

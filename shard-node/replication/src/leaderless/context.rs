@@ -15,6 +15,7 @@ pub(super) const MAX_CONTEXT_ENTRIES: usize = 8 * MAX_SIBLINGS;
 /// The writes of one key that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Context {
+    /// The group that has issued the context. The key may have moved to another one since.
     pub group: GroupId,
     /// The highest timestamp among the writes. Under `last_writer_wins`, the next write takes a higher one.
     pub newest_ms: u64,
@@ -38,6 +39,7 @@ impl Context {
     ) -> Self {
         let mut context = Self { group, seen: floor.clone(), ..Self::default() };
         context.seen.merge(&object.context);
+
         for version in &object.versions {
             if !version.is_seen() || is_hidden(version) {
                 context.except.push(version.dot);
@@ -46,6 +48,7 @@ impl Context {
             context.newest_ms = context.newest_ms.max(version.written_at_ms);
             context.requests.extend(version.request);
         }
+
         context.requests.truncate(MAX_CONTEXT_ENTRIES);
         context
     }
@@ -81,6 +84,7 @@ impl Context {
         Self::read(content)
     }
 
+    /// Decodes and validates a context without its checksum.
     fn read(content: &[u8]) -> Option<Self> {
         let context: Self = codec::decode_versioned(content).ok()?;
         let is_covered = |dot: &Dot| dot.counter > 0 && context.seen.covers(*dot);

@@ -1,105 +1,60 @@
-//! The state of a leaderless replica, and its step function.
+//! The step function of a leaderless replica. It passes each input to the part that owns the affected state.
+//!
+//! The submodules have the procedures that involve several parts, such as a change of the configuration.
+
+mod configuration;
+mod copy;
+mod imports;
+mod invariants;
+mod prefetch;
+mod repair;
+mod requests;
+mod retirement;
+mod rewrites;
+#[cfg(test)]
+mod tests;
 
 use super::attempts::Attempt;
 use super::clock::Clock;
-use super::codec::mix;
-use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Table, Totals};
-use super::copy::Transfer;
-use super::counter::Increment;
-use super::marks::MarkSweep;
-use super::membership::Joining;
-use super::message::{Body, Header, Listed, Membership};
-use super::peers::Peer;
-use super::reads::PendingRead;
-use super::records::{STATE_KEY, State};
-use super::scrub::Scrub;
-use super::timeline::timeline_of;
-use super::writes::Writes;
-use bytes::Bytes;
-use fulcrum_types::{DataId, Dot, Mono, NodeId, Now, VersionVector, WriteId, codec};
-use std::collections::{BTreeMap, VecDeque};
+use super::collect::{Collector, RECORDS_PER_FLUSH};
+use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Totals};
+use super::handover::{Handover, has_handed_over};
+use super::message::{Body, Header, Page};
+use super::reads::{self, Reads};
+use super::replica::Replica;
+use super::scrub::Scrubber;
+use super::step::Step;
+use super::takeover::Takeover;
+use super::time::GroupTime;
+use super::writes::{self, Writes};
+use super::{inquiry, pages};
+use fulcrum_types::{DataId, Mono, NodeId, Now, WriteId, codec};
+use std::collections::BTreeMap;
 
-/// The time, the store and the effects of one step.
-pub(super) struct Step<'a> {
-    /// Its wall time is the time of the group.
-    pub now: Now,
-    pub own_wall_ms: u64,
-    /// The wall clocks of a majority are known to have passed this time.
-    pub passed_ms: u64,
-    pub store: &'a mut dyn Store,
-    pub effects: &'a mut Vec<Effect>,
-}
+pub use rewrites::StoredBytes;
 
-/// Progress of the replica's disk.
-#[derive(Debug, Default)]
-pub(super) struct Disk {
-    /// Changes were staged after the last flush.
-    pub dirty: bool,
-    written: WriteId,
-    pub persisted: WriteId,
-    /// The base of the clock at each flush that is not durable yet.
-    bases: VecDeque<(WriteId, VersionVector)>,
-    /// The base of the durable clock.
-    pub base: VersionVector,
-    /// Encoded bodies that wait for a write.
-    pub held: VecDeque<(WriteId, NodeId, Bytes)>,
-}
-
-impl Disk {
-    /// The write that makes everything durable that is staged now.
-    pub(super) fn barrier(&self) -> WriteId {
-        if self.dirty { self.written.next() } else { self.written }
-    }
-
-    /// The clock has shrunk, so the stored bases claim too much.
-    pub(super) fn forget_bases(&mut self) {
-        self.bases.clear();
-        self.base = VersionVector::new();
-    }
-}
+/// Maximum number of records that a tick of one replica processes for one kind of background work.
+const RECORDS_PER_TICK: usize = 2048;
+/// The same limit for all replicas of a thread together.
+const RECORDS_PER_THREAD: usize = 4 * RECORDS_PER_TICK;
 
 /// One replica of a leaderless group.
 #[derive(Debug)]
 pub struct Core {
-    pub(super) options: Options,
-    pub(super) state: State,
-    pub(super) disk: Disk,
-    /// A random number that names this incarnation.
-    pub(super) incarnation: u64,
-    pub(super) started: Mono,
-    /// The last dot of the current actor.
-    pub(super) last_dot: Dot,
-    /// The last id of a request to peers. It starts at a random number, so that old responses match nothing.
-    last_id: u64,
-    /// The other nodes in the configuration.
-    pub(super) others: Vec<NodeId>,
-    pub(super) peers: BTreeMap<NodeId, Peer>,
-    pub(super) joining: Joining,
-    /// New entries of the dot index. The next flush stores them.
-    pub(super) unindexed: Vec<(Listed, Bytes)>,
-    /// Pairs of copies of increments that the current step has found, by key.
-    pub(super) copied_increments: BTreeMap<Bytes, Vec<(Increment, Increment)>>,
-    /// Writes that wait for an inquiry.
-    pub(super) attempts: BTreeMap<u64, Attempt>,
-    pub(super) writes: Writes,
-    pub(super) reads: BTreeMap<u64, PendingRead>,
-    /// Reads that wait only for a write to the disk.
-    pub(super) reads_after: Vec<(WriteId, u64)>,
+    replica: Replica,
+    /// Writes that wait for an inquiry, by its id.
+    attempts: BTreeMap<u64, Attempt>,
+    writes: Writes,
+    reads: Reads,
+    takeover: Takeover,
+    handover: Handover,
+    scrubber: Scrubber,
+    collector: Collector,
+    started: Mono,
     /// When the replica last probed all peers.
-    pub(super) last_round: Option<Mono>,
-    pub(super) transfer: Option<Transfer>,
-    /// See [`Core::pause_transfers`].
-    pub(super) is_paused: bool,
-    pub(super) is_disk_full: bool,
-    pub(super) scrub: Option<Scrub>,
-    /// The next key to remove while the replica discards its data.
-    pub(super) discard_from: Bytes,
-    /// Maximum number of records that a tick processes for one kind of background work.
-    pub(super) chores: usize,
-    /// No timed task is due before this wall clock reading.
-    pub(super) next_task_ms: u64,
-    pub(super) mark_sweep: MarkSweep,
-    pub(super) counts: Counts,
+    last_round: Option<Mono>,
+    /// This replica's share of [`RECORDS_PER_THREAD`].
+    records_per_tick: usize,
 }
 
 impl Core {
@@ -108,55 +63,29 @@ impl Core {
     /// # Errors
     /// The stored clock cannot be read.
     pub fn open(options: Options, start: Start, now: Now, store: &mut dyn Store) -> Result<Self, Fault> {
-        let mut state = match store.get(Table::Clock, STATE_KEY)? {
-            Some(record) => State::resume(&record)?,
-            None => State::new(now.wall_ms),
-        };
-        // With W = 1, no peer needs to have the writes of a dropped tail.
-        let lacks_tail = state.dropped_tail != start.dropped_tail && options.write_quorum > 1;
-        state.is_resuming &= state.data == start.data && !lacks_tail;
-        (state.data, state.dropped_tail) = (start.data, start.dropped_tail);
-        let incarnation = mix(mix(start.entropy, options.node.0), start.data.0);
-        let mut core = Self {
-            options,
-            state,
-            disk: Disk::default(),
-            incarnation,
-            started: now.mono,
-            last_dot: Dot::default(),
-            last_id: incarnation >> 24,
-            others: Vec::new(),
-            peers: BTreeMap::new(),
-            joining: Joining::new(now.mono),
-            unindexed: Vec::new(),
-            copied_increments: BTreeMap::new(),
+        let replica = Replica::open(options, &start, now, store)?;
+        Ok(Self {
             attempts: BTreeMap::new(),
-            writes: Writes::new(incarnation >> 24),
-            reads: BTreeMap::new(),
-            reads_after: Vec::new(),
+            writes: Writes::new(replica.last_id()),
+            reads: Reads::default(),
+            takeover: Takeover::new(now.mono),
+            handover: Handover::new(now.mono),
+            scrubber: Scrubber::default(),
+            collector: Collector::new(now.mono, &replica.state),
+            started: now.mono,
             last_round: None,
-            transfer: None,
-            is_paused: false,
-            is_disk_full: false,
-            scrub: None,
-            discard_from: Bytes::new(),
-            chores: Self::CHORES_PER_TICK,
-            next_task_ms: 0,
-            mark_sweep: MarkSweep::Ended(now.mono),
-            counts: Counts::default(),
-        };
-        if core.state.discarding {
-            core.mark_sweep = MarkSweep::At(Bytes::new());
-        }
-        core.begin_era(now.wall_ms);
-        core.list_peers(now.mono);
-        Ok(core)
+            records_per_tick: RECORDS_PER_TICK,
+            replica,
+        })
     }
 
     /// Processes one input and appends the resulting effects to `effects`.
     ///
     /// # Errors
     /// The store cannot be read. The runner must stop the replica.
+    ///
+    /// # Panics
+    /// A bug has broken an invariant of the core.
     pub fn step(
         &mut self,
         now: Now,
@@ -164,209 +93,224 @@ impl Core {
         store: &mut dyn Store,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Fault> {
-        let step = &mut self.begin_step(now, store, effects);
+        let step = &mut self.replica.begin_step(now, store, effects);
         match input {
-            Input::Tick => self.tick(step),
-            Input::Flush => self.flush(step),
-            Input::Persisted(id) => self.persisted(step, id),
-            Input::Configuration(configuration) => {
-                let membership = Membership {
-                    version: configuration.version,
-                    replicas: configuration.replicas,
-                    in_sync: configuration.in_sync,
-                    timeline: timeline_of(configuration.epoch),
-                };
-                self.configure(step, membership);
-                Ok(())
-            }
-            Input::Alter(options) => {
-                self.options = *options;
-                Ok(())
-            }
-            Input::Message { from, message } => self.receive(step, from, &message),
-            Input::Write { id, requests, deadline } => self.write(step, id, requests, deadline),
-            Input::Read { id, request, deadline } => self.read(step, id, request, deadline),
+            Input::Tick => self.tick(step)?,
+            Input::Flush => self.flush(step)?,
+            Input::Persisted(id) => self.on_persisted(step, id)?,
+            Input::Configuration(configuration) => self.configure(step, configuration.into()),
+            Input::Alter(options) => self.replica.options = *options,
+            Input::Message { from, message } => self.receive(step, from, &message)?,
+            Input::Write { id, requests, deadline } => self.write(step, id, requests, deadline)?,
+            Input::Read { id, request, deadline } => self.read(step, id, request, deadline)?,
         }
+
+        if let Err(violation) = self.check_cheap_invariants() {
+            panic!("broken invariant in the leaderless group {}: {violation}", self.replica.options.group);
+        }
+        Ok(())
     }
 
     /// Whether the core has staged changes or messages to send.
     #[must_use]
     pub fn needs_flush(&self) -> bool {
-        self.disk.dirty || self.writes.is_open() || self.peers.values().any(Peer::has_mail)
+        self.replica.state.is_dirty() || self.writes.has_open_batch(&self.replica) || self.replica.peers.have_mail()
     }
 
     /// The core needs no tick before this time. Every other input can change it.
     #[must_use]
     pub fn next_tick(&self) -> Mono {
-        let is_waiting = self.waiting() > 0 || self.transfer.is_some() || self.scrub.is_some();
-        let is_changing = (!self.state.ready && !self.is_removed()) || self.is_leaving();
-        let has_work = is_waiting || is_changing || self.has_chores() || self.peers.values().any(Peer::needs_ticks);
         match self.last_round {
-            Some(last) if !has_work => last + self.round_interval(),
+            Some(last) if !self.has_work() => last + self.round_interval(),
             _ => Mono(0),
         }
+    }
+
+    /// Tells the core how many replicas share its thread. Above 4, each does less background work per tick.
+    pub fn share_thread(&mut self, replicas: usize) {
+        self.records_per_tick = (RECORDS_PER_THREAD / replicas.max(1)).clamp(RECORDS_PER_FLUSH, RECORDS_PER_TICK);
+    }
+
+    /// Begins or ends a pause, in which a replica that takes over its data asks for no further page. It ignores
+    /// the pause if the other members cannot form the quorums. A tick continues after the pause.
+    ///
+    /// With a full disk, no replica asks for a page.
+    pub fn pause_transfers(&mut self, is_paused: bool, is_disk_full: bool) {
+        self.replica.transfers.pause(is_paused, is_disk_full);
     }
 
     /// Whether the replica has taken over the data and serves requests.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.state.ready
+        self.replica.state.ready
     }
 
     /// The writes that the replica has seen, including those that are not durable yet.
     #[must_use]
     pub fn clock(&self) -> &Clock {
-        &self.state.clock
+        &self.replica.state.clock
     }
 
     /// The actor of the replica's own writes.
     #[must_use]
     pub fn actor(&self) -> DataId {
-        self.last_dot.actor
+        self.replica.actor.id()
+    }
+
+    /// The last timeline to which the replica was admitted. The runner must sync the write that changes it, even if the
+    /// keyspace does not sync its writes.
+    #[must_use]
+    pub fn timeline(&self) -> DataId {
+        self.replica.state.timelines.admitted
+    }
+
+    /// The group's time in milliseconds since the Unix epoch, if this replica's clocks show `own`.
+    #[must_use]
+    pub fn group_time_ms(&self, own: Now) -> u64 {
+        GroupTime::at(own, &self.replica.peers, &self.replica.options).wall_ms
     }
 
     /// Counts of events since the core started.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        self.counts
+        self.replica.counts
     }
 
     /// What the replica stores.
     #[must_use]
     pub fn totals(&self) -> Totals {
-        self.state.totals
+        self.replica.state.totals
     }
 
     /// The replica's view of itself and its group.
     #[must_use]
     pub fn status(&self, now: Mono) -> Status {
+        let Replica { state, peers, counts, .. } = &self.replica;
+        let quorums = self.replica.quorums();
+        let peer_status = |node: &NodeId| Some(peers.get(*node)?.status(*node, state, self.started, now));
+
         Status {
-            data: self.state.data,
-            version: self.state.membership.version,
-            ready: self.state.ready,
-            accepts_writes: self.state.ready && !self.is_leaving() && self.reachable() >= self.write_quorum(),
-            handed_over: self.has_handed_over(),
-            staleness: self.fresh_at(now).map(|at| self.staleness(now, at)),
-            actors: self.state.clock.actors().len(),
-            indexed: self.unreported(),
+            data: state.data,
+            version: state.membership.version,
+            ready: state.ready,
+            accepts_writes: state.ready && !self.replica.is_leaving() && quorums.reachable() >= quorums.write(),
+            handed_over: has_handed_over(&self.replica),
+            staleness: quorums.staleness(now),
+            actors: state.clock.actors().len(),
+            indexed: state.writes_above_floor(),
             waiting: self.waiting(),
-            peers: self.others.iter().filter_map(|node| self.peer_status(now, *node)).collect(),
-            totals: self.state.totals,
-            counts: self.counts,
+            peers: peers.configured().iter().filter_map(peer_status).collect(),
+            totals: state.totals,
+            counts: *counts,
         }
     }
 
-    pub(super) fn waiting(&self) -> usize {
-        self.attempts.len() + self.writes.waiting + self.reads.len()
-    }
-
-    pub(super) fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    /// Whether anything needs a tick before the next round of probes.
+    fn has_work(&self) -> bool {
+        let replica = &self.replica;
+        let is_waiting = self.waiting() > 0 || self.scrubber.is_running() || replica.peers.need_ticks();
+        let is_repairing = replica.transfers.is_running() || replica.state.has_unlisted;
+        let is_joining = !replica.state.ready && !replica.is_removed();
+        is_waiting || is_repairing || is_joining || replica.is_leaving() || self.collector.has_work(replica)
     }
 
     fn tick(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         self.tick_attempts(step)?;
-        self.tick_writes(step);
-        self.tick_reads(step)?;
-        self.tick_membership(step);
-        if self.state.discarding {
-            return self.discard_page(step);
+        self.writes.tick(&mut self.replica, step);
+        self.reads.tick(&mut self.replica, step)?;
+        self.advance_takeover(step);
+        self.handover.tick(&mut self.replica, step);
+
+        // Repair waits until the store is empty, and then starts at once.
+        if self.replica.state.discarding {
+            self.last_round = None;
+            return self.collector.discard_page(&mut self.replica, step, self.records_per_tick);
         }
+
         self.tick_repair(step)?;
-        self.tick_scrub(step)?;
-        self.sweep_marks(step, self.chores)?;
-        self.collect(step, self.chores)
+        self.scrubber.tick(&mut self.replica, step, self.records_per_tick)?;
+        self.collector.tick(&mut self.replica, step, self.records_per_tick)
     }
 
     fn flush(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
-        if self.disk.dirty {
-            self.sweep(step, Self::CHORES_PER_FLUSH)?;
-            // A pass over the marks must overtake the new ones, however large the batches are.
-            let added: usize = self.unindexed.iter().map(|((_, marks), _)| marks.len()).sum();
-            self.sweep_marks(step, Self::CHORES_PER_FLUSH + 2 * added)?;
+        let replica = &mut self.replica;
+        if replica.state.is_dirty() {
+            self.collector.on_flush(replica, step)?;
         }
-        self.close_batch(step.now.mono);
-        if self.disk.dirty {
-            self.store_index(step);
-            step.store.set(Table::Clock, STATE_KEY, Some(codec::encode(&self.state)));
-            self.disk.written = self.disk.written.next();
-            self.disk.dirty = false;
-            self.disk.bases.push_back((self.disk.written, self.state.clock.base()));
-            step.effects.push(Effect::Persist(self.disk.written));
-        }
-        self.send_mail(step);
+        self.writes.close_batch(replica, step.now.mono);
+        replica.index.flush(&mut replica.state, step);
+        replica.state.flush(step);
+        replica.peers.send_mail(&replica.state, step.effects);
         Ok(())
     }
 
-    fn persisted(&mut self, step: &mut Step<'_>, id: WriteId) -> Result<(), Fault> {
-        self.disk.persisted = self.disk.persisted.max(id);
-        while let Some((_, base)) = self.disk.bases.pop_front_if(|(write, _)| *write <= id) {
-            self.disk.base = base;
-        }
-        while let Some((_, to, body)) = self.disk.held.pop_front_if(|(write, ..)| *write <= id) {
-            self.peer(to).post(body);
-        }
-        self.complete_persisted_writes(step);
-        self.join(step);
-        let released: Vec<_> = self.reads_after.extract_if(.., |(write, _)| *write <= id).collect();
-        released.into_iter().try_for_each(|(_, id)| self.resume_read(step, id))
+    fn on_persisted(&mut self, step: &mut Step<'_>, id: WriteId) -> Result<(), Fault> {
+        self.replica.state.on_persisted(id);
+        self.replica.peers.on_persisted(id);
+        self.writes.on_persisted(&self.replica, step);
+        self.advance_takeover(step);
+        self.reads.on_persisted(&mut self.replica, step, id)
     }
 
     fn receive(&mut self, step: &mut Step<'_>, from: NodeId, message: &Message) -> Result<(), Fault> {
+        if from == self.replica.options.node {
+            return Ok(());
+        }
         let mut rest = message.0.clone();
-        let Some(mut header) = codec::take::<Header>(&mut rest).ok().filter(|_| from != self.options.node) else {
+        let Ok(mut header) = codec::take::<Header>(&mut rest) else {
             return Ok(());
         };
-        if let Some(membership) = header.membership.take() {
-            self.adopt(step, membership);
-        }
-        let peer = self.peer(from);
-        (peer.heard, peer.version) = (Some(step.now.mono), header.version);
-        let is_silent = peer.is_silent;
-        let is_outdated = header.version > self.state.membership.version;
-        if is_silent || is_outdated {
-            self.probe_soon(step.now.mono, from);
-        }
-        if is_outdated {
-            // The probe shows the old version to the sender, which then includes its configuration.
+        let is_usable = self.follow_sender(step, from, &mut header);
+        if !is_usable {
             return Ok(());
         }
-        if !self.share_timeline(step, from, header.timelines) {
-            return Ok(());
-        }
+
         // Only a member may make this replica discard its data. A takeover would not wait to copy from another sender.
-        let is_current_member = header.version == self.state.membership.version && self.is_in_sync(from);
-        let is_trusted = is_current_member || header.forgotten <= self.state.clean();
+        let membership = self.replica.membership();
+        let is_current_member = header.version == membership.version && membership.is_in_sync(from);
+        let is_trusted = is_current_member || header.forgotten <= self.replica.state.clean();
         if is_trusted {
             self.follow_eras(step, &header);
         }
-        while !rest.is_empty() && !self.state.discarding {
-            match codec::take(&mut rest) {
-                Ok(body) if is_trusted => self.receive_body(step, from, &header, body)?,
-                Ok(Body::Probe(probe)) => self.on_probe(step, from, probe),
-                Ok(_) => {}
-                Err(_) => break,
+
+        while !rest.is_empty() && !self.replica.state.discarding {
+            let Ok(body) = codec::take(&mut rest) else { break };
+            if is_trusted || matches!(body, Body::Probe(_)) {
+                self.receive_body(step, from, &header, body)?;
             }
         }
         Ok(())
     }
 
     fn receive_body(&mut self, step: &mut Step<'_>, from: NodeId, header: &Header, body: Body) -> Result<(), Fault> {
+        let replica = &mut self.replica;
         match body {
-            Body::Store { id, objects } => return self.on_store(step, from, header, id, &objects),
-            Body::Stored { id, responder } => self.on_stored(step, from, id, responder),
-            Body::Get { id, wants_base, keys } => return self.on_get(step, from, id, wants_base, keys),
-            Body::Got(page) => return self.on_got(step, from, header, &page),
-            Body::Fetch(fetch) => return self.on_fetch(step, from, &fetch),
-            Body::Fetched(page) => return self.on_fetched(step, from, header, &page),
-            Body::Inquire { id, marks } => return self.on_inquire(step, from, id, marks),
-            Body::Known(known) => return self.on_known(step, from, header, &known),
-            Body::Probe(probe) => self.on_probe(step, from, probe),
+            // Requests of the peer.
+            Body::Store { id, objects } => writes::store_for_peer(replica, step, from, header, id, &objects)?,
+            Body::Get { id, wants_base, keys } => reads::answer_get(replica, step, from, id, wants_base, keys)?,
+            Body::Fetch(fetch) => pages::answer_fetch(replica, step, from, &fetch)?,
+            Body::Inquire { id, marks } => inquiry::answer(replica, step, from, id, marks)?,
+            Body::Probe(probe) => repair::answer_probe(replica, step, from, probe),
+            Body::Pull { id, clock } => repair::answer_pull(replica, step, from, id, &clock)?,
+
+            // Responses to this replica.
+            Body::Stored { id, responder } => self.writes.on_stored(replica, step, from, id, responder),
+            Body::Got(page) => self.reads.on_get_response(replica, step, from, header, &page)?,
+            Body::Fetched(page) => self.on_page(step, from, header, &page)?,
+            Body::Known(known) => self.on_known_marks(step, from, header, &known)?,
             Body::Report(report) => self.on_report(step, from, report),
-            Body::Pull { id, clock } => return self.on_pull(step, from, id, &clock),
-            Body::Pulled { id, objects } => return self.on_pulled(step, from, header, id, &objects),
+            Body::Pulled { id, objects } => self.on_pulled(step, from, header, id, &objects)?,
         }
         Ok(())
+    }
+
+    /// Passes a page to the full copy, the scrub or the scan that has asked for it.
+    fn on_page(&mut self, step: &mut Step<'_>, from: NodeId, header: &Header, page: &Page) -> Result<(), Fault> {
+        self.replica.peers.entry(from).on_response();
+        if self.replica.transfers.awaits(from, page.id) {
+            return self.on_copied_page(step, from, header, page);
+        }
+        self.scrubber.on_page(&mut self.replica, step, from, header, page)?;
+        self.reads.on_page(&mut self.replica, step, from, header, page)
     }
 }

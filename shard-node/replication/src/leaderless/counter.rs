@@ -8,12 +8,26 @@
 //!
 //! One version replaces the totals of retired actors. Several replicas may write it concurrently, so only one counts.
 
-use super::object::{Content, Imported, Object, Tombstone, Version};
-use fulcrum_types::{DataId, Dot, Sibling, VersionVector};
+use super::object::{Content, Object, PortableValue, Tombstone, Version};
+use fulcrum_types::{Conflicts, DataId, Dot, Sibling, VersionVector};
 use std::collections::BTreeMap;
 
 /// The dot and the amount of one increment.
 pub(super) type Increment = (Dot, i128);
+
+/// Two copies of one increment, ordered by their dots.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DuplicateIncrement {
+    pub lower: Increment,
+    pub higher: Increment,
+}
+
+/// A version that holds the sum of the totals of all actors below an id.
+struct RetiredTotal<'a> {
+    version: &'a Version,
+    below: DataId,
+    total: i128,
+}
 
 /// Parses a counter's value.
 pub(super) fn parse(value: &[u8]) -> Option<i64> {
@@ -25,12 +39,21 @@ pub(super) fn exists(object: &Object) -> bool {
     object.stored_values().next().is_some() || parts(object).next().is_some()
 }
 
+/// The counter's value as a number. It is 0 if the counter does not exist.
+pub(super) fn value(object: &Object, wall_ms: u64) -> i64 {
+    match object.visible(Conflicts::Counter, wall_ms).first() {
+        Some(visible) => parse(&visible.sibling.value).unwrap_or(0),
+        None => 0,
+    }
+}
+
 /// The value that a read returns. `put` is the initial value that a restore or a slot move has written. Concurrent
 /// increments can exceed the range of `i64`, and the value then stays at the limit.
-pub(super) fn visible(object: &Object, put: Option<Imported>) -> Option<Imported> {
+pub(super) fn visible(object: &Object, put: Option<PortableValue>) -> Option<PortableValue> {
     if parts(object).next().is_none() {
         return put;
     }
+
     let initial = put.and_then(|put| parse(&put.sibling.value)).unwrap_or(0);
     let sum = parts(object).fold(i128::from(initial), |sum, (_, part)| sum.saturating_add(part));
     let sibling = Sibling {
@@ -38,25 +61,43 @@ pub(super) fn visible(object: &Object, put: Option<Imported>) -> Option<Imported
         written_at_ms: object.newest_ms(),
         expires_at_ms: 0,
     };
-    Some(Imported { sibling, origin: None, request: None })
+    Some(PortableValue { sibling, origin: None, request: None })
 }
 
 /// The versions that count, each with what it adds.
 fn parts(object: &Object) -> impl Iterator<Item = (&Version, i128)> {
     let cancelled = cancelled(object);
-    let totals = object.versions.iter().filter_map(move |version| {
-        let Content::Total { total, .. } = version.content else {
-            return None;
-        };
-        let deleted = tombstones(object).filter_map(|tombstone| deleted_part(tombstone, version));
-        let copies = cancelled.iter().filter(|(dot, _)| dot.actor == version.dot.actor);
-        let removed = copies.map(|(_, by)| *by).chain(deleted.max().map(|(_, part)| part));
-        let part = removed.fold(total, i128::saturating_sub);
-        (part != 0 || !cancelled.contains_key(&version.dot)).then_some((version, part))
-    });
-    let newest = retired_totals(object).max_by_key(|(version, below, _)| (*below, version.dot));
-    let counted = newest.filter(|(_, below, _)| tombstones(object).all(|tombstone| tombstone.below < *below));
-    totals.chain(counted.map(|(version, _, total)| (version, total)))
+    let totals = object
+        .versions
+        .iter()
+        .filter_map(move |version| Some((version, remaining_total(object, version, &cancelled)?)));
+    totals.chain(counted_retired_total(object).map(|retired| (retired.version, retired.total)))
+}
+
+/// An actor's total without its cancelled and deleted increments. `None` if the version does not count.
+fn remaining_total(object: &Object, version: &Version, cancelled: &BTreeMap<Dot, i128>) -> Option<i128> {
+    let Content::Total { mut total, .. } = version.content else {
+        return None;
+    };
+
+    for (dot, amount) in cancelled {
+        if dot.actor == version.dot.actor {
+            total = total.saturating_sub(*amount);
+        }
+    }
+    if let Some((_, deleted)) = last_deleted_part(object, version) {
+        total = total.saturating_sub(deleted);
+    }
+
+    // A cancelled copy alone must not make a deleted counter exist.
+    if total == 0 && cancelled.contains_key(&version.dot) { None } else { Some(total) }
+}
+
+/// The newest sum of retired actors, unless a delete has seen it.
+fn counted_retired_total(object: &Object) -> Option<RetiredTotal<'_>> {
+    let newest = retired_totals(object).max_by_key(|retired| (retired.below, retired.version.dot))?;
+    let is_deleted = tombstones(object).any(|tombstone| tombstone.below >= newest.below);
+    if is_deleted { None } else { Some(newest) }
 }
 
 fn tombstones(object: &Object) -> impl Iterator<Item = &Tombstone> {
@@ -74,10 +115,8 @@ fn includes(object: &Object, dot: Dot) -> bool {
         }
         _ => false,
     };
-    object.versions.iter().find(is_its_total).is_some_and(|total| {
-        let mut deleted = tombstones(object).filter_map(|tombstone| deleted_part(tombstone, total));
-        deleted.all(|(last, _)| last < dot)
-    })
+    let Some(total) = object.versions.iter().find(is_its_total) else { return false };
+    last_deleted_part(object, total).is_none_or(|(last_deleted, _)| last_deleted < dot)
 }
 
 /// The cancelled copies that the totals still include.
@@ -91,25 +130,33 @@ fn cancelled(object: &Object) -> BTreeMap<Dot, i128> {
 pub(super) fn cancel(
     object: &mut Object,
     floor: &VersionVector,
-    pairs: &[(Increment, Increment)],
+    duplicates: &[DuplicateIncrement],
 ) -> Option<Tombstone> {
     let mut all = cancelled(object);
     let before = all.len();
-    let is_deleted = |dot| (object.context.covers(dot) || floor.covers(dot)) && !includes(object, dot);
-    let copies =
-        pairs.iter().map(|&(one, other)| if is_deleted(one.max(other).0) { one.min(other) } else { one.max(other) });
-    all.extend(copies.filter(|(dot, _)| includes(object, *dot)));
+    for duplicate in duplicates {
+        let (higher_dot, _) = duplicate.higher;
+        let has_arrived = object.context.covers(higher_dot) || floor.covers(higher_dot);
+        let is_higher_deleted = has_arrived && !includes(object, higher_dot);
+        let (dot, amount) = if is_higher_deleted { duplicate.lower } else { duplicate.higher };
+        if includes(object, dot) {
+            all.insert(dot, amount);
+        }
+    }
     if all.len() == before {
         return None;
     }
-    let is_list = |version: &Version| matches!(&version.content, Content::Deleted(one) if !one.cancelled.is_empty());
-    object.versions.retain(|version| !is_list(version));
+
+    object.versions.retain(|version| match &version.content {
+        Content::Deleted(tombstone) => tombstone.cancelled.is_empty(),
+        _ => true,
+    });
     Some(Tombstone { cancelled: all.into_iter().collect(), ..Tombstone::default() })
 }
 
-fn retired_totals(object: &Object) -> impl Iterator<Item = (&Version, DataId, i128)> {
+fn retired_totals(object: &Object) -> impl Iterator<Item = RetiredTotal<'_>> {
     object.versions.iter().filter_map(|version| match version.content {
-        Content::RetiredTotal { total, below } => Some((version, below, total)),
+        Content::RetiredTotal { total, below } => Some(RetiredTotal { version, below, total }),
         _ => None,
     })
 }
@@ -119,24 +166,29 @@ fn deleted_part(tombstone: &Tombstone, version: &Version) -> Option<(Dot, i128)>
     let Content::Total { since, .. } = version.content else {
         return None;
     };
-    let mut totals = tombstone.totals.iter().copied();
-    totals.find(|(dot, _)| dot.actor == version.dot.actor && dot.counter >= since)
+    tombstone.totals.iter().copied().find(|(dot, _)| dot.actor == version.dot.actor && dot.counter >= since)
+}
+
+/// The latest such state among all deletes.
+fn last_deleted_part(object: &Object, version: &Version) -> Option<(Dot, i128)> {
+    tombstones(object).filter_map(|tombstone| deleted_part(tombstone, version)).max()
 }
 
 /// Whether the counter's value depends on the tombstone.
 pub(super) fn needs(object: &Object, tombstone: &Tombstone) -> bool {
-    let mut versions = object.versions.iter();
-    versions.any(|version| deleted_part(tombstone, version).is_some())
-        || retired_totals(object).any(|(_, below, _)| below <= tombstone.below)
+    object.versions.iter().any(|version| deleted_part(tombstone, version).is_some())
+        || retired_totals(object).any(|retired| retired.below <= tombstone.below)
         || tombstone.cancelled.iter().any(|(dot, _)| includes(object, *dot))
 }
 
 /// Removes the total of the dot's actor. Returns the new total, which the caller adds under `dot`.
 pub(super) fn increment(object: &mut Object, dot: Dot, by: i64) -> Content {
-    let (mut sum, mut first) = (i128::from(by), dot.counter);
+    let mut sum = i128::from(by);
+    let mut first = dot.counter;
     object.versions.retain(|version| match version.content {
         Content::Total { total, since } if version.dot.actor == dot.actor => {
-            (sum, first) = (sum.saturating_add(total), since);
+            sum = sum.saturating_add(total);
+            first = since;
             false
         }
         _ => true,
@@ -156,11 +208,12 @@ pub(super) fn delete(object: &mut Object, retired: DataId, forgotten: DataId) ->
             _ => {}
         }
     }
+
+    // The tombstone needs only the latest total of each actor.
     totals.retain(|(dot, _)| dot.actor >= forgotten);
     totals.sort_unstable_by_key(|(dot, _)| std::cmp::Reverse(*dot));
     totals.dedup_by_key(|(dot, _)| dot.actor);
-    let cancelled = Vec::new();
-    Tombstone { totals, below, cancelled }
+    Tombstone { totals, below, cancelled: Vec::new() }
 }
 
 /// Removes the totals of the actors below `below` if there are several, and returns their sum.
@@ -174,10 +227,11 @@ pub(super) fn combine_retired(object: &mut Object, below: DataId) -> Option<Cont
         _ => false,
     };
     let is_overtaken = tombstones(object).any(|tombstone| tombstone.below >= below)
-        || retired_totals(object).any(|(_, other, _)| other >= below);
+        || retired_totals(object).any(|retired| retired.below >= below);
     if is_overtaken || object.versions.iter().filter(|version| is_old(version)).count() < 2 {
         return None;
     }
+
     let old_parts = parts(object).filter(|(version, _)| is_old(version));
     let total = old_parts.map(|(_, part)| part).reduce(i128::saturating_add)?;
     object.versions.retain(|version| !is_old(version));

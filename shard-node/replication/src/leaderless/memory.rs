@@ -10,6 +10,7 @@ use std::ops::Bound;
 /// A [`Store`] in memory. A clone is a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryStore {
+    /// Indexed by [`Table`].
     tables: [BTreeMap<Vec<u8>, Bytes>; 5],
 }
 

@@ -2,26 +2,22 @@
 
 use super::clock::Clock;
 use super::marks::Mark;
+use super::membership::Membership;
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Member, Mono, NodeId, VersionVector, codec};
+use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Mono, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of an encoded mark.
 const MARK_BYTES: usize = 30;
+/// Approximate size of an encoded dot in a run.
+const DOT_BYTES: usize = 4;
+/// Approximate size of the lengths and the actor in an encoded entry.
+const ENTRY_OVERHEAD_BYTES: usize = 16;
+/// A message holds bodies up to this size, or a single larger one. The same limit applies to the objects of a body.
+const MESSAGE_BYTES: usize = 1024 * 1024;
 
-/// The replicas of a group.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Membership {
-    pub version: ConfigVersion,
-    pub replicas: Vec<NodeId>,
-    pub in_sync: Vec<Member>,
-    /// The group's current timeline.
-    #[serde(with = "super::codec::era")]
-    pub timeline: DataId,
-}
-
-/// The sender's state when the message left. The module `collect` explains the eras.
+/// The sender's state when the message left. `core/retirement.rs` explains the eras.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub version: ConfigVersion,
@@ -48,7 +44,18 @@ pub(super) struct Responder {
 }
 
 /// A write as clock and dot index list it: its dot and its marks.
-pub(super) type Listed = (Dot, Vec<Mark>);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ListedWrite {
+    pub dot: Dot,
+    pub marks: Vec<Mark>,
+}
+
+impl ListedWrite {
+    /// Approximate size in a message.
+    pub(super) fn size(&self) -> usize {
+        DOT_BYTES + MARK_BYTES * self.marks.len()
+    }
+}
 
 /// The object of one key. The key is empty for writes that only import marks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +63,7 @@ pub(super) struct Entry {
     pub key: Bytes,
     /// Writes of this key that the recipient has seen once it has merged the object.
     #[serde(with = "runs")]
-    pub dots: Vec<Listed>,
+    pub dots: Vec<ListedWrite>,
     /// Further marks of this key, whose effects the object shows.
     pub marks: Vec<Mark>,
     /// The encoded object. Empty if the key has no record.
@@ -64,27 +71,16 @@ pub(super) struct Entry {
     pub object: Bytes,
 }
 
-impl Objects {
-    /// Approximate size of the entries.
-    pub(super) fn bytes(&self) -> usize {
-        self.entries.iter().map(Entry::size).sum()
-    }
-}
-
 impl Entry {
     pub(super) fn new(key: Bytes, object: Bytes) -> Self {
-        let (dots, marks) = (Vec::new(), Vec::new());
-        Self { key, dots, marks, object }
+        Self { key, dots: Vec::new(), marks: Vec::new(), object }
     }
 
+    /// Approximate size in a message.
     pub(super) fn size(&self) -> usize {
-        let dots: usize = self.dots.iter().map(listed_size).sum();
-        self.key.len() + self.object.len() + dots + MARK_BYTES * self.marks.len() + 16
+        let dots: usize = self.dots.iter().map(ListedWrite::size).sum();
+        self.key.len() + self.object.len() + dots + MARK_BYTES * self.marks.len() + ENTRY_OVERHEAD_BYTES
     }
-}
-
-pub(super) fn listed_size((_, marks): &Listed) -> usize {
-    4 + MARK_BYTES * marks.len()
 }
 
 /// Objects, with the floor that their sender had when it read them.
@@ -92,6 +88,13 @@ pub(super) fn listed_size((_, marks): &Listed) -> usize {
 pub(super) struct Objects {
     pub floor: VersionVector,
     pub entries: Vec<Entry>,
+}
+
+impl Objects {
+    /// Approximate size of the entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.entries.iter().map(Entry::size).sum()
+    }
 }
 
 /// Names a probe. The report repeats it.
@@ -129,6 +132,7 @@ pub(super) struct Fetch {
     pub checksum: Option<u64>,
     /// If the page has this digest, its entries have only their keys.
     pub digest: Option<u64>,
+    /// The response counts as traffic of background repair.
     pub is_repair: bool,
     /// Asks for the records of marks instead.
     pub wants_marks: bool,
@@ -149,9 +153,16 @@ pub(super) struct Page {
     pub is_equal: bool,
 }
 
+impl Page {
+    /// Whether the page has an entry for `key`. Its entries must be sorted in `direction`.
+    pub(super) fn contains(&self, key: &Bytes, direction: Direction) -> bool {
+        self.objects.entries.binary_search_by(|entry| direction.compare(&entry.key, key)).is_ok()
+    }
+}
+
 /// Answers an inquiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Known {
+pub(super) struct KnownMarks {
     pub id: u64,
     pub responder: Responder,
     /// One entry for each mark that the sender has.
@@ -160,6 +171,7 @@ pub(super) struct Known {
     pub is_complete: bool,
 }
 
+/// One request or response. Each response follows its request here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Body {
     /// New writes, which the recipient acknowledges. A read repair has no id and gets no response.
@@ -198,7 +210,7 @@ pub(super) enum Body {
         id: u64,
         marks: Vec<(Bytes, Mark)>,
     },
-    Known(Known),
+    Known(KnownMarks),
 }
 
 impl Body {
@@ -207,25 +219,50 @@ impl Body {
     }
 }
 
+/// Splits items into groups of at most [`MESSAGE_BYTES`]. A larger item is alone. There is at least one group.
+pub(super) fn split_by_size<T>(items: Vec<T>, size_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+    if items.iter().map(&size_of).sum::<usize>() <= MESSAGE_BYTES {
+        return vec![items];
+    }
+
+    let mut groups = Vec::new();
+    let mut group = Vec::new();
+    let mut bytes = 0;
+    for item in items {
+        if !group.is_empty() && bytes + size_of(&item) > MESSAGE_BYTES {
+            groups.push(std::mem::take(&mut group));
+            bytes = 0;
+        }
+        bytes += size_of(&item);
+        group.push(item);
+    }
+    groups.push(group);
+    groups
+}
+
 /// Encodes listed writes. Consecutive writes of one actor name it once. A counter of 0 is malformed.
 mod runs {
-    use super::{DataId, Dot, Listed, Mark};
+    use super::{DataId, Dot, ListedWrite, Mark};
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use std::num::NonZeroU64;
 
-    pub(super) fn serialize<S: Serializer>(dots: &[Listed], to: S) -> Result<S::Ok, S::Error> {
-        let runs = dots.chunk_by(|(a, _), (b, _)| a.actor == b.actor).map(|run| {
-            let writes: Vec<_> = run.iter().map(|(dot, marks)| (dot.counter, marks)).collect();
-            (run[0].0.actor, writes)
-        });
-        runs.collect::<Vec<_>>().serialize(to)
+    pub(super) fn serialize<S: Serializer>(dots: &[ListedWrite], to: S) -> Result<S::Ok, S::Error> {
+        let mut runs = Vec::new();
+        for run in dots.chunk_by(|a, b| a.dot.actor == b.dot.actor) {
+            let writes: Vec<_> = run.iter().map(|write| (write.dot.counter, &write.marks)).collect();
+            runs.push((run[0].dot.actor, writes));
+        }
+        runs.serialize(to)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Listed>, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<ListedWrite>, D::Error> {
         let runs = Vec::<(DataId, Vec<(NonZeroU64, Vec<Mark>)>)>::deserialize(from)?;
-        let dots = runs.into_iter().flat_map(|(actor, writes)| {
-            writes.into_iter().map(move |(counter, marks)| (Dot { actor, counter: counter.get() }, marks))
-        });
-        Ok(dots.collect())
+        let mut dots = Vec::new();
+        for (actor, writes) in runs {
+            for (counter, marks) in writes {
+                dots.push(ListedWrite { dot: Dot { actor, counter: counter.get() }, marks });
+            }
+        }
+        Ok(dots)
     }
 }

@@ -12,6 +12,13 @@ use fulcrum_types::{Conflicts, DataId, Dot, GroupId, Sibling, VersionVector, cod
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The timestamp of a version that no client has written. It loses against every other under `last_writer_wins`.
+pub(super) const NO_TIMESTAMP: u64 = 0;
+/// Approximate size of an encoded version without its value.
+const VERSION_BYTES: usize = 80;
+/// Approximate size of an encoded entry of a context.
+const CONTEXT_ENTRY_BYTES: usize = 12;
+
 /// A value that a client has put.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Value {
@@ -95,7 +102,7 @@ impl Version {
     }
 
     pub(super) fn unseen(dot: Dot) -> Self {
-        Self::new(dot, 0, Content::Unseen)
+        Self::new(dot, NO_TIMESTAMP, Content::Unseen)
     }
 
     pub(super) fn value(&self) -> Option<&Value> {
@@ -103,6 +110,30 @@ impl Version {
             Content::Value(value) => Some(value),
             _ => None,
         }
+    }
+
+    /// See [`Value::origin`].
+    pub(super) fn origin(&self) -> Option<(GroupId, Dot)> {
+        self.value()?.origin
+    }
+
+    pub(super) fn has_expiry(&self) -> bool {
+        self.value().is_some_and(|value| value.expires_at_ms != 0)
+    }
+
+    pub(super) fn is_expired(&self, wall_ms: u64) -> bool {
+        self.value().is_some_and(|value| value.is_expired(wall_ms))
+    }
+
+    /// The value of this version, unless it has expired.
+    fn visible(&self, wall_ms: u64) -> Option<PortableValue> {
+        let value = self.value().filter(|value| !value.is_expired(wall_ms))?;
+        let sibling = Sibling {
+            value: value.bytes.clone(),
+            written_at_ms: self.written_at_ms,
+            expires_at_ms: value.expires_at_ms,
+        };
+        Some(PortableValue { sibling, origin: Some(self.dot), request: self.request })
     }
 
     pub(super) fn is_seen(&self) -> bool {
@@ -114,9 +145,9 @@ impl Version {
     }
 }
 
-/// A value that moves between groups.
+/// A value with the identity of its write. Slot moves carry values between groups in this form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Imported {
+pub struct PortableValue {
     /// The value.
     pub sibling: Sibling,
     /// Its dot in the previous group. A context of that group replaces the value if it covers this dot.
@@ -137,37 +168,27 @@ impl Object {
     /// The values that a read returns at this time, oldest first.
     #[must_use]
     pub fn values(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<Sibling> {
-        let visible = self.visible(conflicts, wall_ms).into_iter();
-        visible.map(|value| value.sibling).collect()
+        self.visible(conflicts, wall_ms).into_iter().map(|value| value.sibling).collect()
     }
 
     /// The dots of the stored values, including those that reads do not return.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        let with_data = self.versions.iter().filter(|version| version.has_data());
-        with_data.map(|version| version.dot)
+        self.versions.iter().filter(|version| version.has_data()).map(|version| version.dot)
     }
 
     /// Like [`Self::values`], with the dot of each value.
     #[must_use]
-    pub fn visible(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<Imported> {
-        let shown = |version: &Version| {
-            let value = version.value().filter(|value| !value.is_expired(wall_ms))?;
-            let sibling = Sibling {
-                value: value.bytes.clone(),
-                written_at_ms: version.written_at_ms,
-                expires_at_ms: value.expires_at_ms,
-            };
-            Some(Imported { sibling, origin: Some(version.dot), request: version.request })
-        };
+    pub fn visible(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<PortableValue> {
+        let visible = |version: &Version| version.visible(wall_ms);
         match conflicts {
             Conflicts::Siblings => {
-                let mut values: Vec<_> = self.distinct_values().filter_map(shown).collect();
+                let mut values: Vec<_> = self.distinct_values().filter_map(visible).collect();
                 values.sort_by_key(|value| value.sibling.written_at_ms);
                 values
             }
-            Conflicts::LastWriterWins => self.winner().and_then(shown).into_iter().collect(),
+            Conflicts::LastWriterWins => self.winner().and_then(visible).into_iter().collect(),
             Conflicts::Counter => {
-                let put = self.versions.iter().rev().find_map(shown);
+                let put = self.versions.iter().rev().find_map(visible);
                 counter::visible(self, put).into_iter().collect()
             }
         }
@@ -175,9 +196,22 @@ impl Object {
 
     /// The versions with a value, without the copies that retries have made.
     pub(super) fn distinct_values(&self) -> impl Iterator<Item = &Version> {
-        let (is_alone, mut seen) = (self.versions.len() == 1, BTreeSet::new());
-        let values = self.versions.iter().filter(|version| version.value().is_some());
-        values.filter(move |version| is_alone || version.request.is_none_or(|request| seen.insert(request)))
+        // Most objects have one version, and need not allocate the set.
+        let may_have_copies = self.versions.len() > 1;
+        let mut requests = BTreeSet::new();
+        self.versions.iter().filter(|version| version.value().is_some()).filter(move |version| match version.request {
+            Some(request) if may_have_copies => requests.insert(request),
+            _ => true,
+        })
+    }
+
+    /// The versions whose writes have arrived.
+    pub(super) fn seen_versions(&self) -> impl Iterator<Item = &Version> {
+        self.versions.iter().filter(|version| version.is_seen())
+    }
+
+    pub(super) fn has_request(&self, request: Request) -> bool {
+        self.requests().any(|own| own == request)
     }
 
     pub(super) fn requests(&self) -> impl Iterator<Item = Request> + '_ {
@@ -186,28 +220,30 @@ impl Object {
 
     /// Drops the bytes of all values, which can be large.
     pub(super) fn without_bytes(mut self) -> Self {
-        self.stored_values_mut().for_each(|value| value.bytes = Bytes::new());
+        for value in self.stored_values_mut() {
+            value.bytes = Bytes::new();
+        }
         self
     }
 
     /// The version that counts under `last_writer_wins`. It can be a delete.
     pub(super) fn winner(&self) -> Option<&Version> {
-        let seen = self.versions.iter().filter(|version| version.is_seen());
-        seen.max_by_key(|version| (version.written_at_ms, version.dot))
+        self.seen_versions().max_by_key(|version| (version.written_at_ms, version.dot))
     }
 
     /// Number of values that have lost under `last_writer_wins`.
     pub(super) fn losers(&self) -> usize {
-        let winner_has_value = self.winner().is_some_and(Version::has_data);
-        self.distinct_values().count() - usize::from(winner_has_value && self.distinct_values().next().is_some())
+        let values = self.distinct_values().count();
+        if self.winner().is_some_and(Version::has_data) { values.saturating_sub(1) } else { values }
     }
 
     /// Number of values, including expired ones.
     pub(super) fn value_count(&self, conflicts: Conflicts) -> usize {
         match conflicts {
             Conflicts::Siblings => self.distinct_values().count(),
-            Conflicts::LastWriterWins => usize::from(self.winner().is_some_and(Version::has_data)),
-            Conflicts::Counter => usize::from(counter::exists(self)),
+            Conflicts::LastWriterWins if self.winner().is_some_and(Version::has_data) => 1,
+            Conflicts::Counter if counter::exists(self) => 1,
+            Conflicts::LastWriterWins | Conflicts::Counter => 0,
         }
     }
 
@@ -232,13 +268,12 @@ impl Object {
     }
 
     pub(super) fn newest_ms(&self) -> u64 {
-        self.winner().map_or(0, |version| version.written_at_ms)
+        self.winner().map_or(NO_TIMESTAMP, |version| version.written_at_ms)
     }
 
     /// The siblings that a context has named, and that have not arrived.
     pub(super) fn unseen(&self) -> impl Iterator<Item = Dot> + '_ {
-        let unseen = self.versions.iter().filter(|version| !version.is_seen());
-        unseen.map(|version| version.dot)
+        self.versions.iter().filter(|version| !version.is_seen()).map(|version| version.dot)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -270,12 +305,15 @@ impl Object {
     /// A version stays if both sides have it, or if the other side has not seen it. The merge is the same for all
     /// conflict options. They differ only in what a write replaces and what a read returns.
     pub(super) fn merge(&mut self, floor: &VersionVector, other: &Self, other_floor: &VersionVector) -> bool {
+        // The other side has replaced the versions that it has seen and no longer has.
         let before = self.versions.len();
         self.versions.retain(|version| {
             let was_seen = other.context.covers(version.dot) || other_floor.covers(version.dot);
             !was_seen || other.version(version.dot).is_some()
         });
         let mut changed = self.versions.len() != before;
+
+        // This side takes the versions that it has never seen, and later states of those that it has.
         for version in &other.versions {
             match self.position(version.dot) {
                 Ok(at) if self.versions[at].content.tag() < version.content.tag() => {
@@ -288,6 +326,7 @@ impl Object {
             }
             changed = true;
         }
+
         self.context.merge(&other.context);
         changed
     }
@@ -311,10 +350,15 @@ impl Object {
 
     /// Encodes the versions, the context and then the values. The context omits the dots of the versions.
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.value_bytes() + 80 * self.versions.len() + 12 * self.context.len() + 2);
+        let capacity =
+            self.value_bytes() + VERSION_BYTES * self.versions.len() + CONTEXT_ENTRY_BYTES * self.context.len() + 2;
+        let mut out = Vec::with_capacity(capacity);
+
         let context: Vec<Dot> = self.context.iter().filter(|dot| self.version(*dot).is_none()).collect();
         codec::put(&mut out, &(&self.versions, context));
-        self.stored_values().for_each(|value| codec::put_bytes(&mut out, &value.bytes));
+        for value in self.stored_values() {
+            codec::put_bytes(&mut out, &value.bytes);
+        }
         out.into()
     }
 
@@ -323,12 +367,18 @@ impl Object {
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let mut rest = bytes.clone();
         let (versions, mut context): (Vec<Version>, VersionVector) = codec::take(&mut rest).ok()?;
-        let is_valid = versions.is_sorted_by(|a, b| a.dot < b.dot) && versions.iter().all(|v| v.dot.counter > 0);
-        versions.iter().for_each(|version| context.observe(version.dot));
+        let is_sorted = versions.is_sorted_by(|a, b| a.dot < b.dot);
+        if !is_sorted || versions.iter().any(|version| version.dot.counter == 0) {
+            return None;
+        }
+        for version in &versions {
+            context.observe(version.dot);
+        }
+
         let mut object = Self { versions, context };
         for value in object.stored_values_mut() {
             value.bytes = codec::take_bytes(&mut rest).ok()?;
         }
-        (is_valid && rest.is_empty()).then_some(object)
+        rest.is_empty().then_some(object)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::contract::Message;
 use super::message::{Body, Header, Objects};
-use super::object::{Imported, Object};
+use super::object::{Object, PortableValue};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, codec};
 
@@ -31,7 +31,7 @@ pub struct Outline {
     /// The number that a request and its response share.
     pub id: Option<u64>,
     /// The keys that the body names, with the values that it carries.
-    pub keys: Vec<(Bytes, Vec<Imported>)>,
+    pub keys: Vec<(Bytes, Vec<PortableValue>)>,
 }
 
 impl Message {
@@ -42,31 +42,38 @@ impl Message {
         if codec::take::<Header>(&mut rest).is_err() {
             return Vec::new();
         }
-        std::iter::from_fn(|| codec::take(&mut rest).ok()).map(outline).collect()
+
+        let mut outlines = Vec::new();
+        while let Ok(body) = codec::take(&mut rest) {
+            outlines.push(outline(body));
+        }
+        outlines
     }
 }
 
 fn outline(body: Body) -> Outline {
-    let (purpose, id, keys) = match body {
-        Body::Store { id: None, objects } | Body::Pulled { objects, .. } => (Purpose::Repair, None, values(objects)),
-        Body::Store { id, objects } => (Purpose::Store, id, values(objects)),
-        Body::Stored { id, .. } => (Purpose::Stored, Some(id), Vec::new()),
-        Body::Get { id, keys, .. } => {
-            (Purpose::Get, Some(id), keys.into_iter().map(|(key, _)| (key, Vec::new())).collect())
+    match body {
+        Body::Store { id: None, objects } | Body::Pulled { objects, .. } => {
+            Outline { purpose: Purpose::Repair, id: None, keys: values(objects) }
         }
-        Body::Got(page) => (Purpose::Got, Some(page.id), values(page.objects)),
-        Body::Fetched(page) => (Purpose::Repair, None, values(page.objects)),
+        Body::Store { id, objects } => Outline { purpose: Purpose::Store, id, keys: values(objects) },
+        Body::Stored { id, .. } => Outline { purpose: Purpose::Stored, id: Some(id), keys: Vec::new() },
+        Body::Get { id, keys, .. } => {
+            let keys = keys.into_iter().map(|(key, _)| (key, Vec::new())).collect();
+            Outline { purpose: Purpose::Get, id: Some(id), keys }
+        }
+        Body::Got(page) => Outline { purpose: Purpose::Got, id: Some(page.id), keys: values(page.objects) },
+        Body::Fetched(page) => Outline { purpose: Purpose::Repair, id: None, keys: values(page.objects) },
         Body::Fetch(_)
         | Body::Probe(_)
         | Body::Report(_)
         | Body::Pull { .. }
         | Body::Inquire { .. }
-        | Body::Known(_) => (Purpose::Compare, None, Vec::new()),
-    };
-    Outline { purpose, id, keys }
+        | Body::Known(_) => Outline { purpose: Purpose::Compare, id: None, keys: Vec::new() },
+    }
 }
 
-fn values(objects: Objects) -> Vec<(Bytes, Vec<Imported>)> {
+fn values(objects: Objects) -> Vec<(Bytes, Vec<PortableValue>)> {
     let entries = objects.entries.into_iter().filter(|entry| !entry.key.is_empty());
     let decode = |record: &Bytes| Object::decode(record).unwrap_or_default().visible(Conflicts::Siblings, 0);
     entries.map(|entry| (entry.key, decode(&entry.object))).collect()

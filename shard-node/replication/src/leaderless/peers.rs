@@ -1,178 +1,172 @@
-//! What a replica knows about its peers, and the messages that wait for the next flush.
+//! All peers of a replica, and the messages that wait for the next flush or for the disk.
 
-use super::contract::{Effect, Message, PeerStatus};
-use super::core::{Core, Step};
-use super::message::{Body, Entry, Header, Objects, Report, Responder};
-use super::time::Reading;
+use super::clock::Clock;
+use super::contract::{Effect, Message};
+use super::message::{Report, split_by_size};
+use super::peer::Peer;
+use super::state::State;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, Mono, NodeId, codec};
-use std::collections::VecDeque;
-use std::time::Duration;
+use fulcrum_types::{Mono, NodeId, WriteId, codec};
+use std::collections::{BTreeMap, VecDeque};
 
-/// A message holds bodies up to this size, or a single larger one. The same limit applies to the objects of a body.
-const MESSAGE_BYTES: usize = 1024 * 1024;
+/// Approximate size of an encoded header without a configuration.
+const HEADER_BYTES: usize = 32;
+
+/// An encoded body that must not leave before a disk write is durable.
+#[derive(Debug)]
+struct DelayedBody {
+    after: WriteId,
+    to: NodeId,
+    body: Bytes,
+}
 
 #[derive(Debug, Default)]
-pub(super) struct Peer {
-    /// Encoded bodies for the next flush.
-    mail: Vec<Bytes>,
-    pub heard: Option<Mono>,
-    /// The configuration that the peer's last message named.
-    pub version: ConfigVersion,
-    /// The newest configuration that the peer is known to have on its disk.
-    pub durable_version: ConfigVersion,
-    /// When the replica sent the first request after the peer's last response.
-    pub unanswered_since: Option<Mono>,
-    /// That was more than `silent_after` ago.
-    pub is_silent: bool,
-    /// The incarnation that sent the peer's last probe.
-    pub incarnation: u64,
-    pub probed: Option<Mono>,
-    pub reading: Option<Reading>,
-    /// Reports with writes that this replica lacks, oldest first.
-    pub ahead: VecDeque<Report>,
-    /// The newest report whose writes this replica has.
-    pub covered: Option<Report>,
-    /// Since when the peer is not known to have writes that this replica had then.
-    pub blocking_since: Option<Mono>,
+pub(super) struct Peers {
+    /// The other nodes in the configuration, sorted.
+    configured: Vec<NodeId>,
+    /// Also has removed replicas, and unknown senders until they have their responses.
+    peers: BTreeMap<NodeId, Peer>,
+    /// In the order of their disk writes.
+    delayed: VecDeque<DelayedBody>,
 }
 
-impl Peer {
-    pub(super) fn post(&mut self, body: Bytes) {
-        self.mail.push(body);
-    }
-
-    /// Posts a body that the peer must answer.
-    pub(super) fn ask(&mut self, now: Mono, body: Bytes) {
-        self.unanswered_since.get_or_insert(now);
-        self.post(body);
-    }
-
-    pub(super) fn answered(&mut self) {
-        (self.unanswered_since, self.is_silent) = (None, false);
-    }
-
-    pub(super) fn has_mail(&self) -> bool {
-        !self.mail.is_empty()
-    }
-
-    pub(super) fn drop_mail(&mut self) {
-        self.mail.clear();
-    }
-
-    pub(super) fn needs_ticks(&self) -> bool {
-        !self.is_silent && (self.unanswered_since.is_some() || !self.ahead.is_empty())
-    }
-
-    pub(super) fn forget_reports(&mut self) {
-        self.ahead.clear();
-        self.covered = None;
-    }
-
-    pub(super) fn latest(&self) -> Option<&Report> {
-        self.ahead.back().or(self.covered.as_ref())
-    }
-}
-
-/// Splits items into groups of at most [`MESSAGE_BYTES`]. A larger item is alone. There is at least one group.
-fn split_by_size<T>(items: Vec<T>, size_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    if items.iter().map(&size_of).sum::<usize>() <= MESSAGE_BYTES {
-        return vec![items];
-    }
-    let (mut groups, mut group, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for item in items {
-        if !group.is_empty() && bytes + size_of(&item) > MESSAGE_BYTES {
-            groups.push(std::mem::take(&mut group));
-            bytes = 0;
+/// The set of peers.
+impl Peers {
+    /// Follows the configuration in `state`. This replica runs on the node `own`.
+    pub fn configure(&mut self, now: Mono, own: NodeId, state: &State) {
+        self.configured = state.membership.nodes_except(own);
+        for node in self.partners(state) {
+            self.entry(node).on_configured(now);
         }
-        bytes += size_of(&item);
-        group.push(item);
     }
-    groups.push(group);
-    groups
-}
 
-impl Core {
-    pub(super) fn peer(&mut self, node: NodeId) -> &mut Peer {
+    /// The other nodes in the configuration.
+    pub fn configured(&self) -> &[NodeId] {
+        &self.configured
+    }
+
+    /// The replicas with which this replica compares its clock. They include removed ones that may still have writes.
+    pub fn partners(&self, state: &State) -> Vec<NodeId> {
+        [&self.configured[..], &state.departed].concat()
+    }
+
+    pub fn get(&self, node: NodeId) -> Option<&Peer> {
+        self.peers.get(&node)
+    }
+
+    /// The peer on a node. An unknown one is added.
+    pub fn entry(&mut self, node: NodeId) -> &mut Peer {
         self.peers.entry(node).or_default()
     }
 
-    /// Asks all members, so that a dead one causes no pause.
-    pub(super) fn ask_members(&mut self, now: Mono, body: &Bytes) {
-        let members = self.state.membership.in_sync.iter();
-        for member in members.filter(|member| member.node != self.options.node) {
-            self.peers.entry(member.node).or_default().ask(now, body.clone());
+    pub fn remove(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+    }
+
+    /// Forgets all other peers, once their mail is sent.
+    pub fn retain(&mut self, nodes: &[NodeId]) {
+        self.peers.retain(|node, peer| nodes.contains(node) || peer.has_mail());
+    }
+
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        !self.get(node).is_some_and(Peer::is_silent)
+    }
+
+    pub fn reachable(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
+        self.peers.iter().filter(|(_, peer)| !peer.is_silent())
+    }
+
+    pub fn need_ticks(&self) -> bool {
+        self.peers.values().any(Peer::needs_ticks)
+    }
+}
+
+/// Reports.
+impl Peers {
+    pub fn latest_report(&self, node: NodeId) -> Option<&Report> {
+        self.get(node)?.latest_report()
+    }
+
+    /// The newest report of a peer whose writes this replica has.
+    pub fn covered_report(&self, node: NodeId) -> Option<&Report> {
+        self.get(node)?.covered_report()
+    }
+
+    /// Finds the reports whose writes `clock` has. Returns whether there are new ones.
+    pub fn cover_reports(&mut self, clock: &Clock) -> bool {
+        let mut has_changed = false;
+        for peer in self.peers.values_mut() {
+            has_changed |= peer.cover_reports(clock);
+        }
+        has_changed
+    }
+
+    pub fn forget_reports(&mut self) {
+        self.peers.values_mut().for_each(Peer::forget_reports);
+    }
+}
+
+/// Outgoing messages.
+impl Peers {
+    /// Posts a request to all other nodes in the configuration.
+    pub fn ask_all(&mut self, now: Mono, body: &Bytes) {
+        for node in &self.configured {
+            self.peers.entry(*node).or_default().ask(now, body.clone());
         }
     }
 
-    pub(super) fn responder(&self) -> Responder {
-        Responder { version: self.state.membership.version, data: self.state.data, ready: self.state.ready }
-    }
-
-    /// Wraps entries that were read under the current floor.
-    pub(super) fn objects(&self, entries: Vec<Entry>) -> Objects {
-        let floor = self.state.floor.clone();
-        Objects { floor, entries }
-    }
-
-    /// Like [`Core::objects`], in parts that fit into messages.
-    pub(super) fn parts(&self, entries: Vec<Entry>) -> Vec<Objects> {
-        let groups = split_by_size(entries, Entry::size).into_iter();
-        groups.map(|entries| self.objects(entries)).collect()
-    }
-
-    /// Posts a body once everything is durable that is staged now. Returns its size.
-    pub(super) fn post_when_durable(&mut self, to: NodeId, body: &Body) -> u64 {
-        let (after, body) = (self.disk.barrier(), body.encode());
-        let size = body.len() as u64;
-        if after <= self.disk.persisted {
-            self.peer(to).post(body);
-        } else if self.disk.held.len() < self.options.waiting_max {
-            self.disk.held.push_back((after, to, body));
-        }
-        size
-    }
-
-    /// Sends the posted bodies, in one message per peer unless they are large.
-    pub(super) fn send_mail(&mut self, step: &mut Step<'_>) {
-        let (state, clean) = (&self.state, self.state.clean());
-        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.has_mail()) {
-            let header = Header {
-                version: state.membership.version,
-                membership: (peer.version < state.membership.version).then(|| state.membership.clone()),
-                era: state.era,
-                sealed: state.sealed,
-                clean,
-                forgotten: state.clock.forgotten,
-                timelines: state.timelines,
-            };
-            for bodies in split_by_size(std::mem::take(&mut peer.mail), Bytes::len) {
-                let mut out = Vec::with_capacity(32 + bodies.iter().map(Bytes::len).sum::<usize>());
-                codec::put(&mut out, &header);
-                bodies.iter().for_each(|body| out.extend_from_slice(body));
-                let message = Message(out.into());
-                step.effects.push(Effect::Send { to: *node, message });
+    /// Posts a body to some of the other nodes in the configuration.
+    pub fn post_to(&mut self, body: &Bytes, is_recipient: impl Fn(NodeId) -> bool) {
+        for node in &self.configured {
+            if is_recipient(*node) {
+                self.peers.entry(*node).or_default().post(body.clone());
             }
         }
     }
 
-    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_none_or(|peer| !peer.is_silent)
+    /// Posts a body once the write `after` is durable. Drops it, like a lost message, if `limit` bodies wait already.
+    pub fn post_after(&mut self, after: WriteId, to: NodeId, body: Bytes, limit: usize) {
+        if self.delayed.len() < limit {
+            self.delayed.push_back(DelayedBody { after, to, body });
+        }
     }
 
-    pub(super) fn peer_status(&self, now: Mono, node: NodeId) -> Option<PeerStatus> {
-        let peer = self.peers.get(&node)?;
-        let backlog = match peer.latest() {
-            Some(report) => self.state.clock.ahead_of(&report.clock),
-            None => self.unreported(),
-        };
-        Some(PeerStatus {
-            node,
-            in_sync: self.is_in_sync(node),
-            reachable: !peer.is_silent,
-            silent: now.since(peer.heard.unwrap_or(self.started)),
-            backlog,
-            blocking: peer.blocking_since.map_or(Duration::ZERO, |since| now.since(since)),
-        })
+    /// The first disk write for which a body waits.
+    pub fn awaited_write(&self) -> Option<WriteId> {
+        self.delayed.front().map(|delayed| delayed.after)
+    }
+
+    pub fn on_persisted(&mut self, id: WriteId) {
+        while let Some(delayed) = self.delayed.pop_front_if(|delayed| delayed.after <= id) {
+            self.entry(delayed.to).post(delayed.body);
+        }
+    }
+
+    pub fn have_mail(&self) -> bool {
+        self.peers.values().any(Peer::has_mail)
+    }
+
+    pub fn drop_mail(&mut self) {
+        self.delayed.clear();
+        for peer in self.peers.values_mut() {
+            peer.take_mail();
+        }
+    }
+
+    /// Sends the posted bodies, in one message per peer unless they are large.
+    pub fn send_mail(&mut self, state: &State, effects: &mut Vec<Effect>) {
+        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.has_mail()) {
+            let header = state.header(peer.version());
+
+            for bodies in split_by_size(peer.take_mail(), Bytes::len) {
+                let body_bytes: usize = bodies.iter().map(Bytes::len).sum();
+                let mut encoded = Vec::with_capacity(HEADER_BYTES + body_bytes);
+                codec::put(&mut encoded, &header);
+                for body in &bodies {
+                    encoded.extend_from_slice(body);
+                }
+                effects.push(Effect::Send { to: *node, message: Message(encoded.into()) });
+            }
+        }
     }
 }

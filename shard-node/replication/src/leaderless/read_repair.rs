@@ -1,50 +1,61 @@
 //! Read repair. A replica merges the objects that its peers return for a read, and updates the peers that have less.
 
 use super::contract::Fault;
-use super::core::{Core, Step};
 use super::message::{Body, Entry, Header, Page};
+use super::replica::Replica;
+use super::scrub;
+use super::step::Step;
 use bytes::Bytes;
 use fulcrum_types::NodeId;
 
-impl Core {
-    /// Merges a peer's objects, and sends the results to the peers that have less. Returns whether all were accepted.
-    pub(super) fn repair_by_read(
-        &mut self,
-        step: &mut Step<'_>,
-        from: NodeId,
-        header: &Header,
-        page: &Page,
-        entries: &[Entry],
-    ) -> Result<bool, Fault> {
-        if entries.is_empty() {
-            return Ok(header.clean >= self.state.clock.forgotten);
-        }
-        let Some(sender) = self.sender(header, &page.objects) else {
-            return Ok(false);
+/// Merges a peer's objects, and sends the results to the peers that have less. Returns whether all were accepted.
+pub(super) fn merge_and_repair(
+    replica: &mut Replica,
+    step: &mut Step<'_>,
+    from: NodeId,
+    header: &Header,
+    page: &Page,
+    entries: &[Entry],
+) -> Result<bool, Fault> {
+    if entries.is_empty() {
+        return Ok(header.clean >= replica.state.clock.forgotten);
+    }
+    let Some(sender) = replica.sender(header, &page.objects) else {
+        return Ok(false);
+    };
+
+    // The merge would take a record that the local disk has lost for a delete.
+    scrub::restore_lost(replica, step, from, header, page, Bytes::is_empty)?;
+
+    let mut for_sender = Vec::new();
+    let mut for_others = Vec::new();
+    let mut has_accepted_all = true;
+    for entry in entries {
+        let Some(merged) = replica.merge(step, &sender, entry)? else {
+            has_accepted_all = false;
+            continue;
         };
-        self.restore_lost(step, from, header, page, Bytes::is_empty)?;
-        let (mut repairs, mut news, mut accepted) = (Vec::new(), Vec::new(), true);
-        for entry in entries {
-            let merged = self.merge_entry(step, &sender, entry)?;
-            accepted &= merged.is_some();
-            let Some(merged) = merged else { continue };
-            self.counts.read_repairs += u64::from(merged.changed) + u64::from(merged.sender_differs);
-            let repair = || Entry::new(entry.key.clone(), merged.record.clone());
-            repairs.extend(merged.sender_differs.then(repair));
-            news.extend(merged.changed.then(repair));
+        if merged.sender_differs {
+            for_sender.push(Entry::new(entry.key.clone(), merged.record.clone()));
         }
-        self.send_repairs(repairs, |node| node == from);
         // A peer that had the same as this replica has returned no object, and now has less.
-        self.send_repairs(news, |node| node != from);
-        Ok(accepted)
+        if merged.changed {
+            for_others.push(Entry::new(entry.key.clone(), merged.record));
+        }
     }
 
-    fn send_repairs(&mut self, entries: Vec<Entry>, is_recipient: impl Fn(NodeId) -> bool) {
-        for objects in self.parts(entries).into_iter().filter(|part| !part.entries.is_empty()) {
-            let body = Body::Store { id: None, objects }.encode();
-            for node in self.others.iter().filter(|node| is_recipient(**node)) {
-                self.peers.entry(*node).or_default().post(body.clone());
-            }
-        }
+    send_repairs(replica, for_sender, |node| node == from);
+    send_repairs(replica, for_others, |node| node != from);
+    Ok(has_accepted_all)
+}
+
+fn send_repairs(replica: &mut Replica, entries: Vec<Entry>, is_recipient: impl Fn(NodeId) -> bool) {
+    if entries.is_empty() {
+        return;
+    }
+    replica.counts.read_repairs += entries.len() as u64;
+    for objects in replica.parts_with_floor(entries) {
+        let body = Body::Store { id: None, objects }.encode();
+        replica.peers.post_to(&body, &is_recipient);
     }
 }

@@ -5,144 +5,199 @@
 //! that holds it has seen every write that could have replaced it. A replica restores the versions that it has lost.
 
 use super::contract::{Fault, Table};
-use super::copy::{PAGE_OBJECTS, checksum};
-use super::core::{Core, Step};
 use super::message::{Body, Entry, Fetch, Header, Page};
-use super::object::Version;
+use super::pages::checksum;
 use super::records::decode;
+use super::replica::Replica;
+use super::step::{PAGE_OBJECTS, Step};
 use bytes::Bytes;
 use fulcrum_types::{Direction, Mono, NodeId};
 
 /// The scrub ignores values that expire within this time.
 const EXPIRY_MARGIN_MS: u64 = 3_600_000;
 
+/// Runs a scrub every `scrub_every`.
+#[derive(Debug, Default)]
+pub(super) struct Scrubber {
+    running: Option<Scrub>,
+}
+
 /// Progress of a scrub.
 #[derive(Debug)]
-pub(super) struct Scrub {
+struct Scrub {
     /// The peers that are left. The last one is being compared.
     peers: Vec<NodeId>,
+    /// The first key that is not compared with that peer yet.
     start: Bytes,
-    /// The range that waits for its response: the id of the request, when it was sent, and the first key after it.
-    asked: Option<(u64, Mono, Option<Bytes>)>,
+    request: Option<RangeRequest>,
+}
+
+/// A range that waits for the peer's response.
+#[derive(Debug)]
+struct RangeRequest {
+    id: u64,
+    sent_at: Mono,
+    /// The first key after the range. `None` for the last range.
+    end: Option<Bytes>,
+}
+
+impl Scrubber {
+    pub fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub fn stop(&mut self) {
+        self.running = None;
+    }
+
+    /// Starts a scrub if one is due, and compares the next range of up to `limit` keys.
+    pub fn tick(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
+        if !replica.state.ready {
+            self.stop();
+            return Ok(());
+        }
+
+        let elapsed_ms = step.now.wall_ms.abs_diff(replica.state.scrubbed_at_ms);
+        if !self.is_running() && u128::from(elapsed_ms) >= replica.options.scrub_every.as_millis() {
+            let peers = replica.peers.configured().to_vec();
+            self.running = Some(Scrub { peers, start: Bytes::new(), request: None });
+        }
+        let Some(scrub) = &mut self.running else { return Ok(()) };
+
+        match scrub.peers.last() {
+            Some(&node) if replica.peers.is_reachable(node) && replica.peers.configured().contains(&node) => {
+                scrub.request_range(replica, step, node, limit)?;
+            }
+            Some(_) => scrub.continue_at(None),
+            None => {
+                self.stop();
+                replica.counts.scrubs += 1;
+                replica.state.record_scrub(step.now.wall_ms);
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares a peer's page with the local objects, if the scrub has asked for it.
+    pub fn on_page(
+        &mut self,
+        replica: &mut Replica,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+    ) -> Result<(), Fault> {
+        let Some(scrub) = self.running.as_mut().filter(|scrub| scrub.peers.last() == Some(&from)) else {
+            return Ok(());
+        };
+        let Some(request) = scrub.request.take_if(|request| request.id == page.id) else {
+            return Ok(());
+        };
+
+        scrub.continue_at(page.next.clone().or(request.end));
+        restore_lost(replica, step, from, header, page, |_| true)
+    }
 }
 
 impl Scrub {
+    /// Sends the checksum of the next range, unless a request is in flight.
+    fn request_range(
+        &mut self,
+        replica: &mut Replica,
+        step: &mut Step<'_>,
+        node: NodeId,
+        limit: usize,
+    ) -> Result<(), Fault> {
+        let now = step.now.mono;
+        if self.request.as_ref().is_some_and(|request| now.since(request.sent_at) < replica.options.silent_after) {
+            return Ok(());
+        }
+
+        let page_bytes = replica.options.page_bytes;
+        let page = step.try_read(|step| step.read_forward(Table::Objects, (&self.start, &[]), limit, page_bytes))?;
+        let Some(page) = page else { return Ok(()) };
+
+        let fetch = Fetch {
+            id: replica.next_id(),
+            start: self.start.clone(),
+            end: page.next.clone().unwrap_or_default(),
+            direction: Direction::Forward,
+            limit: PAGE_OBJECTS,
+            max_bytes: 2 * page_bytes,
+            checksum: Some(checksum(&page.records)?),
+            digest: None,
+            is_repair: false,
+            wants_marks: false,
+        };
+        self.request = Some(RangeRequest { id: fetch.id, sent_at: now, end: page.next });
+        replica.peers.entry(node).ask(now, Body::Fetch(fetch).encode());
+        Ok(())
+    }
+
+    /// Continues at the key `next`, or else with the next peer.
     fn continue_at(&mut self, next: Option<Bytes>) {
         if next.is_none() {
             self.peers.pop();
         }
-        (self.start, self.asked) = (next.unwrap_or_default(), None);
+        self.start = next.unwrap_or_default();
+        self.request = None;
     }
 }
 
-impl Core {
-    pub(super) fn tick_scrub(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
-        let (now, elapsed_ms) = (step.now.mono, step.now.wall_ms.abs_diff(self.state.scrubbed_at_ms));
-        let is_due = u128::from(elapsed_ms) >= self.options.scrub_every.as_millis();
-        let running = self.scrub.take().or_else(|| {
-            let (peers, start, asked) = (is_due.then(|| self.others.clone())?, Bytes::new(), None);
-            Some(Scrub { peers, start, asked })
-        });
-        let Some(mut scrub) = running.filter(|_| self.state.ready) else {
-            return Ok(());
-        };
-        let Some(&node) = scrub.peers.last() else {
-            self.counts.scrubs += 1;
-            self.state.scrubbed_at_ms = step.now.wall_ms;
-            self.disk.dirty = true;
-            return Ok(());
-        };
-        if !self.is_reachable(node) || !self.others.contains(&node) {
-            scrub.continue_at(None);
-        } else if scrub.asked.as_ref().is_none_or(|(_, sent, _)| now.since(*sent) >= self.options.silent_after) {
-            let page_bytes = self.options.page_bytes;
-            let page = step.try_read(|step| step.records(Table::Objects, (&scrub.start, &[]), self.chores, page_bytes));
-            let Some((records, next)) = page? else {
-                self.scrub = Some(scrub);
-                return Ok(());
-            };
-            let fetch = Fetch {
-                id: self.next_id(),
-                start: scrub.start.clone(),
-                end: next.clone().unwrap_or_default(),
-                direction: Direction::Forward,
-                limit: PAGE_OBJECTS,
-                max_bytes: 2 * page_bytes,
-                checksum: Some(checksum(&records)?),
-                digest: None,
-                is_repair: false,
-                wants_marks: false,
-            };
-            scrub.asked = Some((fetch.id, now, next));
-            self.peer(node).ask(now, Body::Fetch(fetch).encode());
-        }
-        self.scrub = Some(scrub);
-        Ok(())
+/// Restores the versions of a peer's page that this replica has lost, in the stored records that `is_suspect` selects.
+pub(super) fn restore_lost(
+    replica: &mut Replica,
+    step: &mut Step<'_>,
+    from: NodeId,
+    header: &Header,
+    page: &Page,
+    is_suspect: fn(&Bytes) -> bool,
+) -> Result<(), Fault> {
+    let are_both_ready = replica.state.ready && replica.membership().counts_for_reads(from, page.responder);
+    if !are_both_ready || header.clean != replica.state.clean() {
+        return Ok(());
     }
 
-    pub(super) fn on_scrubbed(
-        &mut self,
-        step: &mut Step<'_>,
-        from: NodeId,
-        header: &Header,
-        page: &Page,
-    ) -> Result<(), Fault> {
-        let Some(scrub) = self.scrub.as_mut().filter(|scrub| scrub.peers.last() == Some(&from)) else {
-            return Ok(());
-        };
-        let Some((_, _, end)) = scrub.asked.take_if(|(id, ..)| *id == page.id) else {
-            return Ok(());
-        };
-        scrub.continue_at(page.next.clone().or(end));
-        self.restore_lost(step, from, header, page, |_| true)
+    for entry in &page.objects.entries {
+        if is_suspect(&step.record(&entry.key)?) {
+            restore_lost_versions(replica, step, page, entry)?;
+        }
+    }
+    Ok(())
+}
+
+fn restore_lost_versions(replica: &mut Replica, step: &mut Step<'_>, page: &Page, entry: &Entry) -> Result<(), Fault> {
+    // The peer must have seen every write that could have replaced its versions.
+    let mut stored = replica.load(step, &entry.key)?;
+    let mine = &mut stored.object;
+    if !page.base.covers_all(&replica.state.floor) || !page.base.covers_all(&mine.context) {
+        return Ok(());
     }
 
-    /// Restores the versions of a peer's page that this replica has lost, in the stored records that `is_suspect`
-    /// selects.
-    pub(super) fn restore_lost(
-        &mut self,
-        step: &mut Step<'_>,
-        from: NodeId,
-        header: &Header,
-        page: &Page,
-        is_suspect: fn(&Bytes) -> bool,
-    ) -> Result<(), Fault> {
-        if !self.state.ready || !self.counts_for_reads(from, page.responder) || header.clean != self.state.clean() {
-            return Ok(());
-        }
-        for entry in &page.objects.entries {
-            if is_suspect(&step.record(&entry.key)?) {
-                self.restore_lost_versions(step, page, entry)?;
+    // Each replica removes expired values by itself, without a write. The wall clock may have gone back since.
+    let soon_ms = step.now.wall_ms.saturating_add(EXPIRY_MARGIN_MS);
+    let mut theirs = decode(&entry.object).unwrap_or_default().versions;
+    theirs.retain(|version| version.has_data() && !version.is_expired(soon_ms));
+
+    let mut has_mismatch = false;
+    let mut has_restored = false;
+    for version in theirs {
+        match mine.version(version.dot) {
+            // Nothing tells which of two values with the same dot is right.
+            Some(own) => has_mismatch |= own.has_data() && *own != version,
+            None if replica.state.clock.contains(version.dot) => {
+                mine.add(version);
+                has_restored = true;
             }
+            None => {}
         }
-        Ok(())
     }
 
-    fn restore_lost_versions(&mut self, step: &mut Step<'_>, page: &Page, entry: &Entry) -> Result<(), Fault> {
-        let (mut loaded, theirs) = (self.load(step, &entry.key)?, decode(&entry.object).unwrap_or_default());
-        let mine = &mut loaded.object;
-        if !page.base.covers_all(&self.state.floor) || !page.base.covers_all(&mine.context) {
-            return Ok(());
-        }
-        // Each replica removes expired values by itself, without a write. The wall clock may have gone back since.
-        let soon_ms = step.now.wall_ms.saturating_add(EXPIRY_MARGIN_MS);
-        let is_expired = |version: &Version| version.value().is_some_and(|value| value.is_expired(soon_ms));
-        let (mut is_different, mut is_restored) = (false, false);
-        for version in theirs.versions.into_iter().filter(|version| version.has_data() && !is_expired(version)) {
-            match mine.version(version.dot) {
-                // Nothing tells which of two values with the same dot is right.
-                Some(own) => is_different |= own.has_data() && *own != version,
-                None if self.state.clock.contains(version.dot) => {
-                    mine.add(version);
-                    (is_different, is_restored) = (true, true);
-                }
-                None => {}
-            }
-        }
-        self.counts.scrub_differences += u64::from(is_different);
-        if is_restored {
-            self.save(step, &entry.key, &mut loaded);
-        }
-        Ok(())
+    if has_mismatch || has_restored {
+        replica.counts.scrub_differences += 1;
     }
+    if has_restored {
+        replica.save(step, &entry.key, &mut stored);
+    }
+    Ok(())
 }

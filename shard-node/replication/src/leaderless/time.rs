@@ -2,10 +2,14 @@
 //!
 //! Expiry times and the timestamps of `last_writer_wins` depend on this time, so one wrong clock changes neither.
 
-use super::contract::{Effect, Store};
-use super::core::{Core, Step};
+use super::contract::Options;
+use super::peer::Peer;
+use super::peers::Peers;
 use fulcrum_types::{Mono, Now};
-use std::time::Duration;
+use std::cmp::Reverse;
+
+/// A reading and the time since then are each rounded down to milliseconds.
+const ROUNDING_MS: u64 = 2;
 
 /// A reading of a peer's wall clock. The peer took it between two times of this replica's monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -15,39 +19,53 @@ pub(super) struct Reading {
     pub received: Mono,
 }
 
-impl Core {
-    pub(super) fn begin_step<'a>(&self, own: Now, store: &'a mut dyn Store, effects: &'a mut Vec<Effect>) -> Step<'a> {
-        let (wall_ms, passed_ms) = self.times_at(own);
-        Step { now: Now { wall_ms, ..own }, own_wall_ms: own.wall_ms, passed_ms, store, effects }
-    }
+/// The earliest and the latest time that a wall clock can show.
+struct Bounds {
+    earliest_ms: u64,
+    latest_ms: u64,
+}
 
-    /// The group's time in milliseconds since the Unix epoch, if this replica's clocks show `own`.
-    #[must_use]
-    pub fn group_time_ms(&self, own: Now) -> u64 {
-        self.times_at(own).0
-    }
+impl Reading {
+    fn bounds_at(self, now: Mono, options: &Options) -> Bounds {
+        let since_response = now.since(self.received);
+        let drift = options.with_drift(since_response).saturating_sub(since_response);
+        let least_elapsed = since_response.saturating_sub(drift);
+        let most_elapsed = options.with_drift(now.since(self.asked));
 
-    /// The group's time, and the latest time that the clocks of a majority have certainly passed.
-    fn times_at(&self, own: Now) -> (u64, u64) {
-        let range_of = |node| match self.peers.get(node).and_then(|peer| peer.reading) {
-            Some(reading) => self.range_at(own.mono, reading),
-            None => (0, u64::MAX),
-        };
-        let peers = self.others.iter().map(range_of);
-        let mut ranges: Vec<(u64, u64)> = peers.chain([(own.wall_ms, own.wall_ms)]).collect();
-        let minority = (ranges.len() - 1) / 2;
-        ranges.sort_unstable_by_key(|(earliest, _)| *earliest);
-        let passed_ms = ranges[minority].0;
-        ranges.sort_unstable_by_key(|(_, latest)| std::cmp::Reverse(*latest));
-        (own.wall_ms.min(ranges[minority].1).max(passed_ms), passed_ms)
+        Bounds {
+            earliest_ms: self.wall_ms.saturating_add(least_elapsed.as_millis() as u64),
+            latest_ms: self.wall_ms.saturating_add(most_elapsed.as_millis() as u64).saturating_add(ROUNDING_MS),
+        }
     }
+}
 
-    /// The earliest and the latest time that a peer's wall clock can show.
-    fn range_at(&self, now: Mono, reading: Reading) -> (u64, u64) {
-        let after = |elapsed: Duration| reading.wall_ms.saturating_add(elapsed.as_millis() as u64);
-        let least = now.since(reading.received);
-        let drift = self.options.with_drift(least).saturating_sub(least);
-        let most = self.options.with_drift(now.since(reading.asked));
-        (after(least.saturating_sub(drift)), after(most).saturating_add(2))
+/// The time of a group, in milliseconds since the Unix epoch.
+pub(super) struct GroupTime {
+    /// The nearest time to the replica's own that no majority contradicts.
+    pub wall_ms: u64,
+    /// The latest time that the clocks of a majority have certainly passed.
+    pub passed_ms: u64,
+}
+
+impl GroupTime {
+    /// The group's time when this replica's clocks show `own`.
+    pub fn at(own: Now, peers: &Peers, options: &Options) -> Self {
+        let mut clocks = Vec::with_capacity(peers.configured().len() + 1);
+        clocks.push(Bounds { earliest_ms: own.wall_ms, latest_ms: own.wall_ms });
+        for node in peers.configured() {
+            clocks.push(match peers.get(*node).and_then(Peer::wall_clock) {
+                Some(reading) => reading.bounds_at(own.mono, options),
+                None => Bounds { earliest_ms: 0, latest_ms: u64::MAX },
+            });
+        }
+
+        // A minority of the clocks may be wrong in each direction.
+        let minority = (clocks.len() - 1) / 2;
+        clocks.sort_unstable_by_key(|clock| clock.earliest_ms);
+        let passed_ms = clocks[minority].earliest_ms;
+        clocks.sort_unstable_by_key(|clock| Reverse(clock.latest_ms));
+        let latest_ms = clocks[minority].latest_ms;
+
+        Self { wall_ms: own.wall_ms.min(latest_ms).max(passed_ms), passed_ms }
     }
 }

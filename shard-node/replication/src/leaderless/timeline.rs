@@ -13,10 +13,8 @@
 
 use super::codec::RANDOM_BITS;
 use super::contract::Effect;
-use super::core::{Core, Step};
-use super::message::Report;
-use super::peers::Peer;
-use fulcrum_types::{DataId, Epoch, Member, NodeId};
+use super::replica::Replica;
+use fulcrum_types::{DataId, Epoch, Member};
 use serde::{Deserialize, Serialize};
 
 /// The timelines that a replica knows.
@@ -41,82 +39,47 @@ pub(super) fn timeline_of(epoch: Epoch) -> DataId {
     DataId(epoch.0 << RANDOM_BITS)
 }
 
-impl Core {
-    /// The effect that admits this replica. `None` while it is unknown whether any member has kept its data.
-    pub(super) fn admission(&self) -> Option<Effect> {
-        let membership = &self.state.membership;
-        let reports: Option<Vec<(NodeId, &Report)>> =
-            self.member_reports().map(|(node, report)| Some((node, report?))).collect();
-        let has_lost_data = |(node, report): &(NodeId, &Report)| !self.is_member(*node, report.responder.data);
-        let Some(reports) = reports.filter(|all| all.iter().all(has_lost_data) && !membership.in_sync.is_empty())
-        else {
-            return Some(Effect::Admit);
-        };
-        // An older report can predate the admission of its sender.
-        if reports.iter().any(|(_, report)| report.responder.version != membership.version) {
-            return None;
-        }
-        let others = reports.iter().map(|(node, report)| Member::new(*node, report.responder.data));
-        let mut in_sync: Vec<Member> = others.chain([Member::new(self.options.node, self.state.data)]).collect();
-        in_sync.sort_unstable();
-        Some(Effect::BeginTimeline {
-            version: membership.version,
-            epoch: Epoch((self.state.era.0 >> RANDOM_BITS) + 1),
-            in_sync,
-        })
+/// The effect that admits this replica. `None` while it is unknown whether any member has kept its data.
+pub(super) fn admission(replica: &Replica) -> Option<Effect> {
+    let membership = replica.membership();
+    if membership.in_sync.is_empty() {
+        return Some(Effect::Admit);
     }
 
-    /// Follows the timeline of a new configuration. A member keeps its data.
-    pub(super) fn follow_timeline(&mut self) {
-        let timeline = self.state.membership.timeline;
-        if timeline > self.state.era {
-            self.enter_era(timeline);
-        }
-        if timeline > self.timeline() && self.is_member(self.options.node, self.state.data) {
-            self.enter_timeline(timeline);
+    // The timeline continues, unless every member has reported a new data id.
+    let mut in_sync = vec![replica.as_member()];
+    let mut has_old_report = false;
+    for member in membership.members_except(replica.options.node) {
+        match replica.peers.covered_report(member.node) {
+            Some(report) if !membership.is_member(member.node, report.responder.data) => {
+                in_sync.push(Member::new(member.node, report.responder.data));
+                has_old_report |= report.responder.version != membership.version;
+            }
+            _ => return Some(Effect::Admit),
         }
     }
 
-    /// Returns whether the replica may use a message. Discards the replica's data if its timeline has ended.
-    pub(super) fn share_timeline(&mut self, step: &mut Step<'_>, from: NodeId, theirs: Timelines) -> bool {
-        let is_in_sync = self.is_in_sync(from);
-        if theirs.active > self.state.timelines.admitted && is_in_sync {
-            self.discard(step, DataId::ZERO);
-            self.enter_timeline(theirs.active);
-        }
-        let mine = self.state.timelines;
-        let oldest = if is_in_sync { mine.active } else { mine.admitted };
-        if theirs.admitted < oldest || theirs.active > mine.admitted {
-            // The probe tells the sender which timeline is active.
-            self.probe_soon(step.now.mono, from);
-            return false;
-        }
-        if theirs.active > mine.active {
-            self.state.timelines.active = theirs.active;
-            self.disk.dirty = true;
-        }
-        true
+    // An older report can predate the admission of its sender.
+    if has_old_report {
+        return None;
     }
 
-    /// Returns whether a member may become ready, and then marks its timeline as active.
-    pub(super) fn activate_timeline(&mut self, is_admission_durable: bool) -> bool {
-        let timelines = &mut self.state.timelines;
-        if is_admission_durable {
-            timelines.active = timelines.admitted;
-        }
-        timelines.is_active()
-    }
+    in_sync.sort_unstable();
+    let epoch = Epoch((replica.state.era.0 >> RANDOM_BITS) + 1);
+    Some(Effect::BeginTimeline { version: membership.version, epoch, in_sync })
+}
 
-    /// The last timeline to which the replica was admitted. The runner must sync the write that changes it, even if the
-    /// keyspace does not sync its writes.
-    #[must_use]
-    pub fn timeline(&self) -> DataId {
-        self.state.timelines.admitted
+/// Follows the timeline of a new configuration. A member keeps its data.
+pub(super) fn follow_configuration(replica: &mut Replica) {
+    let timeline = replica.membership().timeline;
+    replica.actor.follow_era(&mut replica.state, timeline);
+    if timeline > replica.state.timelines.admitted && replica.is_member() {
+        enter(replica, timeline);
     }
+}
 
-    fn enter_timeline(&mut self, timeline: DataId) {
-        self.state.timelines.admitted = timeline;
-        self.disk.dirty = true;
-        self.peers.values_mut().for_each(Peer::forget_reports);
-    }
+/// Makes the replica's data a part of `timeline`. Earlier reports describe another history.
+pub(super) fn enter(replica: &mut Replica, timeline: DataId) {
+    replica.state.enter_timeline(timeline);
+    replica.peers.forget_reports();
 }

@@ -13,7 +13,7 @@ use crate::slot_move::growth::Growth;
 use crate::slot_move::times::Reading;
 use bytes::Bytes;
 use fulcrum_types::{
-    Adoption, Epoch, GroupId, Index, LogPosition, Mono, MoveAssignment, MoveChange, MoveOperation, MoveRequest,
+    Adoption, Epoch, GroupId, Index, Mono, MoveAssignment, MoveChange, MoveOperation, MoveRequest, MoveStartId,
     MoveStep, Pull, Slot, SlotMove, SlotSet,
 };
 use std::time::Duration;
@@ -38,8 +38,8 @@ impl Default for Settings {
 /// The source's last report.
 #[derive(Clone, Copy, Debug)]
 struct Source {
-    /// Where the move began in the log of the source.
-    begun: LogPosition,
+    /// Changes if the source has lost its progress.
+    begun: MoveStartId,
     owned: SlotSet,
 }
 

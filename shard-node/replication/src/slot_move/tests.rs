@@ -130,12 +130,12 @@ impl World {
     }
 
     fn answer(&mut self, group: GroupId, request: MoveRequest) -> MoveState {
-        let (begun, time) = (LogPosition::default(), ReplicatedTime(10_000));
+        let (begun, time) = (LogPosition::default().into(), ReplicatedTime(10_000));
         let (mut seal, mut adoption) = (None, None);
         match request {
             MoveRequest::Pull { pull: Pull::Copy { start }, .. } => {
                 let next = (start.len() + 1 < self.pages).then(|| vec![0; start.len() + 1].into());
-                let read_at = LogPosition { epoch: self.epoch, ..begun };
+                let read_at = LogPosition { epoch: self.epoch, ..LogPosition::default() };
                 return MoveState::Page(MovePage { next, read_at, keys: 1, ..MovePage::default() });
             }
             MoveRequest::Pull { .. } => return MoveState::Page(MovePage::default()),

@@ -8,6 +8,7 @@
 //! a removed one. The others ignore their messages until their maps are new enough, so they complete no quorum.
 
 use super::super::LeaderlessService;
+use super::WaitingStep;
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
@@ -37,7 +38,7 @@ struct Probe {
 }
 
 /// A probe that a replica has not answered yet.
-pub(super) struct HeldProbe {
+pub(super) struct PendingProbe {
     from: NodeId,
     probe: Probe,
     /// The reply, and the storage batch that it waits for.
@@ -72,13 +73,15 @@ impl Barrier {
         let Some((replica, _)) = self.replies.iter().find(|(_, reply)| is_missing(reply)) else {
             return Some(Ok(()));
         };
-        (now + REPLY_MARGIN >= self.deadline).then(|| {
-            let reason = format!(
-                "a move needs all replicas of a leaderless group, but the replica on {replica} is down or behind; see \
-                 `fulcrum status`"
-            );
-            Err(RequestError::Invalid { reason })
-        })
+        if now + REPLY_MARGIN < self.deadline {
+            return None;
+        }
+
+        let reason = format!(
+            "a move needs all replicas of a leaderless group, but the replica on {replica} is down or behind; see \
+             `fulcrum status`"
+        );
+        Some(Err(RequestError::Invalid { reason }))
     }
 }
 
@@ -120,21 +123,27 @@ impl LeaderlessService {
         if !self.core.is_ready() && self.keyspace.scaling.scale.is_some() && version > self.moves.oldest_map {
             self.raise_oldest_map(node, version);
         }
-        let is_member = || {
-            let is_placed = node.map.as_ref().is_some_and(|map| map.replicas(self.id).contains(&from));
-            is_placed && self.membership.configuration.has_member(Member::new(from, header.data))
-        };
-        header.version.0 >= self.moves.oldest_map.0 || is_member()
+
+        if header.version.0 >= self.moves.oldest_map.0 {
+            return true;
+        }
+
+        // A member has replied to the probes, and therefore serves nothing with its old map.
+        let is_placed = node.map.as_ref().is_some_and(|map| map.replicas(self.id).contains(&from));
+        is_placed && self.membership.configuration().has_member(Member::new(from, header.data))
     }
 
     /// Sends the barrier's probe to the replicas that have not replied.
     pub(super) fn send_probes(&mut self, node: &mut NodeContext, now: Mono) {
-        let Some((_, _, barrier)) = self.moves.waiting.as_mut().filter(|waiting| now >= waiting.2.next_send) else {
+        let Some(WaitingStep { barrier, .. }) = &mut self.moves.waiting else { return };
+        if now < barrier.next_send {
             return;
-        };
+        }
         barrier.next_send = now + RESEND_AFTER;
-        let silent = barrier.replies.iter().filter(|(_, reply)| reply.is_none());
-        let (silent, probe): (Vec<NodeId>, _) = (silent.map(|(to, _)| *to).collect(), barrier.probe.clone());
+
+        let probe = barrier.probe.clone();
+        let silent: Vec<NodeId> =
+            barrier.replies.iter().filter(|(_, reply)| reply.is_none()).map(|(to, _)| *to).collect();
         for to in silent {
             self.send_probe(node, to, probe.clone());
         }
@@ -157,36 +166,43 @@ impl LeaderlessService {
 
     fn on_probe(&mut self, from: NodeId, probe: Probe) {
         if !probe.is_reply {
-            let reply = None;
-            self.moves.probe.take_if(|held| held.probe.id != probe.id);
-            self.moves.probe.get_or_insert(HeldProbe { from, probe, reply });
-        } else if let Some((_, _, barrier)) = &mut self.moves.waiting
-            && let Some(reply) = barrier.replies.get_mut(&from).filter(|_| barrier.probe.id == probe.id)
+            // A repeated probe must not restart the wait for the disk.
+            if self.moves.probe.as_ref().is_none_or(|pending| pending.probe.id != probe.id) {
+                self.moves.probe = Some(PendingProbe { from, probe, reply: None });
+            }
+            return;
+        }
+
+        if let Some(WaitingStep { barrier, .. }) = &mut self.moves.waiting
+            && barrier.probe.id == probe.id
+            && let Some(reply) = barrier.replies.get_mut(&from)
         {
             reply.get_or_insert(probe.clock);
         }
     }
 
-    /// Starts the disk write for the reply to the held probe, if the replica has the probe's map and writes.
+    /// Starts the disk write for the reply to the pending probe, if the replica has the probe's map and writes.
     pub(super) fn prepare_probe_reply(&mut self, node: &mut NodeContext) {
-        let (is_ready, clock) = (self.core.is_ready() && !self.has_outdated_map(node), self.core.clock());
-        let Some(held) = self.moves.probe.as_mut().filter(|held| held.reply.is_none()) else {
+        let is_ready = self.core.is_ready() && !self.has_outdated_map(node);
+        let clock = self.core.clock();
+        let Some(pending) = self.moves.probe.as_mut().filter(|pending| pending.reply.is_none()) else {
             return;
         };
-        let map_version = held.probe.map_version;
-        if !is_ready || node.map_version() < map_version || !clock.includes(&held.probe.clock) {
+        let map_version = pending.probe.map_version;
+        if !is_ready || node.map_version() < map_version || !clock.includes(&pending.probe.clock) {
             return;
         }
-        let reply = Probe { is_reply: true, id: held.probe.id, map_version, clock: clock.clone() };
+
+        let reply = Probe { is_reply: true, id: pending.probe.id, map_version, clock: clock.clone() };
         // The other group relies on this reply, so sync even if the keyspace does not sync its writes.
-        held.reply = Some((node.io.store.require(Durability::Synced), reply));
+        pending.reply = Some((node.io.store.require(Durability::Synced), reply));
         self.raise_oldest_map(node, map_version);
     }
 
-    /// Sends the reply to the held probe, if storage batch `done` completes its disk write.
+    /// Sends the reply to the pending probe, if storage batch `done` completes its disk write.
     pub(in crate::leaderless) fn send_probe_reply(&mut self, node: &mut NodeContext, done: BatchId) {
-        let is_durable = |held: &mut HeldProbe| held.reply.as_ref().is_some_and(|(batch, _)| *batch <= done);
-        if let Some(HeldProbe { from, reply: Some((_, reply)), .. }) = self.moves.probe.take_if(is_durable) {
+        let is_durable = |pending: &mut PendingProbe| pending.reply.as_ref().is_some_and(|(batch, _)| *batch <= done);
+        if let Some(PendingProbe { from, reply: Some((_, reply)), .. }) = self.moves.probe.take_if(is_durable) {
             self.send_probe(node, from, reply);
         }
     }

@@ -5,18 +5,19 @@
 //! decides. The first replica accepts pages again when its map shows a later round, and thus which slots remain.
 
 use super::super::LeaderlessService;
-use super::page::{Content, content};
-use super::{Attempt, Outcome, Task, done, rejected};
+use super::page::{Content, decode_records};
+use super::{Attempt, Outcome, Task, done, failed};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_types::{
-    Adoption, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, ReplicatedTime, RequestError,
+    Adoption, Index, MovePage, MoveRequest, MoveStartId, MoveState, MoveStep, ReplicatedTime, RequestError,
 };
 
+/// The progress of a move into this group.
 pub(super) struct Incoming {
     /// Identifies the source's beginning of the move.
-    begun: LogPosition,
+    begun: MoveStartId,
     /// The key at which the copy continues. `None` if the copy is complete.
     copy_start: Option<Bytes>,
     /// The source's index at which the newest imported page was read.
@@ -26,6 +27,7 @@ pub(super) struct Incoming {
 }
 
 impl LeaderlessService {
+    /// Performs a step, and reports the progress. A step that does not fit that progress has no effect.
     pub(super) fn serve_as_destination(
         &mut self,
         node: &mut NodeContext,
@@ -44,22 +46,24 @@ impl LeaderlessService {
         let Some((_, Task::Destination(incoming))) = &mut self.moves.task else {
             return Ok(done(MoveState::NotBegun));
         };
+
         match attempt.request {
+            // The step has had its effect before the barrier.
             _ if attempt.is_confirmed => {}
             MoveRequest::Step(MoveStep::Seal { round, .. }) => {
                 incoming.closed_round = incoming.closed_round.max(*round);
                 return Ok(Outcome::AwaitsReplicas);
             }
-            MoveRequest::Step(MoveStep::Import { page, copy_start, after })
-                if record.round > incoming.closed_round
-                    && !record.cancelled
-                    && (*after..=page.read_at.index).contains(&incoming.imported)
-                    && incoming.copy_start == *copy_start =>
-            {
-                return self.import(node, attempt, page, copy_start.is_some());
+            MoveRequest::Step(MoveStep::Import { page, copy_start, after }) => {
+                let is_open = record.round > incoming.closed_round && !record.cancelled;
+                let is_in_order = (*after..=page.read_at.index).contains(&incoming.imported);
+                if is_open && is_in_order && incoming.copy_start == *copy_start {
+                    return self.import(node, attempt, page, copy_start.is_some());
+                }
             }
             _ => {}
         }
+
         Ok(done(MoveState::Destination {
             begun: incoming.begun,
             time: ReplicatedTime(self.core.group_time_ms(attempt.now)),
@@ -79,23 +83,28 @@ impl LeaderlessService {
         is_copy: bool,
     ) -> Result<Outcome, ReplicaFault> {
         if !node.may_import(self.id, attempt.now.mono) {
-            return Ok(Outcome::Done(Err(RequestError::Overloaded)));
+            return Ok(failed(RequestError::Overloaded));
         }
-        let Content { mut objects, marks } = match content(page.records.clone()) {
+        let Content { mut objects, marks } = match decode_records(page.records.clone()) {
             Ok(content) => content,
-            Err(error) => return Ok(rejected(format!("the page of a slot move is damaged: {error}"))),
+            Err(error) => {
+                let reason = format!("the page of a slot move is damaged: {error}");
+                return Ok(failed(RequestError::Invalid { reason }));
+            }
         };
         objects.retain(|(key, _)| attempt.record.remaining.contains(self.keyspace.slot_of(key)));
+
         // A restart with a map of round 0 would otherwise open the move again.
         self.raise_oldest_map(node, node.map_version());
         for (key, values) in objects {
             self.with_core(node, |core, store| core.replace(attempt.now, &key, values, attempt.record.from, store))?;
         }
         self.with_core(node, |core, store| core.import_marks(attempt.now, &marks, store))?;
+
         if let Some((_, Task::Destination(incoming))) = &mut self.moves.task {
             incoming.imported = page.read_at.index;
             // Copy the key, because it shares the memory of the whole page.
-            incoming.copy_start = page.next.as_deref().filter(|_| is_copy).map(Bytes::copy_from_slice);
+            incoming.copy_start = if is_copy { page.next.as_deref().map(Bytes::copy_from_slice) } else { None };
         }
         Ok(Outcome::AwaitsReplicas)
     }

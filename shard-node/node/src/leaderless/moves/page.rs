@@ -2,16 +2,26 @@
 
 use bytes::{Bytes, BytesMut};
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::leaderless::{Imported, Request, Table};
+use fulcrum_replication::leaderless::{PortableValue, Request, Table};
 use fulcrum_types::Slot;
 use fulcrum_types::codec::{self, Malformed};
 
 /// The most that one step copies or deletes, whatever its budget. With one more object, a page still fits in a message.
 const TAKEN_MAX: usize = 1 << 20;
+/// Cost of a record that a step copies or deletes, in addition to its size.
+const TAKE_COST: usize = 64;
+/// Cost of a record that a step only reads, in addition to 1 per [`SKIPPED_BYTES_PER_COST`].
+const SKIP_COST: usize = 32;
+const SKIPPED_BYTES_PER_COST: usize = 8;
+
+/// The first byte of a [`position`] names its table.
+const OBJECTS_TAG: u8 = 0;
+const MARKS_TAG: u8 = 1;
 
 /// Counts the work of one step, in the unit of `MovePage::cost`.
 pub(super) struct Budget {
-    pub(super) spent: usize,
+    spent: usize,
+    /// The part of `spent` for copies and deletes.
     taken: usize,
     limit: usize,
 }
@@ -21,48 +31,55 @@ impl Budget {
         Self { spent: 0, taken: 0, limit: limit as usize }
     }
 
+    pub(super) fn spent(&self) -> u32 {
+        u32::try_from(self.spent).unwrap_or(u32::MAX)
+    }
+
     pub(super) fn is_used_up(&self) -> bool {
         self.spent > self.limit || self.taken > TAKEN_MAX
     }
 
     /// Counts a record of this size that the step only reads.
     pub(super) fn skip(&mut self, bytes: usize) {
-        self.spent += 32 + bytes / 8;
+        self.spent += SKIP_COST + bytes / SKIPPED_BYTES_PER_COST;
     }
 
     /// Counts an object of this size that the step copies or deletes.
     pub(super) fn take(&mut self, bytes: usize) {
-        self.spent += 64 + bytes;
-        self.taken += 64 + bytes;
+        self.spent += TAKE_COST + bytes;
+        self.taken += TAKE_COST + bytes;
     }
 }
 
 /// The content of a page.
 #[derive(Default)]
 pub(super) struct Content {
-    pub(super) objects: Vec<(Bytes, Vec<Imported>)>,
+    pub(super) objects: Vec<(Bytes, Vec<PortableValue>)>,
     /// Requests that the source has applied. The destination must not apply their retries.
     pub(super) marks: Vec<Request>,
 }
 
 /// Encodes a position in the records of a move: all objects, followed by all marks.
 pub(super) fn position(table: Table, key: &[u8]) -> Bytes {
-    [&[u8::from(table == Table::Marks)], key].concat().into()
+    let tag = if table == Table::Marks { MARKS_TAG } else { OBJECTS_TAG };
+    [&[tag], key].concat().into()
 }
 
 /// Decodes a [`position`]. No bytes mean the first object.
 pub(super) fn split_position(position: &Bytes) -> (Table, Bytes) {
     match position.first() {
         None => (Table::Objects, Bytes::new()),
-        Some(0) => (Table::Objects, position.slice(1..)),
+        Some(&OBJECTS_TAG) => (Table::Objects, position.slice(1..)),
         Some(_) => (Table::Marks, position.slice(1..)),
     }
 }
 
 /// The slot of an object or a mark.
 pub(super) fn slot_of(keyspace: &Keyspace, table: Table, key: &[u8]) -> Slot {
-    let request = Request::from_key(key).filter(|_| table == Table::Marks);
-    request.map_or_else(|| keyspace.slot_of(key), Request::slot)
+    match Request::from_key(key) {
+        Some(request) if table == Table::Marks => request.slot(),
+        _ => keyspace.slot_of(key),
+    }
 }
 
 /// Adds a mark to the records of a page. It has the empty key.
@@ -71,12 +88,12 @@ pub(super) fn put_mark(records: &mut BytesMut, request: Request) {
 }
 
 /// Adds a key with all its values to the records of a page.
-pub(super) fn put_object(records: &mut BytesMut, key: &Bytes, values: &[Imported]) {
+pub(super) fn put_object(records: &mut BytesMut, key: &Bytes, values: &[PortableValue]) {
     codec::put(records, &(key, values));
 }
 
 /// Reads the records that [`put_object`] and [`put_mark`] have written.
-pub(super) fn content(mut records: Bytes) -> Result<Content, Malformed> {
+pub(super) fn decode_records(mut records: Bytes) -> Result<Content, Malformed> {
     let mut content = Content::default();
     while !records.is_empty() {
         match codec::take_bytes(&mut records)? {

@@ -1,7 +1,7 @@
 //! Deletes the keys of other groups after a move. They would otherwise reappear if their slots returned.
 
 use super::super::LeaderlessService;
-use super::{Attempt, Outcome, Task, done, is_over};
+use super::{Attempt, Outcome, Task, done, has_ended};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
@@ -11,14 +11,16 @@ impl LeaderlessService {
     /// Ends the move, or continues its purge. Each step first passes a barrier. The first replica then has every key,
     /// and all replicas have the deletes of the previous step.
     pub(super) fn purge(&mut self, node: &mut NodeContext, attempt: &Attempt) -> Result<Outcome, ReplicaFault> {
-        let (id, foreign) = (attempt.record.id, SlotSet::ALL - self.mapped_slots);
-        if !is_over(attempt.record) {
+        let id = attempt.record.id;
+        if !has_ended(attempt.record) {
             return Ok(done(MoveState::NotBegun));
         }
         if !self.must_purge(attempt) {
             self.moves.task = None;
             return Ok(done(MoveState::Ended));
         }
+
+        // The purge replaces the group's task as source or destination. `End` does nothing more.
         let cursor = match &self.moves.task {
             Some((_, Task::Purge(cursor))) => cursor.clone(),
             _ => Some(Bytes::new()),
@@ -27,12 +29,15 @@ impl LeaderlessService {
         let MoveRequest::Step(MoveStep::Purge { budget }) = attempt.request else {
             return Ok(done(MoveState::Purging));
         };
+
         if !attempt.is_confirmed {
             return Ok(Outcome::AwaitsReplicas);
         }
         let Some(start) = cursor else {
             return Ok(done(MoveState::Ended));
         };
+
+        let foreign = SlotSet::ALL - self.mapped_slots;
         let (keys, next) = self.select_keys(node, foreign, &start, *budget)?;
         for key in keys {
             self.with_core(node, |core, store| {
@@ -45,10 +50,13 @@ impl LeaderlessService {
 
     /// Whether the group may hold keys of other groups, and is not about to be retired with all its data.
     fn must_purge(&self, attempt: &Attempt) -> bool {
-        let (record, has_slots) = (attempt.record, !self.mapped_slots.is_empty());
+        let record = attempt.record;
+        let has_slots = !self.mapped_slots.is_empty();
         if record.from == self.id {
             return record.decided.is_some() && has_slots;
         }
+
+        // A destination has foreign keys only after a cancelled move. A running scale will repeat that move.
         let is_repeated = attempt.keyspace.scaling.running().is_some_and(|scale| !scale.cancelled);
         !record.remaining.is_empty() && (has_slots || is_repeated)
     }

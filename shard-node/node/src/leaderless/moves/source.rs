@@ -1,24 +1,27 @@
 //! The first replica of a source. It reads pages from its own objects.
+//!
+//! The driver follows the changes of a source by their positions in its log. A leaderless group has no log, so this
+//! replica keeps one for the move: [`TouchedKeys`](super::TouchedKeys).
 
 use super::super::LeaderlessService;
 use super::page::{Budget, position, put_mark, put_object, slot_of, split_position};
-use super::{Attempt, Outcome, Task, done, is_over};
+use super::{Attempt, Outcome, Task, done, has_ended};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use bytes::{Bytes, BytesMut};
 use fulcrum_replication::leaderless::{Request, Table};
 use fulcrum_storage::{BYTES_PER_WORK, Record};
 use fulcrum_types::{
-    Direction, Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal,
-    SlotSet, Version,
+    Direction, MovePage, MoveRequest, MoveStartId, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet, Version,
 };
 
 /// The numbers of changes start at the wall clock in microseconds, so they exceed those that an earlier move has left.
 const CHANGES_PER_MS: u64 = 1_000;
 
+/// The progress of a move out of this group.
 pub(super) struct Outgoing {
     /// Identifies this beginning of the move. After a restart it differs, and the driver cancels the move.
-    begun: LogPosition,
+    begun: MoveStartId,
     /// The last seal that all replicas have confirmed.
     seal: Option<Seal>,
 }
@@ -36,31 +39,36 @@ impl Selection {
     fn add(&mut self, table: Table, key: Bytes, record: Option<Bytes>, budget: &mut Budget) {
         budget.take(key.len() + record.as_ref().map_or(0, Bytes::len));
         match table {
-            Table::Marks => self.marks.extend(record.and(Request::from_key(&key))),
+            Table::Marks if record.is_none() => {}
+            Table::Marks => self.marks.extend(Request::from_key(&key)),
             _ => self.objects.push((key, record)),
         }
     }
 }
 
 impl LeaderlessService {
+    /// Performs a request of the driver, and returns a page or the progress.
     pub(super) fn serve_as_source(
         &mut self,
         node: &mut NodeContext,
         attempt: &Attempt,
     ) -> Result<Outcome, ReplicaFault> {
-        let (record, time) = (attempt.record, ReplicatedTime(self.core.group_time_ms(attempt.now)));
-        if self.moves.task.is_none()
-            && !is_over(record)
-            && matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }))
-        {
-            (self.records.touched).begin(record.remaining, time.0.saturating_mul(CHANGES_PER_MS));
-            let begun = LogPosition::new(Epoch(node.boot.0), Index(node.own_proposal().0));
+        let record = attempt.record;
+        let time = ReplicatedTime(self.core.group_time_ms(attempt.now));
+
+        let is_begin = matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }));
+        if is_begin && self.moves.task.is_none() && !has_ended(record) {
+            self.records.touched.begin(record.remaining, time.0.saturating_mul(CHANGES_PER_MS));
+            let begun = MoveStartId { issuer: node.boot.0, sequence: node.own_proposal().0 };
             self.moves.task = Some((record.id, Task::Source(Box::new(Outgoing { begun, seal: None }))));
         }
         let Some((_, Task::Source(outgoing))) = &mut self.moves.task else {
             return Ok(done(MoveState::NotBegun));
         };
+
+        // A seal ends with its round.
         outgoing.seal.take_if(|seal| seal.round != record.round);
+
         match attempt.request {
             // The barrier before the seal shows that all replicas run. A seal would otherwise pause the slots in vain.
             MoveRequest::Pull { pull: Pull::Changes { .. }, .. }
@@ -69,21 +77,17 @@ impl LeaderlessService {
                 return Ok(Outcome::AwaitsReplicas);
             }
             MoveRequest::Pull { pull, budget } => return self.pull(node, attempt, pull, Budget::new(*budget)),
-            &MoveRequest::Step(MoveStep::Seal { round, slots }) if (round, slots) == (record.round, record.sealed) => {
+            &MoveRequest::Step(MoveStep::Seal { round, slots }) if round == record.round && slots == record.sealed => {
                 if !attempt.is_confirmed {
                     return Ok(Outcome::AwaitsReplicas);
                 }
-                let changes = self.records.touched.changes;
-                outgoing.seal = Some(Seal {
-                    round,
-                    slots,
-                    position: LogPosition::new(Epoch::ZERO, Index(changes)),
-                    time,
-                    version: Version(changes),
-                });
+                let position = self.records.touched.last_position();
+                let version = self.records.touched.last_version();
+                outgoing.seal = Some(Seal { round, slots, position, time, version });
             }
             MoveRequest::Step(_) => {}
         }
+
         Ok(done(MoveState::Source {
             begun: outgoing.begun,
             is_swept: false,
@@ -101,21 +105,28 @@ impl LeaderlessService {
         mut budget: Budget,
     ) -> Result<Outcome, ReplicaFault> {
         let selection = self.select_page(node, attempt.record.remaining, pull, &mut budget)?;
-        let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
         let keys = selection.objects.len() as u32;
+
+        // A key without values tells the destination to delete it.
+        let mut records = BytesMut::new();
         for (key, stored) in selection.objects {
-            let export = |stored| self.with_core(node, |core, _| core.export(stored));
-            let values = stored.map(export).transpose()?.unwrap_or_default();
+            let values = match stored {
+                Some(stored) => self.with_core(node, |core, _| core.export(stored))?,
+                None => Vec::new(),
+            };
             put_object(&mut records, &key, &values);
         }
-        selection.marks.into_iter().for_each(|mark| put_mark(&mut records, mark));
+        for mark in selection.marks {
+            put_mark(&mut records, mark);
+        }
+
         Ok(done(MoveState::Page(MovePage {
-            read_at: LogPosition::new(Epoch::ZERO, Index(changes)),
-            settled: Version(changes),
+            read_at: self.records.touched.last_position(),
+            settled: self.records.touched.last_version(),
             records: records.freeze(),
             keys,
             examined: selection.examined,
-            cost: u32::try_from(budget.spent).unwrap_or(u32::MAX),
+            cost: budget.spent(),
             next: selection.next,
             shift_ms: 0,
         })))
@@ -158,7 +169,8 @@ impl LeaderlessService {
         start: &Bytes,
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {
-        let ((mut table, start), mut selection) = (split_position(start), Selection::default());
+        let (mut table, start) = split_position(start);
+        let mut selection = Selection::default();
         let mut next = self.select(node, slots, (table, &start), budget, &mut selection)?;
         if table == Table::Objects && next.is_none() {
             table = Table::Marks;
@@ -177,11 +189,14 @@ impl LeaderlessService {
         budget: &mut Budget,
         selection: &mut Selection,
     ) -> Result<Option<Bytes>, ReplicaFault> {
+        let is_copy = matches!(self.moves.task, Some((_, Task::Source(_))));
         for record in self.records.range(&node.io.store, table, start, &[], Direction::Forward) {
             let Record { key, value: record, overhead, .. } = record?;
             if budget.is_used_up() {
                 return Ok(Some(key));
             }
+
+            // Overwritten and deleted records also cost time.
             if overhead > 0 {
                 budget.skip(overhead * BYTES_PER_WORK);
             }
@@ -189,12 +204,17 @@ impl LeaderlessService {
                 budget.skip(key.len());
                 continue;
             };
-            selection.examined += u32::from(table == Table::Objects);
+            if table == Table::Objects {
+                selection.examined += 1;
+            }
+
             let slot = slot_of(&self.keyspace, table, &key);
-            // The copy leaves changed keys to the batches, so that it overtakes appends.
-            let is_copy = matches!(self.moves.task, Some((_, Task::Source(_))));
-            let is_listed = || self.records.touched.lists(&node.io.store, slot, &position(table, &key));
-            if slots.contains(slot) && !(is_copy && is_listed()?) {
+            let mut is_selected = slots.contains(slot);
+            if is_selected && is_copy {
+                // The copy leaves changed keys to the batches, so that it overtakes appends.
+                is_selected = !self.records.touched.lists(&node.io.store, slot, &position(table, &key))?;
+            }
+            if is_selected {
                 selection.add(table, key, Some(record), budget);
             } else {
                 budget.skip(key.len() + record.len());
@@ -212,7 +232,9 @@ impl LeaderlessService {
         start: &[u8],
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {
-        let (store, mut selection) = (&node.io.store, Selection::default());
+        let store = &node.io.store;
+        let mut selection = Selection::default();
+
         for slot in slots.iter() {
             for touched in self.records.touched.of_slot(store, slot, changes, start) {
                 let touched = touched?;

@@ -8,7 +8,7 @@ use fulcrum_replication::leaderless::Table;
 use fulcrum_storage::{
     Fetch, Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
 };
-use fulcrum_types::{GroupId, Slot, SlotSet, Version};
+use fulcrum_types::{Epoch, GroupId, Index, LogPosition, Slot, SlotSet, Version};
 
 /// Prefix of the entries that map a key to the number of its last change. No slot has this number.
 const BY_KEY: &[u8] = &[0xff, 0xff];
@@ -20,14 +20,15 @@ pub(in crate::leaderless) struct TouchedKeys {
     /// The slots whose changes are listed.
     slots: Option<Box<SlotSet>>,
     /// The number of the last change.
-    pub(super) changes: u64,
+    changes: u64,
     /// Where the deletion of an old index continues. `None` if the store has no entries.
     leftovers: Option<Bytes>,
+    /// The reads of that deletion.
     fetch: Fetch,
 }
 
 /// An entry of the index.
-pub(super) struct Touched {
+pub(super) struct TouchedKey {
     /// The position in the index: the slot, the number of the change, and the key.
     pub(super) cursor: Bytes,
     pub(super) table: Table,
@@ -42,8 +43,19 @@ impl TouchedKeys {
     /// Starts to list the changes of `slots`, with numbers above `floor`. Entries of an earlier move may remain. They
     /// only cause needless copies.
     pub(super) fn begin(&mut self, slots: SlotSet, floor: u64) {
-        (self.slots, self.leftovers) = (Some(Box::new(slots)), Some(Bytes::new()));
+        self.slots = Some(Box::new(slots));
+        self.leftovers = Some(Bytes::new());
         self.changes = self.changes.max(floor);
+    }
+
+    /// The position of the last change. This index is the log of the move, and no failover gives it a second epoch.
+    pub(super) fn last_position(&self) -> LogPosition {
+        LogPosition::new(Epoch::ZERO, Index(self.changes))
+    }
+
+    /// The version of the last change, as [`Self::of_slot`] takes it.
+    pub(super) fn last_version(&self) -> Version {
+        Version(self.changes)
     }
 
     /// Lists a changed record if its slot is moving away.
@@ -54,22 +66,24 @@ impl TouchedKeys {
             return;
         }
         let key = &position(table, key)[..];
+
         // If the read fails, the old entry stays and causes a needless copy.
         if let Ok(Some(previous)) = self.entry_of(store, slot, key) {
             store.delete(Space::State, previous);
         }
+
         self.changes += 1;
-        let (listed, change) = (touched_key(slot, Version(self.changes), key), self.changes.to_be_bytes());
+        let listed = touched_key(slot, self.last_version(), key);
+        let change = self.changes.to_be_bytes();
         store.put(Space::State, self.key(&listed), Bytes::new());
         store.put(Space::State, self.key(&[BY_KEY, key].concat()), Bytes::copy_from_slice(&change));
     }
 
     /// Reads the entry that a change of this object will replace, so that an attempt covers it.
     pub(in crate::leaderless) fn prefetch(&self, store: &Store, keyspace: &Keyspace, key: &[u8]) {
-        if let Some(slots) = &self.slots
-            && let slot = slot_of(keyspace, Table::Objects, key)
-            && slots.contains(slot)
-        {
+        let Some(slots) = &self.slots else { return };
+        let slot = slot_of(keyspace, Table::Objects, key);
+        if slots.contains(slot) {
             drop(self.entry_of(store, slot, &position(Table::Objects, key)));
         }
     }
@@ -96,29 +110,34 @@ impl TouchedKeys {
         slot: Slot,
         (after, through): (Version, Version),
         start: &[u8],
-    ) -> impl Iterator<Item = Result<Touched, StorageError>> + use<'a> {
-        let (first, end) = (touched_end(slot, after), touched_end(slot, through));
+    ) -> impl Iterator<Item = Result<TouchedKey, StorageError>> + use<'a> {
+        let first = touched_end(slot, after);
+        let end = touched_end(slot, through);
         let start = start.max(&first[..]).min(&end[..]);
+
         let records = store.range(Space::State, &self.key(start), &self.key(&end));
         records.map(|record| {
             let cursor = record?.0.slice(STATE_PREFIX..);
             let (table, key) = split_position(&cursor.slice(TOUCHED_PREFIX.min(cursor.len())..));
-            Ok(Touched { cursor, table, key })
+            Ok(TouchedKey { cursor, table, key })
         })
     }
 
-    /// Stops listing changes, and deletes at most `most` entries.
-    pub(super) fn tidy(&mut self, store: &mut Store, most: usize) -> Result<(), StorageError> {
+    /// Stops listing changes, and deletes at most `limit` entries.
+    pub(super) fn tidy(&mut self, store: &mut Store, limit: usize) -> Result<(), StorageError> {
         self.slots = None;
-        let Some(start) = self.leftovers.as_ref().filter(|_| !self.fetch.is_pending()).map(|start| self.key(start))
-        else {
-            return Ok(());
+        let start = match &self.leftovers {
+            Some(start) if !self.fetch.is_pending() => self.key(start),
+            _ => return Ok(()),
         };
+
+        // If the read needs the disk, a later tick repeats it.
         let (_, end) = state_range(self.group, self.generation, StateKind::Touched);
-        let read = || store.range(Space::State, &start, &end).take(most).collect::<Result<Vec<_>, _>>();
+        let read = || store.range(Space::State, &start, &end).take(limit).collect::<Result<Vec<_>, _>>();
         let Some(records) = self.fetch.attempt(read) else {
             return Ok(());
         };
+
         self.leftovers = None;
         for (listed, _) in records? {
             self.leftovers = Some(listed.slice(STATE_PREFIX..));

@@ -3,7 +3,7 @@
 use super::script::{A, B, BLIND, C, D, MAJORITIES, ONE, get, group, started};
 use super::world::{World, options};
 use bytes::Bytes;
-use fulcrum_replication::leaderless::{Imported, Input, MemoryStore, Message, Store, Table, context_entries};
+use fulcrum_replication::leaderless::{Input, MemoryStore, Message, PortableValue, Store, Table, context_entries};
 use fulcrum_types::{
     Answer, Conflicts, Direction, GroupId, KeyRange, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest,
     RequestError, ScanQuery, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
@@ -68,7 +68,7 @@ fn contexts_of_other_keys_are_invalid_and_those_of_other_groups_replace_only_mov
     options.group = GroupId(2);
     let mut world = started(World::new(1, options));
     let (record, now) = (source.node(A).store.table(Table::Objects)[&b"k"[..]].clone(), world.now(A));
-    let values: Vec<Imported> = source.core(A).unwrap().export(record).unwrap();
+    let values: Vec<PortableValue> = source.core(A).unwrap().export(record).unwrap();
     let node = world.node(A);
     node.core.as_mut().unwrap().replace(now, &"k".into(), values, GroupId(1), &mut node.store).unwrap();
     world.assert_settles_on(&["moved"]);

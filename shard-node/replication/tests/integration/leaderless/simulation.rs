@@ -113,6 +113,9 @@ impl Run {
 
     fn step(&mut self) -> Result<(), String> {
         self.world.step();
+        if let Some(violation) = self.world.broken_invariant.take() {
+            return Err(violation);
+        }
         if let Some((old, _)) =
             self.replacing.take_if(|(_, new)| self.world.configuration.is_in_sync(*new) && self.world.rng.chance(10))
         {

@@ -67,6 +67,8 @@ pub struct World {
     /// Messages above 1 MiB take this much longer.
     pub large_delay_ms: u64,
     pub replies: BTreeMap<RequestId, Outcome>,
+    /// The first invariant that a core has broken.
+    pub broken_invariant: Option<String>,
     pub messages: u64,
     pub sent_bytes: u64,
     pub largest_message: usize,
@@ -92,6 +94,7 @@ impl World {
             keeps_disks: true,
             large_delay_ms: 0,
             replies: BTreeMap::new(),
+            broken_invariant: None,
             messages: 0,
             sent_bytes: 0,
             largest_message: 0,
@@ -204,6 +207,9 @@ impl World {
         let node = self.node(id);
         let Some(core) = &mut node.core else { return };
         core.step(now, input, &mut node.store, &mut effects).expect("the store is readable");
+        if let Err(violation) = core.check_invariants() {
+            self.broken_invariant.get_or_insert(format!("{id}: {violation}"));
+        }
         effects.into_iter().for_each(|effect| self.execute(id, effect));
         self.trace(id);
     }
@@ -351,6 +357,7 @@ impl World {
     }
 
     pub fn wait(&mut self, id: RequestId) -> Outcome {
+        assert_eq!(self.broken_invariant, None);
         self.run_until(|world| world.replies.contains_key(&id));
         self.replies.remove(&id).expect("every request gets a reply")
     }

@@ -5,7 +5,7 @@ use crate::kv::state_machine::{VersionBases, read_decoded};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use fulcrum_types::codec;
-use fulcrum_types::{Adoption, Index, LogPosition, MoveId, ReplicatedTime, Seal, SlotSet};
+use fulcrum_types::{Adoption, Index, LogPosition, MoveId, MoveStartId, ReplicatedTime, Seal, SlotSet};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub(super) struct Outgoing {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Incoming {
     /// Position of `Begin` in the source's log.
-    pub(super) begun: LogPosition,
+    pub(super) begun: MoveStartId,
     /// The moving slots that the group has not adopted.
     pub(super) moving: SlotSet,
     /// The key at which the copy continues. `None` if the copy is complete.

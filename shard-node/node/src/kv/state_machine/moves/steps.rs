@@ -75,7 +75,7 @@ impl StateMachine {
             _ if id > self.ownership.latest => MoveState::NotBegun,
             Task::Idle => MoveState::Ended,
             Task::Source(outgoing) => MoveState::Source {
-                begun: outgoing.begun,
+                begun: outgoing.begun.into(),
                 is_swept: self.next_due_ms > self.time().0 && self.ownership.postponed_until <= self.time(),
                 owned: self.ownership.owned.unwrap_or_default(),
                 seal: outgoing.seal,

@@ -54,7 +54,7 @@ struct Move {
 impl Move {
     fn begin(mut source: Bench) -> Self {
         let mut destination = Bench::new(Limits::default());
-        let (moving, begun) = (moving(), LogPosition::default());
+        let (moving, begun) = (moving(), LogPosition::default().into());
         source.step(MoveStep::Begin { owned: SlotSet::ALL - SlotSet::from_iter([slot("y")]), moving });
         destination.step(MoveStep::Open { owned: SlotSet::from_iter([slot("y")]), moving, begun });
         let mut this = Self { source, destination, keys_after: Version(0), markers_after: Index::ZERO };

@@ -1,10 +1,10 @@
 //! Estimates the cost of writes before they are applied. A write stores its whole object again and sends it to every
 //! peer, including the siblings that it does not replace.
 
-use super::context::Context;
-use super::contract::{Fault, Store, Table};
-use super::core::Core;
-use super::records::decode_stored;
+use super::Core;
+use crate::leaderless::context::Context;
+use crate::leaderless::contract::{Fault, Store, Table};
+use crate::leaderless::records::decode_stored;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, WriteOp};
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -34,7 +34,10 @@ impl Core {
         limit: StoredBytes,
         store: &mut dyn Store,
     ) -> Result<StoredBytes, Fault> {
-        let (mut total, mut sizes) = (StoredBytes::default(), BTreeMap::<&Bytes, usize>::new());
+        let mut total = StoredBytes::default();
+        // The size of each object after the writes so far.
+        let mut sizes = BTreeMap::<&Bytes, usize>::new();
+
         for op in ops {
             let size = match sizes.entry(&op.key) {
                 Entry::Occupied(known) => known.into_mut(),
@@ -44,7 +47,8 @@ impl Core {
                     unknown.insert(self.remaining_bytes(op, &record)?)
                 }
             };
-            if self.options.conflicts == Conflicts::Siblings {
+
+            if self.replica.options.conflicts == Conflicts::Siblings {
                 total.rewritten += OBJECT_BYTES_MAX.min(*size);
                 *size += op.context.len() + op.mutation.value().map_or(0, Bytes::len);
             }
@@ -57,11 +61,16 @@ impl Core {
 
     /// Size of a record without the values that the context of `op` covers.
     fn remaining_bytes(&self, op: &WriteOp, record: &Bytes) -> Result<usize, Fault> {
-        let context = (record.len() > SMALL_RECORD_BYTES).then(|| Context::decode(&op.key, &op.context));
-        let is_own = |context: &Context| context.group == self.options.group && context.timeline == self.timeline();
-        let Some(context) = context.flatten().filter(is_own) else {
+        if record.len() <= SMALL_RECORD_BYTES {
             return Ok(record.len());
+        }
+        let context = match Context::decode(&op.key, &op.context) {
+            Some(context) if context.group == self.replica.options.group && context.timeline == self.timeline() => {
+                context
+            }
+            _ => return Ok(record.len()),
         };
+
         let object = decode_stored(record)?;
         let covered = object.versions.iter().filter(|version| context.covers(version.dot));
         let replaced: usize = covered.filter_map(|version| Some(version.value()?.bytes.len())).sum();

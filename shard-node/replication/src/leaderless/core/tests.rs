@@ -1,14 +1,16 @@
-//! Properties of the merge, of the clock and of the encodings.
+//! Properties of the merge, of the clock and of the encodings, and the check of the invariants.
 
-use super::clock::Clock;
-use super::context::Context;
-use super::contract::{Fault, Visitor};
-use super::core::Core;
-use super::marks::Request;
-use super::message::{Body, Entry, Header};
-use super::object::{Imported, Object, Version};
-use super::records::{Indexed, Sender, State, decode};
-use super::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
+use super::Core;
+use crate::leaderless::clock::Clock;
+use crate::leaderless::context::Context;
+use crate::leaderless::contract::{Fault, Visitor};
+use crate::leaderless::marks::Request;
+use crate::leaderless::membership::Membership;
+use crate::leaderless::message::{Body, Entry, Header, Objects};
+use crate::leaderless::object::{Object, PortableValue, Version};
+use crate::leaderless::records::{DotRecord, decode};
+use crate::leaderless::state::State;
+use crate::leaderless::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
 use bytes::Bytes;
 use fulcrum_test_support::Rng;
 use fulcrum_test_support::encodings::Encodings;
@@ -29,10 +31,46 @@ fn replica(node: u64, conflicts: Conflicts) -> (Core, MemoryStore) {
     let (data, entropy) = (DataId(node), node);
     let start = Start { data, entropy, dropped_tail: 0 };
     let mut core = Core::open(options, start, Now::default(), &mut store).unwrap();
-    core.state.membership.in_sync = vec![Member::new(node, data)];
-    core.state.membership.replicas = [NodeId(node)].into();
-    core.state.ready = true;
+    let membership =
+        Membership { in_sync: vec![Member::new(node, data)], replicas: vec![NodeId(node)], ..Membership::default() };
+    core.replica.state.set_membership(membership, &[]);
+    core.replica.state.become_ready();
     (core, store)
+}
+
+#[test]
+fn the_check_of_the_invariants_names_each_violation() {
+    let violation_after = |damage: fn(&mut Core, Dot)| {
+        let (mut core, _) = replica(1, Conflicts::Siblings);
+        assert_eq!(core.check_invariants(), Ok(()));
+        let next_dot = Dot { actor: core.actor(), counter: 1 };
+        damage(&mut core, next_dot);
+        core.check_invariants().unwrap_err()
+    };
+    assert_eq!(
+        violation_after(|core, dot| core.replica.state.add_to_clock(dot)),
+        "the actor's next dot is already used"
+    );
+    assert_eq!(
+        violation_after(|core, dot| core.replica.state.set_swept(VersionVector::from_iter([dot]))),
+        "garbage collection is ahead of the floor"
+    );
+    assert_eq!(
+        violation_after(|core, _| core.replica.state.set_membership(Membership::default(), &[])),
+        "a ready replica is not a member"
+    );
+    assert_eq!(
+        violation_after(|core, _| core.replica.state.start_discarding(DataId::ZERO)),
+        "a ready replica discards its data"
+    );
+}
+
+#[test]
+#[should_panic(expected = "the actor is not of the current era")]
+fn a_step_stops_at_a_broken_invariant() {
+    let (mut core, mut store) = replica(1, Conflicts::Siblings);
+    core.replica.state.set_era(DataId::ZERO);
+    core.step(Now::default(), Input::Flush, &mut store, &mut Vec::new()).unwrap();
 }
 
 fn record(store: &mut MemoryStore) -> Bytes {
@@ -53,11 +91,10 @@ fn states(rng: &mut Rng, conflicts: Conflicts) -> Vec<Object> {
             _ => Mutation::put(number.to_string()),
         };
         if rng.chance(40) {
-            let (object, floor_ahead) = (earlier.encode(), VersionVector::new());
-            let (sealed, floor) = (DataId::ZERO, NO_FLOOR);
-            let (sender, entry) = (Sender { sealed, floor, floor_ahead }, Entry::new(KEY, object));
-            let step = &mut core.begin_step(now, store, effects);
-            core.merge_entry(step, &sender, &entry).unwrap();
+            let objects = Objects::default();
+            let sender = core.replica.sender(&Header::default(), &objects).unwrap();
+            let step = &mut core.replica.begin_step(now, store, effects);
+            core.replica.merge(step, &sender, &Entry::new(KEY, earlier.encode())).unwrap();
         } else {
             let hidden = rng.below(4);
             let context = Context::of(GroupId(1), earlier, NO_FLOOR, |version| version.dot.counter % 4 == hidden);
@@ -174,8 +211,8 @@ fn encodings_match_the_golden_file() {
         .with::<Context>("Context")
         .with::<State>("State")
         .with::<Version>("Version")
-        .with::<Indexed>("Indexed")
-        .with::<Imported>("Imported")
+        .with::<DotRecord>("Indexed")
+        .with::<PortableValue>("PortableValue")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 
@@ -264,8 +301,8 @@ impl Store for DeletedRecords {
 #[test]
 fn a_read_of_objects_stops_among_deleted_records_and_names_the_next_key() {
     let ((core, _), mut store, effects) = (replica(1, Conflicts::Siblings), DeletedRecords(0), &mut Vec::new());
-    let mut step = core.begin_step(Now::default(), &mut store, effects);
-    let (_, next) = step.records(Table::Objects, (&[], &[]), 10, 1_000).unwrap();
+    let mut step = core.replica.begin_step(Now::default(), &mut store, effects);
+    let next = step.read_forward(Table::Objects, (&[], &[]), 10, 1_000).unwrap().next;
     assert!(store.0 <= 2_500, "the read has passed {} records", store.0);
     assert_eq!(next.unwrap(), store.0.to_be_bytes()[..]);
 }

@@ -1,0 +1,137 @@
+//! Follows the group's configuration and timeline, which arrive from the metadata store or in the messages of peers.
+//!
+//! A change can end the replica's membership, and so start a takeover. The modules `quorums` and `timeline` state the
+//! rules.
+
+use super::Core;
+use crate::leaderless::membership::Membership;
+use crate::leaderless::message::Header;
+use crate::leaderless::step::Step;
+use crate::leaderless::timeline::{self, Timelines};
+use fulcrum_types::{DataId, Mono, NodeId};
+
+impl Core {
+    /// Takes a configuration from the metadata store.
+    pub(super) fn configure(&mut self, step: &mut Step<'_>, membership: Membership) {
+        if membership.in_sync.is_empty() && membership.version >= self.replica.membership().version {
+            self.takeover.record_founders(&membership);
+        }
+        self.adopt(step, membership);
+        self.advance_takeover(step);
+    }
+
+    /// Takes the configuration and the timeline from a header. Returns whether the replica may use the message.
+    pub(super) fn follow_sender(&mut self, step: &mut Step<'_>, from: NodeId, header: &mut Header) -> bool {
+        let now = step.now.mono;
+        if let Some(membership) = header.membership.take() {
+            self.adopt(step, membership);
+        }
+        self.replica.peers.entry(from).on_message(now, header.version);
+
+        // The probe shows the old version to the sender, which then includes its configuration.
+        if header.version > self.replica.membership().version {
+            self.replica.probe_soon(now, from);
+            return false;
+        }
+
+        // Only a response proves that messages pass in both directions again.
+        if !self.replica.peers.is_reachable(from) {
+            self.replica.probe_soon(now, from);
+        }
+        self.follow_timelines(step, from, header.timelines)
+    }
+
+    /// Returns whether the sender shares this replica's history. Discards the replica's data if its timeline has ended.
+    fn follow_timelines(&mut self, step: &mut Step<'_>, from: NodeId, theirs: Timelines) -> bool {
+        let is_in_sync = self.replica.membership().is_in_sync(from);
+        if theirs.active > self.timeline() && is_in_sync {
+            self.discard(step, DataId::ZERO);
+            timeline::enter(&mut self.replica, theirs.active);
+        }
+
+        let mine = self.replica.state.timelines;
+        let oldest_accepted = if is_in_sync { mine.active } else { mine.admitted };
+        if theirs.admitted < oldest_accepted || theirs.active > mine.admitted {
+            // The probe tells the sender which timeline is active.
+            self.replica.probe_soon(step.now.mono, from);
+            return false;
+        }
+
+        self.replica.state.activate_timeline(theirs.active);
+        true
+    }
+
+    /// Takes a configuration if it is newer than the current one.
+    fn adopt(&mut self, step: &mut Step<'_>, membership: Membership) {
+        let now = step.now.mono;
+        let replica = &mut self.replica;
+        if !membership.supersedes(replica.membership()) {
+            return;
+        }
+        let was_removed = replica.is_removed();
+        let was_in_sync = replica.is_in_sync();
+        let begins_timeline = membership.timeline > replica.membership().timeline;
+
+        // The peers that the configuration drops must still hand over their last writes.
+        let mut removed = replica.peers.configured().to_vec();
+        removed.retain(|node| !membership.contains(*node));
+        for node in &removed {
+            replica.peers.entry(*node).forget_reports();
+        }
+        self.handover.on_configuration(now, &removed);
+
+        replica.state.set_membership(membership, &removed);
+        replica.peers.configure(now, replica.options.node, &replica.state);
+        timeline::follow_configuration(replica);
+
+        // The group may seal and retire actors without this replica.
+        if was_removed || (was_in_sync && !replica.is_in_sync()) {
+            replica.state.unseal();
+            replica.peers.forget_reports();
+        }
+
+        if !replica.is_member() {
+            // A configuration without members was outdated, and this replica has lost data.
+            if replica.is_in_sync() {
+                self.takeover.forget_founders();
+            }
+            // Reports from before a new timeline must not admit a replica whose data is not part of that timeline.
+            if replica.state.has_been_ready() || begins_timeline {
+                self.start_takeover(now);
+            }
+        }
+
+        self.start_round(now);
+        self.advance_takeover(step);
+    }
+
+    /// The replica may lack acknowledged writes. It stops counting until it has taken over the data again.
+    pub(super) fn start_takeover(&mut self, now: Mono) {
+        self.replica.state.start_takeover();
+        self.takeover.restart(now);
+        self.cancel_attempts();
+    }
+
+    /// Takes the next step towards being ready, if one is possible.
+    pub(super) fn advance_takeover(&mut self, step: &mut Step<'_>) {
+        let now = step.now.mono;
+        let replica = &mut self.replica;
+        if !replica.options.wait_after_restart && now.since(self.started) >= replica.options.silent_after {
+            replica.state.stop_resuming();
+        }
+
+        let cannot_be_admitted = replica.is_removed() || (replica.is_leaving() && !replica.is_member());
+        if replica.state.ready || replica.state.discarding || cannot_be_admitted {
+            return;
+        }
+
+        self.takeover.track_admission(replica);
+        if !self.takeover.is_complete(replica) {
+            return;
+        }
+        let is_settled = self.settle_copies(now);
+        if is_settled {
+            self.takeover.conclude(&mut self.replica, step);
+        }
+    }
+}

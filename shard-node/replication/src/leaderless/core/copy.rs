@@ -1,0 +1,109 @@
+//! Full copies, for a replica that lacks writes below the floor of a peer. The dot index no longer has those writes.
+//!
+//! The replica copies the marks of one peer and then merges all its objects, page by page. A key that a page lacks
+//! counts as an empty object under the peer's floor, so the copy also removes values that were deleted meanwhile. At
+//! the end, the replica takes over the floor of the first page, and repairs the rest through the dot index.
+//!
+//! Any peer with that floor has all writes below it. If the source falls silent, such a peer supplies the rest.
+
+use super::{Core, retirement};
+use crate::leaderless::contract::Fault;
+use crate::leaderless::marks;
+use crate::leaderless::message::{Header, Page};
+use crate::leaderless::pages::with_absent_keys;
+use crate::leaderless::step::Step;
+use crate::leaderless::transfer::{self, CopyPosition};
+use bytes::Bytes;
+use fulcrum_types::{Direction, KeyRange, Mono, NodeId, VersionVector};
+
+impl Core {
+    pub(super) fn start_copy(&mut self, now: Mono, source: NodeId) {
+        // The peer's floor proves that this replica has lost writes, or that the group has continued without it.
+        self.start_takeover(now);
+        transfer::fetch(&mut self.replica, now, source, CopyPosition::Marks(Bytes::new()), None);
+    }
+
+    /// Stores a page of the running copy, and asks for the next one.
+    pub(super) fn on_copied_page(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+    ) -> Result<(), Fault> {
+        let replica = &mut self.replica;
+        let Some(position) = replica.transfers.copy_position().cloned() else {
+            return Ok(());
+        };
+
+        // A source whose floor has fallen since the first page has lost data.
+        let floor = replica.transfers.copy_floor().unwrap_or(&page.objects.floor).clone();
+        let sender = match replica.sender(header, &page.objects) {
+            Some(sender) if page.objects.floor.covers_all(&floor) => sender,
+            _ => {
+                replica.transfers.stop();
+                replica.peers.entry(from).forget_uncovered_reports();
+                return Ok(());
+            }
+        };
+
+        let next_position = match position {
+            CopyPosition::Marks(_) => {
+                marks::store_page(&mut replica.state, step, &page.objects.entries, &floor)?;
+                match &page.next {
+                    Some(next) => Some(CopyPosition::Marks(next.clone())),
+                    None => Some(CopyPosition::Objects(Bytes::new())),
+                }
+            }
+            CopyPosition::Objects(start) => {
+                let (entries, next) = with_absent_keys(step, &KeyRange::new(start, ""), Direction::Forward, page)?;
+                replica.state.record_copy(&floor);
+                for entry in &entries {
+                    let outcome = replica.merge(step, &sender, entry)?;
+                    if outcome.is_none() {
+                        // The request times out, and the replica asks for this page again.
+                        return Ok(());
+                    }
+                }
+                next.map(CopyPosition::Objects)
+            }
+        };
+
+        match next_position {
+            Some(position) => transfer::fetch(replica, step.now.mono, from, position, Some(floor)),
+            None => self.finish_copy(step, &floor),
+        }
+        Ok(())
+    }
+
+    fn finish_copy(&mut self, step: &mut Step<'_>, floor: &VersionVector) {
+        self.replica.transfers.stop();
+        self.replica.counts.full_copies += 1;
+        self.take_floor(step.now.mono, floor);
+        self.cover_reports(step);
+        self.advance_transfer(step.now.mono);
+    }
+
+    /// Returns whether the replica has no partial copy. Call it once the replica has the writes of the members.
+    ///
+    /// If even the members lack the rest of a copy, its source has lost its data. Repair cannot spread the copied part,
+    /// because no clock lists it. The replica therefore adds an unused dot to its floor, so that its peers copy all its
+    /// objects.
+    pub(super) fn settle_copies(&mut self, now: Mono) -> bool {
+        // The copy may lack only a retirement that the replica has postponed.
+        let replica = &mut self.replica;
+        retirement::follow_reports(replica);
+
+        if replica.state.has_partial_copy() {
+            if replica.transfers.copy_floor().is_some() || replica.state.has_unlisted {
+                return false;
+            }
+            replica.actor.begin_era(&mut replica.state);
+            let unused = replica.actor.next_dot();
+            self.take_floor(now, &VersionVector::from_iter([unused]));
+        }
+
+        self.replica.state.forget_copies();
+        true
+    }
+}

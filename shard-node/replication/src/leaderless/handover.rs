@@ -1,0 +1,103 @@
+//! Keeps the last writes of a replica that leaves its group. The module `quorums` states the rules.
+//!
+//! A member that placement asks to leave waits until the others have its writes. The remaining replicas keep repairing
+//! from a removed one, until they have its writes or `hand_over_within` passes without progress.
+
+use super::clock::Clock;
+use super::contract::Effect;
+use super::replica::Replica;
+use super::step::Step;
+use fulcrum_types::{ConfigVersion, Member, Mono, NodeId};
+
+/// Progress of both sides of a removal.
+#[derive(Debug)]
+pub(super) struct Handover {
+    /// When the last replica was removed, when a removed one last supplied writes, or when this core started.
+    waiting_since: Mono,
+    /// The clock after the last write that this replica has acknowledged, if it is leaving.
+    final_clock: Option<Clock>,
+}
+
+impl Handover {
+    pub fn new(now: Mono) -> Self {
+        Self { waiting_since: now, final_clock: None }
+    }
+
+    /// Follows a new configuration, which no longer contains the peers `removed`.
+    pub fn on_configuration(&mut self, now: Mono, removed: &[NodeId]) {
+        self.final_clock = None;
+        if !removed.is_empty() {
+            self.extend_wait(now);
+        }
+    }
+
+    /// Gives the removed replicas another `hand_over_within`.
+    pub fn extend_wait(&mut self, now: Mono) {
+        self.waiting_since = now;
+    }
+
+    pub fn tick(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
+        if replica.is_leaving() {
+            self.leave(replica, step);
+        }
+
+        if replica.state.removal > ConfigVersion::ZERO {
+            if replica.quorums().members_unaware_of_removal() > 0 {
+                return;
+            }
+            replica.state.confirm_removal();
+        }
+        if !replica.state.departed.is_empty() {
+            self.release_departed(replica, step.now.mono);
+        }
+    }
+
+    /// Leaves the in-sync set once the members that stay have all writes that this replica may have acknowledged.
+    fn leave(&mut self, replica: &Replica, step: &mut Step<'_>) {
+        if self.final_clock.is_none() && replica.state.has_unlisted {
+            return;
+        }
+        let final_clock = self.final_clock.get_or_insert_with(|| replica.state.clock.clone());
+
+        let membership = replica.membership();
+        let has_all_writes = |member: &Member| {
+            let report = replica.peers.latest_report(member.node);
+            report.is_some_and(|report| report.responder.data == member.data && report.clock.includes(final_clock))
+        };
+        let mut staying =
+            membership.in_sync.iter().filter(|member| membership.replicas.contains(&member.node)).peekable();
+        let has_handed_over = staying.peek().is_some() && staying.all(has_all_writes);
+
+        // A replica that has lost its data cannot be admitted again, and the others may be waiting for that.
+        if has_handed_over || !replica.is_member() {
+            step.effects.push(Effect::Leave(membership.version));
+        }
+    }
+
+    /// Forgets the removed replicas once this replica has their writes, or has waited long enough.
+    fn release_departed(&self, replica: &mut Replica, now: Mono) {
+        // A removed replica accepts no writes once it knows a configuration without itself.
+        let version = replica.membership().version;
+        let has_last_writes =
+            replica.state.departed.iter().all(|node| {
+                replica.peers.covered_report(*node).is_some_and(|report| report.responder.version >= version)
+            });
+        let is_late = now.since(self.waiting_since) >= replica.options.hand_over_within;
+
+        if has_last_writes || is_late {
+            for node in &replica.state.departed {
+                replica.peers.remove(*node);
+            }
+            replica.state.forget_departed();
+        }
+    }
+}
+
+/// Whether this replica was removed, and all members have its writes.
+pub(super) fn has_handed_over(replica: &Replica) -> bool {
+    let has_all_writes = |member: &Member| {
+        replica.peers.latest_report(member.node).is_some_and(|report| report.clock.includes(&replica.state.clock))
+    };
+    let members = &replica.membership().in_sync;
+    replica.is_removed() && !members.is_empty() && members.iter().all(has_all_writes)
+}

@@ -1,0 +1,100 @@
+//! Pages of a key range, which replicas exchange for scans, full copies and scrubs.
+
+use super::codec::{mix, mix_bytes};
+use super::contract::{Fault, Table};
+use super::message::{Body, Entry, Fetch, Page};
+use super::records::decode_stored;
+use super::replica::Replica;
+use super::step::{MAX_PAGE_BYTES, PAGE_OBJECTS, RecordPage, Step};
+use bytes::Bytes;
+use fulcrum_types::{Direction, KeyRange, NodeId};
+
+/// Sends a peer the page that it has asked for.
+pub(super) fn answer_fetch(
+    replica: &mut Replica,
+    step: &mut Step<'_>,
+    from: NodeId,
+    fetch: &Fetch,
+) -> Result<(), Fault> {
+    let RecordPage { mut records, next } = step.read_for_peer(fetch)?;
+
+    // The response omits the objects that the peer has already.
+    let mut is_equal = false;
+    if !fetch.wants_marks {
+        if let Some(theirs) = fetch.checksum
+            && next.is_none()
+            && theirs == checksum(&records)?
+        {
+            records.clear();
+            is_equal = true;
+        }
+        if let Some(theirs) = fetch.digest
+            && theirs == digest(&records)?
+        {
+            for (_, record) in &mut records {
+                record.clear();
+            }
+            is_equal = true;
+        }
+    }
+
+    let entries = records.into_iter().map(|(key, record)| Entry::new(key, record)).collect();
+    let page = Page {
+        id: fetch.id,
+        responder: replica.state.responder(),
+        base: replica.state.clock.base(),
+        objects: replica.with_floor(entries),
+        next,
+        is_equal,
+    };
+    let bytes = replica.post(from, &Body::Fetched(page));
+    if fetch.is_repair {
+        replica.counts.repair_bytes += bytes;
+    }
+    Ok(())
+}
+
+/// The entries of a peer's page of `range`, and an empty entry for each local key that the page lacks. Also returns the
+/// boundary after the part of the range that the entries describe.
+pub(super) fn with_absent_keys(
+    step: &mut Step<'_>,
+    range: &KeyRange,
+    direction: Direction,
+    page: &Page,
+) -> Result<(Vec<Entry>, Option<Bytes>), Fault> {
+    let KeyRange { start, end } = range.covered(direction, page.next.as_ref());
+    let limit = page.objects.entries.len() + PAGE_OBJECTS;
+    let local = step.read_page(Table::Objects, (&start, &end), direction, limit, 2 * MAX_PAGE_BYTES)?;
+
+    // The local page ends first if this replica has many more keys in the range.
+    let mut entries = page.objects.entries.clone();
+    if let Some(boundary) = &local.next {
+        entries.retain(|entry| direction.has_covered(boundary, &entry.key));
+    }
+
+    for (key, _) in local.records {
+        if !page.contains(&key, direction) {
+            entries.push(Entry::new(key, Bytes::new()));
+        }
+    }
+    Ok((entries, local.next.or_else(|| page.next.clone())))
+}
+
+/// The checksum of the values in some records.
+pub(super) fn checksum(records: &[(Bytes, Bytes)]) -> Result<u64, Fault> {
+    let mut hash = 0;
+    for (key, record) in records {
+        hash = decode_stored(record)?.checksum(hash, key);
+    }
+    Ok(hash)
+}
+
+/// The digest of the keys and versions in some records.
+pub(super) fn digest(records: &[(Bytes, Bytes)]) -> Result<u64, Fault> {
+    let mut hash = 0;
+    for (key, record) in records {
+        hash = mix(hash, decode_stored(record)?.digest());
+        hash = mix_bytes(hash, key);
+    }
+    Ok(hash)
+}

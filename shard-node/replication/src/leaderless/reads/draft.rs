@@ -1,0 +1,250 @@
+//! Builds the response to a get or a scan from the local store. It is a *draft* until the read has proved its level.
+
+use super::{GET_BYTES, ReadError};
+use crate::leaderless::attempts::invalid;
+use crate::leaderless::contract::{Fault, Table};
+use crate::leaderless::inquiry::MarkSet;
+use crate::leaderless::marks::{self, Mark};
+use crate::leaderless::message::Fetch;
+use crate::leaderless::object::Object;
+use crate::leaderless::pages::digest;
+use crate::leaderless::records::decode_stored;
+use crate::leaderless::replica::Replica;
+use crate::leaderless::step::Step;
+use bytes::Bytes;
+use fulcrum_types::{
+    Answer, Conflicts, Direction, Dot, KeyRange, Mono, ScanQuery, Siblings, SlotSet, VersionVector, WriteId,
+};
+
+/// A read that waits for peers keeps a draft up to this size. Thousands can wait, so larger ones are read again.
+pub(super) const KEPT_DRAFT_BYTES: usize = 16 * 1024;
+/// If the first round of a scan finds no row, a second one examines this many records more than it may return. There is
+/// no third round. The first round examines no extra records, because peers would send them again for the next page.
+const SKIPPED_IN_SECOND_ROUND: usize = 512;
+
+/// The response to a read as the local store gave it at one moment.
+#[derive(Debug)]
+pub(super) struct Draft {
+    pub answer: Answer,
+    /// The write after which the response is durable.
+    pub durable_after: WriteId,
+    /// The store had every write that was acknowledged before this time.
+    pub fresh_at: Option<Mono>,
+    /// The store covered the session's clock.
+    pub covers_session: bool,
+    /// The marks that would show a version of the response to be a copy of a replaced request.
+    pub doubts: MarkSet,
+}
+
+impl Draft {
+    /// The highest number of values of one key.
+    pub fn siblings(&self) -> usize {
+        let most = match &self.answer {
+            Answer::Objects(objects) => objects.iter().map(|object| object.values.len()).max(),
+            Answer::ObjectRows { rows, .. } => rows.iter().map(|(_, object)| object.values.len()).max(),
+            _ => None,
+        };
+        most.unwrap_or(0)
+    }
+}
+
+/// Builds the drafts of one read, and collects the writes on which they depend.
+#[derive(Debug, Default)]
+pub(super) struct DraftBuilder {
+    /// The writes that the response depends on.
+    clock: VersionVector,
+    /// The siblings that the last draft names in its contexts, but lacks. They may have replaced a write which the read
+    /// must not miss, so such a draft needs the responses of a complete quorum.
+    missing_siblings: Vec<Dot>,
+    /// The doubts of the next draft.
+    doubts: MarkSet,
+    /// A scan ends at this boundary, because the page of a responder ended there.
+    scan_end: Option<Bytes>,
+    is_second_round: bool,
+}
+
+impl DraftBuilder {
+    pub fn missing_siblings(&self) -> &[Dot] {
+        &self.missing_siblings
+    }
+
+    pub fn lacks_sibling(&self) -> bool {
+        !self.missing_siblings.is_empty()
+    }
+
+    pub fn forget_missing_siblings(&mut self) {
+        self.missing_siblings.clear();
+    }
+
+    /// Takes the clock for the session token.
+    pub fn take_clock(&mut self) -> VersionVector {
+        std::mem::take(&mut self.clock)
+    }
+
+    /// Ends a scan at `boundary`, unless it ends earlier already.
+    pub fn end_scan_at(&mut self, boundary: Bytes, direction: Direction) {
+        if self.scan_end.as_ref().is_none_or(|end| direction.compare(&boundary, end).is_lt()) {
+            self.scan_end = Some(boundary);
+        }
+    }
+
+    pub fn answer_get(&mut self, replica: &Replica, step: &Step<'_>, objects: &[(Bytes, Object)]) -> Answer {
+        self.missing_siblings.clear();
+        let mut results = Vec::with_capacity(objects.len());
+        for (key, object) in objects {
+            results.push(self.add_object(replica, step, key, object));
+        }
+        Answer::Objects(results)
+    }
+
+    /// Reads one page of a scan. Returns `None` if it needs a second round, and then shrinks the range of `scan`.
+    pub fn answer_scan(
+        &mut self,
+        replica: &Replica,
+        step: &mut Step<'_>,
+        scan: &mut ScanQuery,
+        slots: Option<&SlotSet>,
+    ) -> Result<Option<Answer>, Fault> {
+        let limit = (scan.limit as usize).max(1);
+        let max_bytes = scan.max_bytes as usize;
+        let direction = scan.direction;
+        let KeyRange { start, end } = scan.range.covered(direction, self.scan_end.as_ref());
+        let page =
+            step.read_page(Table::Objects, (&start, &end), direction, limit + self.extra_records(), max_bytes)?;
+
+        let mut rows = Vec::new();
+        for (key, record) in page.records {
+            if step.store.is_reserved(&key) || slots.is_some_and(|slots| !slots.contains(step.store.slot_of(&key))) {
+                continue;
+            }
+
+            // The router asks many groups at once. It gets a large row only by asking for it.
+            let is_large = record.len() > max_bytes && !scan.keys_only;
+            let is_withheld = is_large && (self.is_second_round || !scan.begins_at(&key));
+            if rows.len() == limit || is_withheld {
+                return Ok(Some(Answer::ObjectRows { rows, next: Some(direction.before(&key)) }));
+            }
+
+            let mut siblings = self.add_object(replica, step, &key, &decode_stored(&record)?);
+            if scan.keys_only {
+                for sibling in &mut siblings.values {
+                    sibling.value = Bytes::new();
+                }
+            }
+            if !siblings.values.is_empty() {
+                rows.push((key, siblings));
+            }
+        }
+
+        match page.next.or_else(|| self.scan_end.clone()) {
+            Some(next) if rows.is_empty() && !self.is_second_round => {
+                scan.range = scan.range.rest(direction, next);
+                self.is_second_round = true;
+                self.scan_end = None;
+                Ok(None)
+            }
+            next => Ok(Some(Answer::ObjectRows { rows, next })),
+        }
+    }
+
+    /// Adds to an answer what the replica can prove about it now.
+    pub fn finish(&mut self, replica: &Replica, now: Mono, answer: Answer, covers_session: bool) -> Draft {
+        let is_durable = replica.state.durable_base().covers_all(&self.clock);
+        self.clock.merge(&replica.state.floor);
+        Draft {
+            answer,
+            durable_after: if is_durable { WriteId::ZERO } else { replica.state.barrier() },
+            fresh_at: if self.lacks_sibling() { None } else { replica.quorums().fresh_at(now) },
+            covers_session,
+            doubts: std::mem::take(&mut self.doubts),
+        }
+    }
+
+    /// The request for the peers' pages in the current round of a scan.
+    pub fn fetch_for(&self, step: &mut Step<'_>, id: u64, scan: &ScanQuery) -> Result<Fetch, Fault> {
+        let limit = scan.limit as usize + self.extra_records();
+        Ok(Fetch {
+            id,
+            start: scan.range.start.clone(),
+            end: scan.range.end.clone(),
+            direction: scan.direction,
+            limit,
+            max_bytes: scan.max_bytes as usize,
+            checksum: None,
+            digest: digest_of_page(step, scan, limit)?,
+            is_repair: false,
+            wants_marks: false,
+        })
+    }
+
+    /// How many records the current round of a scan examines beyond its limit.
+    fn extra_records(&self) -> usize {
+        if self.is_second_round { SKIPPED_IN_SECOND_ROUND } else { 0 }
+    }
+
+    /// Makes the response depend on an object. Returns what the client sees of it.
+    fn add_object(&mut self, replica: &Replica, step: &Step<'_>, key: &Bytes, object: &Object) -> Siblings {
+        if object.is_empty() {
+            return Siblings::default();
+        }
+        self.missing_siblings.extend(object.unseen());
+        for version in object.seen_versions() {
+            self.clock.observe(version.dot);
+        }
+
+        // A single version raises no doubt: a peer that had the replacing write would have returned it.
+        if object.versions.len() > 1 {
+            for (_, request) in marks::possible_copies(object, &replica.state.floor) {
+                self.doubts.insert((key.clone(), Mark::replaced(request)));
+            }
+        }
+
+        // The context must not replace a sibling that only this replica's clock hides from the client.
+        let conflicts = replica.options.conflicts;
+        let wall_ms = step.now.wall_ms;
+        let context = replica.context_for(object, |version| {
+            conflicts == Conflicts::Siblings && version.is_expired(wall_ms) && !version.is_expired(step.passed_ms)
+        });
+        Siblings { values: object.values(conflicts, wall_ms), context: context.encode(key) }
+    }
+}
+
+/// The objects of a get. Removes the keys that do not fit into one response, so that no later round returns a key that
+/// the peers have not compared. A coalesced get fails instead.
+pub(super) fn load_objects(
+    step: &mut Step<'_>,
+    keys: &mut Vec<Bytes>,
+    is_coalesced: bool,
+) -> Result<Vec<(Bytes, Object)>, ReadError> {
+    let mut objects = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
+    for key in &*keys {
+        let object = decode_stored(&step.record(key)?)?;
+        bytes += object.value_bytes();
+        if bytes > GET_BYTES && !objects.is_empty() {
+            break;
+        }
+        objects.push((key.clone(), object));
+    }
+
+    if is_coalesced && objects.len() < keys.len() {
+        let reason = format!("the values exceed the limit of {GET_BYTES} bytes; read fewer keys per request");
+        return Err(invalid(&reason).into());
+    }
+    keys.truncate(objects.len());
+    Ok(objects)
+}
+
+/// The digest of the local page of a scan, if peers with the same page must not send its values.
+///
+/// That applies to a scan of keys, and to an object that fills a page alone. Peers would otherwise send all of that
+/// object for each attempt of a scan, and delay their other responses until they count as silent.
+fn digest_of_page(step: &mut Step<'_>, scan: &ScanQuery, limit: usize) -> Result<Option<u64>, Fault> {
+    let KeyRange { start, end } = &scan.range;
+    let max_bytes = scan.max_bytes as usize;
+    let limit = if scan.keys_only { limit } else { 1 };
+    let page = step.read_page(Table::Objects, (start, end), scan.direction, limit, max_bytes)?;
+
+    let is_large = page.records.first().is_some_and(|(_, record)| record.len() > max_bytes.max(KEPT_DRAFT_BYTES));
+    if scan.keys_only || is_large { Ok(Some(digest(&page.records)?)) } else { Ok(None) }
+}

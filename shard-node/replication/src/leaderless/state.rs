@@ -1,0 +1,382 @@
+//! The durable state of a replica, and the progress of its disk.
+//!
+//! Other modules read the [`State`] through a [`DurableState`], and change it only by the methods of that type. These
+//! methods request the disk write, so no caller can forget it. The next flush stores the state together with the staged
+//! records of all other tables.
+
+use super::clock::Clock;
+use super::contract::{Effect, Fault, Options, Start, Store, Table, Totals};
+use super::membership::Membership;
+use super::message::{Header, Responder};
+use super::step::Step;
+use super::timeline::Timelines;
+use bytes::Bytes;
+use fulcrum_types::{ConfigVersion, DataId, Dot, NodeId, VersionVector, WriteId, codec};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::ops::Deref;
+
+/// The key of the only record in [`Table::Clock`].
+const STATE_KEY: &[u8] = b"s";
+
+/// The record in [`Table::Clock`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct State {
+    pub data: DataId,
+    /// The replica has taken over the data of its peers.
+    pub ready: bool,
+    /// The replica was ready before its start, and now waits for its peers.
+    pub is_resuming: bool,
+    /// See [`super::Start::dropped_tail`].
+    pub dropped_tail: u64,
+    pub clock: Clock,
+    /// The writes that every replica has. Every object's context includes them.
+    pub floor: VersionVector,
+    /// The part of the floor whose records in [`Table::Dots`] are removed.
+    pub swept: VersionVector,
+    /// The first actor id of the era in which the replica writes.
+    #[serde(with = "super::codec::era")]
+    pub era: DataId,
+    pub timelines: Timelines,
+    /// Garbage or a session waits until the actors of this era are retired.
+    #[serde(with = "super::codec::era")]
+    pub awaited: DataId,
+    /// The floors of unfinished full copies. The store can hold writes below them that the clock does not list.
+    pub copying: VersionVector,
+    /// The replica accepts unknown writes of actors below this id only from replicas that have sealed them too.
+    #[serde(with = "super::codec::era")]
+    pub sealed: DataId,
+    /// The replica has discarded its data, because the group retired the actors below this id without it.
+    #[serde(with = "super::codec::era")]
+    pub discarded: DataId,
+    /// Some of that data is still in the store.
+    pub discarding: bool,
+    /// Objects may contain dots that the clock does not list yet. [`Table::Tasks`] has those dots.
+    pub has_unlisted: bool,
+    pub membership: Membership,
+    /// Removed replicas that may have writes which this replica lacks.
+    pub departed: Vec<NodeId>,
+    /// The configuration that removed the last of them, until all members are known to have it. Otherwise 0.
+    pub removal: ConfigVersion,
+    pub scrubbed_at_ms: u64,
+    pub totals: Totals,
+}
+
+impl State {
+    /// The replica holds no write of an actor below this id that the group has given up.
+    pub fn clean(&self) -> DataId {
+        self.clock.retired.max(self.discarded)
+    }
+
+    /// Whether the replica is ready, or only waits for its peers after a start.
+    pub fn has_been_ready(&self) -> bool {
+        self.ready || self.is_resuming
+    }
+
+    /// Whether the store can hold a part of a full copy. The clock does not list those writes.
+    pub fn has_partial_copy(&self) -> bool {
+        !self.copying.is_empty() && !self.clock.base().covers_all(&self.copying)
+    }
+
+    /// The seal that a report may state. A report must list all writes of the actors that it calls sealed.
+    pub fn reported_seal(&self) -> DataId {
+        if self.has_unlisted || self.has_partial_copy() { self.clock.retired } else { self.sealed }
+    }
+
+    pub fn writes_above_floor(&self) -> u64 {
+        self.clock.above(&self.floor)
+    }
+
+    pub fn responder(&self) -> Responder {
+        Responder { version: self.membership.version, data: self.data, ready: self.ready }
+    }
+
+    /// The header of a message to a peer that knows the configuration `peer_version`.
+    pub fn header(&self, peer_version: ConfigVersion) -> Header {
+        let is_peer_outdated = peer_version < self.membership.version;
+        Header {
+            version: self.membership.version,
+            membership: is_peer_outdated.then(|| self.membership.clone()),
+            era: self.era,
+            sealed: self.sealed,
+            clean: self.clean(),
+            forgotten: self.clock.forgotten,
+            timelines: self.timelines,
+        }
+    }
+}
+
+/// Owns the [`State`], and tracks which changes have reached the disk.
+#[derive(Debug)]
+pub(super) struct DurableState {
+    state: State,
+    /// Changes were staged after the last flush.
+    is_dirty: bool,
+    /// The write of the last flush.
+    written: WriteId,
+    /// The last write that is durable.
+    persisted: WriteId,
+    /// The write that stores the current configuration, and the start of the current takeover.
+    membership_write: WriteId,
+    /// The base of the clock at each flush that is not durable yet.
+    pending_bases: VecDeque<(WriteId, VersionVector)>,
+    durable_base: VersionVector,
+}
+
+/// Gives read access only. `DerefMut` would allow a change that never reaches the disk.
+impl Deref for DurableState {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+/// The disk.
+impl DurableState {
+    /// Reads the state of the previous incarnation, if the store has one.
+    pub fn open(options: &Options, start: &Start, wall_ms: u64, store: &mut dyn Store) -> Result<Self, Fault> {
+        let stored: State = match store.get(Table::Clock, STATE_KEY)? {
+            Some(record) => codec::decode(&record).map_err(|_| Fault::Damaged(Table::Clock))?,
+            None => State { scrubbed_at_ms: wall_ms, ..State::default() },
+        };
+
+        // With W = 1, no peer needs to have the writes of a dropped tail.
+        let lacks_tail = stored.dropped_tail != start.dropped_tail && options.write_quorum > 1;
+        let is_resuming = stored.has_been_ready() && stored.data == start.data && !lacks_tail;
+
+        Ok(Self {
+            state: State { data: start.data, dropped_tail: start.dropped_tail, ready: false, is_resuming, ..stored },
+            is_dirty: true,
+            written: WriteId::ZERO,
+            persisted: WriteId::ZERO,
+            membership_write: WriteId::ZERO.next(),
+            pending_bases: VecDeque::new(),
+            durable_base: VersionVector::new(),
+        })
+    }
+
+    /// The state, for a change that the next flush must store.
+    fn change(&mut self) -> &mut State {
+        self.is_dirty = true;
+        &mut self.state
+    }
+
+    /// Stages a record of another table. `None` deletes it.
+    pub fn stage(&mut self, step: &mut Step<'_>, table: Table, key: &[u8], value: Option<Bytes>) {
+        step.store.set(table, key, value);
+        self.is_dirty = true;
+    }
+
+    /// Makes the next flush write to the disk, even if nothing changes. Returns that write.
+    pub fn request_write(&mut self) -> WriteId {
+        self.is_dirty = true;
+        self.barrier()
+    }
+
+    /// Stages the state and requests the disk write, if anything has changed.
+    pub fn flush(&mut self, step: &mut Step<'_>) {
+        if !self.is_dirty {
+            return;
+        }
+        step.store.set(Table::Clock, STATE_KEY, Some(codec::encode(&self.state)));
+        self.is_dirty = false;
+        self.written = self.written.next();
+        self.pending_bases.push_back((self.written, self.state.clock.base()));
+        step.effects.push(Effect::Persist(self.written));
+    }
+
+    pub fn on_persisted(&mut self, id: WriteId) {
+        self.persisted = self.persisted.max(id);
+        while let Some((_, base)) = self.pending_bases.pop_front_if(|(write, _)| *write <= id) {
+            self.durable_base = base;
+        }
+    }
+
+    pub fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
+    /// The write that makes everything durable that is staged now.
+    pub fn barrier(&self) -> WriteId {
+        if self.is_dirty { self.written.next() } else { self.written }
+    }
+
+    pub fn is_durable(&self, write: WriteId) -> bool {
+        write <= self.persisted
+    }
+
+    pub fn is_membership_durable(&self) -> bool {
+        self.is_durable(self.membership_write)
+    }
+
+    /// The base of the clock that is on the disk.
+    pub fn durable_base(&self) -> &VersionVector {
+        &self.durable_base
+    }
+}
+
+/// Membership and timelines.
+impl DurableState {
+    /// Takes a newer configuration, which no longer contains the peers `removed`.
+    pub fn set_membership(&mut self, membership: Membership, removed: &[NodeId]) {
+        let state = self.change();
+        state.departed.retain(|node| !membership.contains(*node));
+        if !removed.is_empty() {
+            state.departed.extend(removed);
+            state.removal = membership.version;
+        }
+        state.membership = membership;
+        self.membership_write = self.barrier();
+    }
+
+    /// Records that all members know about the last removal.
+    pub fn confirm_removal(&mut self) {
+        self.change().removal = ConfigVersion::ZERO;
+    }
+
+    pub fn forget_departed(&mut self) {
+        self.change().departed.clear();
+    }
+
+    /// Stops counting for quorums, until [`Self::become_ready`].
+    pub fn start_takeover(&mut self) {
+        let state = self.change();
+        state.ready = false;
+        state.is_resuming = false;
+        self.membership_write = self.barrier();
+    }
+
+    /// Ends the takeover. A ready member makes its timeline active.
+    pub fn become_ready(&mut self) {
+        let state = self.change();
+        state.ready = true;
+        state.is_resuming = false;
+        state.timelines.active = state.timelines.admitted;
+    }
+
+    /// Ends the wait for peers after a restart. This needs no disk write, because [`Self::open`] treats a ready replica
+    /// like a resuming one.
+    pub fn stop_resuming(&mut self) {
+        if self.state.is_resuming {
+            self.state.is_resuming = false;
+            self.state.ready = true;
+        }
+    }
+
+    pub fn enter_timeline(&mut self, timeline: DataId) {
+        self.change().timelines.admitted = timeline;
+    }
+
+    pub fn activate_timeline(&mut self, timeline: DataId) {
+        if timeline > self.timelines.active {
+            self.change().timelines.active = timeline;
+        }
+    }
+}
+
+/// The clock, the floor and the stored objects.
+impl DurableState {
+    pub fn add_to_clock(&mut self, dot: Dot) {
+        self.change().clock.insert(dot.actor, (dot.counter, dot.counter));
+    }
+
+    /// Adds writes to the floor, and to the clock, which must always cover the floor.
+    pub fn add_to_floor(&mut self, floor: &VersionVector) {
+        let state = self.change();
+        state.floor.merge(floor);
+        state.clock.absorb(floor);
+    }
+
+    pub fn set_swept(&mut self, swept: VersionVector) {
+        self.change().swept = swept;
+    }
+
+    pub fn set_has_unlisted(&mut self, has_unlisted: bool) {
+        self.change().has_unlisted = has_unlisted;
+    }
+
+    /// Replaces the share of one object in the totals.
+    pub fn update_totals(&mut self, old: Totals, new: Totals) {
+        let totals = &mut self.change().totals;
+        totals.keys = (totals.keys + new.keys).saturating_sub(old.keys);
+        totals.keys_with_siblings =
+            (totals.keys_with_siblings + new.keys_with_siblings).saturating_sub(old.keys_with_siblings);
+        totals.bytes = (totals.bytes + new.bytes).saturating_sub(old.bytes);
+    }
+
+    /// Records the floor of a running full copy. It reaches the disk with the first object that the copy changes.
+    pub fn record_copy(&mut self, floor: &VersionVector) {
+        self.state.copying.merge(floor);
+    }
+
+    /// Forgets the floors of full copies. This needs no disk write, because a restarted replica settles them again.
+    pub fn forget_copies(&mut self) {
+        self.state.copying = VersionVector::new();
+    }
+
+    pub fn record_scrub(&mut self, wall_ms: u64) {
+        self.change().scrubbed_at_ms = wall_ms;
+    }
+}
+
+/// The retirement of actors. `core/retirement.rs` explains the steps.
+impl DurableState {
+    pub fn set_era(&mut self, era: DataId) {
+        self.change().era = era;
+    }
+
+    /// Asks for the retirement of the actors of `era`.
+    pub fn await_era(&mut self, era: DataId) {
+        if era > self.awaited {
+            self.change().awaited = era;
+        }
+    }
+
+    pub fn seal_below(&mut self, era: DataId) {
+        if era > self.sealed {
+            self.change().sealed = era;
+        }
+    }
+
+    /// Withdraws the seal from all actors that are not retired yet.
+    pub fn unseal(&mut self) {
+        self.change().sealed = self.clean();
+    }
+
+    /// Seals and retires the actors below `era`.
+    pub fn retire_below(&mut self, era: DataId) {
+        self.seal_below(era);
+        if era > self.clock.retired {
+            self.change().clock.retired = era;
+        }
+    }
+
+    /// Forgets all writes. Their records stay in the store until [`Self::record_discarded_page`] reports the last one.
+    pub fn start_discarding(&mut self, era: DataId) {
+        let state = self.change();
+        state.discarding = true;
+        state.discarded = era;
+        state.sealed = era;
+
+        state.clock = Clock::default();
+        state.floor = VersionVector::new();
+        state.swept = VersionVector::new();
+        state.copying = VersionVector::new();
+        state.totals = Totals::default();
+        state.has_unlisted = false;
+
+        // The clock has shrunk, so the bases of earlier writes claim too much.
+        self.pending_bases.clear();
+        self.durable_base = VersionVector::new();
+    }
+
+    pub fn record_discarded_page(&mut self, has_more: bool) {
+        self.change().discarding = has_more;
+    }
+
+    /// Forgets the retirement because of which the replica has discarded its data.
+    pub fn forget_discarded_era(&mut self) {
+        self.change().discarded = DataId::ZERO;
+    }
+}

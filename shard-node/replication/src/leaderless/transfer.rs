@@ -1,0 +1,187 @@
+//! Requests the pages of a repair or a full copy. A replica has at most one such request in flight.
+//!
+//! It asks for a page only when the previous one is durable, so a slow disk slows the transfer down.
+//! `core/repair.rs` and `core/copy.rs` start the transfers and merge the pages.
+
+use super::message::{Body, Fetch};
+use super::peer::Peer;
+use super::replica::Replica;
+use super::step::PAGE_OBJECTS;
+use bytes::Bytes;
+use fulcrum_types::{Direction, Mono, NodeId, VersionVector};
+
+/// A copy ends if its source leaves a page unanswered so many times.
+const ATTEMPTS: u32 = 10;
+/// A copy looks for another source after so many attempts.
+const ATTEMPTS_PER_SOURCE: u32 = 4;
+
+/// The running transfer of a replica, and the reasons to pause it.
+#[derive(Debug, Default)]
+pub(super) struct Transfers {
+    request: Option<PageRequest>,
+    /// See [`super::Core::pause_transfers`].
+    is_paused: bool,
+    is_disk_full: bool,
+}
+
+#[derive(Debug)]
+struct PageRequest {
+    source: NodeId,
+    id: u64,
+    /// `None` while the request waits for the end of a pause.
+    sent_at: Option<Mono>,
+    /// `None` in a repair through the dot index.
+    copy: Option<FullCopy>,
+}
+
+#[derive(Debug)]
+struct FullCopy {
+    position: CopyPosition,
+    /// The floor of the first page. `None` until that page arrives.
+    floor: Option<VersionVector>,
+    /// Unanswered requests for the current page.
+    attempts: u32,
+}
+
+/// The first key that a full copy still lacks. It copies all marks, and then all objects.
+#[derive(Clone, Debug)]
+pub(super) enum CopyPosition {
+    Marks(Bytes),
+    Objects(Bytes),
+}
+
+impl Transfers {
+    pub fn pause(&mut self, is_paused: bool, is_disk_full: bool) {
+        self.is_paused = is_paused;
+        self.is_disk_full = is_disk_full;
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.request.is_some()
+    }
+
+    /// Whether the response `id` of a peer answers the request in flight.
+    pub fn awaits(&self, from: NodeId, id: u64) -> bool {
+        self.request.as_ref().is_some_and(|request| request.source == from && request.id == id)
+    }
+
+    pub fn stop(&mut self) {
+        self.request = None;
+    }
+
+    pub fn copy_position(&self) -> Option<&CopyPosition> {
+        Some(&self.copy()?.position)
+    }
+
+    /// The floor that the running copy will take over.
+    pub fn copy_floor(&self) -> Option<&VersionVector> {
+        self.copy()?.floor.as_ref()
+    }
+
+    /// That floor, if the copy has passed `key`. It keeps a late message from adding a value that was deleted.
+    pub fn copied_floor(&self, key: &[u8]) -> Option<&VersionVector> {
+        match self.copy_position()? {
+            CopyPosition::Objects(next) if key < &next[..] => self.copy_floor(),
+            _ => None,
+        }
+    }
+
+    fn copy(&self) -> Option<&FullCopy> {
+        self.request.as_ref()?.copy.as_ref()
+    }
+}
+
+/// Asks a peer for the first writes that this replica's clock lacks.
+pub(super) fn pull(replica: &mut Replica, now: Mono, source: NodeId) {
+    let id = replica.next_id();
+    send(replica, now, source, id, None);
+}
+
+/// Asks a peer for a page of a full copy. `floor` comes from the first page.
+pub(super) fn fetch(
+    replica: &mut Replica,
+    now: Mono,
+    source: NodeId,
+    position: CopyPosition,
+    floor: Option<VersionVector>,
+) {
+    let id = replica.next_id();
+    send(replica, now, source, id, Some(FullCopy { position, floor, attempts: 0 }));
+}
+
+/// Continues after a pause, and repeats or gives up a request that has timed out.
+pub(super) fn retry(replica: &mut Replica, now: Mono) {
+    let timeout = replica.options.silent_after;
+    let is_due = |request: &mut PageRequest| request.sent_at.is_none_or(|at| now.since(at) >= timeout);
+    let Some(PageRequest { source, id, sent_at, copy }) = replica.transfers.request.take_if(is_due) else {
+        return;
+    };
+
+    let was_paused = sent_at.is_none();
+    match copy {
+        None if was_paused => pull(replica, now, source),
+        Some(copy) if was_paused => send(replica, now, source, id, Some(copy)),
+        Some(mut copy) if copy.floor.is_some() && copy.attempts < ATTEMPTS => {
+            // A replica that reaches no peer gains nothing by starting over.
+            let partners = replica.peers.partners(&replica.state);
+            let reaches_any = partners.iter().any(|node| replica.peers.is_reachable(*node));
+            if reaches_any || !partners.contains(&source) {
+                copy.attempts += 1;
+            }
+            let source = other_source(replica, source, &copy).unwrap_or(source);
+            send(replica, now, source, id, Some(copy));
+        }
+        _ => replica.peers.entry(source).forget_uncovered_reports(),
+    }
+}
+
+/// Records a request, and sends it unless transfers are paused.
+fn send(replica: &mut Replica, now: Mono, source: NodeId, id: u64, copy: Option<FullCopy>) {
+    let mut sent_at = None;
+    if !must_pause(replica) {
+        let body = match &copy {
+            Some(copy) => Body::Fetch(fetch_at(id, &copy.position, replica.options.page_bytes)),
+            None => Body::Pull { id, clock: replica.state.clock.clone() },
+        };
+        replica.counts.repair_bytes += replica.post_when_durable(source, &body);
+        sent_at = Some(now);
+    }
+    replica.transfers.request = Some(PageRequest { source, id, sent_at, copy });
+}
+
+fn fetch_at(id: u64, position: &CopyPosition, max_bytes: usize) -> Fetch {
+    let (CopyPosition::Marks(start) | CopyPosition::Objects(start)) = position;
+    Fetch {
+        id,
+        start: start.clone(),
+        end: Bytes::new(),
+        direction: Direction::Forward,
+        limit: PAGE_OBJECTS,
+        max_bytes,
+        checksum: None,
+        digest: None,
+        is_repair: true,
+        wants_marks: matches!(position, CopyPosition::Marks(_)),
+    }
+}
+
+fn must_pause(replica: &Replica) -> bool {
+    let is_spare = !replica.state.ready && replica.quorums().others_suffice();
+    replica.transfers.is_disk_full || (replica.transfers.is_paused && is_spare)
+}
+
+/// A peer that can continue a copy whose source is silent. All marks must come from one source.
+fn other_source(replica: &Replica, source: NodeId, copy: &FullCopy) -> Option<NodeId> {
+    let is_silent = replica.peers.get(source).is_none_or(Peer::is_silent);
+    let has_all_marks = matches!(copy.position, CopyPosition::Objects(_));
+    if !is_silent || !has_all_marks || copy.attempts < ATTEMPTS_PER_SOURCE {
+        return None;
+    }
+
+    let floor = copy.floor.as_ref()?;
+    replica
+        .peers
+        .reachable()
+        .find(|(_, peer)| peer.latest_report().is_some_and(|report| report.floor.covers_all(floor)))
+        .map(|(node, _)| *node)
+}
