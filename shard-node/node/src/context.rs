@@ -1,4 +1,5 @@
-//! The parts of a node that its replicas share.
+//! The parts of a node that its replicas share: the store, the outputs, the cluster map, and the limits on memory and
+//! work. The node lends them to one replica at a time.
 
 mod requests;
 mod settings;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
 /// the two kinds of id do not collide.
-const OWN: u64 = 1 << 63;
+const OWN_PROPOSAL_BIT: u64 = 1 << 63;
 /// Limit for the large results of reads that are evaluated and have not left the node.
 const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
 /// All replicas together stop applying entries and evaluating reads after this much work in one iteration of the event
@@ -47,7 +48,9 @@ pub(crate) struct NodeContext {
     pub(crate) calls: PendingCalls,
     /// When the node last completed a write of a client.
     pub(crate) last_write: Option<Mono>,
+    /// Number of internal proposals so far.
     own_proposals: u64,
+    /// The memory for large results of reads.
     read_results: Budget,
     /// The shares of the read results in `io.out`.
     pub(crate) replied: Vec<Share>,
@@ -97,6 +100,7 @@ impl NodeContext {
         if map.keyspace(request.keyspace).is_none() {
             return Err(RequestError::UnknownKeyspace { keyspace: request.keyspace.to_string() });
         }
+
         if request.deadline.is_zero() {
             return Err(RequestError::DeadlineExceeded);
         }
@@ -115,13 +119,17 @@ impl NodeContext {
         if self.io.store.pending_bytes() > self.settings.staged_bytes_max {
             return Err(RequestError::Overloaded);
         }
+
         let adds_data = |mutation| !matches!(mutation, &Mutation::Delete | &Mutation::Renew { .. });
-        match self.full_node(group) {
-            Some(node) if mutations.any(adds_data) => Err(RequestError::DiskFull { node }),
-            _ => Ok(()),
+        if let Some(node) = self.full_node(group)
+            && mutations.any(adds_data)
+        {
+            return Err(RequestError::DiskFull { node });
         }
+        Ok(())
     }
 
+    /// Returns a node of the group whose disk is full.
     fn full_node(&self, group: GroupId) -> Option<NodeId> {
         if self.io.store.fullness() != Fullness::Normal {
             return Some(self.io.node);
@@ -140,7 +148,8 @@ impl NodeContext {
     pub(crate) fn may_import(&self, group: GroupId, now: Mono) -> bool {
         let max = self.settings.staged_bytes_max;
         let has_writes = self.last_write.is_some_and(|last| now.since(last) <= WRITING_FOR);
-        self.full_node(group).is_none() && self.io.store.pending_bytes() <= max / 2 + if has_writes { max } else { 0 }
+        let limit = if has_writes { max + max / 2 } else { max / 2 };
+        self.full_node(group).is_none() && self.io.store.pending_bytes() <= limit
     }
 
     pub(crate) fn map_version(&self) -> MapVersion {
@@ -172,6 +181,7 @@ impl NodeContext {
         }
     }
 
+    /// Answers a request, which then no longer has a deadline.
     pub(crate) fn reply(&mut self, id: RequestId, result: Result<Answered, RequestError>) {
         self.requests.remove(id);
         self.io.out.push(Output::Reply { id, result });
@@ -180,7 +190,7 @@ impl NodeContext {
     /// Returns an id for an internal proposal, which belongs to no request.
     pub(crate) fn own_proposal(&mut self) -> ProposalId {
         self.own_proposals += 1;
-        ProposalId(OWN | self.own_proposals)
+        ProposalId(OWN_PROPOSAL_BIT | self.own_proposals)
     }
 
     /// Emits an observation for metrics and logs.

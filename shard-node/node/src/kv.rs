@@ -10,6 +10,9 @@
 //! at once and writes are queued. [`KeyValueService::end_iteration`] then releases reads and `async` writes if the
 //! lease still holds, and proposes the queued commands together.
 //!
+//! **Parts.** `replica` holds the log and the state machine. Each kind of waiting work has a type with private state:
+//! `Writes`, `Reads`, `Watches`, `Cuts` and the transaction tasks. The service passes requests and events between them.
+//!
 //! **Transactions.** Prepared writes, locks and decisions are replicated state. The primary keeps in memory what needs
 //! no replication: requests that wait for locks (`lock_queue`), reads that wait for decisions (`intent_reads`),
 //! transactions without a known decision (`in_doubt`), and commits that some participants have not resolved
@@ -29,6 +32,7 @@ mod moves;
 mod pending_reads;
 mod read_table;
 mod reads;
+mod replica;
 pub mod state_machine;
 mod status;
 mod transaction_reads;
@@ -40,11 +44,11 @@ mod watches;
 mod write_table;
 mod writes;
 
-pub(crate) use admission::scan_bounds;
 pub(crate) use apply::open_machine;
 #[cfg(test)]
 pub(crate) use cuts::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
 pub(crate) use hot_slots::HotSlots;
+pub(crate) use replica::scan_bounds;
 
 use crate::context::NodeContext;
 use crate::event::RequestId;
@@ -56,27 +60,21 @@ use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message, RETAIN_BYTES};
 use fulcrum_storage::{BatchId, Fetch, Fullness};
-use fulcrum_types::{
-    GroupId, Level, LogPosition, Mode, ModeChange, Mono, NodeId, Now, Receipt, RequestError, SlotSet, StalenessBasis,
-    TransactionId,
-};
+use fulcrum_types::{Mono, NodeId, Now, RequestError, TransactionId};
 use read_table::Reads;
+use replica::LocalReplica;
 use std::sync::Arc;
 use transaction_tasks::TransactionTasks;
 use watches::Watches;
-use write_table::{Acknowledged, Writes};
+use write_table::{Acknowledgement, Writes};
 
+/// Serves the keys of one replica of a group with a log.
 pub(crate) struct KeyValueService {
-    id: GroupId,
-    keyspace: Arc<Keyspace>,
-    /// The slots that `keyspace` assigns to this group.
-    mapped_slots: SlotSet,
+    replica: LocalReplica,
     /// The earliest time of the next [`KeyValueService::repair_slots`].
     next_repair: Mono,
     /// The earliest time at which the primary proposes an upgrade again.
     next_upgrade: Mono,
-    log: ReplicatedLog,
-    machine: StateMachine,
     /// The work of the entries that were applied in this iteration of the event loop.
     apply_work: usize,
     /// Loads the records of the next entry. `None` while the replica replays its log, which nothing overtakes.
@@ -117,13 +115,10 @@ pub(crate) enum Forgotten {
 impl KeyValueService {
     pub(crate) fn new(keyspace: Arc<Keyspace>, log: ReplicatedLog, machine: StateMachine) -> Self {
         Self {
-            id: log.id(),
-            mapped_slots: keyspace.slots.set_of(log.id()),
+            transactions: TransactionTasks::new(log.id()),
+            replica: LocalReplica::new(keyspace, log, machine),
             next_repair: Mono::default(),
             next_upgrade: Mono::default(),
-            keyspace,
-            log,
-            machine,
             apply_work: 0,
             apply_fetch: None,
             writes: Writes::default(),
@@ -131,7 +126,6 @@ impl KeyValueService {
             watches: Watches::default(),
             expiry: ExpiryTicker::default(),
             cuts: Cuts::default(),
-            transactions: TransactionTasks::default(),
             hot_slots: HotSlots::default(),
         }
     }
@@ -139,11 +133,12 @@ impl KeyValueService {
     /// Runs the first step of the replication core after the replica was opened. The core records the start on disk,
     /// and the service applies the entries that are known to be committed.
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        self.cuts.recover(&mut node.io.store, self.id, now.mono);
-        self.resume_watches(node, now);
+        self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
+        self.watches.resume(&mut self.replica.log, node, now.mono);
         self.control(node, now, Input::Tick { disk_healthy: true })?;
+
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
-        while self.log.has_committed() {
+        while self.replica.log.has_committed() {
             self.apply_work = 0;
             self.drain(node, now)?;
         }
@@ -151,32 +146,42 @@ impl KeyValueService {
         Ok(())
     }
 
+    /// Runs the timers of the core and of the service.
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
-        let disk_healthy = tick.disk_healthy;
-        if let Some(bytes) = node.settings.log_bytes {
-            // Beyond half of the data, a snapshot is cheaper than the log.
-            let has_room = node.io.store.fullness() == Fullness::Normal;
-            let catch_up_bytes = if has_room { self.machine.applied().size.bytes as usize / 2 } else { 0 };
-            self.log.input(Input::Retain { bytes: (bytes / tick.replicas.max(1)).min(RETAIN_BYTES), catch_up_bytes });
-        }
-        if node.io.logs.bytes > node.settings.log_bytes_max {
-            self.log.input(Input::Evict);
-        }
-        self.control(node, now, Input::Tick { disk_healthy })?;
+        self.limit_log_memory(node, tick.replicas);
+        self.control(node, now, Input::Tick { disk_healthy: tick.disk_healthy })?;
+
+        // Background tasks, which can propose commands.
         self.tick_transactions(node, now);
         self.repair_slots(node, now.mono);
         self.tick_upgrade(node, now.mono);
-        if expiry_tick::has_turn(tick.number, self.id, tick.replicas) {
+        if expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {
             self.tick_expiry(node, now)?;
         }
+
+        // Release what has expired.
         self.end_overdue_polls(node, now)?;
         self.cuts.expire(&mut node.io.store, now.mono);
-        self.log.clear_leftovers(&mut node.io);
+        self.replica.log.clear_leftovers(&mut node.io);
         Ok(())
     }
 
+    /// Tells the core how much of its log may stay in memory, if the node hosts this many replicas.
+    fn limit_log_memory(&mut self, node: &NodeContext, replicas: usize) {
+        if let Some(bytes) = node.settings.log_bytes {
+            // Beyond half of the data, a snapshot is cheaper than the log.
+            let has_room = node.io.store.fullness() == Fullness::Normal;
+            let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
+            let bytes = (bytes / replicas.max(1)).min(RETAIN_BYTES);
+            self.replica.log.input(Input::Retain { bytes, catch_up_bytes });
+        }
+        if node.io.logs.bytes > node.settings.log_bytes_max {
+            self.replica.log.input(Input::Evict);
+        }
+    }
+
     pub(crate) fn log(&self) -> &ReplicatedLog {
-        &self.log
+        &self.replica.log
     }
 
     /// Handles a message from another replica.
@@ -191,9 +196,10 @@ impl KeyValueService {
             // The primary sends the entries again.
             return Ok(());
         }
-        self.log.receive(now, from, message);
+
+        self.replica.log.receive(now, from, message);
         self.drain(node, now)?;
-        if self.log.needs_refresh(&node.io) {
+        if self.replica.log.needs_refresh(&node.io) {
             self.refresh(node, now);
         }
         Ok(())
@@ -201,7 +207,7 @@ impl KeyValueService {
 
     /// Passes `input` to the core. Use it for inputs that can change this replica's role.
     pub(crate) fn control(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
-        self.log.input(input);
+        self.replica.log.input(input);
         self.drain(node, now)?;
         self.refresh(node, now);
         Ok(())
@@ -209,11 +215,12 @@ impl KeyValueService {
 
     /// Handles the notice that storage batch `done` and all earlier batches are durable.
     pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
-        if !self.log.batch_done(&mut node.io, done) {
+        let has_input = self.replica.log.batch_done(&mut node.io, done);
+        if !has_input {
             return Ok(());
         }
         self.drain(node, now)?;
-        if self.log.needs_refresh(&node.io) {
+        if self.replica.log.needs_refresh(&node.io) {
             self.refresh(node, now);
         }
         Ok(())
@@ -229,33 +236,41 @@ impl KeyValueService {
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
-        if self.log.has_committed() || self.log.has_due_part(&node.io) {
+        if self.replica.log.has_committed() || self.replica.log.has_due_part(&node.io) {
             self.drain(node, now)?;
         }
-        self.log.end_iteration();
+        self.replica.log.end_iteration();
         self.apply_work = 0;
+
+        // Answer what is ready, and start what has arrived.
         self.release_reads(node, now)?;
         self.release_writes(node, now);
         self.propose(node, now)?;
         self.poll_watches(node, now)?;
         self.transactions.pending_reads.close_lookups();
+
         // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
-        self.reads.work = 0;
-        self.reads.unpark();
+        self.reads.begin_iteration();
         self.evaluate_due(node)?;
-        Ok(self.reads.is_evaluated()
-            || (self.log.has_committed() && !self.awaits_records())
-            || self.log.has_due_part(&node.io)
-            || self.has_due_read()
+        Ok(self.has_work(node))
+    }
+
+    /// Whether the next iteration can make progress without a new event.
+    fn has_work(&self, node: &NodeContext) -> bool {
+        let applied = self.replica.applied().index;
+        self.reads.has_evaluated()
+            || (self.replica.log.has_committed() && !self.awaits_records())
+            || self.replica.log.has_due_part(&node.io)
+            || self.reads.has_due(applied)
             || self.writes.is_queued()
-            || self.watches.is_behind(self.applied().index))
+            || self.watches.is_behind(applied)
     }
 
     /// Steps the core until it has nothing left to do, and handles the events of the log.
     fn drain(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         loop {
             let may_apply = self.may_apply(node);
-            match self.log.next_event(&mut node.io, now, may_apply)? {
+            match self.replica.log.next_event(&mut node.io, now, may_apply)? {
                 Some(event) => self.on_event(node, now, event)?,
                 None => return Ok(()),
             }
@@ -264,16 +279,17 @@ impl KeyValueService {
 
     fn on_event(&mut self, node: &mut NodeContext, now: Now, event: LogEvent) -> Result<(), ReplicaFault> {
         match event {
-            LogEvent::Ordered { id, position } => self.proposed(RequestId(id.0), position),
+            LogEvent::Ordered { id, position } => self.writes.note_ordered(RequestId(id.0), position),
             LogEvent::Rejected { id, reason } => self.proposal_rejected(node, now, RequestId(id.0), &reason),
             LogEvent::Committed => self.apply(node, now)?,
             LogEvent::Acknowledged { through, by, has_waited, recheck_before } => {
                 let by = in_order(by);
-                self.acknowledge(node, now, through, &Acknowledged { by, has_waited, recheck_before });
+                self.acknowledge(node, now, through, &Acknowledgement { by, has_waited, recheck_before });
             }
             LogEvent::AcknowledgedAlone { at, by } => {
-                let (has_waited, by, recheck_before) = (by.len() > 1, in_order(by), None);
-                self.acknowledge_alone(node, now.mono, &at, &Acknowledged { by, has_waited, recheck_before });
+                let acknowledgement =
+                    Acknowledgement { has_waited: by.len() > 1, by: in_order(by), recheck_before: None };
+                self.acknowledge_alone(node, now.mono, &at, &acknowledgement);
             }
             LogEvent::Abandoned { through, reason } => self.abandon(node, through, reason),
             LogEvent::Read { id, answer } => self.on_permit(node, RequestId(id.0), answer)?,
@@ -285,31 +301,31 @@ impl KeyValueService {
 
     /// Reads the core's status again. Call it whenever the role may have changed.
     fn refresh(&mut self, node: &mut NodeContext, now: Now) {
-        let before = self.log.refresh(&mut node.io, now);
-        let status = self.log.last_status();
+        let before = self.replica.log.refresh(&mut node.io, now);
+        let status = self.replica.log.last_status();
         if (status.role, status.epoch) != (before.role, before.epoch) {
             self.role_changed(node, now);
         }
-        self.log.report_progress(&mut node.io, now, &before);
+        self.replica.log.report_progress(&mut node.io, now, &before);
     }
 
     /// Removes a request without answering it. Use it when the client has disconnected, or when the caller sends the
     /// response itself. Returns how far the request had progressed.
     pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
-        let blocked_by =
-            self.transactions.lock_queue.blocked_by(id).or_else(|| self.transactions.pending_reads.waits_for(id));
+        let lock_holder = self.transactions.lock_queue.take(id).map(|waiter| waiter.holder);
+        let intent_owner = self.transactions.pending_reads.forget(id);
         self.reads.forget(id);
-        self.transactions.pending_reads.forget(id);
         self.watches.forget(id);
-        self.transactions.lock_queue.take(id);
-        match (self.writes.forget(id), blocked_by) {
-            (Some(true), _) => Forgotten::Ordered,
-            (Some(false), _) => {
-                self.will_not_be_ordered(node, now, id);
-                Forgotten::NotOrdered
+
+        if let Some(progress) = self.writes.forget(id) {
+            if progress == Forgotten::NotOrdered {
+                self.lock_waits().will_not_be_ordered(node, now, id);
             }
-            (None, Some(by)) => Forgotten::Locked { by },
-            (None, None) => Forgotten::NotOrdered,
+            return progress;
+        }
+        match lock_holder.or(intent_owner) {
+            Some(by) => Forgotten::Locked { by },
+            None => Forgotten::NotOrdered,
         }
     }
 
@@ -322,63 +338,12 @@ impl KeyValueService {
         for id in self.writes.take_ordered() {
             node.reply(id, Err(RequestError::Unknown { reason: error.why() }));
         }
+
         let reads = self.reads.take_all().into_iter().chain(self.transactions.pending_reads.take_all());
         for id in reads.chain(self.watches.take_all()) {
             node.reply(id, Err(error.clone()));
         }
-        self.refuse_waiters(node, error);
-    }
-
-    /// The mode that clients can rely on: the mode in the cluster map, or `async` if the group has switched to `async`
-    /// and the map is outdated.
-    fn mode(&self) -> Mode {
-        if self.map_promises_too_much() { Mode::Async } else { self.keyspace.options.mode }
-    }
-
-    fn map_promises_too_much(&self) -> bool {
-        let group = self.log.last_status();
-        let map_is_old = group.mode_change > ModeChange::number_of(self.keyspace.alteration.mode_change);
-        map_is_old && group.mode.may_lose_writes() && !self.keyspace.options.mode.may_lose_writes()
-    }
-
-    fn applied(&self) -> LogPosition {
-        self.machine.applied().position
-    }
-
-    /// Returns the error with which a non-primary replica rejects a request that needs the primary.
-    fn not_primary(&self, node: &NodeContext) -> RequestError {
-        let status = self.log.last_status();
-        match status.lost_majority() {
-            _ if status.needs_forced_start => RequestError::NoDataLeft,
-            Some((have, need)) => RequestError::NoMajority { group: self.id, have, need },
-            None => RequestError::NotPrimary { hint: self.log.hint(&node.io) },
-        }
-    }
-
-    /// Returns a receipt with the fields that are common to all requests on this replica. The caller sets the remaining
-    /// fields.
-    fn receipt(&self, node: &NodeContext, position: LogPosition, arrived: Mono, now: Mono) -> Receipt {
-        let level = Level::Eventual;
-        Receipt {
-            mode: self.mode(),
-            asked: level,
-            achieved: level,
-            lowered: None,
-            group: self.id,
-            replica: node.io.node,
-            zone: node.zone(),
-            role: self.log.last_status().role,
-            epoch: position.epoch,
-            index: position.index,
-            acknowledged_by: Vec::new(),
-            durable: false,
-            staleness: None,
-            basis: StalenessBasis::None,
-            map_version: node.map_version(),
-            rounds: 0,
-            elapsed: now.since(arrived),
-            quorum: None,
-        }
+        self.lock_waits().refuse_all(node, error);
     }
 }
 

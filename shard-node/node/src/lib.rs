@@ -20,4 +20,6 @@ mod log;
 mod node;
 
 pub use kv::state_machine;
-pub use node::{Boot, Cores, GroupStatus, Node, NodeSettings, NodeStatus, ReplicaView, TransactionsStatus, Unfinished};
+pub use node::{
+    Boot, Cores, GroupStatus, Node, NodeSettings, NodeStatus, ReplicaView, TransactionsStatus, UnfinishedTransactions,
+};

@@ -104,6 +104,7 @@ pub(crate) struct ReplicatedLog {
     /// Entries that the service has not applied yet, in order.
     unapplied: VecDeque<Entry>,
     unapplied_bytes: usize,
+    /// The highest index that the core has reported as committed.
     commit: Index,
     /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
     /// older copy.
@@ -129,11 +130,12 @@ impl ReplicatedLog {
         make_core: impl FnOnce(Restored) -> Box<dyn Replica + Send>,
     ) -> Self {
         let OpenedGroup { storage, hard_state, base, log, evicted } = opened;
-        let starts = hard_state.as_ref().map_or(&[][..], |h| &h.epoch_starts);
+        let starts = hard_state.as_ref().map_or(&[][..], |state| &state.epoch_starts);
         let history = History::new(starts, base.position, &log);
         let is_unapplied = |entry: &&Entry| entry.position.index > start.applied;
         let unapplied: VecDeque<Entry> = log.iter().filter(is_unapplied).cloned().collect();
-        let reverted_from = hard_state.as_ref().map_or(DataId::ZERO, |h| h.reverted_from);
+        let reverted_from = hard_state.as_ref().map_or(DataId::ZERO, |state| state.reverted_from);
+
         let core = make_core(Restored {
             boot: start.boot,
             data: start.data,
@@ -147,6 +149,7 @@ impl ReplicatedLog {
             evicted,
             applied: start.applied,
         });
+
         Self {
             id: storage.group(),
             transfers: Transfers::new(storage.group()),
@@ -173,8 +176,9 @@ impl ReplicatedLog {
 
     /// Queues an input for the core. [`ReplicatedLog::next_event`] steps the core.
     pub(crate) fn input(&mut self, input: Input) {
+        // A quiescent backup has heard its primary through the heartbeats of the nodes.
         if let Input::Resume { contacts } = &input
-            && let Some(contact) = contacts.iter().find(|c| Some(c.from) == self.last_status.primary)
+            && let Some(contact) = contacts.iter().find(|contact| Some(contact.from) == self.last_status.primary)
         {
             self.failover.heard_primary(contact.from, contact.received);
         }
@@ -205,6 +209,7 @@ impl ReplicatedLog {
                 self.failover.asked_to_take_over(now.mono);
             }
         }
+
         if self.last_status.mode.is_voting() {
             self.contacts.note(from, message.header.data, now.mono);
         }
@@ -220,6 +225,7 @@ impl ReplicatedLog {
         may_apply: bool,
     ) -> Result<Option<LogEvent>, ReplicaFault> {
         loop {
+            // Finish the previous step first, so that its effects keep their order.
             while let Some(effect) = self.effects.pop() {
                 if let Some(event) = self.run(io, now, effect)? {
                     return Ok(Some(event));
@@ -228,6 +234,8 @@ impl ReplicatedLog {
             if may_apply && self.has_committed() {
                 return Ok(Some(LogEvent::Committed));
             }
+
+            // Pages for lagging peers have the lowest priority.
             let input = match self.inputs.pop_front() {
                 None => self.transfers.next_input(io, &*self.core, &self.store)?,
                 queued => queued,
@@ -243,6 +251,7 @@ impl ReplicatedLog {
         if matches!(input, Input::Tick { .. }) {
             self.transfers.note_tick();
         }
+
         self.core.step(now, input, &mut self.effects);
         if cfg!(debug_assertions)
             && let Err(broken) = self.core.check_invariants()
@@ -254,7 +263,7 @@ impl ReplicatedLog {
 
     /// Whether committed entries wait to be applied.
     pub(crate) fn has_committed(&self) -> bool {
-        self.unapplied.front().is_some_and(|e| e.position.index <= self.commit)
+        self.unapplied.front().is_some_and(|entry| entry.position.index <= self.commit)
     }
 
     /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
@@ -269,7 +278,7 @@ impl ReplicatedLog {
 
     /// Takes the next committed entry. The service must apply it.
     pub(crate) fn next_committed(&mut self) -> Option<Entry> {
-        let entry = self.unapplied.pop_front_if(|e| e.position.index <= self.commit)?;
+        let entry = self.unapplied.pop_front_if(|entry| entry.position.index <= self.commit)?;
         self.unapplied_bytes -= entry.size();
         Some(entry)
     }
@@ -322,7 +331,10 @@ impl ReplicatedLog {
     pub(crate) fn add_to(&self, load: &mut LogLoad) {
         load.bytes += self.core.log_bytes();
         load.unapplied_bytes += self.unapplied_bytes;
-        load.behind += usize::from(self.unapplied_bytes > 0);
+        if self.unapplied_bytes > 0 {
+            load.behind += 1;
+        }
+
         for peer in self.transfers.peers() {
             load.transfers += 1;
             *load.unconfirmed.entry(peer).or_default() += self.core.unconfirmed_bytes(peer);

@@ -36,17 +36,17 @@ mod verification;
 
 pub use crate::context::NodeSettings;
 pub use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
-pub use status::{NodeStatus, Unfinished};
+pub use status::{NodeStatus, UnfinishedTransactions};
 
 use crate::context::NodeContext;
-use crate::event::{Event, Output, RequestId};
+use crate::event::{CallId, Event, Output, RequestId};
 use crate::kv::{Forgotten, Tick};
 use crate::log::ReplicaFault;
 use disk_version::DiskVersion;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Input, Message, Options, Replica, Restored};
 use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, Space, StorageError, Store};
-use fulcrum_types::{BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
+use fulcrum_types::{Answered, BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
 use hosted::HostedReplica;
 use quiescence::Quiescence;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,17 +71,19 @@ pub struct Node {
     /// Replicas that must not continue, with the reason.
     stopped: BTreeMap<GroupId, String>,
     /// Groups found on disk at startup that no cluster map has placed on this node since.
-    found: BTreeSet<GroupId>,
+    orphans: BTreeSet<GroupId>,
     /// Groups that have no replica on this node but may still have loss certificates on its disk.
     certified: BTreeSet<GroupId>,
     /// Groups that the cluster map places elsewhere but that still need their replica on this node.
     retained: BTreeSet<GroupId>,
     /// Replicas with an unreadable table.
     damaged: BTreeMap<GroupId, damage::Damage>,
+    /// Replicas that read all their data on behalf of a damaged peer.
     verifications: BTreeMap<GroupId, verification::Verification>,
-    parked: parked::Parked,
+    parked: parked::ParkedEvents,
     cores: Cores,
     entropy: Box<dyn FnMut() -> u64 + Send>,
+    /// See [`Boot::clean`].
     clean: bool,
     disk_version: DiskVersion,
     /// When keyspaces with `fsync = interval` are synced next.
@@ -116,16 +118,17 @@ impl Node {
         cores: Cores,
     ) -> Result<Self, StorageError> {
         let disk_version = DiskVersion::read(&mut store, &mut entropy)?;
-        let found = hosting::groups_on_disk(&store, Space::Meta)?;
+        let orphans = hosting::groups_on_disk(&store, Space::Meta)?;
         let certified = hosting::groups_on_disk(&store, Space::Certificates)?;
         let next_sync = now.mono + settings.sync_interval;
         let context = NodeContext::new(settings, boot.id, store);
+
         Ok(Self {
             context,
             replicas: BTreeMap::new(),
             quiescence: Quiescence::default(),
             stopped: BTreeMap::new(),
-            found,
+            orphans,
             certified,
             retained: BTreeSet::new(),
             damaged: BTreeMap::new(),
@@ -147,21 +150,18 @@ impl Node {
         if self.fatal.is_some() {
             return self.refuse_after_death(event);
         }
+
         match event {
             Event::Tick { disk_healthy } => self.tick(now, disk_healthy),
             Event::Peer { from, group, message } => self.receive(now, from, group, message, Fetch::default()),
             Event::Request { id, request } => self.request(now, id, request, Fetch::default()),
             Event::Cancel { id } => self.cancel(now, id),
-            Event::Answered { call, result } => {
-                if let Some(group) = self.context.calls.close(call)
-                    && !self.damage_answered(now, (group, call), &result)
-                {
-                    self.with(now, group, |replica, node| replica.answered(node, now, call, result));
-                }
-            }
+            Event::Answered { call, result } => self.on_call_result(now, call, result),
             Event::BatchDone(done) => self.batch_done(now, done),
+
+            // The metadata store and the connections.
             Event::DiskVersion { recorded } => self.compare_disk_version(now, recorded),
-            Event::DiskVersionUnknown => self.disk_version.unchecked = true,
+            Event::DiskVersionUnknown => self.disk_version.mark_unchecked(),
             Event::Map(map) => self.adopt_map(now, map),
             Event::Configuration { group, configuration } => {
                 self.control(now, group, Input::Configuration { configuration });
@@ -172,8 +172,12 @@ impl Node {
             Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
             Event::Disconnected { node: peer } => {
                 self.resume_peers_of(now, peer);
-                self.each(now, |replica, node| replica.control(node, now, Input::Disconnected { node: peer }));
+                self.for_each_active(now, |replica, node| {
+                    replica.control(node, now, Input::Disconnected { node: peer })
+                });
             }
+
+            // Commands of an operator.
             Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
             Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
             Event::Drain => {
@@ -189,33 +193,37 @@ impl Node {
     /// [`Node::end_iteration`].
     pub fn release(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.fatal.is_none() {
-            self.each(now, |replica, node| replica.release(node, now));
+            self.for_each_active(now, |replica, node| replica.release(node, now));
         }
-        self.enforce_isolation();
-        out.append(&mut self.context.io.out);
-        self.context.replied.clear();
+        self.take_outputs(out);
     }
 
     /// Ends an iteration of the event loop. Read `now` after the last [`Node::handle`], because reads are answered only
     /// if their lease still holds at `now`. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     pub fn end_iteration(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
-        let mut again = false;
+        let mut has_work = false;
         self.context.work = 0;
         if self.fatal.is_none() {
             self.unpark(now);
-            self.each(now, |replica, node| {
-                again |= replica.end_iteration(node, now)?;
+            self.for_each_active(now, |replica, node| {
+                has_work |= replica.end_iteration(node, now)?;
                 Ok(())
             });
         }
+
+        // A replica may have found a fault of the storage just now.
         if self.fatal.is_none() {
             self.context.io.store.close_iteration();
         }
+        self.take_outputs(out);
+        has_work && self.fatal.is_none()
+    }
+
+    fn take_outputs(&mut self, out: &mut Vec<Output>) {
         self.enforce_isolation();
         out.append(&mut self.context.io.out);
         self.context.replied.clear();
-        again && self.fatal.is_none()
     }
 
     /// The id of the open storage batch, which receives newly staged writes.
@@ -244,13 +252,17 @@ impl Node {
         self.expire(now);
         self.tick_quiescence(now, disk_healthy);
         self.survey_logs();
+
         self.ticks = self.ticks.wrapping_add(1);
         let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.len() };
-        self.each(now, |replica, node| replica.tick(node, now, tick));
+        self.for_each_active(now, |replica, node| replica.tick(node, now, tick));
+
+        // The tasks of the node itself.
         self.dismiss_retained();
         self.tick_damage(now);
         self.tick_full_disk(now.mono);
         self.tend_disk_version(now.mono);
+
         if now.mono >= self.next_sync {
             self.next_sync = now.mono + self.context.settings.sync_interval;
             let by_interval = |replica: &HostedReplica| replica.keyspace().options.fsync == Fsync::Interval;
@@ -260,6 +272,7 @@ impl Node {
         }
     }
 
+    /// Handles a message for the node itself, or passes it to its replica.
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
@@ -268,41 +281,58 @@ impl Node {
             Body::DiskFull => return self.note_full_peer(now.mono, from),
             _ => {}
         }
-        if self.quiescence.is_redundant(group, &message) || self.is_isolated(group) || !self.has_room_for(&message.body)
-        {
+
+        let is_wanted = !self.quiescence.is_redundant(group, &message) && !self.is_isolated(group);
+        if !is_wanted || !self.has_room_for(&message.body) {
             return;
         }
-        let Some(message) = self.fetch_message(now.mono, (from, group), message, fetch) else { return };
+
+        let Some(message) = self.fetch_message(now.mono, from, group, message, fetch) else { return };
         self.resume(now, group);
-        self.call(now, group, |replica, node| replica.receive(node, now, from, message));
+        self.with_replica(now, group, |replica, node| replica.receive(node, now, from, message));
     }
 
     fn control(&mut self, now: Now, group: GroupId, input: Input) {
-        self.with(now, group, |replica, node| replica.control(node, now, input));
+        self.with_active(now, group, |replica, node| replica.control(node, now, input));
     }
 
     fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
-        let group = request.group;
-        let error = match self.context.admit(&request) {
-            Err(error) => error,
-            Ok(()) if self.is_isolated(group) && self.replicas.contains_key(&group) => {
-                RequestError::NotPrimary { hint: None }
-            }
-            Ok(()) if self.replicas.contains_key(&group) => {
-                let Some(request) = self.fetch_request(now.mono, id, request, fetch) else { return };
-                return self.with(now, group, |replica, node| replica.request(node, now, id, request));
-            }
-            Ok(()) => match self.stopped.get(&group) {
+        if let Err(error) = self.admit(&request) {
+            return self.context.reply(id, Err(error));
+        }
+        let Some(request) = self.fetch_request(now.mono, id, request, fetch) else { return };
+        self.with_active(now, request.group, |replica, node| replica.request(node, now, id, request));
+    }
+
+    /// Checks that the node has room for a request, and a replica that may handle it.
+    fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
+        self.context.admit(request)?;
+
+        if !self.replicas.contains_key(&request.group) {
+            return Err(match self.stopped.get(&request.group) {
                 Some(reason) => RequestError::Stopped { reason: reason.clone() },
                 None => RequestError::WrongGroup { map_version: self.context.map_version() },
-            },
-        };
-        self.context.reply(id, Err(error));
+            });
+        }
+        if self.is_isolated(request.group) {
+            return Err(RequestError::NotPrimary { hint: None });
+        }
+        Ok(())
+    }
+
+    /// Passes the result of a call to the replica that made it, unless the node made it for a damaged replica.
+    fn on_call_result(&mut self, now: Now, call: CallId, result: Result<Answered, RequestError>) {
+        let Some(group) = self.context.calls.close(call) else { return };
+        if self.is_quorum_probe(group, call) {
+            self.on_quorum_probe(now, group, &result);
+        } else {
+            self.with_active(now, group, |replica, node| replica.answered(node, now, call, result));
+        }
     }
 
     fn cancel(&mut self, now: Now, id: RequestId) {
-        let group = self.context.requests.remove(id);
-        if let Some(replica) = group.and_then(|group| self.replicas.get_mut(&group)) {
+        let Some(group) = self.context.requests.remove(id) else { return };
+        if let Some(replica) = self.replicas.get_mut(&group) {
             replica.forget(&mut self.context, now, id);
         }
     }
@@ -310,10 +340,13 @@ impl Node {
     /// Fails the requests that have passed their deadline. A write that is already in the log gets an unknown outcome,
     /// because it may still be applied.
     fn expire(&mut self, now: Now) {
-        while let Some((id, group)) = self.context.requests.expired(now.mono) {
-            let replica = self.replicas.get_mut(&group);
-            let forgotten = replica.map(|replica| replica.forget(&mut self.context, now, id));
-            let error = match forgotten.unwrap_or_default() {
+        while let Some((id, group)) = self.context.requests.take_expired(now.mono) {
+            let progress = match self.replicas.get_mut(&group) {
+                Some(replica) => replica.forget(&mut self.context, now, id),
+                None => Forgotten::NotOrdered,
+            };
+
+            let error = match progress {
                 Forgotten::Ordered => {
                     RequestError::Unknown { reason: "the deadline passed before the write was acknowledged".into() }
                 }
@@ -329,42 +362,42 @@ impl Node {
             return self.die(error.to_string());
         }
         self.context.io.store.persisted(done.id);
-        self.disk_version_done(done.id);
-        self.each(now, |replica, node| replica.batch_done(node, now, done.id));
+        self.disk_version.batch_done(&mut self.context, done.id);
+        self.for_each_active(now, |replica, node| replica.batch_done(node, now, done.id));
     }
 
     /// Calls `work` for all active replicas in order, then handles their faults.
-    fn each(
+    fn for_each_active(
         &mut self,
         now: Now,
         mut work: impl FnMut(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
     ) {
         let mut failed = Vec::new();
-        for id in self.quiescence.active.keys() {
-            if let Some(replica) = self.replicas.get_mut(id)
-                && let Err(fault) = work(replica, &mut self.context)
-            {
-                failed.push((*id, fault));
+        for id in self.quiescence.active_groups() {
+            let Some(replica) = self.replicas.get_mut(&id) else { continue };
+            if let Err(fault) = work(replica, &mut self.context) {
+                failed.push((id, fault));
             }
         }
+
         for (id, fault) in failed {
             self.fail(now, id, fault);
         }
     }
 
     /// Calls `work` for one replica, which then stays active for some time.
-    fn with(
+    fn with_active(
         &mut self,
         now: Now,
         id: GroupId,
         work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
     ) {
         self.keep_active(now, id);
-        self.call(now, id, work);
+        self.with_replica(now, id, work);
     }
 
     /// Calls `work` for one replica and handles its fault. Does not resume a quiescent replica.
-    fn call(
+    fn with_replica(
         &mut self,
         now: Now,
         id: GroupId,
@@ -378,6 +411,7 @@ impl Node {
         }
     }
 
+    /// Stops or rebuilds a replica that cannot continue.
     fn fail(&mut self, now: Now, id: GroupId, fault: ReplicaFault) {
         match fault {
             ReplicaFault::Node(reason) => self.die(reason),

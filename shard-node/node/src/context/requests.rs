@@ -9,8 +9,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 /// The waiting requests of a node, by id and by deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    waiting: HashMap<RequestId, (GroupId, Mono), RandomState>,
+    waiting: HashMap<RequestId, WaitingRequest, RandomState>,
     deadlines: BTreeSet<(Mono, RequestId)>,
+}
+
+#[derive(Debug)]
+struct WaitingRequest {
+    group: GroupId,
+    deadline: Mono,
 }
 
 impl Requests {
@@ -21,20 +27,20 @@ impl Requests {
     /// Registers a request. Does nothing if it is registered already.
     pub(crate) fn insert(&mut self, id: RequestId, group: GroupId, deadline: Mono) {
         if let Entry::Vacant(entry) = self.waiting.entry(id) {
-            entry.insert((group, deadline));
+            entry.insert(WaitingRequest { group, deadline });
             self.deadlines.insert((deadline, id));
         }
     }
 
     /// Removes a request that was answered, cancelled or expired. Returns the request's group.
     pub(crate) fn remove(&mut self, id: RequestId) -> Option<GroupId> {
-        let (group, deadline) = self.waiting.remove(&id)?;
+        let WaitingRequest { group, deadline } = self.waiting.remove(&id)?;
         self.deadlines.remove(&(deadline, id));
         Some(group)
     }
 
     /// Removes one request that has passed its deadline.
-    pub(crate) fn expired(&mut self, now: Mono) -> Option<(RequestId, GroupId)> {
+    pub(crate) fn take_expired(&mut self, now: Mono) -> Option<(RequestId, GroupId)> {
         let (deadline, id) = *self.deadlines.first()?;
         if deadline > now {
             return None;
@@ -46,15 +52,15 @@ impl Requests {
 /// The node's in-flight calls to other groups. Maps each call to the local group that made it.
 #[derive(Debug, Default)]
 pub(crate) struct PendingCalls {
-    last: u64,
+    last_id: u64,
     callers: BTreeMap<CallId, GroupId>,
 }
 
 impl PendingCalls {
     /// Registers a call of a group.
     pub(crate) fn open(&mut self, group: GroupId) -> CallId {
-        self.last += 1;
-        let call = CallId(self.last);
+        self.last_id += 1;
+        let call = CallId(self.last_id);
         self.callers.insert(call, group);
         call
     }
@@ -76,9 +82,9 @@ mod tests {
         requests.insert(RequestId(2), GroupId(2), Mono(10));
         requests.insert(RequestId(3), GroupId(1), Mono(20));
         assert_eq!(requests.remove(RequestId(3)), Some(GroupId(1)));
-        assert_eq!(requests.expired(Mono(9)), None);
-        assert_eq!(requests.expired(Mono(30)), Some((RequestId(2), GroupId(2))));
-        assert_eq!(requests.expired(Mono(30)), Some((RequestId(1), GroupId(1))));
-        assert_eq!((requests.expired(Mono(99)), requests.len()), (None, 0));
+        assert_eq!(requests.take_expired(Mono(9)), None);
+        assert_eq!(requests.take_expired(Mono(30)), Some((RequestId(2), GroupId(2))));
+        assert_eq!(requests.take_expired(Mono(30)), Some((RequestId(1), GroupId(1))));
+        assert_eq!((requests.take_expired(Mono(99)), requests.len()), (None, 0));
     }
 }

@@ -70,14 +70,17 @@ impl NodeSettings {
             sync_interval: Duration::from_secs(1),
             log_bytes: None,
             log_bytes_max: usize::MAX,
+
             watches_a_group: 8_192,
             watch_steps_per_iteration: 8,
             watch_log_bytes: 32 * 1024 * 1024,
             watched_for: Duration::from_secs(600),
+
             lock_wait: Duration::from_millis(600),
             lock_waiters_max: 10_000,
             in_doubt_timeout: Duration::from_secs(1),
             in_doubt_max: Duration::from_secs(4),
+
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
             slow_replicas: SlowLimits::default(),
@@ -91,11 +94,11 @@ impl NodeSettings {
     /// The options of the protocol core for a group of a keyspace.
     #[must_use]
     pub fn options(&self, group: GroupId, keyspace: &Keyspace) -> Options {
-        let choices = &keyspace.options;
-        let timing = choices.timing;
+        let options = &keyspace.options;
+        let timing = options.timing;
         Options {
-            min_in_sync: choices.min_in_sync as usize,
-            wait_after_restart: choices.wait_after_restart,
+            min_in_sync: options.min_in_sync as usize,
+            wait_after_restart: options.wait_after_restart,
             heartbeat: timing.heartbeat,
             lease: timing.lease,
             grace: timing.grace,
@@ -113,17 +116,17 @@ impl NodeSettings {
     /// The options of the protocol core for a leaderless group of a keyspace.
     #[must_use]
     pub fn leaderless_options(&self, group: GroupId, keyspace: &Keyspace) -> leaderless::Options {
-        let choices = &keyspace.options;
+        let options = &keyspace.options;
         leaderless::Options {
             group,
             node: self.node,
-            conflicts: choices.conflicts,
-            replication_factor: choices.replication_factor as usize,
-            write_quorum: choices.write_quorum as usize,
-            read_quorum: choices.read_quorum as usize,
+            conflicts: options.conflicts,
+            replication_factor: options.replication_factor as usize,
+            write_quorum: options.write_quorum as usize,
+            read_quorum: options.read_quorum as usize,
             drift_ppm: RATE_DRIFT_PPM,
-            wait_after_restart: choices.wait_after_restart,
-            remember_for: choices.idempotency_retention.max(self.leaderless.remember_for),
+            wait_after_restart: options.wait_after_restart,
+            remember_for: options.idempotency_retention.max(self.leaderless.remember_for),
             ..self.leaderless.clone()
         }
     }

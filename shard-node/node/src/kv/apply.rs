@@ -1,9 +1,9 @@
 //! Applies committed entries and delivers their outcomes to the waiting requests.
 
 use super::KeyValueService;
+use super::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine};
 use crate::context::NodeContext;
 use crate::event::Observation;
-use crate::kv::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine, TransactionEvent};
 use crate::log::ReplicaFault;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_storage::{Fetch, Generation, StorageError};
@@ -51,7 +51,7 @@ impl KeyValueService {
     /// Whether the replica may apply another entry in this iteration of the event loop.
     pub(super) fn may_apply(&self, node: &NodeContext) -> bool {
         let is_due =
-            node.allows_work(self.apply_work, WORK_PER_ITERATION) || self.log.unapplied_bytes() > BACKLOG_BYTES;
+            node.allows_work(self.apply_work, WORK_PER_ITERATION) || self.replica.log.unapplied_bytes() > BACKLOG_BYTES;
         is_due && !self.awaits_records()
     }
 
@@ -60,94 +60,69 @@ impl KeyValueService {
         self.apply_fetch.as_ref().is_some_and(Fetch::is_pending)
     }
 
-    /// Whether the replica must take no further entries. That holds if it waits for the disk with more than its share of
-    /// a long backlog of the node.
+    /// Whether the replica must take no further entries. That holds if it waits for the disk with more than its share
+    /// of a long backlog of the node.
     pub(super) fn is_backlogged(&self, node: &NodeContext) -> bool {
-        let (own, most) = (self.log.unapplied_bytes(), node.settings.staged_bytes_max / 2);
-        self.awaits_records() && own.max(node.io.logs.unapplied_bytes) > most && own > most / node.io.logs.behind.max(1)
+        let own_bytes = self.replica.log.unapplied_bytes();
+        let limit = node.settings.staged_bytes_max / 2;
+        let is_backlog_long = own_bytes.max(node.io.logs.unapplied_bytes) > limit;
+        let exceeds_share = own_bytes > limit / node.io.logs.behind.max(1);
+        self.awaits_records() && is_backlog_long && exceeds_share
     }
 
     /// Reads what opening the state machine of the incoming snapshot will read.
     pub(crate) fn prefetch_snapshot(&self, node: &NodeContext) {
         // The snapshot is still incomplete, so an error means nothing.
-        drop(open_machine(node, self.id, self.log.generation().next(), &self.keyspace));
+        drop(open_machine(node, self.replica.id, self.replica.log.generation().next(), self.replica.keyspace()));
     }
 
     /// Applies committed entries, up to the limit for one iteration. The state changes need not be durable, because a
     /// restart replays the log. The applied index goes to disk with the next batch.
     pub(super) fn apply(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        // Stage the position even after an error, because earlier entries were applied.
         let applied = self.apply_committed(node, now);
-        self.machine.stage_applied(&mut node.io.store);
+        self.replica.machine.stage_applied(&mut node.io.store);
         let entries = applied?;
-        let through = self.applied().index;
-        self.log.applied(&mut node.io, through);
-        node.observe(Observation::Applied { group: self.id, through, entries });
+
+        let through = self.replica.applied().index;
+        self.replica.log.applied(&mut node.io, through);
+        node.observe(Observation::Applied { group: self.replica.id, through, entries });
         self.evaluate_due(node)
     }
 
+    /// Returns the number of applied entries.
     fn apply_committed(&mut self, node: &mut NodeContext, now: Now) -> Result<usize, ReplicaFault> {
         let mut entries = 0;
         node.io.store.take_work();
+
         while self.may_apply(node)
-            && let Some(entry) = self.log.next_committed()
+            && let Some(entry) = self.replica.log.next_committed()
         {
-            let outcome = self.machine.apply_step(&mut node.io.store, &entry, self.apply_fetch.as_mut())?;
+            let outcome = self.replica.machine.apply_step(&mut node.io.store, &entry, self.apply_fetch.as_mut())?;
             let work = 1 + node.io.store.take_work().max(outcome.as_ref().map_or(0, ApplyOutcome::writes));
             self.apply_work += work;
             node.work += work;
+
+            // Without an outcome, the entry needs another step or waits for the disk.
             let Some(outcome) = outcome else {
-                self.log.put_back(entry);
+                self.replica.log.put_back(entry);
                 continue;
             };
-            if let ApplyOutcome::Cut(answer) = &outcome {
-                self.note_cut(node, now.mono, &entry, answer);
+
+            match &outcome {
+                ApplyOutcome::Cut(answer) => {
+                    self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, &entry, answer)
+                }
+                ApplyOutcome::Move(state) => self.on_move_step(node, now, state),
+                _ => {}
             }
-            self.note_move(node, now, &outcome);
-            self.applied_one(node, now, &entry, outcome);
-            if self.machine.has_events() {
-                self.on_transaction_events(node, now);
+            self.deliver_outcome(node, now, &entry, outcome);
+            for event in self.replica.machine.take_events() {
+                self.on_transaction_event(node, now, event);
             }
             entries += 1;
         }
         Ok(entries)
-    }
-
-    /// Handles the transaction events of an applied entry. Only the primary reports them, so that each event counts
-    /// once.
-    fn on_transaction_events(&mut self, node: &mut NodeContext, now: Now) {
-        let group = self.id;
-        let is_primary = self.log.is_primary();
-        for event in self.machine.take_events() {
-            let observation = match event {
-                TransactionEvent::Prepared(id) => {
-                    self.track_doubt(node, now.mono, id);
-                    None
-                }
-                TransactionEvent::Released { id, committed } => {
-                    let took = self.transactions.in_doubt.age(id, now.mono).unwrap_or_default();
-                    let on_its_own = self.end_doubt(id);
-                    self.wake(node, now, id);
-                    self.intents_resolved(id);
-                    Some(Observation::TransactionResolved { group, took, committed, on_its_own })
-                }
-                TransactionEvent::Unresolved(id) => {
-                    self.track_commit(now.mono, id);
-                    None
-                }
-                TransactionEvent::Forgotten(id) => {
-                    self.transactions.unresolved.remove(id);
-                    None
-                }
-                TransactionEvent::Committed(_) => Some(Observation::TransactionCommitted { group }),
-                TransactionEvent::Refused(_, cause) | TransactionEvent::Aborted(_, cause) => {
-                    Some(Observation::TransactionAborted { group, cause })
-                }
-                TransactionEvent::InvalidAbort(id) => Some(Observation::InvalidAbort { group, id }),
-            };
-            if let Some(observation) = observation.filter(|_| is_primary) {
-                node.observe(observation);
-            }
-        }
     }
 
     /// Reopens the state machine after the state was replaced. `snapshot` is the position of the last entry in the
@@ -157,7 +132,7 @@ impl KeyValueService {
         node: &mut NodeContext,
         snapshot: Option<LogPosition>,
     ) -> Result<(), ReplicaFault> {
-        let group = self.id;
+        let group = self.replica.id;
         self.lose_writes(node, Index::ZERO);
         match snapshot {
             Some(position) => node.observe(Observation::SnapshotInstalled { group, position }),
@@ -167,8 +142,9 @@ impl KeyValueService {
                 node.observe(Observation::Rebuilding { group, reason });
             }
         }
-        let generation = self.log.generation();
-        self.machine = open_machine(node, group, generation, &self.keyspace)?;
+
+        let generation = self.replica.log.generation();
+        self.replica.machine = open_machine(node, group, generation, self.replica.keyspace())?;
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint: None });
         self.evaluate_due(node)
     }

@@ -1,10 +1,9 @@
-//! Calls to other groups.
+//! Calls that a replica makes to other groups, to learn or to deliver the decisions of transactions.
 
-use super::KeyValueService;
 use crate::context::NodeContext;
 use crate::event::{CallId, Output};
-use crate::log::ReplicaFault;
-use fulcrum_types::{Answered, Now, Operation, Participant, RequestError, TransactionId, TransactionOperation};
+use fulcrum_types::{GroupId, Operation, Participant, TransactionId, TransactionOperation};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Timeout of a call to another group.
@@ -21,40 +20,39 @@ pub(super) enum CallPurpose {
     LookUp(TransactionId),
 }
 
-impl KeyValueService {
-    /// Calls another group. [`KeyValueService::answered`] receives the result no later than the deadline.
-    pub(super) fn call_group(
+/// The calls of one replica that are in flight.
+pub(super) struct GroupCalls {
+    caller: GroupId,
+    purposes: BTreeMap<CallId, CallPurpose>,
+}
+
+impl GroupCalls {
+    pub(super) fn new(caller: GroupId) -> Self {
+        Self { caller, purposes: BTreeMap::new() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.purposes.is_empty()
+    }
+
+    /// Calls another group. The service receives the result within [`ANSWER_WITHIN`].
+    pub(super) fn start(
         &mut self,
         node: &mut NodeContext,
         to: Participant,
         operation: TransactionOperation,
         purpose: CallPurpose,
     ) -> CallId {
-        let call = node.calls.open(self.id);
-        self.transactions.calls.insert(call, purpose);
-        node.io.out.push(Output::Call {
-            call,
-            to,
-            operation: Operation::Transaction(operation),
-            deadline: ANSWER_WITHIN,
-        });
+        let call = node.calls.open(self.caller);
+        self.purposes.insert(call, purpose);
+
+        let operation = Operation::Transaction(operation);
+        node.io.out.push(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
         call
     }
 
-    /// Handles the result of a call.
-    pub(crate) fn answered(
-        &mut self,
-        node: &mut NodeContext,
-        now: Now,
-        call: CallId,
-        result: Result<Answered, RequestError>,
-    ) -> Result<(), ReplicaFault> {
-        match self.transactions.calls.remove(&call) {
-            Some(CallPurpose::Decide(id)) => self.on_decision(now.mono, id, result),
-            Some(CallPurpose::Resolve { to, ids }) => self.on_resolved(to, &ids, &result),
-            Some(CallPurpose::LookUp(id)) => return self.on_lookup(node, now, call, id, result),
-            None => {}
-        }
-        Ok(())
+    /// Removes a call that has ended, and returns why it was made.
+    pub(super) fn finish(&mut self, call: CallId) -> Option<CallPurpose> {
+        self.purposes.remove(&call)
     }
 }

@@ -15,15 +15,13 @@
 //! **Out of scope.** Combining pages and transaction decisions is the job of the backup reader
 //! (`fulcrum_two_phase::cut`).
 
-use super::KeyValueService;
-use super::transactions::{Arrival, check_ids};
-use crate::context::NodeContext;
-use crate::kv::state_machine::{Command, page, verdicts};
-use crate::log::ReplicaFault;
-use fulcrum_storage::{Generation, PinId, Store, StoreSnapshot};
+use super::replica::{LocalReplica, check_ids, invalid};
+use super::state_machine::{Command, PinnedState};
+use crate::log::ReplicatedLog;
+use fulcrum_storage::{Generation, PinId, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
-    Answer, Answered, CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, GroupId, LogPosition, Mono,
-    PAUSE_FOREVER, Payload, RequestError, codec,
+    CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, GroupId, LogPosition, Mono, PAUSE_FOREVER, Payload,
+    RequestError, codec,
 };
 use std::time::Duration;
 
@@ -49,7 +47,21 @@ struct PinnedSnapshot {
     pin: PinId,
     state: StoreSnapshot,
     generation: Generation,
+    /// When the snapshot expires.
     until: Mono,
+}
+
+impl PinnedSnapshot {
+    fn reader<'a>(&'a self, replica: &'a LocalReplica) -> PinnedState<'a, StoreSnapshot> {
+        PinnedState::new(&self.state, replica.id, self.generation, replica.machine.limits(), self.point.time)
+    }
+}
+
+/// The result of a read from a snapshot.
+pub(super) struct CutRead {
+    /// The last entry that the answer reflects.
+    pub(super) position: LogPosition,
+    pub(super) answer: CutAnswer,
 }
 
 impl Cuts {
@@ -69,6 +81,105 @@ impl Cuts {
         }
     }
 
+    /// Checks a step before the replica proposes it.
+    pub(super) fn admit_step(
+        &mut self,
+        replica: &LocalReplica,
+        store: &mut Store,
+        now: Mono,
+        step: CutStep,
+    ) -> Result<(), RequestError> {
+        let new_cut = match step {
+            // The groups of a keyspace that is being dropped pause forever, so that they accept no new transactions.
+            CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER && replica.keyspace().dropping => None,
+            CutStep::Pause { pause, .. } if pause.is_zero() || pause > PAUSE_MAX => {
+                let most = PAUSE_MAX.as_secs();
+                return Err(invalid(format!("the pause for a backup must be longer than 0 s and at most {most} s")));
+            }
+            CutStep::Pause { id, .. } => Some(id),
+            CutStep::Resume { .. } | CutStep::Keep { .. } | CutStep::End { .. } => None,
+        };
+
+        self.expire(store, now);
+        if let Some(id) = new_cut
+            && replica.log.is_primary()
+            && self.are_full_without(id)
+        {
+            return Err(RequestError::TooManyBackups { group: replica.id, most: SNAPSHOTS_MAX as u32 });
+        }
+        Ok(())
+    }
+
+    /// Pins, renews or releases a snapshot after the replica has applied a step of its cut.
+    pub(super) fn on_applied(
+        &mut self,
+        log: &ReplicatedLog,
+        store: &mut Store,
+        now: Mono,
+        entry: &Entry,
+        answer: &CutAnswer,
+    ) {
+        let Payload::Command(command) = &entry.payload else { return };
+        let Ok(Command::Cut(step)) = Command::decode(command) else { return };
+
+        match (step, answer) {
+            // Right after the pause, the state is exactly that of the cut. A duplicate has a later position.
+            (CutStep::Pause { id, .. }, CutAnswer::Paused(point)) if point.position == entry.position => {
+                self.pin(log, store, now, id, *point);
+            }
+            (CutStep::Keep { id }, _) => {
+                for snapshot in self.snapshots.iter_mut().filter(|snapshot| snapshot.id == id) {
+                    snapshot.until = now + SNAPSHOT_LEASE;
+                }
+            }
+            (CutStep::End { id }, _) => self.release(store, |snapshot| snapshot.id == id),
+            (CutStep::Pause { .. } | CutStep::Resume { .. }, _) => {}
+        }
+    }
+
+    fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, id: CutId, point: CutPoint) {
+        self.expire(store, now);
+        // A restart can replay the pause of a recovered snapshot.
+        if self.len() >= SNAPSHOTS_MAX || self.find(id, point.position).is_some() {
+            return;
+        }
+
+        let generation = log.generation();
+        let pin = PinId { group: log.id(), label: codec::encode(&(id, point, generation.0)) };
+        let state = store.pin(pin.clone());
+        self.snapshots.push(PinnedSnapshot { id, point, pin, state, generation, until: now + SNAPSHOT_LEASE });
+    }
+
+    /// Reads from the pinned snapshot of a cut. The inner error is the response to the request.
+    pub(super) fn read(
+        &self,
+        replica: &LocalReplica,
+        operation: &CutOperation,
+    ) -> Result<Result<CutRead, RequestError>, StorageError> {
+        let expired = RequestError::BackupCutExpired { group: replica.id };
+
+        let read = match operation {
+            CutOperation::Step(_) => return Ok(Err(expired)),
+            CutOperation::Probe => {
+                let answer = if self.snapshots.is_empty() { CutAnswer::Done } else { CutAnswer::Pinned };
+                CutRead { position: replica.applied(), answer }
+            }
+            CutOperation::Read { id, at, start, max_bytes } => {
+                let Some(snapshot) = self.find(*id, *at) else { return Ok(Err(expired)) };
+                let page = snapshot.reader(replica).page(start, (*max_bytes).clamp(1, PAGE_BYTES_MAX) as usize)?;
+                CutRead { position: *at, answer: CutAnswer::Page(page) }
+            }
+            CutOperation::LookUp { id, at, transactions } => {
+                if let Err(error) = check_ids(transactions.iter()) {
+                    return Ok(Err(error));
+                }
+                let Some(snapshot) = self.find(*id, *at) else { return Ok(Err(expired)) };
+                CutRead { position: *at, answer: CutAnswer::Verdicts(snapshot.reader(replica).verdicts(transactions)?) }
+            }
+        };
+        Ok(Ok(read))
+    }
+
     /// Whether the snapshot limit is reached and none of the pinned snapshots belongs to cut `id`.
     fn are_full_without(&self, id: CutId) -> bool {
         self.snapshots.len() >= SNAPSHOTS_MAX && self.snapshots.iter().all(|snapshot| snapshot.id != id)
@@ -86,147 +197,6 @@ impl Cuts {
     fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedSnapshot) -> bool) {
         for PinnedSnapshot { pin, .. } in self.snapshots.extract_if(.., |snapshot| is_over(snapshot)) {
             store.unpin(pin.group, Some(&pin.label));
-        }
-    }
-}
-
-impl KeyValueService {
-    /// Handles a request for a consistent cut: proposes a [`CutStep`], or reads from the pinned snapshot.
-    pub(super) fn admit_cut(
-        &mut self,
-        node: &mut NodeContext,
-        arrival: &Arrival,
-        operation: CutOperation,
-    ) -> Result<(), ReplicaFault> {
-        if let CutOperation::Step(step) = operation {
-            self.admit_cut_step(node, arrival, step);
-            return Ok(());
-        }
-        let read = self.read_snapshot(&operation)?;
-        let result = read.map(|(point, answer)| {
-            let mut receipt = self.receipt(node, point.position, arrival.now.mono, arrival.now.mono);
-            receipt.durable = true;
-            let answer = Answer::Cut(answer);
-            Answered { answer, receipt }
-        });
-        node.reply(arrival.id, result);
-        Ok(())
-    }
-
-    /// Reads from the pinned snapshot of a cut.
-    pub(crate) fn read_snapshot(
-        &self,
-        operation: &CutOperation,
-    ) -> Result<Result<(CutPoint, CutAnswer), RequestError>, ReplicaFault> {
-        match operation {
-            CutOperation::Step(_) => Ok(Err(RequestError::BackupCutExpired { group: self.id })),
-            CutOperation::Probe => {
-                let applied = self.machine.applied();
-                let answer = if self.cuts.snapshots.is_empty() { CutAnswer::Done } else { CutAnswer::Pinned };
-                Ok(Ok((CutPoint { position: applied.position, time: applied.time }, answer)))
-            }
-            CutOperation::Read { id, at, start, max_bytes } => {
-                self.read_cut(*id, *at, start, (*max_bytes).clamp(1, PAGE_BYTES_MAX) as usize)
-            }
-            CutOperation::LookUp { id, at, transactions } => match check_ids(transactions.iter()) {
-                Ok(()) => self.look_up_in_cut(*id, *at, transactions),
-                Err(error) => Ok(Err(error)),
-            },
-        }
-    }
-
-    /// Proposes a step of a cut. The step is accepted even with fewer than `min_in_sync` replicas in sync, so that the
-    /// remaining replicas can still be backed up.
-    fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) {
-        // Allow an unlimited pause only for a keyspace that is being dropped. The groups of such a keyspace are paused
-        // forever, so that they accept no new transactions.
-        let closes = self.keyspace.dropping && matches!(step, CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER);
-        if let CutStep::Pause { pause, .. } = step
-            && (pause.is_zero() || pause > PAUSE_MAX)
-            && !closes
-        {
-            let reason =
-                format!("the pause for a backup must be longer than 0 s and at most {} s", PAUSE_MAX.as_secs());
-            return node.reply(arrival.id, Err(RequestError::Invalid { reason }));
-        }
-        self.cuts.expire(&mut node.io.store, arrival.now.mono);
-        if let CutStep::Pause { id, .. } = step
-            && !closes
-            && self.log.is_primary()
-            && self.cuts.are_full_without(id)
-        {
-            let error = RequestError::TooManyBackups { group: self.id, most: SNAPSHOTS_MAX as u32 };
-            return node.reply(arrival.id, Err(error));
-        }
-        node.requests.insert(arrival.id, self.id, arrival.deadline);
-        self.queue(arrival.id, arrival.now.mono, Command::Cut(step).encode(), true);
-    }
-
-    fn read_cut(
-        &self,
-        id: CutId,
-        at: LogPosition,
-        start: &[u8],
-        max_bytes: usize,
-    ) -> Result<Result<(CutPoint, CutAnswer), RequestError>, ReplicaFault> {
-        let Some(snapshot) = self.cuts.find(id, at) else {
-            return Ok(Err(RequestError::BackupCutExpired { group: self.id }));
-        };
-        let page = page(
-            &snapshot.state,
-            self.id,
-            snapshot.generation,
-            self.keyspace.options.partitioning(),
-            snapshot.point.time,
-            start,
-            max_bytes,
-        )?;
-        Ok(Ok((snapshot.point, CutAnswer::Page(page))))
-    }
-
-    fn look_up_in_cut(
-        &self,
-        id: CutId,
-        at: LogPosition,
-        ids: &[fulcrum_types::TransactionId],
-    ) -> Result<Result<(CutPoint, CutAnswer), RequestError>, ReplicaFault> {
-        let Some(snapshot) = self.cuts.find(id, at) else {
-            return Ok(Err(RequestError::BackupCutExpired { group: self.id }));
-        };
-        let max_transaction_age = self.machine.max_transaction_age_ms();
-        let found =
-            verdicts(&snapshot.state, self.id, snapshot.generation, snapshot.point.time, max_transaction_age, ids)?;
-        Ok(Ok((snapshot.point, CutAnswer::Verdicts(found))))
-    }
-
-    /// Handles an applied step of a backup cut. Right after a pause entry is applied, the state is exactly the state of
-    /// the cut, so the replica pins a snapshot of it.
-    pub(super) fn note_cut(&mut self, node: &mut NodeContext, now: Mono, entry: &Entry, answer: &CutAnswer) {
-        let Payload::Command(command) = &entry.payload else {
-            return;
-        };
-        let Ok(Command::Cut(step)) = Command::decode(command) else {
-            return;
-        };
-        let until = now + SNAPSHOT_LEASE;
-        match (step, answer) {
-            (CutStep::Pause { id, .. }, CutAnswer::Paused(point)) if point.position == entry.position => {
-                self.cuts.expire(&mut node.io.store, now);
-                // A restart can replay the pause of a recovered snapshot.
-                if self.cuts.len() >= SNAPSHOTS_MAX || self.cuts.find(id, point.position).is_some() {
-                    return;
-                }
-                let generation = self.log.generation();
-                let pin = PinId { group: self.id, label: codec::encode(&(id, point, generation.0)) };
-                let state = node.io.store.pin(pin.clone());
-                self.cuts.snapshots.push(PinnedSnapshot { id, point: *point, pin, state, generation, until });
-            }
-            (CutStep::Keep { id }, _) => {
-                let kept = self.cuts.snapshots.iter_mut().filter(|snapshot| snapshot.id == id);
-                kept.for_each(|snapshot| snapshot.until = until);
-            }
-            (CutStep::End { id }, _) => self.cuts.release(&mut node.io.store, |snapshot| snapshot.id == id),
-            (CutStep::Pause { .. } | CutStep::Resume { .. }, _) => {}
         }
     }
 }

@@ -16,6 +16,7 @@
 use super::KeyValueService;
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
+use fulcrum_storage::Applied;
 use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
 use std::time::Duration;
 
@@ -40,30 +41,36 @@ pub(super) struct ExpiryTicker {
     checked_at: Index,
 }
 
+impl ExpiryTicker {
+    /// Whether the primary should check now. It checks early if it has applied entries since the last check, and
+    /// expired records still remain.
+    fn wants_check(&self, now: Mono, applied: Applied, due: ReplicatedTime) -> bool {
+        let has_backlog = applied.position.index > self.checked_at && due <= applied.time;
+        now >= self.next_check || has_backlog
+    }
+}
+
 impl KeyValueService {
     /// Asks the core to advance replicated time, if an expiry is due and no write is queued.
     pub(super) fn tick_expiry(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        if !self.log.is_primary() {
+        if !self.replica.log.is_primary() {
             return Ok(());
         }
-        let Some(due) = self.machine.next_due() else {
+        let Some(due) = self.replica.machine.next_due() else {
             return Ok(());
         };
-        if now.mono < self.expiry.next_check && !self.left_some_behind(due) {
+
+        if !self.expiry.wants_check(now.mono, self.replica.machine.applied(), due) {
             return Ok(());
         }
-        self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_at: self.applied().index };
+        self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_at: self.replica.applied().index };
+
+        // A queued write will advance the time by itself.
         if self.writes.is_queued() {
             return Ok(());
         }
-        self.log.expiry_tick(due);
+        self.replica.log.expiry_tick(due);
         self.drain(node, now)
-    }
-
-    /// Whether entries were applied since the last check, and expired records still remain.
-    fn left_some_behind(&self, due: ReplicatedTime) -> bool {
-        let applied = self.machine.applied();
-        applied.position.index > self.expiry.checked_at && due <= applied.time
     }
 }
 

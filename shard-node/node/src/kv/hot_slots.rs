@@ -7,8 +7,8 @@
 //! The counters need no ticks, so they keep no group from becoming quiescent. Samples and status requests update the
 //! rates. A status request also frees the counters once all rates have decayed.
 
-use super::KeyValueService;
 use super::read_table::{ReadKind, TransactionRead};
+use super::replica::LocalReplica;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use fulcrum_types::{
@@ -42,17 +42,33 @@ struct Counters {
     samples: u32,
     /// Number of keys that the next sample skips.
     skipped: u32,
+    /// State of the generator that chooses the gaps.
     random: u32,
     slots: HashMap<Slot, SlotCounter, FixedState>,
     /// The rates at the start of this period.
     traffic: Traffic,
 }
 
-/// Requests and bytes of one slot, in this order.
+/// The traffic of one slot.
 #[derive(Debug, Default)]
 struct SlotCounter {
-    in_period: [f32; 2],
-    per_second: [f32; 2],
+    requests: MovingRate,
+    bytes: MovingRate,
+}
+
+/// An exponential moving average.
+#[derive(Debug, Default)]
+struct MovingRate {
+    in_period: f32,
+    per_second: f32,
+}
+
+impl MovingRate {
+    /// Ends a period of this length. The previous rate gets the weight `old_weight`.
+    fn end_period(&mut self, seconds: f32, old_weight: f32) {
+        self.per_second = self.per_second * old_weight + self.in_period / seconds * (1.0 - old_weight);
+        self.in_period = 0.0;
+    }
 }
 
 impl HotSlots {
@@ -65,29 +81,40 @@ impl HotSlots {
         }
     }
 
+    /// Returns a meter for the requests of a replica with a log.
+    pub(super) fn meter<'a>(&'a self, replica: &'a LocalReplica, now: Mono) -> RequestMeter<'a> {
+        RequestMeter { hot_slots: self, replica, now }
+    }
+
     fn sample(&self, now: Mono, (slot, bytes): (Slot, usize)) {
         let mut counters = self.counters.borrow_mut();
         let counters = counters.get_or_insert_with(|| Box::new(Counters { period_start: now, ..Counters::default() }));
         counters.update(now);
+
+        // The sample also stands for the keys that were skipped before it.
         let keys = (counters.skipped + 1) as f32;
-        let counted = &mut counters.slots.entry(slot).or_default().in_period;
-        counted[0] += keys;
-        counted[1] += keys * bytes as f32;
+        let counter = counters.slots.entry(slot).or_default();
+        counter.requests.in_period += keys;
+        counter.bytes.in_period += keys * bytes as f32;
+
         // A fixed gap could hit the same key of a repeating pattern every time.
-        counters.random = counters.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        counters.skipped = (counters.random >> 16) % (counters.samples / SAMPLES_PER_STEP * 2 + 1);
+        let mean_gap = counters.samples / SAMPLES_PER_STEP;
+        counters.skipped = counters.next_random() % (2 * mean_gap + 1);
         counters.samples += 1;
         self.skip.set(counters.skipped);
     }
 
     /// The current rates.
     pub(crate) fn traffic(&self, now: Mono) -> Traffic {
-        let mut counters = self.counters.borrow_mut();
-        counters.take_if(|counters| {
-            counters.update(now);
-            counters.slots.is_empty()
-        });
-        counters.as_ref().map(|c| c.traffic.clone()).unwrap_or_default()
+        let mut allocated = self.counters.borrow_mut();
+        let Some(counters) = allocated.as_mut() else { return Traffic::default() };
+
+        counters.update(now);
+        if counters.slots.is_empty() {
+            *allocated = None;
+            return Traffic::default();
+        }
+        counters.traffic.clone()
     }
 }
 
@@ -98,80 +125,103 @@ impl Counters {
         if elapsed < PERIOD {
             return;
         }
-        (self.period_start, self.samples) = (now, 0);
+        self.period_start = now;
+        self.samples = 0;
+
         let seconds = elapsed.as_secs_f32();
-        let kept = (-seconds / DECAY_SECONDS).exp();
-        let mut total = [0.0; 2];
-        self.slots.retain(|_, slot| {
-            let counted = std::mem::take(&mut slot.in_period);
-            for ((rate, count), sum) in slot.per_second.iter_mut().zip(counted).zip(&mut total) {
-                *rate = *rate * kept + count / seconds * (1.0 - kept);
-                *sum += *rate;
-            }
-            slot.per_second[0] >= RATE_MIN
-        });
-        let slots = self.slots.iter().map(|(slot, c)| (*slot, rounded(c.per_second)));
-        self.traffic = Traffic::new(rounded(total), slots);
+        let old_weight = (-seconds / DECAY_SECONDS).exp();
+        let mut total = SlotCounter::default();
+        for counter in self.slots.values_mut() {
+            counter.requests.end_period(seconds, old_weight);
+            counter.bytes.end_period(seconds, old_weight);
+            total.requests.per_second += counter.requests.per_second;
+            total.bytes.per_second += counter.bytes.per_second;
+        }
+
+        self.slots.retain(|_, counter| counter.requests.per_second >= RATE_MIN);
+        self.traffic = Traffic::new(total.rate(), self.slots.iter().map(|(slot, counter)| (*slot, counter.rate())));
+    }
+
+    /// Returns the upper 16 bits of a linear congruential generator. Simulations need the same gaps in every run.
+    fn next_random(&mut self) -> u32 {
+        self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        self.random >> 16
     }
 }
 
-fn rounded(per_second: [f32; 2]) -> Rate {
-    let [requests, bytes] = per_second.map(|rate| rate.round() as u64);
-    Rate { requests, bytes }
+impl SlotCounter {
+    fn rate(&self) -> Rate {
+        Rate { requests: self.requests.per_second.round() as u64, bytes: self.bytes.per_second.round() as u64 }
+    }
 }
 
-impl KeyValueService {
+/// Counts the keys of requests.
+pub(super) struct RequestMeter<'a> {
+    hot_slots: &'a HotSlots,
+    replica: &'a LocalReplica,
+    now: Mono,
+}
+
+impl RequestMeter<'_> {
     /// Counts the writes of an admitted request.
-    pub(super) fn count_writes(&self, now: Mono, requests: &[WriteRequest]) {
+    pub(super) fn count_writes(&self, requests: &[WriteRequest]) {
         for op in requests.iter().flat_map(|request| &request.ops) {
-            self.count_write(now, &op.key, &op.mutation);
+            self.count_write(&op.key, &op.mutation);
         }
     }
 
     /// Counts the writes of an admitted transaction. Its reads were counted when they were answered.
-    pub(super) fn count_part(&self, now: Mono, part: &Part) {
+    pub(super) fn count_part(&self, part: &Part) {
         for write in &part.writes {
-            self.count_write(now, &write.key, &write.mutation);
+            self.count_write(&write.key, &write.mutation);
         }
     }
 
-    fn count_write(&self, now: Mono, key: &[u8], mutation: &Mutation) {
+    fn count_write(&self, key: &[u8], mutation: &Mutation) {
         // Other replicas reject the write, and the primary counts the retry.
-        if self.log.is_primary() {
-            self.count_key(now, key, mutation.value().map_or(0, Bytes::len));
+        if self.replica.log.is_primary() {
+            self.count_key(key, mutation.value().map_or(0, Bytes::len));
         }
     }
 
     /// Counts the keys of an answered read.
-    pub(super) fn count_read(&self, now: Mono, read: &ReadKind, answer: &Answer) {
-        let count =
-            |key: &[u8], found: Option<&Versioned>| self.count_key(now, key, found.map_or(0, |v| v.value.len()));
+    pub(super) fn count_read(&self, read: &ReadKind, answer: &Answer) {
         match (read, answer) {
             (ReadKind::Query(Query::Get { keys, .. }), Answer::Values(values)) => {
-                keys.iter().zip(values).for_each(|(key, v)| count(key, v.as_ref()));
+                for (key, value) in keys.iter().zip(values) {
+                    self.count_value(key, value.as_ref());
+                }
             }
+
             (
                 ReadKind::Transactional(TransactionRead::Observe { keys, .. }),
                 Answer::Transaction(TransactionAnswer::Observations(found)),
             ) => {
-                let values = found.observed.iter().map(|observed| observed.value.as_ref());
-                keys.iter().zip(values).for_each(|(key, value)| count(key, value));
+                for (key, observed) in keys.iter().zip(&found.observed) {
+                    self.count_value(key, observed.value.as_ref());
+                }
+                // A range lies in one slot, and counts as one request.
                 for range in &found.ranges {
-                    self.count_key(
-                        now,
-                        &range.check.range.start,
-                        range.rows.iter().map(|(_, row)| row.value.len()).sum(),
-                    );
+                    self.count_key(&range.check.range.start, range.rows.iter().map(|(_, row)| row.value.len()).sum());
                 }
             }
-            (_, Answer::Rows { rows, .. }) => rows.iter().for_each(|(key, value)| count(key, Some(value))),
+
+            (_, Answer::Rows { rows, .. }) => {
+                for (key, row) in rows {
+                    self.count_value(key, Some(row));
+                }
+            }
             _ => {}
         }
     }
 
-    fn count_key(&self, now: Mono, key: &[u8], value_bytes: usize) {
-        let describe = || (self.keyspace.slot_of(key), key.len() + value_bytes);
-        self.hot_slots.count(now, describe);
+    fn count_value(&self, key: &[u8], found: Option<&Versioned>) {
+        self.count_key(key, found.map_or(0, |found| found.value.len()));
+    }
+
+    fn count_key(&self, key: &[u8], value_bytes: usize) {
+        let describe = || (self.replica.keyspace().slot_of(key), key.len() + value_bytes);
+        self.hot_slots.count(self.now, describe);
     }
 }
 

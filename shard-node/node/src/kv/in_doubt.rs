@@ -9,13 +9,14 @@
 //! **Protocol.** Each transaction has one scheduled timeout check. A coordinator heartbeat is cheap, because the
 //! primary only records its arrival time. If the check finds a new heartbeat, it schedules the next check.
 
-use super::KeyValueService;
-use super::calls::CallPurpose;
+use super::calls::{CallPurpose, GroupCalls};
+use super::replica::LocalReplica;
 use crate::context::NodeContext;
+use crate::node::NodeSettings;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, Now, RequestError, Resolution, TransactionAnswer,
-    TransactionId, TransactionOperation, Verdict,
+    AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, Priority, RequestError, Resolution,
+    TransactionAnswer, TransactionId, TransactionOperation, Verdict,
 };
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,20 +28,30 @@ const CALLS_PER_HOME: usize = 256;
 /// Delay before the primary asks the home group for the decision again after a failed call.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
+/// A transaction in doubt.
 struct Doubt {
+    /// When this primary began to track the transaction.
     since: Mono,
     /// When the last heartbeat of the coordinator arrived.
     heartbeat: Option<Mono>,
-    next: Next,
+    next: NextStep,
     /// Whether this primary has asked the home group for the decision.
     was_asked: bool,
     /// Whether the transaction holds only read locks, and so waits for no decision.
     only_locks: bool,
 }
 
+impl Doubt {
+    /// When the primary asks for the decision.
+    fn deadline(&self, settings: &NodeSettings) -> Mono {
+        let after_silence = self.heartbeat.unwrap_or(self.since) + settings.in_doubt_timeout;
+        after_silence.min(self.since + settings.in_doubt_max)
+    }
+}
+
 /// The next step for an in-doubt transaction.
 #[derive(Clone, Copy)]
-enum Next {
+enum NextStep {
     /// The primary checks the transaction at this time.
     Check(Mono),
     /// A call to its home group is in flight.
@@ -49,45 +60,42 @@ enum Next {
     Queued(GroupId),
 }
 
-/// The transactions in doubt at a primary.
+/// Indexes the transactions by their next step.
 #[derive(Default)]
-pub(super) struct InDoubt {
-    doubts: BTreeMap<TransactionId, Doubt>,
-    due: BTreeSet<(Mono, TransactionId)>,
+struct Schedule {
+    checks: BTreeSet<(Mono, TransactionId)>,
     /// Number of calls in flight to each home group.
-    asked: BTreeMap<GroupId, usize>,
+    calls: BTreeMap<GroupId, usize>,
     queued: BTreeMap<GroupId, BTreeSet<TransactionId>>,
 }
 
-impl InDoubt {
-    fn insert(&mut self, id: TransactionId, since: Mono, next: Mono, only_locks: bool) {
-        self.due.insert((next, id));
-        self.doubts.insert(id, Doubt { since, heartbeat: None, next: Next::Check(next), was_asked: false, only_locks });
-    }
-
-    /// Removes the transaction. Returns whether this primary had asked for the decision.
-    fn remove(&mut self, id: TransactionId) -> bool {
-        let Some(doubt) = self.doubts.remove(&id) else {
-            return false;
-        };
-        self.leave(id, doubt.next);
-        doubt.was_asked
-    }
-
-    fn leave(&mut self, id: TransactionId, next: Next) {
+impl Schedule {
+    fn insert(&mut self, id: TransactionId, next: NextStep) {
         match next {
-            Next::Check(at) => {
-                self.due.remove(&(at, id));
+            NextStep::Check(at) => {
+                self.checks.insert((at, id));
             }
-            Next::Asked(home) => {
-                if let Entry::Occupied(mut asked) = self.asked.entry(home) {
-                    *asked.get_mut() -= 1;
-                    if *asked.get() == 0 {
-                        asked.remove();
+            NextStep::Asked(home) => *self.calls.entry(home).or_default() += 1,
+            NextStep::Queued(home) => {
+                self.queued.entry(home).or_default().insert(id);
+            }
+        }
+    }
+
+    fn remove(&mut self, id: TransactionId, next: NextStep) {
+        match next {
+            NextStep::Check(at) => {
+                self.checks.remove(&(at, id));
+            }
+            NextStep::Asked(home) => {
+                if let Entry::Occupied(mut calls) = self.calls.entry(home) {
+                    *calls.get_mut() -= 1;
+                    if *calls.get() == 0 {
+                        calls.remove();
                     }
                 }
             }
-            Next::Queued(home) => {
+            NextStep::Queued(home) => {
                 if let Entry::Occupied(mut queued) = self.queued.entry(home) {
                     queued.get_mut().remove(&id);
                     if queued.get().is_empty() {
@@ -98,21 +106,85 @@ impl InDoubt {
         }
     }
 
-    /// Schedules queued transactions for an immediate check, oldest first, up to the call limit of their home group.
-    fn dequeue(&mut self) {
-        let (mut free, asked) = (Vec::new(), &self.asked);
-        for (home, queued) in &self.queued {
-            let room = CALLS_PER_HOME.saturating_sub(asked.get(home).copied().unwrap_or(0));
-            free.extend(queued.iter().copied().take(room));
-        }
-        for id in free {
-            let since = self.doubts.get(&id).map_or(Mono(0), |doubt| doubt.since);
-            self.check_at(id, since);
-        }
+    /// How many more calls may go to a home group.
+    fn room_at(&self, home: GroupId) -> usize {
+        CALLS_PER_HOME.saturating_sub(self.calls.get(&home).copied().unwrap_or(0))
     }
 
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
+    /// The queued transactions for which their home groups have room, oldest first.
+    fn queued_with_room(&self) -> Vec<TransactionId> {
+        self.queued.iter().flat_map(|(home, queued)| queued.iter().take(self.room_at(*home))).copied().collect()
+    }
+
+    fn next_due(&self, now: Mono) -> Option<TransactionId> {
+        let (_, id) = *self.checks.first().filter(|(next, _)| *next <= now)?;
+        Some(id)
+    }
+}
+
+/// The transactions in doubt at a primary, and the decisions that it has learned for them.
+#[derive(Default)]
+pub(super) struct InDoubt {
+    doubts: BTreeMap<TransactionId, Doubt>,
+    schedule: Schedule,
+    /// Decisions that are known here and not applied yet.
+    verdicts: BTreeMap<TransactionId, Verdict>,
+    /// Decisions to propose at the end of this iteration of the event loop.
+    to_propose: BTreeMap<TransactionId, Verdict>,
+}
+
+impl InDoubt {
+    pub(super) fn len(&self) -> usize {
+        self.doubts.len()
+    }
+
+    /// Whether no transaction needs a check or a proposal.
+    pub(super) fn is_idle(&self) -> bool {
+        self.doubts.is_empty() && self.to_propose.is_empty()
+    }
+
+    /// Starts to track a transaction that was prepared here. It is in doubt until its decision is known.
+    pub(super) fn track(&mut self, replica: &LocalReplica, settings: &NodeSettings, now: Mono, id: TransactionId) {
+        if !replica.log.is_primary() {
+            return;
+        }
+
+        // Read locks get no heartbeats. They last as long as the earlier attempts of their transaction took.
+        let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.only_locks());
+        let mut timeout = settings.in_doubt_timeout;
+        if let Some(locks) = read_locks {
+            let Priority(first_attempt) = locks.priority;
+            let attempts_took = Duration::from_millis(id.begun_at_ms.saturating_sub(first_attempt.begun_at_ms));
+            timeout = timeout.max(attempts_took.min(MAX_TRANSACTION_AGE));
+        }
+
+        let next = NextStep::Check(now + timeout);
+        let only_locks = read_locks.is_some();
+        self.schedule.insert(id, next);
+        self.doubts.insert(id, Doubt { since: now, heartbeat: None, next, was_asked: false, only_locks });
+    }
+
+    /// Stops tracking a transaction that is resolved here. Returns whether this primary had asked for the decision.
+    pub(super) fn on_resolved(&mut self, id: TransactionId) -> bool {
+        self.to_propose.remove(&id);
+        self.verdicts.remove(&id);
+        let doubt = self.remove(id);
+        doubt.is_some_and(|doubt| doubt.was_asked)
+    }
+
+    fn remove(&mut self, id: TransactionId) -> Option<Doubt> {
+        let doubt = self.doubts.remove(&id)?;
+        self.schedule.remove(id, doubt.next);
+        Some(doubt)
+    }
+
+    /// Sets the next step. Does nothing if the transaction is no longer in doubt.
+    fn reschedule(&mut self, id: TransactionId, next: NextStep) {
+        let Some(doubt) = self.doubts.get_mut(&id) else { return };
+        self.schedule.remove(id, doubt.next);
+        self.schedule.insert(id, next);
+        doubt.next = next;
+        doubt.was_asked |= matches!(next, NextStep::Asked(_));
     }
 
     /// Records a heartbeat of the coordinator for these transactions.
@@ -134,119 +206,53 @@ impl InDoubt {
         Some(now.since(self.doubts.get(&id)?.since))
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.doubts.len()
-    }
-
     /// The age of the oldest transaction in doubt. Read locks do not count, because they would raise false alerts.
     pub(super) fn oldest(&self, now: Mono) -> Duration {
         let since = self.doubts.values().filter(|doubt| !doubt.only_locks).map(|doubt| doubt.since).min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Schedules the next check. Does nothing if the transaction is no longer in doubt.
-    fn check_at(&mut self, id: TransactionId, at: Mono) {
-        let Some(doubt) = self.doubts.get_mut(&id) else { return };
-        let before = std::mem::replace(&mut doubt.next, Next::Check(at));
-        self.leave(id, before);
-        self.due.insert((at, id));
-    }
-
-    /// Notes that a call to the home group is in flight.
-    fn asking(&mut self, id: TransactionId, home: GroupId) {
-        let Some(doubt) = self.doubts.get_mut(&id) else { return };
-        doubt.was_asked = true;
-        let before = std::mem::replace(&mut doubt.next, Next::Asked(home));
-        self.leave(id, before);
-        *self.asked.entry(home).or_default() += 1;
-    }
-
-    fn enqueue(&mut self, id: TransactionId, home: GroupId) {
-        let Some(doubt) = self.doubts.get_mut(&id) else { return };
-        let before = std::mem::replace(&mut doubt.next, Next::Queued(home));
-        self.leave(id, before);
-        self.queued.entry(home).or_default().insert(id);
-    }
-
-    /// Whether `home` is at the limit of calls in flight.
-    fn is_busy(&self, home: GroupId) -> bool {
-        self.asked.get(&home).is_some_and(|asked| *asked >= CALLS_PER_HOME)
-    }
-
-    fn next_due(&self, now: Mono) -> Option<TransactionId> {
-        let (_, id) = *self.due.first().filter(|(next, _)| *next <= now)?;
-        Some(id)
-    }
-
-    /// When the primary asks for the decision: `timeout` after the last heartbeat, but no later than `at_most` after
-    /// the prepare.
-    fn times_out(&self, id: TransactionId, timeout: Duration, at_most: Duration) -> Mono {
-        let Some(doubt) = self.doubts.get(&id) else {
-            return Mono(0);
-        };
-        let silent = doubt.heartbeat.unwrap_or(doubt.since) + timeout;
-        silent.min(doubt.since + at_most)
-    }
-}
-
-impl KeyValueService {
-    /// Starts to track a transaction that was prepared here. It is in doubt until its decision is known.
-    pub(super) fn track_doubt(&mut self, node: &NodeContext, now: Mono, id: TransactionId) {
-        if self.log.is_primary() {
-            // Read locks get no heartbeats. They last as long as the earlier attempts of their transaction took.
-            let read_locks = self.machine.promise_to(id).filter(|promise| promise.only_locks());
-            let age_ms = read_locks.map_or(0, |locks| id.begun_at_ms.saturating_sub(locks.priority.0.begun_at_ms));
-            let lifetime = Duration::from_millis(age_ms).min(MAX_TRANSACTION_AGE);
-            let next = now + node.settings.in_doubt_timeout.max(lifetime);
-            self.transactions.in_doubt.insert(id, now, next, read_locks.is_some());
-        }
-    }
-
-    /// Stops tracking a transaction that is resolved here. Returns whether this primary had asked for the decision.
-    pub(super) fn end_doubt(&mut self, id: TransactionId) -> bool {
-        self.transactions.decisions.remove(&id);
-        self.transactions.known.remove(&id);
-        self.transactions.in_doubt.remove(id)
-    }
-
-    /// Starts to track all prepared transactions. Called when this replica becomes primary.
-    pub(super) fn track_doubts(&mut self, node: &NodeContext, now: Mono) {
-        self.transactions.in_doubt.clear();
-        let ids: Vec<TransactionId> = self.machine.prepared().map(|(id, _)| id).collect();
-        for id in ids {
-            self.track_doubt(node, now, id);
-        }
-    }
-
     /// Asks the home groups for the decisions of transactions that have timed out.
-    pub(super) fn check_doubts(&mut self, node: &mut NodeContext, now: Now) {
-        let (timeout, at_most) = (node.settings.in_doubt_timeout, node.settings.in_doubt_max);
-        self.transactions.in_doubt.dequeue();
-        while let Some(id) = self.transactions.in_doubt.next_due(now.mono) {
-            let times_out = self.transactions.in_doubt.times_out(id, timeout, at_most);
-            if times_out > now.mono {
-                self.transactions.in_doubt.check_at(id, times_out);
-                continue;
+    pub(super) fn tick(&mut self, replica: &LocalReplica, calls: &mut GroupCalls, node: &mut NodeContext, now: Mono) {
+        // A time in the past makes the loop below check these transactions, oldest first.
+        for id in self.schedule.queued_with_room() {
+            if let Some(doubt) = self.doubts.get(&id) {
+                self.reschedule(id, NextStep::Check(doubt.since));
             }
-            let Some(promise) = self.machine.promise_to(id) else {
-                self.transactions.in_doubt.remove(id);
-                continue;
-            };
-            let home = promise.home;
-            if home.group == self.id || node.is_drained(home.group) {
-                self.transactions.in_doubt.check_at(id, now.mono + RETRY_AFTER);
-                self.abort_without_home(id);
-                continue;
+        }
+
+        while let Some(id) = self.schedule.next_due(now) {
+            match self.doubts.get(&id).map(|doubt| doubt.deadline(&node.settings)) {
+                Some(deadline) if deadline > now => self.reschedule(id, NextStep::Check(deadline)),
+                _ => self.ask_home(replica, calls, node, now, id),
             }
-            let decide =
-                Decide { id, home_slot: None, fingerprint: Some(promise.fingerprint), cause: AbortCause::Abandoned };
-            if self.transactions.in_doubt.is_busy(home.group) {
-                self.transactions.in_doubt.enqueue(id, home.group);
-                continue;
-            }
-            let operation = TransactionOperation::Decide(decide);
-            self.call_group(node, home, operation, CallPurpose::Decide(id));
-            self.transactions.in_doubt.asking(id, home.group);
+        }
+    }
+
+    fn ask_home(
+        &mut self,
+        replica: &LocalReplica,
+        calls: &mut GroupCalls,
+        node: &mut NodeContext,
+        now: Mono,
+        id: TransactionId,
+    ) {
+        let Some(prepared) = replica.transactions().find_prepared(id) else {
+            self.remove(id);
+            return;
+        };
+
+        let home = prepared.home;
+        if home.group == replica.id || node.is_drained(home.group) {
+            self.reschedule(id, NextStep::Check(now + RETRY_AFTER));
+            self.abort_without_home(replica, id);
+        } else if self.schedule.room_at(home.group) == 0 {
+            self.reschedule(id, NextStep::Queued(home.group));
+        } else {
+            let fingerprint = Some(prepared.fingerprint);
+            let decide = Decide { id, home_slot: None, fingerprint, cause: AbortCause::Abandoned };
+            calls.start(node, home, TransactionOperation::Decide(decide), CallPurpose::Decide(id));
+            self.reschedule(id, NextStep::Asked(home.group));
         }
     }
 
@@ -255,51 +261,61 @@ impl KeyValueService {
     /// because one of them may commit the transaction.
     ///
     /// Also releases read locks, which name this group as their home and never commit.
-    fn abort_without_home(&mut self, id: TransactionId) {
-        let is_current = self.log.last_status().ready && !self.log.has_committed();
+    fn abort_without_home(&mut self, replica: &LocalReplica, id: TransactionId) {
+        let is_current = replica.log.last_status().ready && !replica.log.has_committed();
         if is_current {
             let cause = AbortCause::Abandoned;
-            self.learn(id, Verdict::Abort { of: None, cause });
+            self.learn(replica, id, Verdict::Abort { of: None, cause });
         }
     }
 
     /// Handles the home group's answer to [`CallPurpose::Decide`], or the failure of that call.
-    pub(super) fn on_decision(&mut self, now: Mono, id: TransactionId, result: Result<Answered, RequestError>) {
-        self.transactions.in_doubt.check_at(id, now + RETRY_AFTER);
+    pub(super) fn on_decision(
+        &mut self,
+        replica: &LocalReplica,
+        now: Mono,
+        id: TransactionId,
+        result: Result<Answered, RequestError>,
+    ) {
+        self.reschedule(id, NextStep::Check(now + RETRY_AFTER));
         let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Decision(decision)), .. }) = result else {
             return;
         };
-        self.learn(id, verdict_of(&decision));
+        self.learn(replica, id, verdict_of(&decision));
     }
 
     /// Queues a decision to be proposed at the end of this iteration, if the transaction is still prepared here.
-    pub(super) fn learn(&mut self, id: TransactionId, verdict: Verdict) {
-        if self.log.is_primary() && self.machine.promise_to(id).is_some() {
-            self.remember_verdict(id, verdict);
-            self.transactions.decisions.insert(id, verdict);
+    pub(super) fn learn(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
+        if replica.log.is_primary() && replica.transactions().find_prepared(id).is_some() {
+            self.remember_verdict(replica, id, verdict);
+            self.to_propose.insert(id, verdict);
         }
     }
 
     /// Caches a transaction's decision until this replica applies it. Reads that find the transaction's intents use the
     /// cached decision. This is safe because the home group has recorded the decision, so it cannot change.
-    pub(super) fn remember_verdict(&mut self, id: TransactionId, verdict: Verdict) {
-        let Some(promise) = self.machine.promise_to(id) else {
+    pub(super) fn remember_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
+        let Some(prepared) = replica.transactions().find_prepared(id) else {
             return;
         };
-        let is_meant = match verdict {
-            Verdict::Commit(fingerprint) => fingerprint == promise.fingerprint,
-            Verdict::Abort { of, .. } => of.is_none_or(|of| of == promise.fingerprint),
+
+        let is_same_transaction = match verdict {
+            Verdict::Commit(fingerprint) => fingerprint == prepared.fingerprint,
+            Verdict::Abort { of, .. } => of.is_none_or(|of| of == prepared.fingerprint),
         };
-        if is_meant && self.log.is_primary() {
-            self.transactions.known.insert(id, verdict);
+        if is_same_transaction && replica.log.is_primary() {
+            self.verdicts.insert(id, verdict);
         }
     }
 
-    /// Proposes the decisions that were learned in this iteration.
-    pub(super) fn propose_decisions(&mut self, node: &mut NodeContext) {
-        let learned = std::mem::take(&mut self.transactions.decisions);
-        let all: Vec<Resolution> = learned.into_iter().map(|(id, verdict)| Resolution { id, verdict }).collect();
-        self.propose_resolutions(node, all);
+    /// The decision of a transaction, if it is known here and not applied yet.
+    pub(super) fn verdict(&self, id: TransactionId) -> Option<Verdict> {
+        self.verdicts.get(&id).copied()
+    }
+
+    /// Removes and returns the decisions that were learned in this iteration.
+    pub(super) fn take_resolutions(&mut self) -> Vec<Resolution> {
+        std::mem::take(&mut self.to_propose).into_iter().map(|(id, verdict)| Resolution { id, verdict }).collect()
     }
 }
 

@@ -25,98 +25,21 @@
 //! The router retries each get separately.
 
 use super::KeyValueService;
-use super::calls::CallPurpose;
 use super::in_doubt::verdict_of;
 use super::pending_reads::PendingRead;
-use super::read_table::{EvaluatedRead, FoundIntents, Read, ReadKind, Spot, TransactionRead};
+use super::read_table::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, TransactionRead};
+use super::replica::INTENTS_PER_SCAN;
 use crate::context::NodeContext;
 use crate::event::{CallId, RequestId};
-use crate::kv::state_machine::Intent;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Level, Now, Observed, Query, RangeQuery, RequestError, ScanQuery, TransactionAnswer,
-    TransactionId, TransactionOperation, TransactionState, Verdict, Versioned,
+    AbortCause, Answer, Answered, Now, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId,
+    TransactionState, Verdict, Versioned,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of intents per scan. A scan that reaches the limit ends at the last of these intents.
-const INTENTS_PER_SCAN: usize = 1_024;
-
 impl KeyValueService {
-    /// Finds the intents that can affect a read that was just evaluated. Truncates the answer of a scan that finds too
-    /// many intents.
-    pub(super) fn find_intents(
-        &self,
-        node: &NodeContext,
-        read: &Read,
-        answer: &mut Answer,
-    ) -> Result<FoundIntents, ReplicaFault> {
-        if !self.machine.holds_locks() || read.past_intents {
-            return Ok(FoundIntents::default());
-        }
-        let seen = match read.level {
-            Level::Eventual => return Ok(FoundIntents::default()),
-            Level::Session => read.seen.map_or(u64::MAX, |seen| self.machine.version_bases().version_at(seen.index).0),
-            Level::Linearizable | Level::Bounded(_) => u64::MAX,
-        };
-        let mut found = match (&read.kind, answer) {
-            (ReadKind::Query(Query::Get { keys, .. }), Answer::Values(values)) => {
-                self.intents_on(node, &keys[..values.len()])?
-            }
-            (
-                ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }),
-                Answer::Transaction(TransactionAnswer::Observations(found)),
-            ) if found.met_intents => {
-                self.intents_on(node, keys)?.into_iter().chain(self.intents_of_ranges(ranges)).collect()
-            }
-            (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, next }) => {
-                self.intents_in(node, scan, rows, next)?
-            }
-            _ => Vec::new(),
-        };
-        found.retain(|(_, intent)| intent.becomes.version.0 <= seen);
-        if let Some(slots) = &read.slots {
-            found.retain(|(spot, _)| !matches!(spot, Spot::Row(key) if !slots.contains(self.keyspace.slot_of(key))));
-        }
-        Ok(FoundIntents(found))
-    }
-
-    fn intents_on(&self, node: &NodeContext, keys: &[Bytes]) -> Result<Vec<(Spot, Intent)>, ReplicaFault> {
-        let mut found = Vec::new();
-        for (number, key) in keys.iter().enumerate() {
-            if let Some(intent) = self.machine.intent_on(&node.io.store, key)? {
-                found.push((Spot::Key(number), intent));
-            }
-        }
-        Ok(found)
-    }
-
-    fn intents_of_ranges(&self, ranges: &[RangeQuery]) -> impl Iterator<Item = (Spot, Intent)> {
-        let writers = ranges.iter().flat_map(move |query| self.machine.writers_in(&query.range));
-        writers.map(|(id, prepared)| {
-            let becomes = Observed { version: prepared.version, value: None };
-            (Spot::Range, Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes })
-        })
-    }
-
-    fn intents_in(
-        &self,
-        node: &NodeContext,
-        scan: &ScanQuery,
-        rows: &mut Vec<(Bytes, Versioned)>,
-        next: &mut Option<Bytes>,
-    ) -> Result<Vec<(Spot, Intent)>, ReplicaFault> {
-        let (direction, covered) = (scan.direction, scan.range.covered(scan.direction, next.as_ref()));
-        let found = self.machine.intents_between(&node.io.store, &covered, direction, INTENTS_PER_SCAN)?;
-        if let Some((last, _)) = found.get(INTENTS_PER_SCAN - 1) {
-            rows.retain(|(key, _)| direction.compare(key, last).is_le());
-            *next = Some(direction.after(last));
-        }
-        let spot = |(key, intent)| (Spot::Row(key), intent);
-        Ok(found.into_iter().map(spot).collect())
-    }
-
     /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise parks the
     /// read until the home groups answer, and returns `None`.
     pub(super) fn await_decisions(
@@ -124,63 +47,17 @@ impl KeyValueService {
         node: &mut NodeContext,
         evaluated: EvaluatedRead,
     ) -> Option<EvaluatedRead> {
-        let (mut open, mut known) = (BTreeSet::new(), BTreeMap::new());
-        for (_, intent) in &evaluated.intents.0 {
-            match self.transactions.known.get(&intent.id) {
-                Some(verdict) => {
-                    known.insert(intent.id, *verdict);
-                }
-                None => {
-                    open.insert(intent.id);
-                }
-            }
+        node.requests.insert(evaluated.id, self.replica.id, evaluated.read.deadline);
+
+        let pending = PendingRead::new(evaluated, &self.transactions.in_doubt);
+        if pending.has_all_answers() {
+            return self.apply_decisions(pending);
         }
-        let id = evaluated.id;
-        node.requests.insert(id, self.id, evaluated.read.deadline);
-        if open.is_empty() {
-            return self.apply_decisions(evaluated, &known);
-        }
-        let to_ask = open.clone();
-        let pending = PendingRead { evaluated, open, known };
-        self.transactions.pending_reads.reads.insert(id, pending);
-        for transaction in to_ask {
-            self.look_up_decision(node, id, transaction);
-        }
+        self.transactions.pending_reads.await_decisions(&mut self.transactions.calls, node, pending);
         None
     }
 
-    /// Asks the home group for the decision on a transaction whose intent a read has found. If a call for this
-    /// transaction is queued but not sent yet, the read shares that call.
-    fn look_up_decision(&mut self, node: &mut NodeContext, id: RequestId, transaction: TransactionId) {
-        let Some(read) = self.transactions.pending_reads.reads.get(&id) else {
-            return;
-        };
-        let mut intents = read.evaluated.intents.0.iter().map(|(_, intent)| intent);
-        let Some(home) = intents.find(|intent| intent.id == transaction).map(|intent| intent.home) else {
-            return;
-        };
-        let call = match self.transactions.pending_reads.unsent.get(&transaction) {
-            Some(call) => *call,
-            None => {
-                let operation = TransactionOperation::LookUp(transaction);
-                let purpose = CallPurpose::LookUp(transaction);
-                let call = self.call_group(node, home, operation, purpose);
-                self.transactions.pending_reads.unsent.insert(transaction, call);
-                call
-            }
-        };
-        let reads = self.transactions.pending_reads.lookups.entry(call).or_default();
-        reads.insert(id);
-    }
-
-    /// Retries the decision lookups that the home group did not answer.
-    pub(super) fn retry_lookups(&mut self, node: &mut NodeContext) {
-        for (id, transaction) in std::mem::take(&mut self.transactions.pending_reads.retries) {
-            self.look_up_decision(node, id, transaction);
-        }
-    }
-
-    /// Handles the home group's answer to [`CallPurpose::LookUp`], or the failure of that call.
+    /// Handles the home group's answer to a lookup, or the failure of that call.
     pub(super) fn on_lookup(
         &mut self,
         node: &mut NodeContext,
@@ -189,117 +66,57 @@ impl KeyValueService {
         transaction: TransactionId,
         result: Result<Answered, RequestError>,
     ) -> Result<(), ReplicaFault> {
-        let reads = self.transactions.pending_reads.lookups.remove(&call).unwrap_or_default();
+        let reads = self.transactions.pending_reads.finish_lookup(call);
         let state = match result {
-            // Treat a `Promised` answer as a failed lookup. It comes from a group that has only prepared the
-            // transaction, so that group is not the home group and does not know the decision.
-            Ok(Answered { answer: Answer::Transaction(TransactionAnswer::State(state)), .. })
-                if !matches!(state, TransactionState::Promised { .. }) =>
-            {
-                state
-            }
-            _ => {
+            Ok(Answered { answer: Answer::Transaction(TransactionAnswer::State(state)), .. }) => Some(state),
+            _ => None,
+        };
+
+        let verdict = match state {
+            Some(TransactionState::Decided(decision)) => Some(verdict_of(&decision)),
+            Some(TransactionState::Expired) => Some(Verdict::Abort { of: None, cause: AbortCause::Expired }),
+            Some(TransactionState::NotSeen) => None,
+            // The lookup has failed. A group that answers `Promised` has only prepared the transaction, so it is not
+            // the home group and does not know the decision.
+            Some(TransactionState::Promised { .. }) | None => {
                 for id in reads {
-                    self.retry_lookup(node, id, transaction);
+                    if let Some(read) = self.transactions.pending_reads.on_failure(node, id, transaction) {
+                        self.ask_permit(id, read);
+                    }
                 }
                 return self.drain(node, now);
             }
         };
-        let verdict = match state {
-            TransactionState::Decided(decision) => Some(verdict_of(&decision)),
-            TransactionState::Expired => Some(Verdict::Abort { of: None, cause: AbortCause::Expired }),
-            TransactionState::Promised { .. } | TransactionState::NotSeen => None,
-        };
+
+        // A primary also resolves the transaction, so that later reads need no lookup.
         if let Some(verdict) = verdict {
-            self.learn(transaction, verdict);
+            self.transactions.in_doubt.learn(&self.replica, transaction, verdict);
         }
         for id in reads {
-            self.decided(id, transaction, verdict);
+            let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict) else { continue };
+            if let Some(complete) = self.apply_decisions(pending) {
+                self.reads.push_evaluated(complete);
+            }
         }
         self.drain(node, now)
     }
 
-    /// Schedules the retry of a decision lookup. If the home group was removed, no lookup can succeed, so the read
-    /// restarts instead. This group's primary then aborts the transaction, or an operator resolves it after a forced
-    /// drop. This replica must not assume an abort: it can lag behind the primary, which may have applied a commit.
-    fn retry_lookup(&mut self, node: &NodeContext, id: RequestId, transaction: TransactionId) {
-        let pending_reads = &mut self.transactions.pending_reads;
-        let Some(read) = pending_reads.reads.get(&id) else {
-            return;
-        };
-        let mut intents = read.evaluated.intents.0.iter().map(|(_, intent)| intent);
-        if !intents.any(|intent| intent.id == transaction && node.is_removed(intent.home.group)) {
-            pending_reads.retries.insert((id, transaction));
-            return;
-        }
-        if let Some(PendingRead { evaluated, .. }) = pending_reads.reads.remove(&id) {
-            self.ask_permit(id, evaluated.read);
-        }
-    }
+    /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
+    fn apply_decisions(&mut self, pending: PendingRead) -> Option<EvaluatedRead> {
+        let PendingRead { mut evaluated, verdicts, .. } = pending;
+        let saw_all_intents = evaluated.intents.len() < INTENTS_PER_SCAN;
+        let mut committed = std::mem::take(&mut evaluated.intents);
+        committed.retain(|found| verdicts.get(&found.intent.id) == Some(&Verdict::Commit(found.intent.fingerprint)));
 
-    /// Passes the result of a decision lookup to a waiting read. `verdict` is `None` if the transaction was still
-    /// undecided. The read continues once it has a result for each of its transactions.
-    fn decided(&mut self, id: RequestId, transaction: TransactionId, verdict: Option<Verdict>) {
-        let pending_reads = &mut self.transactions.pending_reads;
-        let Some(read) = pending_reads.reads.get_mut(&id) else {
-            return;
-        };
-        read.open.remove(&transaction);
-        if let Some(verdict) = verdict {
-            read.known.insert(transaction, verdict);
-        }
-        if !read.open.is_empty() {
-            return;
-        }
-        let Some(PendingRead { evaluated, known, .. }) = pending_reads.reads.remove(&id) else {
-            return;
-        };
-        if let Some(complete) = self.apply_decisions(evaluated, &known) {
-            self.reads.evaluated.push(complete);
-        }
-    }
-
-    /// Replaces the old values in an answer by committed intents. Returns none if the read has to be evaluated again.
-    fn apply_decisions(
-        &mut self,
-        mut evaluated: EvaluatedRead,
-        known: &BTreeMap<TransactionId, Verdict>,
-    ) -> Option<EvaluatedRead> {
-        let found = std::mem::take(&mut evaluated.intents).0;
-        let saw_all = found.len() < INTENTS_PER_SCAN;
-        let committed = |intent: &Intent| known.get(&intent.id) == Some(&Verdict::Commit(intent.fingerprint));
-        let mut committed = found.into_iter().filter(|(_, intent)| committed(intent)).peekable();
-        let needs_one_index = match &evaluated.read.kind {
-            ReadKind::Transactional(TransactionRead::Observe { ranges, .. }) => !ranges.is_empty(),
-            kind => matches!(kind, ReadKind::Query(Query::Current(_))),
-        };
-        if needs_one_index && committed.peek().is_some() {
-            let committed = committed.map(|(_, intent)| intent.id).collect();
-            evaluated.read.past_intents = saw_all;
-            self.wait_until_resolved(evaluated.id, evaluated.read, committed);
+        if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {
+            evaluated.read.past_intents = saw_all_intents;
+            let transactions = committed.iter().map(|found| found.intent.id).collect();
+            self.wait_until_resolved(evaluated.id, evaluated.read, transactions);
             return None;
         }
-        match &mut evaluated.answer {
-            Ok(Answer::Values(values)) => {
-                for (spot, intent) in committed {
-                    if let Spot::Key(number) = spot {
-                        values[number] = intent.becomes.value;
-                    }
-                }
-            }
-            Ok(Answer::Transaction(TransactionAnswer::Observations(observations))) => {
-                for (spot, intent) in committed {
-                    if let Spot::Key(number) = spot {
-                        observations.observed[number] = intent.becomes;
-                    }
-                }
-            }
-            Ok(Answer::Rows { rows, next }) => {
-                if let ReadKind::Query(Query::Scan(scan)) = &evaluated.read.kind {
-                    merge_rows(rows, next, scan, committed);
-                }
-            }
-            _ => {}
+
+        if let Ok(answer) = &mut evaluated.answer {
+            merge_intents(answer, &evaluated.read.kind, committed);
         }
         evaluated.is_checked = true;
         Some(evaluated)
@@ -307,19 +124,38 @@ impl KeyValueService {
 
     /// Parks a read until the `committed` transactions are resolved here. The read is then evaluated again.
     fn wait_until_resolved(&mut self, id: RequestId, read: Read, mut committed: BTreeSet<TransactionId>) {
-        committed.retain(|transaction| self.machine.promise_to(*transaction).is_some());
+        committed.retain(|transaction| self.replica.transactions().find_prepared(*transaction).is_some());
         if committed.is_empty() {
             self.ask_permit(id, read);
         } else {
-            let resolving = &mut self.transactions.pending_reads.resolving;
-            resolving.insert(id, (read, committed));
+            self.transactions.pending_reads.await_resolution(id, read, committed);
         }
     }
+}
 
-    /// Continues the reads that waited until this transaction was resolved here.
-    pub(super) fn intents_resolved(&mut self, transaction: TransactionId) {
-        for (id, read) in self.transactions.pending_reads.take_resolved(transaction) {
-            self.ask_permit(id, read);
+/// Whether a read must show the state at a single log index, so that intents must not replace its values.
+fn needs_one_index(kind: &ReadKind) -> bool {
+    match kind {
+        ReadKind::Transactional(TransactionRead::Observe { ranges, .. }) => !ranges.is_empty(),
+        ReadKind::Query(Query::Current(_)) => true,
+        _ => false,
+    }
+}
+
+/// Replaces the old values in an answer by committed intents.
+fn merge_intents(answer: &mut Answer, kind: &ReadKind, committed: Vec<FoundIntent>) {
+    if let ReadKind::Query(Query::Scan(scan)) = kind
+        && let Answer::Rows { rows, next } = answer
+    {
+        return merge_rows(rows, next, scan, committed);
+    }
+
+    for FoundIntent { target, intent } in committed {
+        let IntentTarget::Key(number) = target else { continue };
+        match answer {
+            Answer::Values(values) => values[number] = intent.becomes.value,
+            Answer::Transaction(TransactionAnswer::Observations(found)) => found.observed[number] = intent.becomes,
+            _ => {}
         }
     }
 }
@@ -329,18 +165,22 @@ fn merge_rows(
     rows: &mut Vec<(Bytes, Versioned)>,
     next: &mut Option<Bytes>,
     scan: &ScanQuery,
-    committed: impl Iterator<Item = (Spot, Intent)>,
+    committed: Vec<FoundIntent>,
 ) {
     let mut merged: BTreeMap<Bytes, Versioned> = std::mem::take(rows).into_iter().collect();
-    for (spot, intent) in committed {
-        let Spot::Row(key) = spot else { continue };
+    for FoundIntent { target, intent } in committed {
+        let IntentTarget::Row(key) = target else { continue };
         match intent.becomes.value {
             Some(value) if scan.keys_only => merged.insert(key, Versioned { value: Bytes::new(), ..value }),
             Some(value) => merged.insert(key, value),
             None => merged.remove(&key),
         };
     }
+
+    // New keys can push rows beyond the limit. The next page then begins with those rows.
     let mut merged = scan.direction.order(merged.into_iter());
     *rows = merged.by_ref().take(scan.limit as usize).collect();
-    *next = merged.next().map(|(key, _)| scan.direction.before(&key)).or(next.take());
+    if let Some((key, _)) = merged.next() {
+        *next = Some(scan.direction.before(&key));
+    }
 }

@@ -1,19 +1,17 @@
 //! The primary's queue of requests that wait for locks. The queue decides the order in which the primary proposes these
 //! requests again. See `lock_waits` for the rules.
 
+use super::state_machine::{Command, LockKeys, Rank, waits_for_any_holder};
 use crate::event::RequestId;
-use crate::kv::state_machine::{Command, LockKeys, waits_for_any_holder};
 use bytes::Bytes;
-use fulcrum_types::{KeyRange, Mono, PrepareRequest, Priority, TransactionId};
+use fulcrum_types::{KeyRange, Mono, PrepareRequest, TransactionId};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a prepare waits before it gets precedence over new ones. It exceeds the time of a commit within one zone,
 /// where waking in order avoids these aborts.
 const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
-
-/// Orders transactions by age. A smaller rank means an older transaction.
-pub(super) type Rank = (Priority, TransactionId);
 
 /// Returns the keys that a plain write or one-group transaction needs. These requests hold no locks while they wait.
 pub(super) fn keys_of_writer(command: Command) -> LockKeys {
@@ -40,6 +38,15 @@ fn contains_any(range: &KeyRange, sorted: &[Bytes]) -> bool {
     sorted.get(sorted.partition_point(|key| *key < range.start)).is_some_and(|key| range.contains(key))
 }
 
+/// Removes a member from the set under `key`, and the set if it is empty then.
+fn remove_from_set<K: Ord, V: Ord>(sets: &mut BTreeMap<K, BTreeSet<V>>, key: &K, member: &V) {
+    let Some(set) = sets.get_mut(key) else { return };
+    set.remove(member);
+    if set.is_empty() {
+        sets.remove(key);
+    }
+}
+
 /// The rank of a waiting prepare and the keys that it needs to lock.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
@@ -52,7 +59,7 @@ pub(super) struct Claim {
 impl Claim {
     pub(super) fn of(request: &PrepareRequest) -> Self {
         Self {
-            rank: (request.priority, request.id),
+            rank: Rank { priority: request.priority, id: request.id },
             keys: LockKeys::of(&request.part),
             waits_for_any: waits_for_any_holder(request),
         }
@@ -69,6 +76,20 @@ struct Precedence {
     oldest: Rank,
 }
 
+/// Like [`Precedence`], for the ranges that a request reads. It holds back new prepares that write in them.
+#[derive(Debug)]
+struct RangePrecedence {
+    ranges: Vec<KeyRange>,
+    oldest: Rank,
+}
+
+/// A waiting request that a younger prepare must not overtake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rival {
+    rank: Rank,
+    request: RequestId,
+}
+
 /// A request that waits for a lock.
 #[derive(Debug)]
 pub(super) struct LockWaiter {
@@ -80,7 +101,7 @@ pub(super) struct LockWaiter {
     /// When the request stops waiting.
     pub(super) until: Mono,
     /// The transaction that the request waits for.
-    pub(super) by: TransactionId,
+    pub(super) holder: TransactionId,
     /// `Some` for a prepare. `None` for other requests, which hold no locks while they wait.
     pub(super) claim: Option<Claim>,
     /// The keys on which this request has precedence over new prepares.
@@ -102,14 +123,14 @@ impl LockWaiter {
 #[derive(Debug, Default)]
 pub(super) struct LockQueue {
     waiters: BTreeMap<RequestId, LockWaiter>,
+    /// The waiters by the transaction that they wait for.
     by_holder: BTreeMap<TransactionId, BTreeSet<RequestId>>,
     deadlines: BTreeSet<(Mono, RequestId)>,
     /// Keys that waiting prepares want to lock exclusively.
-    claimed: BTreeMap<Bytes, BTreeSet<(Rank, RequestId)>>,
+    claimed: BTreeMap<Bytes, BTreeSet<Rival>>,
     /// Keys on which a waiting request has precedence over new prepares.
     precedences: BTreeMap<Bytes, BTreeMap<RequestId, Precedence>>,
-    /// Ranges in which a waiting request has precedence over new prepares that write. See [`Precedence::oldest`].
-    range_precedences: BTreeMap<RequestId, (Vec<KeyRange>, Rank)>,
+    range_precedences: BTreeMap<RequestId, RangePrecedence>,
     /// Prepares that have left this queue to be proposed again and are not applied yet.
     woken: BTreeMap<TransactionId, RequestId>,
 }
@@ -123,43 +144,64 @@ impl LockQueue {
         self.waiters.is_empty() && self.woken.is_empty()
     }
 
-    /// The transaction that a request waits for.
-    pub(super) fn blocked_by(&self, id: RequestId) -> Option<TransactionId> {
-        self.waiters.get(&id).map(|waiter| waiter.by)
-    }
-
     /// The older transaction to which a new prepare must give way, if any.
     pub(super) fn gives_way_to(&self, request: &PrepareRequest) -> Option<TransactionId> {
         if self.claimed.is_empty() && self.precedences.is_empty() && self.range_precedences.is_empty() {
             return None;
         }
-        self.older_rival(&Claim::of(request)).map(|((_, transaction), _)| transaction)
+        self.older_rival(&Claim::of(request)).map(|rival| rival.rank.id)
     }
 
     /// For a prepare that queues instead of giving way: the transaction for which the request ahead of it waits.
     pub(super) fn queued_behind(&self, claim: &Claim) -> Option<TransactionId> {
-        let (_, ahead) = self.older_rival(claim)?;
-        self.blocked_by(ahead).filter(|by| *by != claim.rank.1)
+        let ahead = self.older_rival(claim)?;
+        let holder = self.waiters.get(&ahead.request)?.holder;
+        if holder == claim.rank.id { None } else { Some(holder) }
     }
 
     /// The oldest waiting request that a prepare must not overtake.
-    fn older_rival(&self, claim: &Claim) -> Option<(Rank, RequestId)> {
-        let oldest_claim = |key: &Bytes| self.claimed.get(key)?.first().copied();
-        let queued: &[Bytes] = if claim.waits_for_any { &claim.keys.exclusive } else { &[] };
-        let claims = claim.keys.shared.iter().chain(queued).filter_map(oldest_claim);
-        let claimed_in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.claimed, range));
-        let claims = claims.chain(claimed_in_ranges.filter_map(|ranks| ranks.first().copied()));
-        let precedences = |key: &Bytes| self.precedences.get(key).into_iter().flatten();
-        let of_shared = claim.keys.shared.iter().flat_map(precedences);
-        let in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.precedences, range));
-        let of_shared = of_shared.chain(in_ranges.flatten()).filter(|(_, precedence)| precedence.exclusive);
-        let of_exclusive = claim.keys.exclusive.iter().flat_map(precedences);
-        let holders = of_shared.chain(of_exclusive).map(|(id, precedence)| (precedence.oldest, *id));
-        let is_written = |range: &KeyRange| contains_any(range, &claim.keys.exclusive);
-        let of_ranges = self.range_precedences.iter().filter(|(_, (ranges, _))| ranges.iter().any(is_written));
-        let rival = claims.chain(holders).chain(of_ranges.map(|(id, (_, oldest))| (*oldest, *id))).min();
+    fn older_rival(&self, claim: &Claim) -> Option<Rival> {
+        let rivals = [
+            self.oldest_writer(claim),
+            self.oldest_key_precedence(&claim.keys),
+            self.oldest_range_precedence(&claim.keys),
+        ];
+        let oldest = rivals.into_iter().flatten().min()?;
+
         // A request that waits for the transaction's own read locks has the same priority, and is no rival.
-        rival.filter(|((priority, _), _)| *priority < claim.rank.0)
+        (oldest.rank.priority < claim.rank.priority).then_some(oldest)
+    }
+
+    /// The oldest waiting prepare that wants to write what `claim` reads. If `claim` waits for any holder, the keys
+    /// that it writes count too.
+    fn oldest_writer(&self, claim: &Claim) -> Option<Rival> {
+        let written: &[Bytes] = if claim.waits_for_any { &claim.keys.exclusive } else { &[] };
+        let on_keys = claim.keys.shared.iter().chain(written).filter_map(|key| self.claimed.get(key));
+        let in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.claimed, range));
+        on_keys.chain(in_ranges).filter_map(BTreeSet::first).min().copied()
+    }
+
+    /// The oldest request whose precedence on a key conflicts with `keys`.
+    fn oldest_key_precedence(&self, keys: &LockKeys) -> Option<Rival> {
+        // Reads conflict only with requests that write.
+        let on_read_keys = keys.shared.iter().filter_map(|key| self.precedences.get(key));
+        let in_ranges = keys.ranges.iter().flat_map(|range| within(&self.precedences, range));
+        let against_reads = on_read_keys.chain(in_ranges).flatten().filter(|(_, precedence)| precedence.exclusive);
+
+        let against_writes = keys.exclusive.iter().filter_map(|key| self.precedences.get(key)).flatten();
+        against_reads
+            .chain(against_writes)
+            .map(|(id, precedence)| Rival { rank: precedence.oldest, request: *id })
+            .min()
+    }
+
+    /// The oldest request with precedence in a range that `keys` write to.
+    fn oldest_range_precedence(&self, keys: &LockKeys) -> Option<Rival> {
+        self.range_precedences
+            .iter()
+            .filter(|(_, precedence)| precedence.ranges.iter().any(|range| contains_any(range, &keys.exclusive)))
+            .map(|(id, precedence)| Rival { rank: precedence.oldest, request: *id })
+            .min()
     }
 
     /// Queues a plain write or one-group transaction. From now on, it has precedence over new prepares on `keys`.
@@ -170,7 +212,7 @@ impl LockQueue {
         keys: LockKeys,
         oldest: Rank,
     ) {
-        waiter.by = oldest.1;
+        waiter.holder = oldest.id;
         self.add_precedence(id, &keys, oldest);
         waiter.precedence = keys;
         self.insert(id, waiter);
@@ -184,42 +226,34 @@ impl LockQueue {
             }
         }
         if !keys.ranges.is_empty() {
-            self.range_precedences.insert(id, (keys.ranges.clone(), oldest));
+            self.range_precedences.insert(id, RangePrecedence { ranges: keys.ranges.clone(), oldest });
         }
     }
 
     pub(super) fn insert(&mut self, id: RequestId, waiter: LockWaiter) {
-        self.by_holder.entry(waiter.by).or_default().insert(id);
+        self.by_holder.entry(waiter.holder).or_default().insert(id);
         self.deadlines.insert((waiter.until, id));
         if let Some(claim) = &waiter.claim {
             self.add_precedence(id, &waiter.precedence, claim.rank);
             for key in &claim.keys.exclusive {
-                self.claimed.entry(key.clone()).or_default().insert((claim.rank, id));
+                self.claimed.entry(key.clone()).or_default().insert(Rival { rank: claim.rank, request: id });
             }
         }
         self.waiters.insert(id, waiter);
     }
 
+    /// Removes a request from the queue and from all its indexes.
     pub(super) fn take(&mut self, id: RequestId) -> Option<LockWaiter> {
         let waiter = self.waiters.remove(&id)?;
         self.deadlines.remove(&(waiter.until, id));
-        self.range_precedences.remove(&id);
-        if let Some(others) = self.by_holder.get_mut(&waiter.by) {
-            others.remove(&id);
-            if others.is_empty() {
-                self.by_holder.remove(&waiter.by);
-            }
-        }
+        remove_from_set(&mut self.by_holder, &waiter.holder, &id);
         if let Some(claim) = &waiter.claim {
             for key in &claim.keys.exclusive {
-                if let Some(ranks) = self.claimed.get_mut(key) {
-                    ranks.remove(&(claim.rank, id));
-                    if ranks.is_empty() {
-                        self.claimed.remove(key);
-                    }
-                }
+                remove_from_set(&mut self.claimed, key, &Rival { rank: claim.rank, request: id });
             }
         }
+
+        self.range_precedences.remove(&id);
         for key in waiter.precedence.exclusive.iter().chain(&waiter.precedence.shared) {
             if let Some(precedences) = self.precedences.get_mut(key) {
                 precedences.remove(&id);
@@ -243,46 +277,44 @@ impl LockQueue {
     }
 
     /// Removes and returns the waiters to propose again after `holder` has released its locks or failed to acquire
-    /// them. `blocker_of` names another holder for which a prepare must wait. Such a prepare stays in the queue, because
-    /// new prepares would take its other keys while it is in the log.
+    /// them. `blocker_of` names another holder for which a prepare must wait. Such a prepare stays in the queue,
+    /// because new prepares would take its other keys while it is in the log.
     pub(super) fn wake(
         &mut self,
         now: Mono,
         holder: TransactionId,
         blocker_of: impl Fn(&Claim) -> Option<TransactionId>,
     ) -> Vec<(RequestId, LockWaiter)> {
-        let Some(ids) = self.by_holder.get(&holder).cloned() else {
-            return Vec::new();
-        };
-        let mut woken = Vec::new();
-        let mut prepares = Vec::new();
-        let mut by_age = Vec::new();
-        for id in ids {
-            let Some(waiter) = self.take(id) else { continue };
-            match &waiter.claim {
-                None => woken.push((id, waiter)),
-                Some(claim) if claim.waits_for_any => by_age.push((claim.rank, id, waiter)),
-                Some(claim) => prepares.push((claim.rank, id, waiter)),
+        let mut waiters = Vec::new();
+        for id in self.by_holder.get(&holder).cloned().unwrap_or_default() {
+            if let Some(waiter) = self.take(id) {
+                waiters.push((id, waiter));
             }
         }
-        prepares.sort_by_key(|(rank, id, _)| std::cmp::Reverse((*rank, *id)));
-        by_age.sort_by_key(|(rank, id, _)| (*rank, *id));
-        let mut granted = Granted::default();
-        for (rank, id, mut waiter) in prepares.into_iter().chain(by_age) {
-            let ahead = |claim: &Claim| if claim.waits_for_any { self.queued_behind(claim) } else { None };
-            let rival_of =
-                |claim: &Claim| granted.rival_of(claim).or_else(|| blocker_of(claim)).or_else(|| ahead(claim));
-            match waiter.claim.as_ref().and_then(rival_of) {
-                Some(rival) => {
-                    waiter.by = rival;
-                    waiter.update_precedence(now);
-                    self.insert(id, waiter);
-                }
-                None => {
-                    waiter.claim.iter().for_each(|claim| granted.add(claim));
-                    self.woken.insert(rank.1, id);
-                    woken.push((id, waiter));
-                }
+        waiters.sort_by_key(|(id, waiter)| WakeOrder::of(*id, waiter));
+
+        let mut woken = Vec::new();
+        let mut granted = GrantedLocks::default();
+        for (id, mut waiter) in waiters {
+            let Some(claim) = &waiter.claim else {
+                woken.push((id, waiter));
+                continue;
+            };
+
+            // A prepare can still be blocked by an earlier one of this batch, by a holder, or by an older waiter.
+            let mut rival = granted.rival_of(claim).or_else(|| blocker_of(claim));
+            if rival.is_none() && claim.waits_for_any {
+                rival = self.queued_behind(claim);
+            }
+
+            if let Some(rival) = rival {
+                waiter.holder = rival;
+                waiter.update_precedence(now);
+                self.insert(id, waiter);
+            } else {
+                granted.add(claim);
+                self.woken.insert(claim.rank.id, id);
+                woken.push((id, waiter));
             }
         }
         woken
@@ -308,43 +340,61 @@ impl LockQueue {
         Some(transaction)
     }
 
-    /// Returns the transactions that block waiting requests. The flag is true if the blocking transaction's own prepare
-    /// was proposed again and is not applied yet.
+    /// Returns the transactions that block waiting requests, except those whose own prepare was proposed again and is
+    /// not applied yet.
     #[cfg(debug_assertions)]
-    pub(super) fn waited_for(&self) -> impl Iterator<Item = (TransactionId, bool)> {
-        let holders = self.by_holder.keys().copied();
-        holders.map(move |holder| (holder, self.woken.contains_key(&holder)))
+    pub(super) fn holders(&self) -> impl Iterator<Item = TransactionId> {
+        self.by_holder.keys().copied().filter(|holder| !self.woken.contains_key(holder))
+    }
+}
+
+/// The order in which the waiters of one holder wake.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum WakeOrder {
+    /// Plain writes and one-group transactions, in order of arrival.
+    Writer(RequestId),
+    /// Prepares that follow wait-die, youngest first.
+    WaitDie(Reverse<Rival>),
+    /// Prepares that wait for any holder, oldest first.
+    Queueing(Rival),
+}
+
+impl WakeOrder {
+    fn of(request: RequestId, waiter: &LockWaiter) -> Self {
+        match &waiter.claim {
+            None => Self::Writer(request),
+            Some(claim) if claim.waits_for_any => Self::Queueing(Rival { rank: claim.rank, request }),
+            Some(claim) => Self::WaitDie(Reverse(Rival { rank: claim.rank, request })),
+        }
     }
 }
 
 /// The locks that a batch of prepares will take when they are proposed again after waiting.
 #[derive(Default)]
-struct Granted {
+struct GrantedLocks {
     exclusive: BTreeMap<Bytes, TransactionId>,
     shared: BTreeMap<Bytes, TransactionId>,
     ranges: Vec<(KeyRange, TransactionId)>,
 }
 
-impl Granted {
+impl GrantedLocks {
     /// Returns a transaction that has locks in conflict with this claim.
     fn rival_of(&self, claim: &Claim) -> Option<TransactionId> {
+        let LockKeys { exclusive, shared, ranges } = &claim.keys;
+        let on_written_keys =
+            exclusive.iter().flat_map(|key| [self.exclusive.get(key), self.shared.get(key)]).flatten();
+        let on_read_keys = shared.iter().filter_map(|key| self.exclusive.get(key));
+        let in_read_ranges = ranges.iter().flat_map(|range| within(&self.exclusive, range));
+        let range_holders = self.ranges.iter().filter(|(range, _)| contains_any(range, exclusive)).map(|(_, id)| id);
+
         // A duplicate of a prepare does not conflict with the original. The transaction gets its locks once, and both
         // requests are answered.
-        let another = |id: &TransactionId| *id != claim.rank.1;
-        let written = |key: &Bytes| self.exclusive.get(key).copied().filter(another);
-        let read = |key: &Bytes| self.shared.get(key).copied().filter(another);
-        let mut exclusive = claim.keys.exclusive.iter();
-        let rival = exclusive.find_map(|key| written(key).or_else(|| read(key)));
-        let written_in = |range: &KeyRange| within(&self.exclusive, range).copied().find(another);
-        let locked = self.ranges.iter().filter(|(range, _)| contains_any(range, &claim.keys.exclusive));
-        rival
-            .or_else(|| claim.keys.shared.iter().find_map(written))
-            .or_else(|| claim.keys.ranges.iter().find_map(written_in))
-            .or_else(|| locked.map(|(_, id)| *id).find(another))
+        let holders = on_written_keys.chain(on_read_keys).chain(in_read_ranges).chain(range_holders);
+        holders.copied().find(|holder| *holder != claim.rank.id)
     }
 
     fn add(&mut self, claim: &Claim) {
-        let id = claim.rank.1;
+        let id = claim.rank.id;
         let LockKeys { exclusive, shared, ranges } = &claim.keys;
         self.ranges.extend(ranges.iter().map(|range| (range.clone(), id)));
         self.exclusive.extend(exclusive.iter().map(|key| (key.clone(), id)));

@@ -27,11 +27,12 @@
 //! **Increments and read locks** may wait for any holder ([`waits_for_any_holder`]). They queue behind an older waiter
 //! instead of yielding. The primary proposes them after the other prepares, oldest first.
 
-use super::KeyValueService;
-use super::lock_queue::{Claim, LockWaiter, keys_of_writer};
+use super::lock_queue::{Claim, LockQueue, LockWaiter, keys_of_writer};
+use super::replica::LocalReplica;
+use super::state_machine::{ApplyOutcome, Command, LockKeys, Transactions, waits_for_any_holder};
+use super::write_table::Writes;
 use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
-use crate::kv::state_machine::{ApplyOutcome, Command, LockKeys, waits_for_any_holder};
 use bytes::Bytes;
 use fulcrum_types::{Mono, Now, PrepareRequest, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;
@@ -39,35 +40,52 @@ use std::time::Duration;
 /// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
 const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
 
-impl KeyValueService {
+/// Moves requests between the lock queue and the write path, according to the locks in the replica's state.
+pub(super) struct LockWaits<'a> {
+    queue: &'a mut LockQueue,
+    replica: &'a LocalReplica,
+    writes: &'a mut Writes,
+}
+
+impl<'a> LockWaits<'a> {
+    pub(super) fn new(queue: &'a mut LockQueue, replica: &'a LocalReplica, writes: &'a mut Writes) -> Self {
+        Self { queue, replica, writes }
+    }
+
     /// Returns the older transaction to which a new prepare must yield, if any.
     pub(super) fn gives_way_to(&self, request: &PrepareRequest) -> Option<TransactionId> {
         // The home group's prepare decides immediately and keeps no locks, so it cannot delay waiting requests.
         if request.decides() || waits_for_any_holder(request) {
             return None;
         }
-        let rival = self.transactions.lock_queue.gives_way_to(request)?;
+        let rival = self.queue.gives_way_to(request)?;
+
         // A transaction with read locks has already queued for them.
-        let mut held = self.machine.prepared().map(|(_, held)| held);
-        let has_read_locks = held.any(|held| held.priority == request.priority && held.only_locks());
-        (!has_read_locks).then_some(rival)
+        let has_read_locks = self
+            .replica
+            .transactions()
+            .prepared()
+            .any(|(_, holder)| holder.priority == request.priority && holder.only_locks());
+        if has_read_locks { None } else { Some(rival) }
     }
 
     /// Returns the transaction for which a new command must wait before it enters the log, if any.
     pub(super) fn queued_behind(&self, command: &Command) -> Option<TransactionId> {
         let Command::Prepare { request, .. } = command else { return None };
-        let queue = &self.transactions.lock_queue;
-        let only_locks = request.only_locks() && self.log.is_primary();
-        let may_wait = only_locks || (!queue.is_empty() && waits_for_any_holder(request));
-        if !may_wait || self.machine.promise_to(request.id).is_some() {
+        let only_locks = request.only_locks() && self.replica.log.is_primary();
+        let may_wait = only_locks || (!self.queue.is_empty() && waits_for_any_holder(request));
+        if !may_wait || self.replica.transactions().find_prepared(request.id).is_some() {
             return None;
         }
+
         let claim = Claim::of(request);
         // A request in the log has no precedence. If commits are slow, writers would overtake each retry of read locks.
-        if only_locks && let Some((_, holder)) = self.machine.blockers(&claim.keys, Some(request.priority)).min() {
-            return Some(holder);
+        if only_locks
+            && let Some(holder) = self.replica.transactions().blockers(&claim.keys, Some(request.priority)).min()
+        {
+            return Some(holder.id);
         }
-        queue.queued_behind(&claim)
+        self.queue.queued_behind(&claim)
     }
 
     /// Queues a request that must wait for the transaction `by`.
@@ -84,22 +102,23 @@ impl KeyValueService {
         if until <= now.mono {
             return node.reply(id, Err(RequestError::Locked { by }));
         }
-        if self.transactions.lock_queue.len() >= node.settings.lock_waiters_max {
+        if self.queue.len() >= node.settings.lock_waiters_max {
             return node.reply(id, Err(RequestError::Overloaded));
         }
+
         let claim = match Command::decode(command) {
             Ok(Command::Prepare { request, .. }) => Some(Claim::of(&request)),
             _ => None,
         };
-        let is_prepare = claim.is_some();
         let precedence = LockKeys::default();
         let mut waiter =
-            LockWaiter { command: command.clone(), arrived, since: now.mono, until, by, claim, precedence };
-        if is_prepare {
+            LockWaiter { command: command.clone(), arrived, since: now.mono, until, holder: by, claim, precedence };
+
+        if waiter.claim.is_some() {
             waiter.update_precedence(now.mono);
-            self.transactions.lock_queue.insert(id, waiter);
+            self.queue.insert(id, waiter);
         } else if let Some(waiter) = self.wait_without_locks(now, id, waiter) {
-            self.queue(id, waiter.arrived, waiter.command, false);
+            self.writes.queue(id, waiter.arrived, waiter.command);
         }
     }
 
@@ -114,40 +133,38 @@ impl KeyValueService {
             _ => None,
         };
         let keys = keys_of_writer(command);
-        let Some(oldest) = self.machine.blockers(&keys, priority).min() else {
+        let Some(oldest) = self.replica.transactions().blockers(&keys, priority).min() else {
             return Some(waiter);
         };
-        let queue = &mut self.transactions.lock_queue;
+
         if now.mono.since(waiter.arrived) >= PRECEDENCE_AFTER {
-            queue.insert_with_precedence(id, waiter, keys, oldest);
+            self.queue.insert_with_precedence(id, waiter, keys, oldest);
         } else {
-            waiter.by = oldest.1;
-            queue.insert(id, waiter);
+            waiter.holder = oldest.id;
+            self.queue.insert(id, waiter);
         }
         None
     }
 
     /// Proposes again the requests that waited for a transaction.
     pub(super) fn wake(&mut self, node: &mut NodeContext, now: Now, holder: TransactionId) {
-        let machine = &self.machine;
-        let blocker_of = |claim: &Claim| {
-            let oldest = machine.blockers(&claim.keys, Some(claim.rank.0)).min()?;
-            let is_prepared = machine.promise_to(claim.rank.1).is_some();
-            (!is_prepared && (claim.waits_for_any || claim.rank < oldest)).then_some(oldest.1)
-        };
-        for (id, waiter) in self.transactions.lock_queue.wake(now.mono, holder, blocker_of) {
+        let transactions = self.replica.transactions();
+        let blocker_of = |claim: &Claim| remaining_blocker(transactions, claim);
+
+        for (id, waiter) in self.queue.wake(now.mono, holder, blocker_of) {
             let waiter = match waiter.claim {
                 Some(_) => Some(waiter),
                 // Other transactions may have locked the request's keys in the meantime.
                 None => self.wait_without_locks(now, id, waiter),
             };
             let Some(waiter) = waiter else { continue };
+
             node.observe(Observation::LockWaited {
-                group: self.id,
+                group: self.replica.id,
                 took: now.mono.since(waiter.since),
                 timed_out: false,
             });
-            self.queue(id, waiter.arrived, waiter.command, false);
+            self.writes.queue(id, waiter.arrived, waiter.command);
         }
     }
 
@@ -160,13 +177,14 @@ impl KeyValueService {
         command: &Bytes,
         outcome: &ApplyOutcome,
     ) {
-        if !self.transactions.lock_queue.has_woken() {
+        if !self.queue.has_woken() {
             return;
         }
         let Ok(Command::Prepare { request, .. }) = Command::decode(command) else {
             return;
         };
-        let was_woken = self.transactions.lock_queue.woken_applied(request.id);
+
+        let was_woken = self.queue.woken_applied(request.id);
         let granted = matches!(outcome, ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Prepared { .. })));
         if was_woken && !granted {
             self.wake(node, now, request.id);
@@ -176,39 +194,48 @@ impl KeyValueService {
     /// Handles a request that will not enter the log. If it is a prepare that had waited for locks, proposes the
     /// requests queued behind it.
     pub(super) fn will_not_be_ordered(&mut self, node: &mut NodeContext, now: Now, id: RequestId) {
-        if let Some(transaction) = self.transactions.lock_queue.woken_lost(id) {
+        if let Some(transaction) = self.queue.woken_lost(id) {
             self.wake(node, now, transaction);
         }
     }
 
     /// Fails the requests whose lock wait has timed out. They were not ordered, so their senders retry them.
-    pub(super) fn end_overdue_waits(&mut self, node: &mut NodeContext, now: Now) {
-        while let Some((id, waiter)) = self.transactions.lock_queue.take_overdue(now.mono) {
+    pub(super) fn end_overdue(&mut self, node: &mut NodeContext, now: Now) {
+        while let Some((id, waiter)) = self.queue.take_overdue(now.mono) {
             node.observe(Observation::LockWaited {
-                group: self.id,
+                group: self.replica.id,
                 took: now.mono.since(waiter.since),
                 timed_out: true,
             });
-            node.reply(id, Err(RequestError::Locked { by: waiter.by }));
+            node.reply(id, Err(RequestError::Locked { by: waiter.holder }));
         }
     }
 
     /// Answers all waiting requests with an error, because this replica is no longer primary or is removed.
-    pub(super) fn refuse_waiters(&mut self, node: &mut NodeContext, error: &RequestError) {
-        for id in self.transactions.lock_queue.take_all() {
+    pub(super) fn refuse_all(&mut self, node: &mut NodeContext, error: &RequestError) {
+        for id in self.queue.take_all() {
             node.reply(id, Err(error.clone()));
         }
     }
 
     /// Checks that no wake-up was lost: requests wait only for transactions that hold locks or are about to get them.
     #[cfg(debug_assertions)]
-    pub(super) fn check_waiting(&self) {
-        for (holder, is_woken) in self.transactions.lock_queue.waited_for() {
+    pub(super) fn check_invariants(&self) {
+        for holder in self.queue.holders() {
             assert!(
-                is_woken || self.machine.promise_to(holder).is_some(),
+                self.replica.transactions().find_prepared(holder).is_some(),
                 "group {}: a request waits for transaction {holder}, which has no locks here",
-                self.id
+                self.replica.id
             );
         }
     }
+}
+
+/// Returns the holder for which a waiting prepare must keep waiting. Returns `None` if the state machine would answer
+/// the prepare: because its keys are free, because it is a duplicate, or because wait-die aborts it.
+fn remaining_blocker(transactions: &Transactions, claim: &Claim) -> Option<TransactionId> {
+    let oldest = transactions.blockers(&claim.keys, Some(claim.rank.priority)).min()?;
+    let is_duplicate = transactions.find_prepared(claim.rank.id).is_some();
+    let may_wait = claim.waits_for_any || claim.rank < oldest;
+    (may_wait && !is_duplicate).then_some(oldest.id)
 }

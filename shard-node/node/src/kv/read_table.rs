@@ -1,17 +1,22 @@
 //! The reads of a replica that are not answered yet.
 
+use super::state_machine::Intent;
+use crate::context::NodeContext;
 use crate::event::RequestId;
-use crate::kv::state_machine::Intent;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_replication::ReadPermit;
 use fulcrum_storage::Fetch;
 use fulcrum_types::budget::Share;
 use fulcrum_types::{
-    Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, MoveId, Pull, Query, RangeCheck, RangeQuery,
-    ReadCheck, RequestError, Role, Slot, SlotSet, TransactionId,
+    Answer, IdempotencyKey, Index, Level, LogPosition, Mono, MoveId, Pull, Query, RangeCheck, RangeQuery, ReadCheck,
+    RequestError, Role, Slot, SlotSet, TransactionId,
 };
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+/// A replica stops evaluating reads after this much work in one iteration of the event loop. A small record counts 1,
+/// and so does each KiB. One commit or one confirming round can make thousands of reads due at once.
+const WORK_PER_ITERATION: usize = 4_096;
 
 /// What a read evaluates.
 #[derive(Debug)]
@@ -43,7 +48,7 @@ pub(super) enum TransactionRead {
 
 /// A read that is not answered yet.
 #[derive(Debug)]
-pub(super) struct Read {
+pub(crate) struct Read {
     pub(super) arrived: Mono,
     pub(super) deadline: Mono,
     /// The level that the client asked for.
@@ -60,7 +65,9 @@ pub(super) struct Read {
     pub(super) tries: u32,
     /// Number of message rounds that the read has needed so far.
     pub(super) rounds: u32,
-    pub(super) permit: Option<ReadPermit>,
+    /// The permit of a read that waits for its turn.
+    permit: Option<ReadPermit>,
+    /// Loads the blocks that the last evaluation has missed.
     pub(super) fetch: Fetch,
 }
 
@@ -82,14 +89,9 @@ impl Read {
     }
 }
 
-/// Whether keyspaces of this mode serve reads at this level.
-pub(super) const fn is_legal(level: Level, mode: Mode) -> bool {
-    !(matches!(level, Level::Linearizable) && mode.may_lose_writes())
-}
-
 /// The part of a read's result that an intent can change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Spot {
+pub(super) enum IntentTarget {
     /// The value of the key at this index in the request.
     Key(usize),
     /// The row of this key.
@@ -98,15 +100,18 @@ pub(super) enum Spot {
     Range,
 }
 
-/// The intents that can affect the result of a read.
-#[derive(Debug, Default)]
-pub(super) struct FoundIntents(pub(super) Vec<(Spot, Intent)>);
+/// An intent that can affect the result of a read.
+#[derive(Debug)]
+pub(crate) struct FoundIntent {
+    pub(super) target: IntentTarget,
+    pub(super) intent: Intent,
+}
 
-impl FoundIntents {
-    /// The transaction of the first intent.
-    pub(super) fn first(&self) -> Option<TransactionId> {
-        self.0.first().map(|(_, intent)| intent.id)
-    }
+/// A read that may be evaluated once the replica has applied the index of its permit.
+pub(super) struct PermittedRead {
+    pub(super) id: RequestId,
+    pub(super) read: Read,
+    pub(super) permit: ReadPermit,
 }
 
 /// A read that was evaluated and not answered yet.
@@ -115,11 +120,12 @@ pub(super) struct EvaluatedRead {
     pub(super) read: Read,
     pub(super) permit: ReadPermit,
     pub(super) answer: Result<Answer, RequestError>,
+    /// The position for the receipt.
     pub(super) at: LogPosition,
     /// The role of this replica when the read was evaluated. It may have changed since.
     pub(super) role: Role,
     /// Intents that can affect the answer. The read is answered only after their decisions are known.
-    pub(super) intents: FoundIntents,
+    pub(super) intents: Vec<FoundIntent>,
     /// Whether the lease check for this read has already passed. The check is not repeated after the read has waited
     /// for transaction decisions.
     pub(super) is_checked: bool,
@@ -130,24 +136,26 @@ pub(super) struct EvaluatedRead {
 /// Pending reads, indexed by request id. The newest read is stored outside the map, because most reads are answered
 /// before the next one arrives.
 #[derive(Default)]
-pub(super) struct ReadTable {
+struct ReadTable {
     newest: Option<(RequestId, Read)>,
     others: HashMap<RequestId, Read, RandomState>,
 }
 
 impl ReadTable {
     fn get(&self, id: RequestId) -> Option<&Read> {
-        let newest = self.newest.as_ref().filter(|(newest, _)| *newest == id);
-        newest.map(|(_, read)| read).or_else(|| self.others.get(&id))
+        match &self.newest {
+            Some((newest, read)) if *newest == id => Some(read),
+            _ => self.others.get(&id),
+        }
     }
 
-    pub(super) fn insert(&mut self, id: RequestId, read: Read) {
+    fn insert(&mut self, id: RequestId, read: Read) {
         if let Some((id, older)) = self.newest.replace((id, read)) {
             self.others.insert(id, older);
         }
     }
 
-    pub(super) fn remove(&mut self, id: RequestId) -> Option<Read> {
+    fn remove(&mut self, id: RequestId) -> Option<Read> {
         match self.newest.take_if(|(newest, _)| *newest == id) {
             Some((_, read)) => Some(read),
             None => self.others.remove(&id),
@@ -163,15 +171,15 @@ impl ReadTable {
 #[derive(Default)]
 pub(super) struct Reads {
     /// Reads that wait for a permit, or for the replica to apply the permit's index.
-    pub(super) waiting: ReadTable,
+    waiting: ReadTable,
     /// Reads with a permit, by the index that must be applied first. They may also wait for a later iteration.
-    pub(super) due: BTreeSet<(Index, RequestId)>,
+    due: BTreeSet<(Index, RequestId)>,
     /// Like `due`, for reads that wait for the disk.
-    pub(super) parked: Vec<(Index, RequestId)>,
+    parked: Vec<(Index, RequestId)>,
     /// Evaluated reads. They are answered when their lease has been checked again.
-    pub(super) evaluated: Vec<EvaluatedRead>,
+    evaluated: VecDeque<EvaluatedRead>,
     /// The work of the reads that were evaluated in this iteration of the event loop.
-    pub(super) work: usize,
+    work: usize,
 }
 
 impl Reads {
@@ -180,17 +188,76 @@ impl Reads {
         self.waiting.get(id).is_some()
     }
 
-    /// Makes the parked reads due whose fetches have ended.
-    pub(super) fn unpark(&mut self) {
-        self.parked.retain(|(at, id)| {
-            let is_pending = self.waiting.get(*id).map(|read| read.fetch.is_pending());
-            self.due.extend((is_pending == Some(false)).then_some((*at, *id)));
-            is_pending == Some(true)
-        });
+    /// Keeps a read until the core has answered its request for a permit.
+    pub(super) fn await_permit(&mut self, id: RequestId, mut read: Read) {
+        read.permit = None;
+        self.waiting.insert(id, read);
+    }
+
+    /// Removes a read that has waited for its permit.
+    pub(super) fn take(&mut self, id: RequestId) -> Option<Read> {
+        self.waiting.remove(id)
+    }
+
+    /// Queues a read until its index is applied, its blocks are in memory, and an iteration has room for its work.
+    pub(super) fn await_turn(&mut self, permitted: PermittedRead) {
+        let PermittedRead { id, mut read, permit } = permitted;
+        if read.fetch.is_pending() {
+            self.parked.push((permit.at, id));
+        } else {
+            self.due.insert((permit.at, id));
+        }
+        read.permit = Some(permit);
+        self.waiting.insert(id, read);
+    }
+
+    /// Whether a read waits only for its turn to be evaluated.
+    pub(super) fn has_due(&self, applied: Index) -> bool {
+        self.due.first().is_some_and(|(at, _)| *at <= applied)
+    }
+
+    /// Removes the next such read.
+    pub(super) fn take_due(&mut self, applied: Index) -> Option<PermittedRead> {
+        while self.has_due(applied) {
+            let (_, id) = self.due.pop_first()?;
+            let Some(mut read) = self.waiting.remove(id) else { continue };
+            if let Some(permit) = read.permit.take() {
+                return Some(PermittedRead { id, read, permit });
+            }
+        }
+        None
+    }
+
+    /// Whether this iteration of the event loop has room for another evaluation.
+    pub(super) fn may_evaluate(&self, node: &NodeContext) -> bool {
+        node.allows_work(self.work, WORK_PER_ITERATION)
+    }
+
+    /// Counts the work of an evaluation against the limits of the replica and of the node.
+    pub(super) fn add_work(&mut self, node: &mut NodeContext, work: usize) {
+        self.work += work;
+        node.work += work;
+    }
+
+    /// Renews the limit of work, and makes the parked reads due whose fetches have ended.
+    pub(super) fn begin_iteration(&mut self) {
+        self.work = 0;
+        self.parked.retain(|(_, id)| self.waiting.get(*id).is_some());
+
+        let is_fetched = |id| self.waiting.get(id).is_some_and(|read| !read.fetch.is_pending());
+        self.due.extend(self.parked.extract_if(.., |(_, id)| is_fetched(*id)));
+    }
+
+    pub(super) fn push_evaluated(&mut self, read: EvaluatedRead) {
+        self.evaluated.push_back(read);
+    }
+
+    pub(super) fn pop_evaluated(&mut self) -> Option<EvaluatedRead> {
+        self.evaluated.pop_front()
     }
 
     /// Whether any evaluated read is not answered yet.
-    pub(super) fn is_evaluated(&self) -> bool {
+    pub(super) fn has_evaluated(&self) -> bool {
         !self.evaluated.is_empty()
     }
 

@@ -1,9 +1,9 @@
 //! What the service reports about its replica.
 
 use super::KeyValueService;
+use super::state_machine::StateMachine;
 use crate::event::RequestId;
 use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
-use crate::kv::state_machine::StateMachine;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Idle, Status};
 use fulcrum_types::{DataId, LogPosition, Mono, NodeId, Now, ReplicatedTime, Role, VersionVector};
@@ -12,28 +12,28 @@ use std::time::Duration;
 
 /// A backup is ready only if it has heard from its primary within this many grace periods. A limit of one period would
 /// make readiness flap under load.
-const GRACES: u32 = 2;
+const SILENT_GRACE_PERIODS: u32 = 2;
 
 impl KeyValueService {
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
         GroupStatus {
-            group: self.id,
-            keyspace: self.keyspace.id,
-            name: self.keyspace.name.clone(),
-            mode: self.log.last_status().mode,
-            min_in_sync: self.keyspace.options.min_in_sync,
-            missing_voters: self.log.last_status().missing_voters.clone(),
-            core: self.log.status(now),
-            size: self.machine.applied().size,
+            group: self.replica.id,
+            keyspace: self.replica.keyspace().id,
+            name: self.replica.keyspace().name.clone(),
+            mode: self.replica.log.last_status().mode,
+            min_in_sync: self.replica.keyspace().options.min_in_sync,
+            missing_voters: self.replica.log.last_status().missing_voters.clone(),
+            core: self.replica.log.status(now),
+            size: self.replica.machine.applied().size,
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus {
                 in_doubt: self.transactions.in_doubt.len(),
                 oldest: self.transactions.in_doubt.oldest(now.mono),
                 unresolved: self.transactions.unresolved.len(),
-                locked_keys: self.machine.locked_keys(),
+                locked_keys: self.replica.transactions().locked_keys(),
                 waiting: self.transactions.lock_queue.len(),
             },
-            cluster_version: Some(self.machine.cluster_version()),
+            cluster_version: Some(self.replica.machine.cluster_version()),
             leaderless: None,
         }
     }
@@ -41,44 +41,44 @@ impl KeyValueService {
     pub(crate) fn view(&self, now: Now) -> ReplicaView {
         ReplicaView {
             status: self.status(now),
-            epoch_starts: self.log.history().starts().to_vec(),
+            epoch_starts: self.replica.log.history().starts().to_vec(),
             actor: DataId::ZERO,
             clock: VersionVector::new(),
             values: Vec::new(),
         }
     }
 
-    /// The group's replicated time now, if known.
-    pub(crate) fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime> {
-        self.log.replicated_time(now)
-    }
-
     /// The time by which the group expires ids now, if known.
     pub(crate) fn id_time(&self, now: Mono) -> Option<ReplicatedTime> {
-        self.replicated_time(now).map(|time| self.machine.id_time(time))
+        self.replica.log.replicated_time(now).map(|time| self.replica.machine.moves().id_time(time))
     }
 
     /// Describes the replica if its log needs only heartbeats.
     pub(crate) fn idle(&self, now: Now) -> Option<Idle> {
-        self.log.idle(now)
+        self.replica.log.idle(now)
     }
 
     /// Whether the service needs ticks or iterations of the event loop. A primary also needs them if a record expires
     /// within `expiry_within`.
     pub(crate) fn has_tasks(&self, now: Mono, expiry_within: Duration) -> bool {
-        let is_near = |due: ReplicatedTime| {
-            let time = self.replicated_time(now).unwrap_or(due);
-            Duration::from_millis(due.0.saturating_sub(time.0)) <= expiry_within
-        };
-        let expires = self.log.is_primary() && self.machine.next_due().is_some_and(is_near);
-        let is_empty = self.writes.is_empty() && self.reads.is_empty() && self.transactions.is_empty();
-        expires || !is_empty || self.watches.len() + self.cuts.len() > 0 || self.log.has_leftovers()
+        if self.replica.log.is_primary()
+            && let Some(due) = self.replica.machine.next_due()
+        {
+            let time = self.replica.log.replicated_time(now).unwrap_or(due);
+            if Duration::from_millis(due.0.saturating_sub(time.0)) <= expiry_within {
+                return true;
+            }
+        }
+
+        let has_requests = !self.writes.is_empty() || !self.reads.is_empty() || self.watches.len() > 0;
+        has_requests || !self.transactions.is_empty() || self.cuts.len() > 0 || self.replica.log.has_leftovers()
     }
 
     /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives
     /// the reason.
     pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
-        let (id, status) = (self.id, self.log.status(now));
+        let id = self.replica.id;
+        let status = self.replica.log.status(now);
         if status.needs_forced_start {
             return Err(format!(
                 "{id}: no remaining replica has the group's data; an operator must run `fulcrum failover force`"
@@ -87,6 +87,7 @@ impl KeyValueService {
         if let Some(member) = status.waits_for.first() {
             return Err(format!("{id}: the restarted replica waits for {member}, which may hold writes that it lacks"));
         }
+
         if status.role == Role::Primary {
             return if status.ready { Ok(()) } else { Err(format!("{id}: this node is taking over as primary")) };
         }
@@ -94,7 +95,7 @@ impl KeyValueService {
     }
 
     fn backup_readiness(&self, node: NodeId, status: &Status) -> Result<(), String> {
-        let heard_within = self.keyspace.options.timing.grace * GRACES;
+        let heard_within = self.replica.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
         if status.staleness.is_none_or(|staleness| staleness > heard_within) {
             return Err("no contact with the primary".to_owned());
         }
@@ -106,34 +107,22 @@ impl KeyValueService {
     }
 
     pub(crate) fn keyspace(&self) -> &Arc<Keyspace> {
-        &self.keyspace
+        self.replica.keyspace()
     }
 
     /// Applies changed options of the keyspace.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
-        self.log.set_fsync(keyspace.options.fsync);
-        let of_core = |keyspace: &Keyspace| {
-            let (options, mode_change) = (&keyspace.options, keyspace.alteration.mode_change);
-            (options.min_in_sync as usize, mode_change, options.wait_after_restart)
-        };
-        let (min_in_sync, mode_change, wait_after_restart) = of_core(&keyspace);
-        if of_core(&keyspace) != of_core(&self.keyspace) {
-            self.log.input(fulcrum_replication::Input::Alter { min_in_sync, mode_change, wait_after_restart });
-        }
-        if !Arc::ptr_eq(&self.keyspace, &keyspace) {
-            self.mapped_slots = keyspace.slots.set_of(self.id);
-        }
-        self.keyspace = keyspace;
+        self.replica.set_keyspace(keyspace);
     }
 
     /// The state, as of the last entry applied.
     pub(crate) fn machine(&self) -> &StateMachine {
-        &self.machine
+        &self.replica.machine
     }
 
     /// Changes how many bytes of hot records the replica may cache.
     pub(crate) fn resize_cache(&mut self, bytes: usize) {
-        self.machine.resize_cache(bytes);
+        self.replica.machine.resize_cache(bytes);
     }
 
     /// The log position of an unanswered write or transaction step.

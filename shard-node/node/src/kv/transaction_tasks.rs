@@ -2,18 +2,22 @@
 //! the primary.
 
 use super::KeyValueService;
-use super::calls::CallPurpose;
+use super::calls::{CallPurpose, GroupCalls};
 use super::in_doubt::InDoubt;
 use super::lock_queue::LockQueue;
+use super::lock_waits::LockWaits;
 use super::pending_reads::PendingReads;
+use super::replica::LocalReplica;
+use super::state_machine::{Command, TransactionEvent};
 use super::unresolved::UnresolvedCommits;
+use super::write_table::Writes;
 use crate::context::NodeContext;
-use crate::event::CallId;
-use fulcrum_types::{Now, RequestError, TransactionId, Verdict};
-use std::collections::BTreeMap;
+use crate::event::{CallId, Observation};
+use crate::log::ReplicaFault;
+use fulcrum_types::{Answered, GroupId, Now, RequestError};
 
-#[derive(Default)]
-pub(super) struct TransactionTasks {
+/// The transaction tasks of a replica. Each of them keeps its own state.
+pub(crate) struct TransactionTasks {
     /// Requests that wait for locks.
     pub(super) lock_queue: LockQueue,
     /// Reads that wait for the decisions of other groups.
@@ -23,53 +27,132 @@ pub(super) struct TransactionTasks {
     /// Transactions that were committed here and that some participants may not have resolved.
     pub(super) unresolved: UnresolvedCommits,
     /// Calls to other groups that are in flight.
-    pub(super) calls: BTreeMap<CallId, CallPurpose>,
-    /// Decisions to propose at the end of this iteration of the event loop.
-    pub(super) decisions: BTreeMap<TransactionId, Verdict>,
-    /// Decisions that are known here and not applied yet.
-    pub(super) known: BTreeMap<TransactionId, Verdict>,
+    pub(super) calls: GroupCalls,
 }
 
 impl TransactionTasks {
+    pub(super) fn new(group: GroupId) -> Self {
+        Self {
+            lock_queue: LockQueue::default(),
+            pending_reads: PendingReads::default(),
+            in_doubt: InDoubt::default(),
+            unresolved: UnresolvedCommits::default(),
+            calls: GroupCalls::new(group),
+        }
+    }
+
     /// Whether no task is running or waiting.
     pub(super) fn is_empty(&self) -> bool {
-        let reads = &self.pending_reads;
-        let has_requests = !self.lock_queue.is_empty() || !reads.reads.is_empty() || !reads.resolving.is_empty();
-        let open = self.in_doubt.len() + self.unresolved.len() + self.calls.len() + self.decisions.len();
-        !has_requests && open == 0
+        self.lock_queue.is_empty()
+            && self.pending_reads.is_empty()
+            && self.in_doubt.is_idle()
+            && self.unresolved.len() == 0
+            && self.calls.is_empty()
+    }
+
+    /// Queues the commands that the tasks have produced in this iteration of the event loop.
+    pub(super) fn queue_commands(&mut self, replica: &LocalReplica, writes: &mut Writes, node: &mut NodeContext) {
+        writes.queue_resolutions(node, replica.transactions(), self.in_doubt.take_resolutions());
+
+        let finished = self.unresolved.take_finished();
+        if !finished.is_empty() {
+            writes.queue_own(node, &Command::Forget(finished));
+        }
     }
 }
 
 impl KeyValueService {
+    pub(super) fn lock_waits(&mut self) -> LockWaits<'_> {
+        LockWaits::new(&mut self.transactions.lock_queue, &self.replica, &mut self.writes)
+    }
+
     /// Restarts the transaction tasks after a change of role or epoch.
     pub(super) fn role_changed(&mut self, node: &mut NodeContext, now: Now) {
-        let hint = self.log.hint(&node.io);
+        let hint = self.replica.log.hint(&node.io);
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint });
-        if self.log.is_primary() {
-            self.track_doubts(node, now.mono);
-            self.track_commits(now.mono);
+
+        // A new primary takes over all open transactions of the replicated state.
+        if self.replica.log.is_primary() {
+            for (id, _) in self.replica.transactions().prepared() {
+                self.transactions.in_doubt.track(&self.replica, &node.settings, now.mono, id);
+            }
+            for (id, _) in self.replica.transactions().unresolved() {
+                self.transactions.unresolved.track(&self.replica, now.mono, id);
+            }
         }
     }
 
     /// Ends the transaction tasks of a primary. Requests that wait for locks fail with `error`, because they were not
     /// applied.
     pub(super) fn drop_transaction_tasks(&mut self, node: &mut NodeContext, error: &RequestError) {
-        self.refuse_waiters(node, error);
-        self.transactions.in_doubt.clear();
-        self.transactions.unresolved.clear();
-        self.transactions.decisions.clear();
-        self.transactions.known.clear();
+        self.lock_waits().refuse_all(node, error);
+        self.transactions.in_doubt = InDoubt::default();
+        self.transactions.unresolved = UnresolvedCommits::default();
     }
 
     /// Runs the transaction tasks that are due: lock wait timeouts, lookup retries, in-doubt checks and commit resends.
     pub(super) fn tick_transactions(&mut self, node: &mut NodeContext, now: Now) {
-        self.end_overdue_waits(node, now);
-        self.retry_lookups(node);
-        if self.log.is_primary() {
-            self.check_doubts(node, now);
-            self.resend_resolves(node, now);
+        self.lock_waits().end_overdue(node, now);
+
+        let TransactionTasks { pending_reads, in_doubt, unresolved, calls, .. } = &mut self.transactions;
+        pending_reads.retry_lookups(calls, node);
+        if self.replica.log.is_primary() {
+            in_doubt.tick(&self.replica, calls, node, now.mono);
+            unresolved.tick(&self.replica, calls, node, now.mono);
         }
+
         #[cfg(debug_assertions)]
-        self.check_waiting();
+        self.lock_waits().check_invariants();
+    }
+
+    /// Passes an event of an applied entry to the tasks.
+    pub(super) fn on_transaction_event(&mut self, node: &mut NodeContext, now: Now, event: TransactionEvent) {
+        let group = self.replica.id;
+        let TransactionTasks { in_doubt, unresolved, .. } = &mut self.transactions;
+
+        let observation = match event {
+            TransactionEvent::Prepared(id) => return in_doubt.track(&self.replica, &node.settings, now.mono, id),
+            TransactionEvent::Unresolved(id) => return unresolved.track(&self.replica, now.mono, id),
+            TransactionEvent::Forgotten(id) => return unresolved.remove(id),
+
+            TransactionEvent::Released { id, committed } => {
+                let took = in_doubt.age(id, now.mono).unwrap_or_default();
+                let on_its_own = in_doubt.on_resolved(id);
+                self.lock_waits().wake(node, now, id);
+                for (request, read) in self.transactions.pending_reads.take_resolved(id) {
+                    self.ask_permit(request, read);
+                }
+                Observation::TransactionResolved { group, took, committed, on_its_own }
+            }
+            TransactionEvent::Committed(_) => Observation::TransactionCommitted { group },
+            TransactionEvent::Refused(_, cause) | TransactionEvent::Aborted(_, cause) => {
+                Observation::TransactionAborted { group, cause }
+            }
+            TransactionEvent::InvalidAbort(id) => Observation::InvalidAbort { group, id },
+        };
+
+        // Only the primary reports events, so that each counts once.
+        if self.replica.log.is_primary() {
+            node.observe(observation);
+        }
+    }
+
+    /// Handles the result of a call.
+    pub(crate) fn answered(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        call: CallId,
+        result: Result<Answered, RequestError>,
+    ) -> Result<(), ReplicaFault> {
+        match self.transactions.calls.finish(call) {
+            Some(CallPurpose::Decide(id)) => {
+                self.transactions.in_doubt.on_decision(&self.replica, now.mono, id, result)
+            }
+            Some(CallPurpose::Resolve { to, ids }) => self.transactions.unresolved.on_resolved(to, &ids, &result),
+            Some(CallPurpose::LookUp(id)) => return self.on_lookup(node, now, call, id, result),
+            None => {}
+        }
+        Ok(())
     }
 }

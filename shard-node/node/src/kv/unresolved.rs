@@ -5,12 +5,11 @@
 //! resolved. If that has not happened after [`RESEND_AFTER`], the primary sends the commit itself, and retries until
 //! every participant has answered. A new primary takes over all unresolved commits in the replicated state.
 
-use super::KeyValueService;
-use super::calls::{ANSWER_WITHIN, CallPurpose};
+use super::calls::{ANSWER_WITHIN, CallPurpose, GroupCalls};
+use super::replica::LocalReplica;
 use crate::context::NodeContext;
-use crate::kv::state_machine::Command;
 use fulcrum_types::{
-    Answer, Answered, Mono, Now, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
+    Answer, Answered, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
     TransactionOperation, Verdict,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +19,10 @@ use std::time::Duration;
 /// itself.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Maximum number of commits that one tick resends.
-const AT_ONCE: usize = 256;
+const RESENDS_PER_TICK: usize = 256;
 
 struct UnresolvedCommit {
+    /// When this primary began to track the commit.
     since: Mono,
     /// When the primary next sends the commit decision to the remaining participants.
     next: Mono,
@@ -34,16 +34,13 @@ struct UnresolvedCommit {
 #[derive(Default)]
 pub(super) struct UnresolvedCommits {
     commits: BTreeMap<TransactionId, UnresolvedCommit>,
+    /// The commits by the time of their next resend.
     due: BTreeSet<(Mono, TransactionId)>,
     /// Commits that all participants have resolved. The next proposal marks their records as resolved.
     finished: BTreeSet<TransactionId>,
 }
 
 impl UnresolvedCommits {
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     pub(super) fn len(&self) -> usize {
         self.commits.len()
     }
@@ -51,12 +48,6 @@ impl UnresolvedCommits {
     /// How long this primary has tracked the commit.
     pub(super) fn age(&self, id: TransactionId, now: Mono) -> Option<Duration> {
         Some(now.since(self.commits.get(&id)?.since))
-    }
-
-    fn insert(&mut self, id: TransactionId, since: Mono, remaining: BTreeSet<Participant>) {
-        let next = since + RESEND_AFTER;
-        self.due.insert((next, id));
-        self.commits.insert(id, UnresolvedCommit { since, next, remaining });
     }
 
     pub(super) fn remove(&mut self, id: TransactionId) {
@@ -75,47 +66,40 @@ impl UnresolvedCommits {
         self.due.insert((next, id));
         Some(id)
     }
-}
 
-impl KeyValueService {
     /// Starts to track a commit that was recorded here and has other participants.
-    pub(super) fn track_commit(&mut self, now: Mono, id: TransactionId) {
-        if !self.log.is_primary() {
+    pub(super) fn track(&mut self, replica: &LocalReplica, now: Mono, id: TransactionId) {
+        if !replica.log.is_primary() {
             return;
         }
-        let Some(committed) = self.machine.unresolved_one(id) else {
-            return;
-        };
-        let others = committed.parts.iter().map(|part| part.participant);
-        let remaining = others.filter(|other| other.group != self.id).collect();
-        self.transactions.unresolved.insert(id, now, remaining);
-    }
+        let Some(record) = replica.transactions().find_unresolved(id) else { return };
 
-    /// Starts to track all unresolved commits. Called when this replica becomes primary.
-    pub(super) fn track_commits(&mut self, now: Mono) {
-        self.transactions.unresolved.clear();
-        let ids: Vec<TransactionId> = self.machine.unresolved().map(|(id, _)| id).collect();
-        for id in ids {
-            self.track_commit(now, id);
-        }
+        let participants = record.parts.iter().map(|part| part.participant);
+        let remaining = participants.filter(|participant| participant.group != replica.id).collect();
+        let next = now + RESEND_AFTER;
+        self.due.insert((next, id));
+        self.commits.insert(id, UnresolvedCommit { since: now, next, remaining });
     }
 
     /// Resends commit decisions to the participants that have not confirmed them, once the resend time has come.
-    pub(super) fn resend_resolves(&mut self, node: &mut NodeContext, now: Now) {
+    pub(super) fn tick(&mut self, replica: &LocalReplica, calls: &mut GroupCalls, node: &mut NodeContext, now: Mono) {
         let mut resolves: BTreeMap<Participant, Vec<Resolution>> = BTreeMap::new();
-        let next = now.mono + ANSWER_WITHIN + ANSWER_WITHIN / 2;
-        for _ in 0..AT_ONCE {
-            let Some(id) = self.transactions.unresolved.take_due(now.mono, next) else {
+        // The next resend comes after this call has timed out.
+        let next = now + ANSWER_WITHIN + ANSWER_WITHIN / 2;
+
+        for _ in 0..RESENDS_PER_TICK {
+            let Some(id) = self.take_due(now, next) else {
                 break;
             };
-            let Some(committed) = self.machine.unresolved_one(id) else {
-                self.transactions.unresolved.remove(id);
+            let Some(record) = replica.transactions().find_unresolved(id) else {
+                self.remove(id);
                 continue;
             };
-            let verdict = Verdict::Commit(committed.fingerprint);
-            let Some(commit) = self.transactions.unresolved.commits.get_mut(&id) else {
+            let verdict = Verdict::Commit(record.fingerprint);
+            let Some(commit) = self.commits.get_mut(&id) else {
                 continue;
             };
+
             // A removed group has nothing left to resolve.
             commit.remaining.retain(|other| !node.is_removed(other.group));
             for participant in &commit.remaining {
@@ -123,13 +107,15 @@ impl KeyValueService {
                 resolves.entry(*participant).or_default().push(resolution);
             }
             if commit.remaining.is_empty() {
-                self.transactions.unresolved.finished.insert(id);
+                self.finished.insert(id);
             }
         }
+
+        // One call carries all commits for a participant.
         for (to, resolutions) in resolves {
             let ids = resolutions.iter().map(|resolution| resolution.id).collect();
             let operation = TransactionOperation::Resolve(resolutions);
-            self.call_group(node, to, operation, CallPurpose::Resolve { to, ids });
+            calls.start(node, to, operation, CallPurpose::Resolve { to, ids });
         }
     }
 
@@ -144,22 +130,20 @@ impl KeyValueService {
         let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Resolved(_)), .. }) = result else {
             return;
         };
+
         for id in ids {
-            let Some(commit) = self.transactions.unresolved.commits.get_mut(id) else {
+            let Some(commit) = self.commits.get_mut(id) else {
                 continue;
             };
             commit.remaining.remove(&to);
             if commit.remaining.is_empty() {
-                self.transactions.unresolved.finished.insert(*id);
+                self.finished.insert(*id);
             }
         }
     }
 
-    /// Proposes a `Forget` command for the commits that all participants have resolved.
-    pub(super) fn propose_forget(&mut self, node: &mut NodeContext) {
-        if !self.transactions.unresolved.finished.is_empty() {
-            let finished = std::mem::take(&mut self.transactions.unresolved.finished);
-            self.propose_own(node, &Command::Forget(finished.into_iter().collect()));
-        }
+    /// Removes and returns the commits that all participants have resolved.
+    pub(super) fn take_finished(&mut self) -> Vec<TransactionId> {
+        std::mem::take(&mut self.finished).into_iter().collect()
     }
 }

@@ -12,12 +12,17 @@ use std::time::Duration;
 const PROPOSE_EVERY: Duration = Duration::from_secs(1);
 
 impl KeyValueService {
+    /// Proposes an upgrade if the cluster map has a newer version than the group.
     pub(super) fn tick_upgrade(&mut self, node: &mut NodeContext, now: Mono) {
-        let active = node.map.as_ref().map(|map| map.cluster_version);
-        let Some(version) = active.filter(|active| *active > self.machine.cluster_version()) else { return };
-        if self.log.is_primary() && self.log.last_status().ready && now >= self.next_upgrade {
+        let Some(map) = &node.map else { return };
+        let version = map.cluster_version;
+        let is_outdated = self.replica.machine.cluster_version() < version;
+        let may_propose =
+            self.replica.log.is_primary() && self.replica.log.last_status().ready && now >= self.next_upgrade;
+
+        if is_outdated && may_propose {
             self.next_upgrade = now + PROPOSE_EVERY;
-            self.propose_own(node, &Command::Upgrade(version));
+            self.writes.queue_own(node, &Command::Upgrade(version));
         }
     }
 }

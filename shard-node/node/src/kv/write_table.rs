@@ -1,15 +1,24 @@
 //! A replica's unanswered writes and other commands.
+//!
+//! A write is first *queued*, then *ordered* at a position in the log, and *complete* once it is both acknowledged and
+//! applied. These two can happen in either order.
 
+use super::Forgotten;
+use super::state_machine::{Command, Transactions};
+use crate::context::NodeContext;
 use crate::event::RequestId;
+use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_replication::Proposal;
-use fulcrum_types::{Answer, Index, LogPosition, Mono, NodeId, RequestError};
-use std::collections::{BTreeMap, HashMap};
+use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_replication::{Proposal, ProposalId};
+use fulcrum_types::{Answer, Index, LogPosition, Mono, NodeId, RequestError, Resolution};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// The nodes on which a write is durable, and how long the acknowledgement is valid.
 #[derive(Clone)]
-pub(super) struct Acknowledged {
+pub(super) struct Acknowledgement {
     pub(super) by: Arc<[NodeId]>,
     /// Whether the commit has waited for another replica.
     pub(super) has_waited: bool,
@@ -26,16 +35,16 @@ pub(super) struct PendingWrite {
 }
 
 /// A write that is in the log and still waits to be acknowledged, applied, or both.
-pub(super) struct OrderedWrite {
-    pub(super) write: PendingWrite,
-    pub(super) acknowledged: Option<Acknowledged>,
-    pub(super) outcome: Option<Result<Answer, RequestError>>,
+struct OrderedWrite {
+    write: PendingWrite,
+    acknowledgement: Option<Acknowledgement>,
+    outcome: Option<Result<Answer, RequestError>>,
 }
 
 /// A write that is acknowledged and applied.
 pub(super) struct CompleteWrite {
     pub(super) write: PendingWrite,
-    pub(super) acknowledged: Acknowledged,
+    pub(super) acknowledgement: Acknowledgement,
     pub(super) outcome: Result<Answer, RequestError>,
 }
 
@@ -43,14 +52,14 @@ pub(super) struct CompleteWrite {
 #[derive(Default)]
 pub(super) struct Writes {
     /// Commands to propose at the end of this iteration of the event loop.
-    pub(super) queue: Vec<Proposal>,
+    queue: Vec<Proposal>,
     /// Arrival time of each request that has no log position yet.
-    pub(super) unordered: HashMap<RequestId, Mono, RandomState>,
-    pub(super) ordered: BTreeMap<Index, OrderedWrite>,
+    unordered: HashMap<RequestId, Mono, RandomState>,
+    ordered: BTreeMap<Index, OrderedWrite>,
     /// The index of each ordered write.
-    places: HashMap<RequestId, Index, RandomState>,
+    indexes: HashMap<RequestId, Index, RandomState>,
     /// Writes that are answered at the end of this iteration, if the lease is still valid.
-    pub(super) complete: Vec<CompleteWrite>,
+    complete: VecDeque<CompleteWrite>,
 }
 
 impl Writes {
@@ -62,20 +71,126 @@ impl Writes {
         self.queue.is_empty() && self.unordered.is_empty() && self.ordered.is_empty() && self.complete.is_empty()
     }
 
-    /// Removes a write. Returns whether the write had entered the log, or `None` if the write is unknown.
-    pub(super) fn forget(&mut self, id: RequestId) -> Option<bool> {
+    /// Queues the command of a request. All commands of one event loop iteration are proposed together.
+    pub(super) fn queue(&mut self, id: RequestId, arrived: Mono, command: Bytes) {
+        self.queue_proposal(arrived, proposal(id, command));
+    }
+
+    /// Like [`Writes::queue`], for a command with [`Proposal::ends_doubt`].
+    pub(super) fn queue_ending_doubt(&mut self, id: RequestId, arrived: Mono, command: Bytes) {
+        self.queue_proposal(arrived, Proposal { ends_doubt: true, ..proposal(id, command) });
+    }
+
+    fn queue_proposal(&mut self, arrived: Mono, proposal: Proposal) {
+        self.unordered.insert(RequestId(proposal.id.0), arrived);
+        self.queue.push(proposal);
+    }
+
+    /// Queues a command for a background task, not for a client request. If the core rejects the command, the task
+    /// retries later.
+    pub(super) fn queue_own(&mut self, node: &mut NodeContext, command: &Command) {
+        let id = node.own_proposal();
+        self.queue.push(Proposal {
+            id,
+            command: command.encode(),
+            ends_doubt: true,
+            transactional: true,
+            protected: false,
+        });
+    }
+
+    /// Queues `Resolve` commands, split over as many entries as needed. One entry resolves at most
+    /// [`MAX_TRANSACTION_BYTES`] bytes of writes and [`MAX_TRANSACTION_KEYS`] transactions.
+    pub(super) fn queue_resolutions(
+        &mut self,
+        node: &mut NodeContext,
+        transactions: &Transactions,
+        resolutions: Vec<Resolution>,
+    ) {
+        let mut entry = Vec::new();
+        let mut entry_bytes = 0;
+        for resolution in resolutions {
+            let bytes = transactions.find_prepared(resolution.id).map_or(0, |prepared| prepared.bytes);
+            let is_full = entry_bytes + bytes > MAX_TRANSACTION_BYTES as u64 || entry.len() == MAX_TRANSACTION_KEYS;
+            if is_full && !entry.is_empty() {
+                self.queue_own(node, &Command::Resolve(std::mem::take(&mut entry)));
+                entry_bytes = 0;
+            }
+            entry_bytes += bytes;
+            entry.push(resolution);
+        }
+
+        if !entry.is_empty() {
+            self.queue_own(node, &Command::Resolve(entry));
+        }
+    }
+
+    /// Removes the queued commands. Their requests wait until the core has ordered or rejected them.
+    pub(super) fn take_proposals(&mut self) -> Vec<Proposal> {
+        std::mem::take(&mut self.queue)
+    }
+
+    /// Records the position that the core has given to a proposal.
+    pub(super) fn note_ordered(&mut self, id: RequestId, position: LogPosition) {
+        let Some(arrived) = self.remove_unordered(id) else { return };
+        let write = PendingWrite { id, arrived, position };
+        self.indexes.insert(id, position.index);
+        self.ordered.insert(position.index, OrderedWrite { write, acknowledgement: None, outcome: None });
+    }
+
+    /// Removes a proposed request, and returns when it arrived. Returns `None` if no request waits for the proposal.
+    pub(super) fn remove_unordered(&mut self, id: RequestId) -> Option<Mono> {
+        self.unordered.remove(&id)
+    }
+
+    /// Acknowledges the writes at these indexes. Returns whether one of them had no acknowledgement yet.
+    pub(super) fn acknowledge(&mut self, indexes: RangeInclusive<Index>, acknowledgement: &Acknowledgement) -> bool {
+        let mut is_any_new = false;
+        for (_, ordered) in self.ordered.range_mut(indexes) {
+            if ordered.acknowledgement.is_none() {
+                ordered.acknowledgement = Some(acknowledgement.clone());
+                is_any_new = true;
+            }
+        }
+        is_any_new
+    }
+
+    /// The position at which the core has ordered the write at `index`.
+    pub(super) fn position_at(&self, index: Index) -> Option<LogPosition> {
+        self.ordered.get(&index).map(|ordered| ordered.write.position)
+    }
+
+    /// Records the outcome of applying the write at `index`.
+    pub(super) fn set_outcome(&mut self, index: Index, outcome: Result<Answer, RequestError>) {
+        if let Some(ordered) = self.ordered.get_mut(&index) {
+            ordered.outcome = Some(outcome);
+        }
+    }
+
+    /// Keeps a complete write until the lease has been checked again.
+    pub(super) fn await_lease_check(&mut self, write: CompleteWrite) {
+        self.complete.push_back(write);
+    }
+
+    pub(super) fn next_for_lease_check(&mut self) -> Option<CompleteWrite> {
+        self.complete.pop_front()
+    }
+
+    /// Removes a write. Returns how far it had progressed, or `None` if the write is unknown.
+    pub(super) fn forget(&mut self, id: RequestId) -> Option<Forgotten> {
         if self.unordered.remove(&id).is_some() {
             self.queue.retain(|queued| queued.id.0 != id.0);
-            return Some(false);
+            return Some(Forgotten::NotOrdered);
         }
-        let complete = self.complete.len();
-        self.complete.retain(|complete| complete.write.id != id);
-        if self.complete.len() < complete {
-            return Some(true);
+
+        if let Some(place) = self.complete.iter().position(|complete| complete.write.id == id) {
+            self.complete.remove(place);
+            return Some(Forgotten::Ordered);
         }
-        let index = self.places.remove(&id)?;
+
+        let index = self.indexes.remove(&id)?;
         self.ordered.remove(&index);
-        Some(true)
+        Some(Forgotten::Ordered)
     }
 
     pub(super) fn take_unordered(&mut self) -> Vec<RequestId> {
@@ -96,31 +211,44 @@ impl Writes {
         let taken = self.ordered.split_off(&from).into_values();
         let taken: Vec<RequestId> = taken.map(|ordered| ordered.write.id).collect();
         for id in &taken {
-            self.places.remove(id);
+            self.indexes.remove(id);
         }
         taken
     }
 
-    pub(super) fn insert(&mut self, ordered: OrderedWrite) {
-        let PendingWrite { id, position, .. } = ordered.write;
-        self.places.insert(id, position.index);
-        self.ordered.insert(position.index, ordered);
+    /// Removes the writes up to and including `through` that have no acknowledgement.
+    pub(super) fn take_unacknowledged(&mut self, through: Index) -> Vec<RequestId> {
+        let mut taken = Vec::new();
+        for (_, ordered) in self.ordered.extract_if(..=through, |_, ordered| ordered.acknowledgement.is_none()) {
+            self.indexes.remove(&ordered.write.id);
+            taken.push(ordered.write.id);
+        }
+        taken
     }
 
-    pub(super) fn remove(&mut self, index: Index) -> Option<OrderedWrite> {
+    /// Removes the write at `index`, whatever its progress.
+    pub(super) fn take(&mut self, index: Index) -> Option<PendingWrite> {
+        self.remove(index).map(|ordered| ordered.write)
+    }
+
+    fn remove(&mut self, index: Index) -> Option<OrderedWrite> {
         let ordered = self.ordered.remove(&index)?;
-        self.places.remove(&ordered.write.id);
+        self.indexes.remove(&ordered.write.id);
         Some(ordered)
     }
 
     /// Removes a write if it is acknowledged and applied.
     pub(super) fn take_complete(&mut self, index: Index) -> Option<CompleteWrite> {
         let ordered = self.ordered.get(&index)?;
-        if ordered.acknowledged.is_none() || ordered.outcome.is_none() {
+        if ordered.acknowledgement.is_none() || ordered.outcome.is_none() {
             return None;
         }
         let ordered = self.remove(index)?;
-        Some(CompleteWrite { write: ordered.write, acknowledged: ordered.acknowledged?, outcome: ordered.outcome? })
+        Some(CompleteWrite {
+            write: ordered.write,
+            acknowledgement: ordered.acknowledgement?,
+            outcome: ordered.outcome?,
+        })
     }
 
     /// The lowest log index of a write that is not yet both acknowledged and applied.
@@ -130,7 +258,16 @@ impl Writes {
 
     /// The log position of a write. `None` if the write is not in the log yet, or is already acknowledged and applied.
     pub(super) fn ordered_at(&self, id: RequestId) -> Option<LogPosition> {
-        let ordered = self.ordered.get(self.places.get(&id)?)?;
-        Some(ordered.write.position)
+        self.position_at(*self.indexes.get(&id)?)
+    }
+}
+
+fn proposal(id: RequestId, command: Bytes) -> Proposal {
+    Proposal {
+        id: ProposalId(id.0),
+        transactional: Command::is_transactional(&command),
+        protected: Command::is_move(&command),
+        command,
+        ends_doubt: false,
     }
 }

@@ -8,64 +8,26 @@
 //! lease with a later clock reading.
 
 use super::KeyValueService;
-use super::moves::move_answer;
-use super::write_table::{Acknowledged, CompleteWrite, OrderedWrite, PendingWrite};
+use super::state_machine::ApplyOutcome;
+use super::write_table::{Acknowledgement, CompleteWrite, PendingWrite};
 use crate::context::NodeContext;
 use crate::event::RequestId;
-use crate::kv::state_machine::{ApplyOutcome, Command};
 use crate::log::ReplicaFault;
-use bytes::Bytes;
-use fulcrum_replication::{Proposal, ProposalError, ProposalId};
-use fulcrum_types::{Answer, Answered, Entry, Fsync, Index, LogPosition, Mono, Now, Payload, RequestError, Role};
+use fulcrum_replication::ProposalError;
+use fulcrum_types::{Answer, Answered, Entry, Fsync, Index, Mono, Now, Payload, RequestError, Role};
 
 impl KeyValueService {
-    /// Queues the command of a request. All commands of one event loop iteration are proposed together. See
-    /// [`Proposal`] for the meaning of `ends_doubt`.
-    pub(super) fn queue(&mut self, id: RequestId, arrived: Mono, command: Bytes, ends_doubt: bool) {
-        self.writes.queue.push(Proposal {
-            id: ProposalId(id.0),
-            transactional: Command::is_transactional(&command),
-            protected: Command::is_move(&command),
-            command,
-            ends_doubt,
-        });
-        self.writes.unordered.insert(id, arrived);
-    }
-
-    /// Rejects a write if its session has seen a log position that this replica's history lacks (rule
-    /// "session history"). Only the primary can conclude that the position was lost.
-    pub(super) fn check_seen(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
-        let Some(seen) = seen.filter(|seen| !self.log.history().holds(*seen)) else {
-            return Ok(());
-        };
-        if !self.log.is_primary() || seen.epoch > self.log.last_status().epoch {
-            return Err(self.not_primary(node));
-        }
-        Err(RequestError::HistoryLost { group: self.id, seen })
-    }
-
     /// Proposes the queued commands.
     pub(super) fn propose(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        if !self.transactions.decisions.is_empty() {
-            self.propose_decisions(node);
-        }
-        self.propose_forget(node);
+        self.transactions.queue_commands(&self.replica, &mut self.writes, node);
         if !self.writes.is_queued() {
             return Ok(());
         }
-        let commands = std::mem::take(&mut self.writes.queue);
-        self.log.propose(commands);
+        self.replica.log.propose(self.writes.take_proposals());
         self.drain(node, now)
     }
 
-    pub(super) fn proposed(&mut self, id: RequestId, position: LogPosition) {
-        let Some(arrived) = self.writes.unordered.remove(&id) else {
-            return;
-        };
-        let write = PendingWrite { id, arrived, position };
-        self.writes.insert(OrderedWrite { write, acknowledged: None, outcome: None });
-    }
-
+    /// Answers a request whose command will never enter the log.
     pub(super) fn proposal_rejected(
         &mut self,
         node: &mut NodeContext,
@@ -73,12 +35,11 @@ impl KeyValueService {
         id: RequestId,
         reason: &ProposalError,
     ) {
-        if self.writes.unordered.remove(&id).is_none() {
-            return;
-        }
-        self.will_not_be_ordered(node, now, id);
+        let Some(_arrived) = self.writes.remove_unordered(id) else { return };
+        self.lock_waits().will_not_be_ordered(node, now, id);
+
         let error = match reason {
-            ProposalError::NotPrimary => self.not_primary(node),
+            ProposalError::NotPrimary => self.replica.not_primary(node),
             ProposalError::NotReady => RequestError::NotReady,
             ProposalError::Fenced => RequestError::Fenced,
             ProposalError::NotEnoughReplicas { have, need } => RequestError::NotEnoughReplicas {
@@ -91,76 +52,76 @@ impl KeyValueService {
     }
 
     /// Records that the writes through this index are acknowledged.
-    pub(super) fn acknowledge(&mut self, node: &mut NodeContext, now: Now, through: Index, how: &Acknowledged) {
-        let mut any = false;
-        for write in self.writes.ordered.range_mut(..=through).map(|(_, write)| write) {
-            any |= write.acknowledged.is_none();
-            write.acknowledged.get_or_insert_with(|| how.clone());
-        }
-        if !any {
+    pub(super) fn acknowledge(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        through: Index,
+        acknowledgement: &Acknowledgement,
+    ) {
+        let is_any_new = self.writes.acknowledge(Index::ZERO..=through, acknowledgement);
+        if !is_any_new {
             return;
         }
-        self.log.first_acknowledgement(&mut node.io, now.mono);
-        self.answer_writes(node, now.mono);
+        self.replica.log.first_acknowledgement(&mut node.io, now.mono);
+
+        // Acknowledgements and outcomes arrive in log order, so the loop can stop at the first incomplete write.
+        while let Some(first) = self.writes.first() {
+            let was_complete = self.answer_if_complete(node, now.mono, first);
+            if !was_complete {
+                break;
+            }
+        }
     }
 
     /// Records that the writes at the indexes in `at` are acknowledged. Earlier writes may still be unacknowledged.
-    pub(super) fn acknowledge_alone(&mut self, node: &mut NodeContext, now: Mono, at: &[Index], how: &Acknowledged) {
-        for index in at {
-            if let Some(write) = self.writes.ordered.get_mut(index) {
-                write.acknowledged.get_or_insert_with(|| how.clone());
-                self.answer_if_complete(node, now, *index);
-            }
+    pub(super) fn acknowledge_alone(
+        &mut self,
+        node: &mut NodeContext,
+        now: Mono,
+        at: &[Index],
+        acknowledgement: &Acknowledgement,
+    ) {
+        for &index in at {
+            self.writes.acknowledge(index..=index, acknowledgement);
+            self.answer_if_complete(node, now, index);
         }
     }
 
     /// Records the outcome of an applied entry for the request that waits for it, if there is one.
-    pub(super) fn applied_one(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, outcome: ApplyOutcome) {
-        if let Payload::Command(command) = &entry.payload
-            && !self.transactions.lock_queue.is_empty()
-        {
-            self.command_applied(node, now, command, &outcome);
+    pub(super) fn deliver_outcome(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, outcome: ApplyOutcome) {
+        if let Payload::Command(command) = &entry.payload {
+            self.lock_waits().command_applied(node, now, command, &outcome);
         }
-        let at = entry.position;
-        let Some(ordered) = self.writes.ordered.get_mut(&at.index) else {
-            return;
-        };
-        if let (ApplyOutcome::Blocked { by }, Payload::Command(command)) = (&outcome, &entry.payload)
-            && ordered.write.position == at
-        {
-            if let Some(OrderedWrite { write, .. }) = self.writes.remove(at.index) {
-                self.wait_for_lock(node, now, write.id, write.arrived, *by, command);
-            }
-            return;
-        }
-        ordered.outcome = Some(match outcome {
-            _ if ordered.write.position != at => {
-                Err(RequestError::Unknown { reason: "a new primary overwrote the write's log entry".into() })
-            }
-            ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) => {
-                Ok(Answer::Written(vec![Ok(outcomes)]))
-            }
-            ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
-            ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
-            ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
-            ApplyOutcome::Move(state) => Ok(move_answer(&self.log, &self.machine, now.mono, *state)),
-            // This arm is not reached in practice. A blocked command has already been queued for its lock above, or has
-            // matched the first arm as overwritten. An entry without a command is never blocked.
-            ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
-            ApplyOutcome::Rejected(error) => Err(error.into()),
-            ApplyOutcome::Noop => Err(RequestError::Unknown { reason: "its log entry is empty".into() }),
-        });
-        self.answer_if_complete(node, now.mono, at.index);
-    }
+        let index = entry.position.index;
+        let Some(ordered_at) = self.writes.position_at(index) else { return };
 
-    /// Answers the writes that are acknowledged and applied. Acknowledgements and outcomes arrive in log order, so the
-    /// loop can stop at the first incomplete write.
-    fn answer_writes(&mut self, node: &mut NodeContext, now: Mono) {
-        while let Some(first) = self.writes.first() {
-            if !self.answer_if_complete(node, now, first) {
+        let result = match (outcome, &entry.payload) {
+            _ if ordered_at != entry.position => Err(overwritten()),
+            (ApplyOutcome::Noop, _) | (_, Payload::Noop) => {
+                Err(RequestError::Unknown { reason: "its log entry is empty".into() })
+            }
+
+            // A blocked command has changed nothing. The primary proposes it again when the lock is free.
+            (ApplyOutcome::Blocked { by }, Payload::Command(command)) => {
+                if let Some(write) = self.writes.take(index) {
+                    self.lock_waits().wait_for_lock(node, now, write.id, write.arrived, by, command);
+                }
                 return;
             }
-        }
+
+            (ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes), _) => {
+                Ok(Answer::Written(vec![Ok(outcomes)]))
+            }
+            (ApplyOutcome::Several(results), _) => Ok(Answer::Written(results)),
+            (ApplyOutcome::Transaction(answer), _) => Ok(Answer::Transaction(answer)),
+            (ApplyOutcome::Cut(answer), _) => Ok(Answer::Cut(answer)),
+            (ApplyOutcome::Move(state), _) => Ok(self.replica.move_answer(now.mono, *state)),
+            (ApplyOutcome::Rejected(error), _) => Err(error.into()),
+        };
+
+        self.writes.set_outcome(index, result);
+        self.answer_if_complete(node, now.mono, index);
     }
 
     /// Answers a write if it is acknowledged and applied. Returns whether both conditions hold.
@@ -168,27 +129,24 @@ impl KeyValueService {
         let Some(complete) = self.writes.take_complete(index) else {
             return false;
         };
-        match complete.acknowledged.recheck_before {
-            None => self.answer_write(node, now, &complete.write, &complete.acknowledged, complete.outcome),
-            Some(_) => self.writes.complete.push(complete),
+        match complete.acknowledgement.recheck_before {
+            None => self.answer_write(node, now, &complete.write, &complete.acknowledgement, complete.outcome),
+            Some(_) => self.writes.await_lease_check(complete),
         }
         true
     }
 
     /// Answers the writes that waited for the lease to be checked again.
     pub(super) fn release_writes(&mut self, node: &mut NodeContext, now: Now) {
-        let mut complete = std::mem::take(&mut self.writes.complete);
-        for write in complete.drain(..) {
-            let CompleteWrite { write, acknowledged, outcome } = write;
-            let lapsed = acknowledged.recheck_before.is_some_and(|before| now.mono >= before);
-            if lapsed && !self.log.leads_under_lease(write.position.epoch, now) {
+        while let Some(CompleteWrite { write, acknowledgement, outcome }) = self.writes.next_for_lease_check() {
+            let has_lapsed = acknowledgement.recheck_before.is_some_and(|before| now.mono >= before);
+            if has_lapsed && !self.replica.log.leads_under_lease(write.position.epoch, now) {
                 let reason = "the primary's lease expired before it could respond".into();
                 node.reply(write.id, Err(RequestError::Unknown { reason }));
                 continue;
             }
-            self.answer_write(node, now.mono, &write, &acknowledged, outcome);
+            self.answer_write(node, now.mono, &write, &acknowledgement, outcome);
         }
-        self.writes.complete = complete;
     }
 
     fn answer_write(
@@ -196,20 +154,21 @@ impl KeyValueService {
         node: &mut NodeContext,
         now: Mono,
         write: &PendingWrite,
-        acknowledged: &Acknowledged,
+        acknowledgement: &Acknowledgement,
         outcome: Result<Answer, RequestError>,
     ) {
         if matches!(outcome, Ok(Answer::Written(_) | Answer::Transaction(_))) {
             node.last_write = Some(now);
         }
+
         let result = outcome.map(|answer| {
-            let mut receipt = self.receipt(node, write.position, write.arrived, now);
-            receipt.asked = self.mode().level_of_writes();
+            let mut receipt = self.replica.receipt(node, write.position, write.arrived, now);
+            receipt.asked = self.replica.mode().level_of_writes();
             receipt.achieved = receipt.asked;
             receipt.role = Role::Primary;
-            receipt.durable = self.keyspace.options.fsync == Fsync::Always;
-            receipt.rounds = u32::from(acknowledged.has_waited);
-            receipt.acknowledged_by = acknowledged.by.to_vec();
+            receipt.durable = self.replica.keyspace().options.fsync == Fsync::Always;
+            receipt.rounds = if acknowledgement.has_waited { 1 } else { 0 };
+            receipt.acknowledged_by = acknowledgement.by.to_vec();
             Answered { answer, receipt }
         });
         node.reply(write.id, result);
@@ -217,11 +176,8 @@ impl KeyValueService {
 
     /// Fails the unacknowledged writes up to and including `through` with an unknown outcome.
     pub(super) fn abandon(&mut self, node: &mut NodeContext, through: Index, reason: &'static str) {
-        let ordered = self.writes.ordered.range(..=through);
-        let open = ordered.filter(|(_, ordered)| ordered.acknowledged.is_none());
-        let open: Vec<Index> = open.map(|(index, _)| *index).collect();
-        for ordered in open.iter().filter_map(|index| self.writes.remove(*index)) {
-            node.reply(ordered.write.id, Err(RequestError::Unknown { reason: reason.into() }));
+        for id in self.writes.take_unacknowledged(through) {
+            node.reply(id, Err(RequestError::Unknown { reason: reason.into() }));
         }
     }
 
@@ -229,8 +185,11 @@ impl KeyValueService {
     /// applied them.
     pub(super) fn lose_writes(&mut self, node: &mut NodeContext, from: Index) {
         for id in self.writes.take_ordered_from(from) {
-            let reason = "a new primary overwrote the write's log entry".into();
-            node.reply(id, Err(RequestError::Unknown { reason }));
+            node.reply(id, Err(overwritten()));
         }
     }
+}
+
+fn overwritten() -> RequestError {
+    RequestError::Unknown { reason: "a new primary overwrote the write's log entry".into() }
 }

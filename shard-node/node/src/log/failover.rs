@@ -15,55 +15,57 @@ const PLANNED_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Failover {
     /// When the last message of the primary arrived.
-    heard: Mono,
+    heard_at: Mono,
     /// The primary that sent that message.
     followed: Option<NodeId>,
     /// When the primary last asked this replica to take over.
-    asked: Option<Mono>,
+    asked_at: Option<Mono>,
     /// Whether this replica was primary in the last status.
-    leads: bool,
-    /// When this replica last led the group. A primary hears no other primary, so `heard` is older than its term.
+    is_primary: bool,
+    /// When this replica last led the group. A primary hears no other primary, so `heard_at` is older than its term.
     led_until: Mono,
     /// When this replica started its current campaign to become primary.
-    campaigned: Option<Mono>,
+    campaigned_at: Option<Mono>,
     /// The last epoch for which this replica campaigned.
-    proposed: Epoch,
+    proposed_epoch: Epoch,
+    /// The last epoch that this replica has won.
     epoch: Epoch,
-    won: Mono,
-    ready: Option<Mono>,
+    won_at: Mono,
+    /// When the primary of `epoch` began to serve.
+    ready_at: Option<Mono>,
     phases: FailoverPhases,
     /// No write was acknowledged in `epoch` yet.
-    awaiting: bool,
+    awaits_first_write: bool,
 }
 
 impl Failover {
     pub(super) fn new(now: Mono) -> Self {
         Self {
-            heard: now,
+            heard_at: now,
             followed: None,
-            asked: None,
-            leads: false,
+            asked_at: None,
+            is_primary: false,
             led_until: now,
-            campaigned: None,
-            proposed: Epoch::ZERO,
+            campaigned_at: None,
+            proposed_epoch: Epoch::ZERO,
             epoch: Epoch::ZERO,
-            won: now,
-            ready: None,
+            won_at: now,
+            ready_at: None,
             phases: FailoverPhases::default(),
-            awaiting: false,
+            awaits_first_write: false,
         }
     }
 
     /// Records a message from the primary. The message ends this replica's campaign.
     pub(super) fn heard_primary(&mut self, primary: NodeId, now: Mono) {
-        self.heard = now;
+        self.heard_at = now;
         self.followed = Some(primary);
-        self.campaigned = None;
+        self.campaigned_at = None;
     }
 
     /// Records the primary's request to take over.
     pub(super) fn asked_to_take_over(&mut self, now: Mono) {
-        self.asked = Some(now);
+        self.asked_at = Some(now);
     }
 
     /// Returns the primary that this replica last heard, and forgets it.
@@ -73,54 +75,67 @@ impl Failover {
 
     /// Whether the last message from the primary is at most `within` old.
     pub(super) fn hears_primary(&self, now: Mono, within: Duration) -> bool {
-        now.since(self.heard) <= within
+        now.since(self.heard_at) <= within
     }
 
     /// Records that this replica campaigns for `epoch`. Returns true on its first campaign for that epoch.
-    pub(super) fn campaigns(&mut self, now: Mono, epoch: Epoch) -> bool {
-        self.campaigned.get_or_insert(now);
-        let is_first = epoch > self.proposed;
-        self.proposed = self.proposed.max(epoch);
+    pub(super) fn note_campaign(&mut self, now: Mono, epoch: Epoch) -> bool {
+        self.campaigned_at.get_or_insert(now);
+        let is_first = epoch > self.proposed_epoch;
+        self.proposed_epoch = self.proposed_epoch.max(epoch);
         is_first
     }
 
     /// Updates the durations of the failover phases from the core's status. Returns the durations only once, when the
     /// new primary becomes ready to serve.
-    pub(super) fn follow(&mut self, status: &CoreStatus, now: Mono) -> Option<FailoverPhases> {
-        if std::mem::replace(&mut self.leads, status.role == Role::Primary) {
+    pub(super) fn update(&mut self, status: &CoreStatus, now: Mono) -> Option<FailoverPhases> {
+        if self.is_primary {
             self.led_until = now;
         }
-        if !self.leads {
-            self.awaiting = false;
+        self.is_primary = status.role == Role::Primary;
+        if !self.is_primary {
+            self.awaits_first_write = false;
             return None;
         }
+
         if self.epoch != status.epoch {
-            let campaigned = self.campaigned.take().unwrap_or(now);
-            self.epoch = status.epoch;
-            self.won = now;
-            self.ready = None;
-            self.awaiting = true;
-            self.phases = FailoverPhases {
-                detect: campaigned.since(self.heard.max(self.led_until)),
-                fence: now.since(campaigned),
-                is_planned: self.asked.take().is_some_and(|asked| campaigned.since(asked) <= PLANNED_WITHIN),
-                ..Default::default()
-            };
+            self.begin_epoch(status.epoch, now);
         }
-        if !status.ready || self.ready.is_some() {
+        if !status.ready || self.ready_at.is_some() {
             return None;
         }
-        self.ready = Some(now);
-        self.phases.catch_up = now.since(self.won);
+
+        self.ready_at = Some(now);
+        self.phases.catch_up = now.since(self.won_at);
         Some(self.phases)
+    }
+
+    /// Records that this replica has won `epoch`, which ends the first two phases.
+    fn begin_epoch(&mut self, epoch: Epoch, now: Mono) {
+        self.epoch = epoch;
+        self.won_at = now;
+        self.ready_at = None;
+        self.awaits_first_write = true;
+
+        let campaigned_at = self.campaigned_at.take().unwrap_or(now);
+        let asked_at = self.asked_at.take();
+        self.phases = FailoverPhases {
+            detect: campaigned_at.since(self.heard_at.max(self.led_until)),
+            fence: now.since(campaigned_at),
+            is_planned: asked_at.is_some_and(|asked_at| campaigned_at.since(asked_at) <= PLANNED_WITHIN),
+            ..Default::default()
+        };
     }
 
     /// Records an acknowledged client write. If it is the first of the epoch, returns the durations of all failover
     /// phases.
     pub(super) fn acknowledged(&mut self, now: Mono) -> Option<(Epoch, FailoverPhases)> {
-        let ready = self.ready.filter(|_| self.awaiting)?;
-        self.awaiting = false;
-        self.phases.first_acknowledgement = now.since(ready);
+        if !self.awaits_first_write {
+            return None;
+        }
+        let ready_at = self.ready_at?;
+        self.awaits_first_write = false;
+        self.phases.first_acknowledgement = now.since(ready_at);
         Some((self.epoch, self.phases))
     }
 }

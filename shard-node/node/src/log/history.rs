@@ -18,6 +18,7 @@ impl History {
         if history.epoch_of(base.index) != base.epoch && base.index > Index::ZERO {
             history.starts.push((base.epoch, base.index));
         }
+
         history.append(log);
         history
     }
@@ -58,8 +59,11 @@ impl History {
         if index > self.last {
             return Epoch::ZERO;
         }
-        let after = self.starts.partition_point(|(_, start)| *start <= index);
-        after.checked_sub(1).map_or(Epoch::ZERO, |at| self.starts[at].0)
+        let begun = self.starts.partition_point(|(_, start)| *start <= index);
+        match self.starts[..begun].last() {
+            Some((epoch, _)) => *epoch,
+            None => Epoch::ZERO,
+        }
     }
 
     /// Whether this history contains an entry at this position.

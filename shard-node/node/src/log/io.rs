@@ -5,6 +5,9 @@ use fulcrum_storage::{SNAPSHOT_PART_BYTES, StorageError, Store};
 use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
 
+/// The share of a transfer holds this many pages, so that the sender need not wait for each confirmation.
+const PAGES_PER_SHARE: usize = 4;
+/// The smallest page, however little memory a transfer has.
 const PAGE_BYTES_MIN: usize = 4 * 1024;
 /// Transfers divide the size of one page among themselves, down to this size. Smaller pages cost more than they carry.
 const SHARED_PAGE_BYTES_MIN: usize = 16 * 1024;
@@ -49,7 +52,7 @@ impl NodeIo {
     /// Size limit for a page of a rebuild, if this many transfers run.
     pub(crate) fn page_bytes(&self, transfers: usize) -> usize {
         let shared = SHARED_PAGE_BYTES_MIN.max(SNAPSHOT_PART_BYTES / transfers.max(1));
-        (self.transfer_share(transfers) / 4).clamp(PAGE_BYTES_MIN, shared)
+        (self.transfer_share(transfers) / PAGES_PER_SHARE).clamp(PAGE_BYTES_MIN, shared)
     }
 
     /// Whether the memory allows another page for this peer.

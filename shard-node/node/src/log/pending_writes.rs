@@ -5,6 +5,7 @@ use fulcrum_storage::BatchId;
 use fulcrum_types::{NodeId, WriteId};
 use std::collections::{BTreeMap, VecDeque};
 
+/// The writes of one core that wait for the disk.
 #[derive(Default)]
 pub(super) struct PendingWrites {
     /// Each write with the storage batch that contains it, in order.
@@ -13,8 +14,9 @@ pub(super) struct PendingWrites {
     persisted: WriteId,
     /// Messages and their recipients, by the write that they wait for.
     held: BTreeMap<WriteId, Vec<(NodeId, Message)>>,
-    /// The batch with a part of a snapshot, and the newest confirmation that waits for it.
+    /// The batch with the newest part of an incoming snapshot, while confirmations must wait for it.
     part: Option<BatchId>,
+    /// The newest confirmation of a part, and its recipient.
     progress: Option<(NodeId, Message)>,
 }
 
@@ -36,10 +38,12 @@ impl PendingWrites {
         self.held.entry(write).or_default().push((to, message));
     }
 
+    /// Delays the confirmations of a snapshot's parts until this batch is written.
     pub(super) fn await_part(&mut self, batch: BatchId) {
         self.part = Some(batch);
     }
 
+    /// Whether the confirmation of a part must wait.
     pub(super) fn is_staging(&self) -> bool {
         self.part.is_some()
     }
@@ -51,7 +55,11 @@ impl PendingWrites {
 
     /// Returns that confirmation, if its part is in the batches through `done`.
     pub(super) fn release_progress(&mut self, done: BatchId) -> Option<(NodeId, Message)> {
-        self.part.take_if(|batch| *batch <= done).and_then(|_| self.progress.take())
+        if self.part? > done {
+            return None;
+        }
+        self.part = None;
+        self.progress.take()
     }
 
     /// Records that all batches through `done` are durable. Returns the last write in them, if they contain any.
@@ -64,10 +72,6 @@ impl PendingWrites {
 
     /// Removes and returns the messages whose writes are durable.
     pub(super) fn release(&mut self) -> impl Iterator<Item = (NodeId, Message)> {
-        std::iter::from_fn(|| {
-            let first = self.held.first_entry()?;
-            (*first.key() <= self.persisted).then(|| first.remove())
-        })
-        .flatten()
+        self.held.extract_if(..=self.persisted, |_, _| true).flat_map(|(_, messages)| messages)
     }
 }

@@ -6,6 +6,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
 use fulcrum_storage::{BatchId, Durability};
 use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
+use std::collections::VecDeque;
 
 /// While more bytes wait for the journal, a replica confirms a part of a snapshot only after the journal has taken it.
 /// A slow disk thus slows the senders down.
@@ -16,6 +17,7 @@ impl ReplicatedLog {
     pub(super) fn run(&mut self, io: &mut NodeIo, now: Now, effect: Effect) -> Result<Option<LogEvent>, ReplicaFault> {
         let group = self.id;
         match effect {
+            // Results for the service.
             Effect::Proposed { id, position } => return Ok(Some(LogEvent::Ordered { id, position })),
             Effect::ProposalRejected { id, reason } => return Ok(Some(LogEvent::Rejected { id, reason })),
             Effect::Acknowledge { through, by, has_waited, recheck_before } => {
@@ -24,26 +26,32 @@ impl ReplicatedLog {
             Effect::AcknowledgeAlone { at, by } => return Ok(Some(LogEvent::AcknowledgedAlone { at, by })),
             Effect::Abandon { through, reason } => return Ok(Some(LogEvent::Abandoned { through, reason })),
             Effect::AnswerRead { id, answer } => return Ok(Some(LogEvent::Read { id, answer })),
+
+            // The disk and the peers. A vote for itself begins this replica's campaign.
             Effect::Write { id, change } => {
                 if let LogChange::HardState(state) = &change
                     && let Some((epoch, candidate)) = state.voted
                     && candidate == io.node
                     && epoch > self.last_status.epoch
                 {
-                    self.campaigns(io, now, epoch);
+                    self.note_campaign(io, now, epoch);
                 }
                 return self.write(io, id, &change);
             }
             Effect::Send { to, message, after } => self.send(io, to, message, after),
             Effect::Commit { through } => self.commit = self.commit.max(through),
+
+            // The metadata store.
             Effect::CompareAndSwap { attempt, expected, proposal } => {
                 if proposal.primary == Some(io.node) && proposal.epoch > self.last_status.epoch {
-                    self.campaigns(io, now, proposal.epoch);
+                    self.note_campaign(io, now, proposal.epoch);
                 }
                 io.out.push(Output::CompareAndSwap { group, attempt, expected, proposal });
             }
             Effect::ReadConfiguration => io.out.push(Output::ReadConfiguration { group }),
             Effect::ReadLease { node } => io.out.push(Output::ReadLease { group, node }),
+
+            // Transfers to and from lagging replicas.
             Effect::KeepEntries { after } => {
                 self.store.keep_for_peers(after);
                 if after.is_none() {
@@ -65,16 +73,18 @@ impl ReplicatedLog {
     }
 
     /// Records that this replica campaigns for `epoch`, and reports the election once per epoch.
-    fn campaigns(&mut self, io: &mut NodeIo, now: Now, epoch: Epoch) {
-        if self.failover.campaigns(now.mono, epoch) {
+    fn note_campaign(&mut self, io: &mut NodeIo, now: Now, epoch: Epoch) {
+        let is_first_campaign = self.failover.note_campaign(now.mono, epoch);
+        if is_first_campaign {
             let group = self.id;
             io.observe(Observation::ElectionStarted { group, epoch });
         }
     }
 
+    /// Sends a message, or holds it back until the write `after` is durable.
     fn send(&mut self, io: &mut NodeIo, to: NodeId, message: Message, after: Option<WriteId>) {
-        let must_wait = after.filter(|write| self.pending.is_pending(*write));
-        match must_wait {
+        let awaited_write = after.filter(|write| self.pending.is_pending(*write));
+        match awaited_write {
             Some(write) => self.pending.hold(write, to, message),
             None if self.pending.is_staging() && matches!(message.body, Body::SnapshotProgress { .. }) => {
                 self.pending.hold_progress(to, message);
@@ -83,13 +93,16 @@ impl ReplicatedLog {
         }
     }
 
+    /// Stages a change of the log in the open storage batch.
     fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
         // Mark the cached status as outdated if this log change can affect the status. A change of the hard state can,
         // because its epoch, configuration and data id determine the role.
         self.last_status.is_outdated |=
             matches!(change, LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. });
-        let event = self.note(io, change);
+
+        let event = self.mirror_change(io, change);
         self.store.change(&mut io.store, change)?;
+
         let needed = match change {
             // Always fsync records of lost writes, whatever the fsync policy. If a crash erased such a record, the loss
             // would never be reported.
@@ -105,7 +118,7 @@ impl ReplicatedLog {
     }
 
     /// Updates the in-memory state for a change to the stored log.
-    fn note(&mut self, io: &mut NodeIo, change: &LogChange) -> Option<LogEvent> {
+    fn mirror_change(&mut self, io: &mut NodeIo, change: &LogChange) -> Option<LogEvent> {
         let group = self.id;
         match change {
             LogChange::HardState(state) => {
@@ -116,6 +129,7 @@ impl ReplicatedLog {
                 self.reverted_from = state.reverted_from;
             }
             LogChange::Compact { .. } | LogChange::EmptyEpoch { .. } | LogChange::EpochNeverLed { .. } => {}
+
             LogChange::Append(entries) => {
                 self.history.append(entries);
                 self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
@@ -128,27 +142,35 @@ impl ReplicatedLog {
                 }
                 return Some(LogEvent::Truncated { from: *from });
             }
+
+            // A failover may have lost writes.
             LogChange::OpenCertificate { old_epoch, new_epoch, .. } => {
-                let (old_epoch, new_epoch) = (*old_epoch, *new_epoch);
-                io.observe(Observation::CertificateOpened { group, old_epoch, new_epoch });
+                io.observe(Observation::CertificateOpened { group, old_epoch: *old_epoch, new_epoch: *new_epoch });
             }
             LogChange::Diverged(divergence) => self.report_divergence(io, divergence),
+
+            // The whole state is replaced.
             LogChange::InstallSnapshot { meta, .. } => {
                 self.history.replace(&meta.epoch_starts, meta.position);
-                (self.unapplied, self.unapplied_bytes) = Default::default();
-                self.commit = meta.position.index;
+                self.restart_after(meta.position.index);
                 let snapshot = Some(meta.position);
                 return Some(LogEvent::StateReplaced { snapshot });
             }
             LogChange::DropState { .. } => {
                 self.reverted_from = DataId::ZERO;
                 self.history = Default::default();
-                (self.unapplied, self.unapplied_bytes) = Default::default();
-                self.commit = Index::ZERO;
+                self.restart_after(Index::ZERO);
                 return Some(LogEvent::StateReplaced { snapshot: None });
             }
         }
         None
+    }
+
+    /// Discards the unapplied entries, because a new state includes all entries through `applied`.
+    fn restart_after(&mut self, applied: Index) {
+        self.unapplied = VecDeque::new();
+        self.unapplied_bytes = 0;
+        self.commit = applied;
     }
 
     fn report_divergence(&self, io: &mut NodeIo, divergence: &Divergence) {
@@ -167,12 +189,16 @@ impl ReplicatedLog {
     /// Sends the messages that waited for writes in this storage batch. Returns whether the core has to be stepped.
     pub(crate) fn batch_done(&mut self, io: &mut NodeIo, done: BatchId) -> bool {
         let group = self.id;
-        io.out.extend(self.pending.release_progress(done).map(|(to, message)| Output::Send { to, group, message }));
+        if let Some((to, message)) = self.pending.release_progress(done) {
+            io.out.push(Output::Send { to, group, message });
+        }
+
         let Some(through) = self.pending.complete(done) else {
             return false;
         };
-        let released = self.pending.release();
-        io.out.extend(released.map(|(to, message)| Output::Send { to, group, message }));
+        for (to, message) in self.pending.release() {
+            io.out.push(Output::Send { to, group, message });
+        }
         self.input(Input::Persisted { through });
         true
     }

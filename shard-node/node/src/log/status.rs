@@ -41,7 +41,7 @@ impl CoreStatus {
             needs_forced_start: status.needs_forced_start,
             missing_voters: Vec::new(),
             waits_after_restart: !status.waits_for.is_empty(),
-            in_sync: status.configuration.in_sync.iter().map(|m| m.node).collect(),
+            in_sync: status.configuration.in_sync.iter().map(|member| member.node).collect(),
             is_outdated: false,
         }
     }
@@ -49,9 +49,12 @@ impl CoreStatus {
     /// If this replica cannot reach a majority, returns the number of voters that answer and the number needed for a
     /// majority. Otherwise returns `None`.
     pub(crate) fn lost_majority(&self) -> Option<(u32, u32)> {
-        let (voters, missing) = (self.in_sync.len(), self.missing_voters.len());
-        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        (missing > 0).then(|| (count(voters - missing), count(voters / 2 + 1)))
+        if self.missing_voters.is_empty() {
+            return None;
+        }
+        let voters = self.in_sync.len() as u32;
+        let answering = voters - self.missing_voters.len() as u32;
+        Some((answering, voters / 2 + 1))
     }
 }
 
@@ -79,7 +82,7 @@ impl ReplicatedLog {
     /// Describes the core if it needs only heartbeats, and no input or disk write is pending.
     pub(crate) fn idle(&self, now: Now) -> Option<Idle> {
         let is_done = self.inputs.is_empty() && self.pending.is_empty();
-        self.core.idle(now).filter(|_| is_done)
+        if is_done { self.core.idle(now) } else { None }
     }
 
     /// Whether [`ReplicatedLog::clear_leftovers`] has work, or will have if a transfer is abandoned.
@@ -118,6 +121,7 @@ impl ReplicatedLog {
             ..CoreStatus::of(&status, self.last_status.mode)
         };
         let old = std::mem::replace(&mut self.last_status, new);
+
         let new = &self.last_status;
         if (old.role, old.epoch) != (new.role, new.epoch) {
             io.observe(Observation::RoleChanged { group: self.id, was: old.role, role: new.role, epoch: new.epoch });
@@ -132,7 +136,7 @@ impl ReplicatedLog {
     }
 
     fn missing_voters(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
-        let has_primary = status.role == Role::Primary || self.failover.hears_primary(now, self.contacts.timeout);
+        let has_primary = status.role == Role::Primary || self.failover.hears_primary(now, self.contacts.timeout());
         if self.last_status.mode.is_voting() && !has_primary {
             self.contacts.missing(own, status, now)
         } else {
@@ -142,16 +146,18 @@ impl ReplicatedLog {
 
     /// Reports changes of the in-sync set and the end of a failover, by comparing the status with `old`.
     pub(crate) fn report_progress(&mut self, io: &mut NodeIo, now: Now, old: &CoreStatus) {
-        let (group, new) = (self.id, &self.last_status);
+        let group = self.id;
+        let new = &self.last_status;
         if new.role == Role::Primary {
-            for node in old.in_sync.iter().filter(|n| !new.in_sync.contains(n)) {
+            for node in old.in_sync.iter().filter(|node| !new.in_sync.contains(node)) {
                 io.observe(Observation::Evicted { group, node: *node });
             }
-            for node in new.in_sync.iter().filter(|n| !old.in_sync.contains(n)) {
+            for node in new.in_sync.iter().filter(|node| !old.in_sync.contains(node)) {
                 io.observe(Observation::Admitted { group, node: *node });
             }
         }
-        if let Some(phases) = self.failover.follow(new, now.mono) {
+
+        if let Some(phases) = self.failover.update(new, now.mono) {
             io.observe(Observation::TookOver { group, epoch: new.epoch, from: self.failover.take_followed(), phases });
         }
     }

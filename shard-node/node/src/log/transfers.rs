@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// The transfers of one replica.
 pub(super) struct Transfers {
     group: GroupId,
-    snapshots: BTreeMap<(NodeId, TransferId), Snapshot>,
+    snapshots: BTreeMap<(NodeId, TransferId), OutgoingSnapshot>,
     readers: BTreeMap<NodeId, LogReader>,
     /// Whether the node has counted all these transfers. It does so before each tick.
     is_counted: bool,
@@ -22,7 +22,8 @@ pub(super) struct Transfers {
     has_read_page: bool,
 }
 
-struct Snapshot {
+/// A snapshot that this replica sends to one peer.
+struct OutgoingSnapshot {
     source: SnapshotSource,
     /// Number of parts that the core has asked for, and has not received yet.
     wanted: u64,
@@ -44,7 +45,7 @@ impl Transfers {
     /// Begins a snapshot.
     pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
         let source = SnapshotSource::new(&io.store, self.group, store.generation());
-        self.snapshots.insert((to, transfer), Snapshot { source, wanted: 1 });
+        self.snapshots.insert((to, transfer), OutgoingSnapshot { source, wanted: 1 });
         self.is_counted = false;
         io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
     }
@@ -105,13 +106,15 @@ impl Transfers {
     }
 
     fn due_reader(&self, io: &NodeIo, core: &dyn Replica) -> Option<NodeId> {
-        let due = self.readers.iter().filter(|(_, reader)| reader.is_due());
-        due.map(|(to, _)| *to).find(|to| self.has_room(io, core, *to))
+        let (to, _) = self.readers.iter().find(|(to, reader)| reader.is_due() && self.has_room(io, core, **to))?;
+        Some(*to)
     }
 
     fn due_snapshot(&self, io: &NodeIo, core: &dyn Replica) -> Option<(NodeId, TransferId)> {
-        let due = self.snapshots.iter().filter(|(_, snapshot)| snapshot.is_due());
-        due.map(|(key, _)| *key).find(|(to, _)| self.has_room(io, core, *to))
+        self.snapshots
+            .iter()
+            .find(|((to, _), snapshot)| snapshot.is_due() && self.has_room(io, core, *to))
+            .map(|(key, _)| *key)
     }
 
     /// Whether [`Self::next_input`] has work.
@@ -133,6 +136,7 @@ impl Transfers {
         } else {
             return Ok(None);
         };
+
         self.has_read_page = true;
         match page {
             // An unreadable table only stalls the transfer. The node then hands the primary role to another replica.
@@ -146,7 +150,10 @@ impl Transfers {
         let Some(reader) = self.readers.get_mut(&to) else {
             return Ok(None);
         };
-        let (first, mut entries) = (reader.wanted.unwrap_or_default(), Vec::new());
+
+        // If the attempt stops at a block that is not in memory, the entries before it still make a page.
+        let first = reader.wanted.unwrap_or_default();
+        let mut entries = Vec::new();
         let read = reader.fetch.attempt(|| store.read_kept(&io.store, first, page_bytes, &mut entries));
         if read.is_none() && entries.is_empty() {
             return Ok(None);
@@ -154,8 +161,9 @@ impl Transfers {
         reader.wanted = None;
         reader.fetch.forget_earlier();
         read.transpose()?;
+
         let bytes: usize = entries.iter().map(Entry::size).sum();
-        self.count(io, to, bytes);
+        self.count_unconfirmed(io, to, bytes);
         Ok(Some(Input::Entries { to, entries }))
     }
 
@@ -164,23 +172,24 @@ impl Transfers {
         let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) else {
             return Ok(None);
         };
+
         snapshot.wanted -= 1;
         snapshot.source.part_bytes = page_bytes;
         let Some(chunk) = snapshot.source.next_part()? else {
             return Ok(None);
         };
-        self.count(io, to, chunk.data.len());
+        self.count_unconfirmed(io, to, chunk.data.len());
         Ok(Some(Input::SnapshotPart { to, transfer, chunk }))
     }
 
     /// Counts a page as unconfirmed.
-    fn count(&self, io: &mut NodeIo, peer: NodeId, bytes: usize) {
+    fn count_unconfirmed(&self, io: &mut NodeIo, peer: NodeId, bytes: usize) {
         // One large record exceeds any size limit, so it must count before the next tick measures the memory.
         *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes(io));
     }
 }
 
-impl Snapshot {
+impl OutgoingSnapshot {
     fn is_due(&self) -> bool {
         self.wanted > 0 && !self.source.is_reading()
     }

@@ -14,12 +14,16 @@ pub(super) struct VoterContacts {
     /// For each peer, the data id in its last message and the time when that message arrived.
     heard: BTreeMap<NodeId, (DataId, Mono)>,
     /// A voter that has sent nothing for this long is missing.
-    pub(super) timeout: Duration,
+    timeout: Duration,
 }
 
 impl VoterContacts {
     pub(super) fn new(grace: Duration) -> Self {
         Self { heard: BTreeMap::new(), timeout: grace * 2 }
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     pub(super) fn note(&mut self, from: NodeId, data: DataId, now: Mono) {
@@ -30,13 +34,21 @@ impl VoterContacts {
     /// Otherwise returns an empty list.
     pub(super) fn missing(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
         let voters = &status.configuration.in_sync;
-        let answers = |voter: &&Member| match self.heard.get(&voter.node) {
-            _ if voter.node == own => status.role != Role::Learner,
-            Some((data, at)) => *data == voter.data && now.since(*at) <= self.timeout,
-            None => false,
-        };
-        let missing = voters.iter().filter(|voter| !answers(voter)).map(|voter| voter.node);
-        let missing: Vec<NodeId> = missing.collect();
-        if missing.len() * 2 < voters.len() { Vec::new() } else { missing }
+        let mut missing = Vec::new();
+        for voter in voters {
+            let can_vote = if voter.node == own { status.role != Role::Learner } else { self.answers(voter, now) };
+            if !can_vote {
+                missing.push(voter.node);
+            }
+        }
+
+        let has_majority = missing.len() * 2 < voters.len();
+        if has_majority { Vec::new() } else { missing }
+    }
+
+    /// Whether a peer has sent a message lately, and still has the data with which it became a voter.
+    fn answers(&self, voter: &Member, now: Mono) -> bool {
+        let Some((data, heard_at)) = self.heard.get(&voter.node) else { return false };
+        *data == voter.data && now.since(*heard_at) <= self.timeout
     }
 }

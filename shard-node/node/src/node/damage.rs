@@ -20,7 +20,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Input, Message};
 use fulcrum_storage::{StorageError, is_node_record};
 use fulcrum_types::{
-    Answered, GroupId, IdempotencyKey, Level, Mono, NodeId, Now, Operation, Participant, Query, ReadRequest, Receipt,
+    Answered, GroupId, IdempotencyKey, Level, Mono, NodeId, Now, Operation, Participant, Query, ReadRequest,
     RequestError, Role,
 };
 use std::collections::BTreeMap;
@@ -31,6 +31,7 @@ use std::time::Duration;
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which a damaged replica tells its peers. They count it as damaged for [`CHECK_EVERY`].
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
+/// Timeout of the read that needs a quorum.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// The pause after a failed attempt is random, between this time and twice as long.
 const RETRY_AFTER: Duration = Duration::from_secs(15);
@@ -40,7 +41,7 @@ const KEYS_TRIED: u32 = 16_384;
 /// A replica with an unreadable table.
 pub(super) struct Damage {
     /// Names the file.
-    pub(super) reason: String,
+    reason: String,
     stage: Stage,
     /// When the stage has its next step.
     due: Mono,
@@ -51,32 +52,53 @@ pub(super) struct Damage {
     intact_until: Mono,
 }
 
+impl Damage {
+    pub(super) fn reason(&self) -> &str {
+        &self.reason
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
+    /// The replica serves its intact keys.
     Serving,
+    /// The replica is isolated, and its promises run out.
     Isolated,
-    Asked(CallId),
+    /// The replica is isolated, and this call probes whether the group works without it.
+    Probing(CallId),
 }
 
 impl Node {
     /// Records that a replica has an unreadable table.
     pub(super) fn note_damage(&mut self, now: Mono, group: GroupId, reason: String) {
-        if !self.damaged.contains_key(&group) {
-            self.context.observe(Observation::Damaged { group, reason: reason.clone() });
-            let (stage, due, peers) = (Stage::Serving, now + CHECK_EVERY, BTreeMap::new());
-            self.damaged.insert(group, Damage { reason, stage, due, next_announcement: now, peers, intact_until: now });
+        if self.damaged.contains_key(&group) {
+            return;
         }
+
+        self.context.observe(Observation::Damaged { group, reason: reason.clone() });
+        let damage = Damage {
+            reason,
+            stage: Stage::Serving,
+            due: now + CHECK_EVERY,
+            next_announcement: now,
+            peers: BTreeMap::new(),
+            intact_until: now,
+        };
+        self.damaged.insert(group, damage);
     }
 
     pub(super) fn note_damaged_peer(&mut self, now: Mono, group: GroupId, peer: NodeId) {
-        match self.damaged.get_mut(&group) {
-            Some(damage) => drop(damage.peers.insert(peer, now + CHECK_EVERY)),
-            None => self.verify_for(now, group, peer),
+        if let Some(damage) = self.damaged.get_mut(&group) {
+            damage.peers.insert(peer, now + CHECK_EVERY);
+        } else {
+            self.verify_for(now, group, peer);
         }
     }
 
     pub(super) fn note_intact_peer(&mut self, now: Mono, group: GroupId) {
-        self.damaged.entry(group).and_modify(|damage| damage.intact_until = now + CHECK_EVERY);
+        if let Some(damage) = self.damaged.get_mut(&group) {
+            damage.intact_until = now + CHECK_EVERY;
+        }
     }
 
     fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
@@ -84,13 +106,16 @@ impl Node {
     }
 
     fn announce_damage(&mut self, now: Mono) {
-        let me = self.context.settings.node;
+        let own = self.context.settings.node;
         for (&group, damage) in self.damaged.iter_mut().filter(|(_, damage)| damage.next_announcement <= now) {
             damage.next_announcement = now + ANNOUNCE_EVERY;
             damage.peers.retain(|_, until| *until > now);
-            let message = Message { header: Header::default(), body: Body::Damaged };
-            let peers = self.context.map.iter().flat_map(|map| map.replicas(group)).filter(|peer| **peer != me);
-            self.context.io.out.extend(peers.map(|&to| Output::Send { to, group, message: message.clone() }));
+
+            let Some(map) = &self.context.map else { continue };
+            for &to in map.replicas(group).iter().filter(|peer| **peer != own) {
+                let message = Message { header: Header::default(), body: Body::Damaged };
+                self.context.io.out.push(Output::Send { to, group, message });
+            }
         }
     }
 
@@ -103,6 +128,7 @@ impl Node {
         if self.damaged.is_empty() {
             return;
         }
+
         let mut outputs = std::mem::take(&mut self.context.io.out);
         outputs.retain(|output| match output {
             Output::Send { message: Message { body: Body::Damaged, .. }, .. } => true,
@@ -112,6 +138,7 @@ impl Node {
         self.context.io.out = outputs;
     }
 
+    /// Collects the damage that the store has found, and takes the steps that are due.
     pub(super) fn tick_damage(&mut self, now: Now) {
         for error in self.context.io.store.take_damage() {
             let StorageError::Unreadable { group, .. } = error else { continue };
@@ -121,98 +148,122 @@ impl Node {
                 self.note_damage(now.mono, group, error.to_string());
             }
         }
+
         self.damaged.retain(|group, _| self.replicas.contains_key(group) || self.stopped.contains_key(group));
         self.announce_damage(now.mono);
         self.tick_verifications(now.mono);
-        let due = self.damaged.iter().filter(|(_, damage)| damage.due <= now.mono);
-        for (group, stage) in due.map(|(group, damage)| (*group, damage.stage)).collect::<Vec<_>>() {
-            let Some(keyspace) = self.context.map.as_ref().and_then(|map| map.keyspace_of(group)).cloned() else {
-                continue;
-            };
-            let timing = keyspace.options.timing;
+
+        let due: Vec<_> = self
+            .damaged
+            .iter()
+            .filter(|(_, damage)| damage.due <= now.mono)
+            .map(|(group, damage)| (*group, damage.stage))
+            .collect();
+        for (group, stage) in due {
+            let Some(keyspace) = self.keyspace_of(group) else { continue };
             match stage {
-                Stage::Serving if self.can_be_isolated(now, group, &keyspace) => {
-                    self.keep_active(now, group);
-                    self.enter(group, Stage::Isolated, now.mono + timing.grace + timing.lease);
-                }
-                Stage::Isolated if let Some(operation) = quorum_read(&keyspace, group) => {
-                    let (call, to) = (self.context.calls.open(group), Participant::new(keyspace.id, group));
-                    self.context.io.out.push(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
-                    self.enter(group, Stage::Asked(call), now.mono + 2 * ANSWER_WITHIN);
-                }
-                Stage::Serving => self.enter(group, stage, now.mono + CHECK_EVERY),
-                Stage::Isolated | Stage::Asked(_) => self.retry_later(now.mono, group),
+                Stage::Serving => self.try_to_isolate(now, group, &keyspace),
+                Stage::Isolated => self.probe_quorum(now.mono, group, &keyspace),
+                Stage::Probing(_) => self.retry_later(now.mono, group),
             }
         }
     }
 
-    /// Whether the group will probably work without this replica. Makes a primary hand its role over.
-    fn can_be_isolated(&mut self, now: Now, group: GroupId, keyspace: &Keyspace) -> bool {
-        let has_intact_peer = self.has_intact_peer(now.mono, group);
-        let damaged: Vec<NodeId> =
-            self.damaged.get(&group).iter().flat_map(|damage| damage.peers.keys().copied()).collect();
-        let Some(status) = self.replicas.get(&group).map(|replica| replica.status(now)) else {
+    fn keyspace_of(&self, group: GroupId) -> Option<Arc<Keyspace>> {
+        self.context.map.as_ref()?.keyspace_of(group).cloned()
+    }
+
+    /// Isolates the replica if its group will probably work without it. A primary first hands its role over.
+    fn try_to_isolate(&mut self, now: Now, group: GroupId, keyspace: &Keyspace) {
+        let Some(damage) = self.damaged.get(&group) else { return };
+        let own = self.context.settings.node;
+
+        let is_dispensable = match self.replicas.get(&group).map(|replica| replica.status(now)) {
             // The replica has stopped, so it cannot tell which writes its peers have.
-            return has_intact_peer && (!keyspace.is_leaderless() || quorums_overlap(keyspace));
-        };
-        let (me, configuration) = (self.context.settings.node, &status.core.configuration);
-        let mut others = configuration.replicas.iter().filter(|node| **node != me);
-        if status.core.role == Role::Primary {
-            let to = others.find(|peer| configuration.is_in_sync(**peer) && !damaged.contains(peer)).copied();
-            to.into_iter().for_each(|to| self.control(now, group, Input::HandOver { to: Some(to) }));
-            return false;
-        }
-        let needs_majority = keyspace.is_leaderless() || status.mode.is_voting();
-        let needed = if needs_majority { configuration.replicas.len() / 2 + 1 } else { 1 };
-        // Two replicas that isolate themselves at once would stop the group, so the lower node goes first.
-        let has_turn = damaged.iter().all(|peer| *peer > me);
-        has_turn
-            && has_intact_peer
-            && others.clone().count() >= needed
-            && others.all(|node| configuration.is_in_sync(*node))
-            && status.missing_voters.is_empty()
-            && has_no_sole_writes(&status, keyspace)
-    }
-
-    /// Handles the result of a call, if [`Node::tick_damage`] has made it. Returns whether it has.
-    pub(super) fn damage_answered(
-        &mut self,
-        now: Now,
-        (group, call): (GroupId, CallId),
-        result: &Result<Answered, RequestError>,
-    ) -> bool {
-        if self.damaged.get(&group).is_none_or(|damage| damage.stage != Stage::Asked(call)) {
-            return false;
-        }
-        let keyspace = self.context.map.as_ref().and_then(|map| map.keyspace_of(group)).cloned();
-        let is_spared = |keyspace: &Arc<Keyspace>| {
-            let needed = if keyspace.is_leaderless() { keyspace.options.read_quorum as usize } else { 0 };
-            let is_quorum = |receipt: &Receipt| receipt.acknowledged_by.len() >= needed;
-            result.as_ref().is_ok_and(|answered| is_quorum(&answered.receipt))
-        };
-        match keyspace
-            .filter(is_spared)
-            .filter(|_| self.has_intact_peer(now.mono, group))
-            .and_then(|keyspace| Some((keyspace, self.damaged.remove(&group)?)))
-        {
-            Some((keyspace, Damage { reason, .. })) => {
-                self.give_up(group, &reason);
-                self.stopped.remove(&group);
-                self.rebuild(now, group, keyspace, reason);
+            None => !keyspace.is_leaderless() || quorums_overlap(keyspace),
+            Some(status) if status.core.role == Role::Primary => {
+                if let Some(to) = successor(own, &status, damage) {
+                    self.control(now, group, Input::HandOver { to: Some(to) });
+                }
+                false
             }
-            None => self.retry_later(now.mono, group),
+            Some(status) => {
+                // Two replicas that isolate themselves at once would stop the group, so the lower node goes first.
+                let has_turn = damage.peers.keys().all(|peer| *peer > own);
+                has_turn && has_enough_peers(own, &status, keyspace) && has_no_sole_writes(&status, keyspace)
+            }
+        };
+
+        if is_dispensable && self.has_intact_peer(now.mono, group) {
+            let timing = keyspace.options.timing;
+            self.keep_active(now, group);
+            self.enter(group, Stage::Isolated, now.mono + timing.grace + timing.lease);
+        } else {
+            self.enter(group, Stage::Serving, now.mono + CHECK_EVERY);
         }
-        true
     }
 
+    /// Asks the group of an isolated replica for a read that needs a quorum.
+    fn probe_quorum(&mut self, now: Mono, group: GroupId, keyspace: &Keyspace) {
+        let Some(operation) = quorum_read(keyspace, group) else { return self.retry_later(now, group) };
+
+        let call = self.context.calls.open(group);
+        let to = Participant::new(keyspace.id, group);
+        self.context.io.out.push(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
+        self.enter(group, Stage::Probing(call), now + 2 * ANSWER_WITHIN);
+    }
+
+    pub(super) fn is_quorum_probe(&self, group: GroupId, call: CallId) -> bool {
+        self.damaged.get(&group).is_some_and(|damage| damage.stage == Stage::Probing(call))
+    }
+
+    /// Rebuilds the replica if its group has answered without it.
+    pub(super) fn on_quorum_probe(&mut self, now: Now, group: GroupId, result: &Result<Answered, RequestError>) {
+        let Some(keyspace) = self.keyspace_of(group) else { return self.retry_later(now.mono, group) };
+        let needed = if keyspace.is_leaderless() { keyspace.options.read_quorum as usize } else { 0 };
+        let has_quorum = result.as_ref().is_ok_and(|answered| answered.receipt.acknowledged_by.len() >= needed);
+        if !has_quorum || !self.has_intact_peer(now.mono, group) {
+            return self.retry_later(now.mono, group);
+        }
+
+        let Some(Damage { reason, .. }) = self.damaged.remove(&group) else { return };
+        self.give_up(group, &reason);
+        self.stopped.remove(&group);
+        self.rebuild(now, group, keyspace, reason);
+    }
+
+    /// Ends the isolation.
     fn retry_later(&mut self, now: Mono, group: GroupId) {
-        let jitter = RETRY_AFTER * ((self.entropy)() % 1000) as u32 / 1000;
+        let permille = ((self.entropy)() % 1000) as u32;
+        let jitter = RETRY_AFTER * permille / 1000;
         self.enter(group, Stage::Serving, now + RETRY_AFTER + jitter);
     }
 
     fn enter(&mut self, group: GroupId, stage: Stage, due: Mono) {
-        self.damaged.entry(group).and_modify(|damage| (damage.stage, damage.due) = (stage, due));
+        if let Some(damage) = self.damaged.get_mut(&group) {
+            damage.stage = stage;
+            damage.due = due;
+        }
     }
+}
+
+/// Returns an in-sync peer that has reported no damage.
+fn successor(own: NodeId, status: &GroupStatus, damage: &Damage) -> Option<NodeId> {
+    let configuration = &status.core.configuration;
+    let mut peers = configuration.replicas.iter().copied().filter(|node| *node != own);
+    peers.find(|peer| configuration.is_in_sync(*peer) && !damage.peers.contains_key(peer))
+}
+
+/// Whether all other replicas are in sync, and can serve the group alone.
+fn has_enough_peers(own: NodeId, status: &GroupStatus, keyspace: &Keyspace) -> bool {
+    let configuration = &status.core.configuration;
+    let needs_majority = keyspace.is_leaderless() || status.mode.is_voting();
+    let needed = if needs_majority { configuration.replicas.len() / 2 + 1 } else { 1 };
+
+    let mut peers = configuration.replicas.iter().filter(|node| **node != own);
+    peers.clone().count() >= needed
+        && peers.all(|peer| configuration.is_in_sync(*peer))
+        && status.missing_voters.is_empty()
 }
 
 /// Whether a read quorum of the other replicas has all acknowledged writes. If the quorums of a leaderless keyspace do

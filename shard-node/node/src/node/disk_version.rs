@@ -2,8 +2,8 @@
 //!
 //! Before it receives the first cluster map, the node receives the disk version recorded in the metadata store. If the
 //! version on disk is lower, every replica takes a new data id when it is opened (rule "data id"). Afterwards the node
-//! increments the version, at most every [`EVERY`] and only if something was written. The journal records the new data
-//! ids before the increment, so a crash cannot keep the increment and lose the ids.
+//! increments the version, at most once per [`INCREMENT_EVERY`] and only if something was written. The journal records
+//! the new data ids before the increment, so a crash cannot keep the increment and lose the ids.
 //!
 //! A node that starts without the metadata store receives the recorded version later. It does not increment its own
 //! until then. If its disk turns out to be older, its replicas take new data ids at that moment.
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Minimum time between two increments of the disk version. The disk version detects every disk copy that is older than
 /// this interval, unless nothing was written since the copy was made.
-const EVERY: Duration = Duration::from_millis(500);
+const INCREMENT_EVERY: Duration = Duration::from_millis(500);
 /// Replaces a version that was unreadable, until the node receives the recorded one.
 const LOST: u64 = u64::MAX;
 
@@ -31,36 +31,53 @@ const LOST: u64 = u64::MAX;
 pub(super) struct DiskVersion {
     current: u64,
     /// See [`dropped_tail`].
-    pub(super) dropped_tail: u64,
+    dropped_tail: u64,
     /// The disk is an older copy of this node's disk.
-    pub(super) reverted: bool,
+    reverted: bool,
     /// The node opens replicas before it has received the recorded disk version.
-    pub(super) unchecked: bool,
+    unchecked: bool,
     /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
     /// store.
-    next: Option<Mono>,
+    next_increment: Option<Mono>,
     /// The storage batch that contains the latest increment, and the new disk version. `None` once that batch is
     /// durable.
     pending: Option<(BatchId, u64)>,
     /// The batch of the last increment.
-    last: BatchId,
+    last_batch: BatchId,
 }
 
 impl DiskVersion {
     /// Reads the records. If one is unreadable, the replicas compare their logs with those of their peers, as after a
     /// dropped tail of the journal.
     pub(super) fn read(store: &mut Store, entropy: impl FnOnce() -> u64) -> Result<Self, StorageError> {
-        let readable = |read: Result<u64, StorageError>| match read {
-            Err(StorageError::Unreadable { .. }) => Ok(None),
-            other => other.map(Some),
-        };
-        let (current, tail) = (readable(disk_version(store))?, readable(dropped_tail(store))?);
-        if let Some((current, dropped_tail)) = current.zip(tail) {
+        let current = if_readable(disk_version(store))?;
+        let tail = if_readable(dropped_tail(store))?;
+        if let Some(current) = current
+            && let Some(dropped_tail) = tail
+        {
             return Ok(Self { current, dropped_tail, ..Self::default() });
         }
+
         let version = Self { current: current.unwrap_or(LOST), dropped_tail: entropy().max(1), ..Self::default() };
         version.repair(store);
         Ok(version)
+    }
+
+    pub(super) fn dropped_tail(&self) -> u64 {
+        self.dropped_tail
+    }
+
+    pub(super) fn is_reverted(&self) -> bool {
+        self.reverted
+    }
+
+    pub(super) fn is_unchecked(&self) -> bool {
+        self.unchecked
+    }
+
+    /// Records that the node starts without the metadata store.
+    pub(super) fn mark_unchecked(&mut self) {
+        self.unchecked = true;
     }
 
     /// Replaces the records on disk.
@@ -70,21 +87,24 @@ impl DiskVersion {
     }
 
     /// Increments the version if an increment is due and something was written since the last one.
-    fn tend(&mut self, node: &mut NodeContext, now: Mono) {
-        let due = self.next.is_some_and(|next| now >= next) && self.pending.is_none();
-        let written = node.io.store.open_batch() > BatchId(self.last.0 + 1);
-        if !due || !(written || self.last == BatchId::default()) {
+    fn increment_if_due(&mut self, node: &mut NodeContext, now: Mono) {
+        let is_due = self.next_increment.is_some_and(|next_increment| now >= next_increment) && self.pending.is_none();
+        let is_first = self.last_batch == BatchId::default();
+        let has_written = node.io.store.open_batch() > BatchId(self.last_batch.0 + 1);
+        if !is_due || !(is_first || has_written) {
             return;
         }
+
         self.current += 1;
         put_disk_version(&mut node.io.store, self.current);
         let batch = node.io.store.require(Durability::Synced);
         self.pending = Some((batch, self.current));
-        self.last = batch;
-        self.next = Some(now + EVERY);
+        self.last_batch = batch;
+        self.next_increment = Some(now + INCREMENT_EVERY);
     }
 
-    fn batch_done(&mut self, node: &mut NodeContext, done: BatchId) {
+    /// Reports an increment to the metadata store once it is durable.
+    pub(super) fn batch_done(&mut self, node: &mut NodeContext, done: BatchId) {
         if let Some((_, version)) = self.pending.take_if(|(batch, _)| *batch <= done) {
             node.io.out.push(Output::RecordDiskVersion { version });
         }
@@ -96,12 +116,15 @@ impl Node {
     /// first have no effect.
     pub(super) fn compare_disk_version(&mut self, now: Now, recorded: u64) {
         let version = &mut self.disk_version;
-        if version.next.is_none() {
+        if version.next_increment.is_none() {
             version.reverted = version.current < recorded;
             version.current = if version.current == LOST { recorded } else { version.current.max(recorded) };
-            version.next = Some(now.mono);
+            version.next_increment = Some(now.mono);
         }
-        if std::mem::take(&mut version.unchecked) {
+
+        // Replicas that were opened before the comparison learn its result now.
+        if version.unchecked {
+            version.unchecked = false;
             let reverted = version.reverted;
             for group in self.replicas.keys().copied().collect::<Vec<_>>() {
                 self.control(now, group, Input::DiskChecked { reverted });
@@ -116,11 +139,15 @@ impl Node {
     /// until the node has received its first cluster map.
     pub(super) fn tend_disk_version(&mut self, now: Mono) {
         if self.context.map.is_some() {
-            self.disk_version.tend(&mut self.context, now);
+            self.disk_version.increment_if_due(&mut self.context, now);
         }
     }
+}
 
-    pub(super) fn disk_version_done(&mut self, done: BatchId) {
-        self.disk_version.batch_done(&mut self.context, done);
+/// Returns `None` for a record in an unreadable table.
+fn if_readable(read: Result<u64, StorageError>) -> Result<Option<u64>, StorageError> {
+    match read {
+        Err(StorageError::Unreadable { .. }) => Ok(None),
+        other => other.map(Some),
     }
 }

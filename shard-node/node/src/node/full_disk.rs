@@ -21,6 +21,7 @@ const FULL_FOR: Duration = Duration::from_secs(1);
 const SMALL_BYTES: usize = 64 * 1024;
 
 impl Node {
+    /// Forgets old reports of peers, and tells all nodes if this disk is full.
     pub(super) fn tick_full_disk(&mut self, now: Mono) {
         let context = &mut self.context;
         context.full_peers.retain(|_, until| *until > now);
@@ -28,10 +29,12 @@ impl Node {
             return;
         }
         self.next_full_disk = now + ANNOUNCE_EVERY;
-        let nodes = context.map.iter().flat_map(|map| map.nodes().keys().copied());
-        let message = Message { header: Header::default(), body: Body::DiskFull };
-        let send = |to| Output::Send { to, group: GroupId::ZERO, message: message.clone() };
-        context.io.out.extend(nodes.filter(|node| *node != context.settings.node).map(send));
+
+        let Some(map) = &context.map else { return };
+        for &to in map.nodes().keys().filter(|node| **node != context.settings.node) {
+            let message = Message { header: Header::default(), body: Body::DiskFull };
+            context.io.out.push(Output::Send { to, group: GroupId::ZERO, message });
+        }
     }
 
     pub(super) fn note_full_peer(&mut self, now: Mono, peer: NodeId) {
@@ -41,19 +44,21 @@ impl Node {
     /// Whether the disk and the journal have room for the data in a message. A replica that catches up can receive any
     /// amount, and the sender repeats what is dropped.
     pub(super) fn has_room_for(&self, body: &Body) -> bool {
-        let (store, staged_bytes_max) = (&self.context.io.store, self.context.settings.staged_bytes_max);
-        let adds_little = match body {
+        let store = &self.context.io.store;
+        let has_reserve = || store.fullness() != Fullness::Exhausted;
+
+        match body {
             Body::Append { entries, commit, .. } => {
                 let is_catching_up = entries.last().is_some_and(|last| last.position.index < *commit);
-                !is_catching_up && entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES
+                let is_small = entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES;
+                (is_small && !is_catching_up) || has_reserve()
             }
-            Body::Leaderless(bytes) => bytes.len() <= SMALL_BYTES,
-            Body::Snapshot { .. } if store.pending_bytes() > staged_bytes_max => return false,
+            Body::Leaderless(bytes) => bytes.len() <= SMALL_BYTES || has_reserve(),
+            Body::Snapshot { .. } if store.pending_bytes() > self.context.settings.staged_bytes_max => false,
             // The first part can be the whole snapshot, which then frees the old state.
-            Body::Snapshot { chunk, .. } if chunk.number == 0 => false,
-            Body::Snapshot { .. } => return store.fullness() == Fullness::Normal,
+            Body::Snapshot { chunk, .. } if chunk.number == 0 => has_reserve(),
+            Body::Snapshot { .. } => store.fullness() == Fullness::Normal,
             _ => true,
-        };
-        adds_little || store.fullness() != Fullness::Exhausted
+        }
     }
 }

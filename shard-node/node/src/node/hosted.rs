@@ -77,12 +77,12 @@ impl HostedReplica {
     ) -> Result<(), ReplicaFault> {
         match (self, operation) {
             (Self::Leaderless(service), _) => service.prefetch_request(node, operation),
-            (Self::Ordered(service), Operation::Cut(operation)) => service.read_snapshot(operation).map(drop),
+            (Self::Ordered(service), Operation::Cut(operation)) => service.prefetch_cut(operation),
             (Self::Ordered(_), _) => Ok(()),
         }
     }
 
-    /// Reads the records that a message of a leaderless core will need.
+    /// Reads the records that a message of a leaderless core, or the last part of a snapshot, will need.
     pub(super) fn prefetch_message(&mut self, node: &mut NodeContext, bytes: &Bytes) -> Result<(), ReplicaFault> {
         match self {
             Self::Leaderless(service) => service.prefetch_message(node, bytes)?,

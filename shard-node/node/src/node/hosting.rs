@@ -26,8 +26,10 @@ impl Node {
         }
         self.resume_all(now);
         self.context.map = Some(map.clone());
-        let here = self.replicas.keys().chain(self.stopped.keys()).copied();
-        for group in here.collect::<Vec<GroupId>>() {
+
+        // Remove replicas first, so that the remaining ones get their memory.
+        let hosted: Vec<GroupId> = self.replicas.keys().chain(self.stopped.keys()).copied().collect();
+        for group in hosted {
             match self.belonging(&map, group) {
                 Belonging::Here => {}
                 // Retain only running replicas. A stopped replica can neither report lost writes nor vote.
@@ -41,9 +43,11 @@ impl Node {
                 Belonging::Retained | Belonging::Elsewhere => self.dismiss(group),
             }
         }
+
         let placed = map.groups_on(self.context.settings.node).count();
         self.share_memory(placed.max(self.replicas.len()));
         self.leave_orphans(now, &map);
+
         for group in map.groups_on(self.context.settings.node) {
             let Some(keyspace) = map.keyspace_of(group).cloned() else {
                 continue;
@@ -64,8 +68,9 @@ impl Node {
     /// Measures the logs. A quiescent one holds no more than its share, and has no lagging peer.
     pub(super) fn survey_logs(&mut self) {
         let mut load = LogLoad::default();
-        let active = self.quiescence.active.keys().filter_map(|id| self.replicas.get(id)?.ordered());
-        active.for_each(|service| service.log().add_to(&mut load));
+        for service in self.quiescence.active_groups().filter_map(|group| self.service(group)) {
+            service.log().add_to(&mut load);
+        }
         self.context.io.logs = load;
     }
 
@@ -82,15 +87,10 @@ impl Node {
         if self.fatal.is_some() || self.stopped.contains_key(&id) {
             return;
         }
-        self.found.remove(&id);
-        let mut opener = Opener {
-            cores: &self.cores,
-            entropy: &mut *self.entropy,
-            clean: self.clean,
-            reverted: self.disk_version.reverted,
-            unchecked: self.disk_version.unchecked,
-            dropped_tail: self.disk_version.dropped_tail,
-        };
+
+        self.orphans.remove(&id);
+        let mut opener =
+            Opener { cores: &self.cores, entropy: &mut *self.entropy, clean: self.clean, disk: &self.disk_version };
         let opened = opener.open(&mut self.context, now, id, keyspace.clone());
         self.context.observe(Observation::ReplicaAdded { group: id });
         match self.start(now, opened) {
@@ -99,10 +99,11 @@ impl Node {
         }
     }
 
-    /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are opened.
+    /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are
+    /// opened.
     pub(super) fn reopen_leaderless(&mut self, now: Now) {
-        let leaderless = self.replicas.keys().filter(|id| self.leaderless(**id).is_some());
-        for id in leaderless.copied().collect::<Vec<_>>() {
+        let leaderless: Vec<_> = self.replicas.keys().copied().filter(|id| self.leaderless(*id).is_some()).collect();
+        for id in leaderless {
             if let Some(keyspace) = self.give_up(id, "the node has started on an older copy of its disk") {
                 self.place(now, id, keyspace);
             }
@@ -111,14 +112,8 @@ impl Node {
 
     /// Replaces a damaged replica by an empty one.
     pub(super) fn rebuild(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>, reason: String) {
-        let mut opener = Opener {
-            cores: &self.cores,
-            entropy: &mut *self.entropy,
-            clean: self.clean,
-            reverted: self.disk_version.reverted,
-            unchecked: self.disk_version.unchecked,
-            dropped_tail: self.disk_version.dropped_tail,
-        };
+        let mut opener =
+            Opener { cores: &self.cores, entropy: &mut *self.entropy, clean: self.clean, disk: &self.disk_version };
         let opened = opener.rebuild(&mut self.context, now, id, keyspace, reason);
         let started = self.start(now, opened);
         self.host(now, id, started);
@@ -137,7 +132,7 @@ impl Node {
         match started {
             Ok(replica) => {
                 self.replicas.insert(id, replica);
-                self.quiescence.active.insert(id, now.mono);
+                self.quiescence.add(id, now.mono);
             }
             Err(ReplicaFault::Damaged(reason)) => self.fail(now, id, ReplicaFault::Stopped(reason)),
             Err(fault) => self.fail(now, id, fault),
@@ -157,6 +152,7 @@ impl Node {
 pub(super) fn groups_on_disk(store: &Store, space: Space) -> Result<BTreeSet<GroupId>, StorageError> {
     let mut found = BTreeSet::new();
     let mut from = 0u64;
+
     // Each lookup jumps to the next group, so only one record of each group is read.
     while let Some(record) = store.range(space, &from.to_be_bytes(), &[]).next() {
         let group = match record {
@@ -166,6 +162,7 @@ pub(super) fn groups_on_disk(store: &Store, space: Space) -> Result<BTreeSet<Gro
         let Some(group) = group.filter(|group| *group >= from) else {
             break;
         };
+
         found.insert(GroupId(group));
         let Some(next) = group.checked_add(1) else { break };
         from = next;

@@ -27,11 +27,11 @@
 use super::Node;
 use crate::event::Observation;
 use crate::leaderless::LeaderlessService;
+use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::HardState;
 use fulcrum_storage::{GroupStore, Kept};
 use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
-use std::sync::Arc;
 
 /// Where a replica belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,37 +51,30 @@ impl Node {
         if self.is_placed(map, group) || map.may_be_unreadable(group) {
             return Belonging::Here;
         }
-        let Some(known) = self.known_state(group) else {
+        let Some(state) = self.hard_state(group) else {
             return Belonging::Here;
         };
-        let me = self.context.settings.node;
-        let configuration = &known.configuration;
-        let named = configuration.replicas.contains(&me) || configuration.is_in_sync(me);
-        if named && map.version().0 <= configuration.store_version().0 {
+
+        // The map may be older than the configuration that added this replica.
+        let own = self.context.settings.node;
+        let configuration = &state.configuration;
+        let is_listed = configuration.replicas.contains(&own) || configuration.is_in_sync(own);
+        if is_listed && map.version().0 <= configuration.store_version().0 {
             return Belonging::Here;
         }
+
+        // The replica has been removed. It stays while its group exists and needs it.
         let Some(keyspace) = map.keyspace_of(group) else {
             return Belonging::Elsewhere;
         };
-        if keyspace.is_leaderless() {
+        let is_needed = if keyspace.is_leaderless() {
             let has_handed_over = self.leaderless(group).is_some_and(LeaderlessService::has_handed_over);
-            return if has_handed_over || known.data == DataId::ZERO {
-                Belonging::Elsewhere
-            } else {
-                Belonging::Retained
-            };
-        }
-        let initial = keyspace.initial_mode();
-        // A replica that missed a mode change may have lost writes to report: its group may have switched to `async`
-        // just before the replica failed as primary.
-        let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
-        let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
-        let is_member = configuration.has_member(Member::new(me, known.data));
-        if must_report || is_member || known.predates_unverified_epoch() {
-            Belonging::Retained
+            !has_handed_over && state.data != DataId::ZERO
         } else {
-            Belonging::Elsewhere
-        }
+            let is_member = configuration.has_member(Member::new(own, state.data));
+            is_member || may_know_lost_writes(&state, keyspace) || state.predates_unverified_epoch()
+        };
+        if is_needed { Belonging::Retained } else { Belonging::Elsewhere }
     }
 
     /// Removes retained replicas that their groups no longer need.
@@ -89,6 +82,7 @@ impl Node {
         let Some(map) = self.context.map.clone() else {
             return;
         };
+
         for group in self.retained.clone() {
             match self.belonging(&map, group) {
                 Belonging::Retained => continue,
@@ -103,12 +97,12 @@ impl Node {
     pub(super) fn dismiss(&mut self, group: GroupId) {
         self.give_up(group, "the group is no longer placed on this node");
         self.stopped.remove(&group);
-        self.leave(group);
+        self.delete_data(group);
         self.context.observe(Observation::ReplicaRemoved { group });
     }
 
     /// A replica's hard state on disk. None if the disk cannot be read; the node then stops.
-    fn known_state(&mut self, group: GroupId) -> Option<HardState> {
+    fn hard_state(&mut self, group: GroupId) -> Option<HardState> {
         if let Some(replica) = self.replicas.get(&group) {
             return Some(replica.storage().last_hard_state().cloned().unwrap_or_default());
         }
@@ -123,7 +117,7 @@ impl Node {
 
     /// Deletes the data on disk of groups that have no replica on this node.
     pub(super) fn leave_orphans(&mut self, now: Now, map: &ClusterMap) {
-        for group in self.found.clone() {
+        for group in self.orphans.clone() {
             match (self.belonging(map, group), map.keyspace_of(group)) {
                 (Belonging::Here, _) => {}
                 (Belonging::Retained, Some(keyspace)) => {
@@ -131,32 +125,43 @@ impl Node {
                     self.place(now, group, keyspace.clone());
                 }
                 (Belonging::Retained | Belonging::Elsewhere, _) => {
-                    self.found.remove(&group);
-                    self.leave(group);
+                    self.orphans.remove(&group);
+                    self.delete_data(group);
                 }
             }
         }
+
         // Group ids are assigned in order and never reused. If the map contains a higher id but not this group, the
         // group was dropped.
         let newest = map.groups().keys().next_back().copied().unwrap_or_default();
-        let dropped =
-            |group: &&GroupId| **group < newest && !map.groups().contains_key(group) && !map.may_be_unreadable(**group);
-        let dropped: Vec<GroupId> = self.certified.iter().filter(dropped).copied().collect();
-        for group in dropped {
-            if !self.found.contains(&group) {
-                self.leave(group);
+        for group in self.certified.clone() {
+            let is_dropped = group < newest && !may_exist(map, group);
+            if is_dropped && !self.orphans.contains(&group) {
+                self.delete_data(group);
             }
         }
     }
 
     /// Deletes a group's data, in one batch. The loss certificates stay while the group exists.
-    fn leave(&mut self, group: GroupId) {
-        let exists = |map: &Arc<ClusterMap>| map.groups().contains_key(&group) || map.may_be_unreadable(group);
-        let kept = if self.context.map.as_ref().is_some_and(exists) { Kept::Certificates } else { Kept::Nothing };
+    fn delete_data(&mut self, group: GroupId) {
+        let exists = self.context.map.as_ref().is_some_and(|map| may_exist(map, group));
+        let kept = if exists { Kept::Certificates } else { Kept::Nothing };
         match kept {
             Kept::Certificates => self.certified.insert(group),
             Kept::Nothing => self.certified.remove(&group),
         };
         GroupStore::remove(&mut self.context.io.store, group, kept);
     }
+}
+
+/// Whether a former primary may hold writes that a failover has lost.
+fn may_know_lost_writes(state: &HardState, keyspace: &Keyspace) -> bool {
+    let has_led = state.led > Epoch::ZERO;
+    // The group may have switched to `async` just before this replica failed as primary.
+    let missed_mode_change = state.configuration.mode_change != keyspace.alteration.mode_change;
+    has_led && (missed_mode_change || state.configuration.may_have_lost(state.led, keyspace.initial_mode()))
+}
+
+fn may_exist(map: &ClusterMap, group: GroupId) -> bool {
+    map.groups().contains_key(&group) || map.may_be_unreadable(group)
 }

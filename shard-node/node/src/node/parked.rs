@@ -1,8 +1,8 @@
 //! Requests and messages that wait for the disk before their replica sees them.
 //!
 //! A leaderless core reads while it changes its state, so it cannot stop at a missing block. The node therefore first
-//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups and the last part of a snapshot take
-//! the same way. To the replica, the wait looks like a delay of the network.
+//! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups and the last part of a snapshot
+//! take the same way. To the replica, the wait looks like a delay of the network.
 
 use super::Node;
 use crate::event::{Event, RequestId};
@@ -16,11 +16,18 @@ use fulcrum_types::{GroupId, GroupRequest, Mono, NodeId, Now, RequestError};
 /// The node drops further messages once the parked ones have this many bytes. Their senders repeat them.
 const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The parked events, each with its fetch and the time of its arrival.
+/// The events that wait for the disk, in order of arrival.
 #[derive(Default)]
-pub(super) struct Parked {
-    events: Vec<(Fetch, Mono, Event)>,
+pub(super) struct ParkedEvents {
+    events: Vec<ParkedEvent>,
+    /// Size of the messages among them.
     message_bytes: usize,
+}
+
+struct ParkedEvent {
+    event: Event,
+    fetch: Fetch,
+    since: Mono,
 }
 
 impl Node {
@@ -36,10 +43,11 @@ impl Node {
         if !replica.reads_at_once(&request.operation) {
             return Some(request);
         }
+
         match fetch.attempt(|| replica.prefetch_request(&mut self.context, &request.operation)) {
             None => {
                 self.context.requests.insert(id, request.group, now + request.deadline);
-                self.parked.events.push((fetch, now, Event::Request { id, request }));
+                self.parked.events.push(ParkedEvent { event: Event::Request { id, request }, fetch, since: now });
             }
             Some(Err(ReplicaFault::Unreadable(reason))) => {
                 self.context.reply(id, Err(RequestError::Stopped { reason }))
@@ -54,17 +62,18 @@ impl Node {
     pub(super) fn fetch_message(
         &mut self,
         now: Mono,
-        (from, group): (NodeId, GroupId),
+        from: NodeId,
+        group: GroupId,
         message: Message,
         mut fetch: Fetch,
     ) -> Option<Message> {
-        let (Some(bytes), Some(replica)) = (content_with_reads(&message), self.replicas.get_mut(&group)) else {
-            return Some(message);
-        };
+        let Some(bytes) = content_with_reads(&message) else { return Some(message) };
+        let Some(replica) = self.replicas.get_mut(&group) else { return Some(message) };
+
         match fetch.attempt(|| replica.prefetch_message(&mut self.context, bytes)) {
             None if self.parked.message_bytes < MESSAGE_BYTES_MAX => {
                 self.parked.message_bytes += bytes.len();
-                self.parked.events.push((fetch, now, Event::Peer { from, group, message }));
+                self.parked.events.push(ParkedEvent { event: Event::Peer { from, group, message }, fetch, since: now });
                 None
             }
             None | Some(Err(ReplicaFault::Unreadable(_))) => None,
@@ -74,11 +83,13 @@ impl Node {
 
     /// Handles the parked events whose reads have ended.
     pub(super) fn unpark(&mut self, now: Now) {
-        let ready: Vec<_> = self.parked.events.extract_if(.., |(fetch, ..)| !fetch.is_pending()).collect();
-        for (fetch, since, event) in ready {
+        let ready: Vec<_> = self.parked.events.extract_if(.., |parked| !parked.fetch.is_pending()).collect();
+
+        for ParkedEvent { event, fetch, since } in ready {
             match event {
-                // A request that was cancelled or has expired is no longer registered.
-                Event::Request { id, mut request } if self.context.requests.remove(id).is_some() => {
+                Event::Request { id, mut request } => {
+                    // A request that was cancelled or has expired is no longer registered.
+                    let Some(_group) = self.context.requests.remove(id) else { continue };
                     request.deadline = request.deadline.saturating_sub(now.mono.since(since));
                     self.request(now, id, request, fetch);
                 }

@@ -40,28 +40,33 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Quiescence {
     /// The active replicas. The value is the time of the last event. Messages from other replicas do not count.
-    pub(super) active: BTreeMap<GroupId, Mono>,
-    quiescent: BTreeMap<GroupId, Quiescent>,
+    active: BTreeMap<GroupId, Mono>,
+    quiescent: BTreeMap<GroupId, QuiescentReplica>,
     /// The incarnation and clock in the last acknowledgement of each peer.
     acknowledged: BTreeMap<NodeId, (BootId, Mono)>,
     /// Wall clock minus monotonic clock of this node and its peers, in milliseconds.
     wall_offsets: BTreeMap<NodeId, i128>,
+    /// When the node next looks for idle primaries and silent peers.
     next_check: Mono,
     next_heartbeat: Mono,
+    /// When all replicas next resume.
     next_resume: Mono,
     /// Whether a replica has become quiescent or was removed since the last call of [`Node::take_activity`].
     was_active: bool,
 }
 
-struct Quiescent {
+/// What the node keeps for a replica that gets no ticks.
+struct QuiescentReplica {
     idle: Idle,
     /// The newest message of each peer since the replica became quiescent.
     contacts: Vec<Contact>,
+    /// The time of the replica's last event while it was active.
     last_event: Mono,
+    /// When the replica became quiescent.
     since: Mono,
 }
 
-impl Quiescent {
+impl QuiescentReplica {
     /// Keeps `contact` unless a newer message of its sender is known. Returns whether it was kept.
     fn note(&mut self, contact: Contact) -> bool {
         // Order messages by the primary's clock. A backup's clock can reset, because it can restart within an epoch.
@@ -69,6 +74,7 @@ impl Quiescent {
         let sent = |contact: &Contact| {
             if from_primary { Some(contact.clock) } else { contact.returned }
         };
+
         match self.contacts.iter_mut().find(|known| known.from == contact.from) {
             Some(known) if sent(known) >= sent(&contact) => return false,
             Some(known) => *known = contact,
@@ -85,6 +91,15 @@ impl Quiescent {
 }
 
 impl Quiescence {
+    /// Adds a replica that has just started. It is active.
+    pub(super) fn add(&mut self, group: GroupId, now: Mono) {
+        self.active.insert(group, now);
+    }
+
+    pub(super) fn active_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.active.keys().copied()
+    }
+
     pub(super) fn contains(&self, group: GroupId) -> bool {
         self.quiescent.contains_key(&group)
     }
@@ -96,7 +111,7 @@ impl Quiescence {
             return false;
         };
         let state = IdleState { epoch: message.header.epoch, version: message.header.version, index: persisted };
-        !leaving && self.quiescent.get(&group).is_some_and(|q| q.idle.state == state)
+        !leaving && self.quiescent.get(&group).is_some_and(|replica| replica.idle.state == state)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -112,12 +127,12 @@ impl Quiescence {
     fn quiesce(&mut self, now: Mono, group: GroupId, idle: Idle) {
         self.next_check = self.next_check.min(now + idle.heartbeat);
         let last_event = self.active.remove(&group).unwrap_or(now);
-        self.quiescent.insert(group, Quiescent { idle, contacts: Vec::new(), last_event, since: now });
+        self.quiescent.insert(group, QuiescentReplica { idle, contacts: Vec::new(), last_event, since: now });
         self.was_active = true;
     }
 
     /// Records a node's clock readings. Returns whether its wall clock has stepped.
-    fn wall_has_stepped(&mut self, node: NodeId, clock: Mono, wall_ms: u64) -> bool {
+    fn note_clocks(&mut self, node: NodeId, clock: Mono, wall_ms: u64) -> bool {
         let offset = i128::from(wall_ms) - i128::from(clock.0 / 1_000_000);
         let known = self.wall_offsets.entry(node).or_insert(offset);
         let has_stepped = known.abs_diff(offset) > u128::from(WALL_STEP_MS);
@@ -159,8 +174,8 @@ impl Node {
 
     /// Updates the leases and staleness bounds that quiescent replicas report in their status. They stay quiescent.
     pub fn update_quiescent(&mut self, now: Now) {
-        let quiescent = self.quiescence.quiescent.iter();
-        let contacts: Vec<_> = quiescent.map(|(group, q)| (*group, q.contacts.clone())).collect();
+        let contacts: Vec<_> =
+            self.quiescence.quiescent.iter().map(|(group, replica)| (*group, replica.contacts.clone())).collect();
         for (group, contacts) in contacts {
             self.pass_contacts(now, group, contacts);
         }
@@ -168,37 +183,41 @@ impl Node {
 
     /// Returns whether any replica was active since the last call. If not, no replica has changed its state.
     pub fn take_activity(&mut self) -> bool {
-        std::mem::take(&mut self.quiescence.was_active) || !self.quiescence.active.is_empty()
+        let was_active = std::mem::take(&mut self.quiescence.was_active);
+        was_active || !self.quiescence.active.is_empty()
     }
 
     fn pass_contacts(&mut self, now: Now, group: GroupId, contacts: Vec<Contact>) {
         let input = Input::Resume { contacts };
-        self.call(now, group, |replica, node| replica.control(node, now, input));
+        self.with_replica(now, group, |replica, node| replica.control(node, now, input));
     }
 
     /// Resumes the replicas that need this tick, and sends the node's heartbeats when they are due.
     pub(super) fn tick_quiescence(&mut self, now: Now, disk_healthy: bool) {
-        let me = self.context.settings.node;
+        let own = self.context.settings.node;
         let is_due = now.mono >= self.quiescence.next_resume;
         if is_due {
             self.quiescence.next_resume = now.mono + self.context.settings.resume_every;
         }
-        if self.quiescence.wall_has_stepped(me, now.mono, now.wall_ms) || is_due || !disk_healthy {
+        let has_stepped = self.quiescence.note_clocks(own, now.mono, now.wall_ms);
+        if has_stepped || is_due || !disk_healthy {
             return self.resume_all(now);
         }
         if now.mono < self.quiescence.next_check {
             return;
         }
+
         // Primaries become quiescent only just before a node heartbeat, so that their backups miss no heartbeat.
-        let sends = now.mono >= self.quiescence.next_heartbeat;
-        if sends {
+        let is_heartbeat_due = now.mono >= self.quiescence.next_heartbeat;
+        if is_heartbeat_due {
             self.quiesce_primaries(now);
         }
         self.resume_where(now, |quiescent| quiescent.has_silent_peer(now.mono));
-        if sends {
+        if is_heartbeat_due {
             self.send_node_heartbeats(now);
         }
-        let intervals = self.quiescence.quiescent.values().map(|q| q.idle.heartbeat);
+
+        let intervals = self.quiescence.quiescent.values().map(|replica| replica.idle.heartbeat);
         let next_check = now.mono + intervals.fold(CHECK_EVERY, Duration::min);
         self.quiescence.next_check = next_check.min(self.quiescence.next_heartbeat);
     }
@@ -207,37 +226,45 @@ impl Node {
         let Some(after) = self.context.settings.quiesce_after else {
             return;
         };
-        let active = self.quiescence.active.iter();
-        let unused = active.filter(|(_, last_event)| now.mono.since(**last_event) >= after);
-        for group in unused.map(|(group, _)| *group).collect::<Vec<_>>() {
-            let idle = self.idle(now, group);
-            let idle =
-                idle.filter(|idle| idle.primary == self.context.settings.node && !self.has_tasks(now, group, idle));
-            if let Some(idle) = idle {
+        let unused: Vec<GroupId> = self
+            .quiescence
+            .active
+            .iter()
+            .filter(|(_, last_event)| now.mono.since(**last_event) >= after)
+            .map(|(group, _)| *group)
+            .collect();
+
+        for group in unused {
+            let Some(idle) = self.idle(now, group) else { continue };
+            if idle.primary == self.context.settings.node && !self.has_tasks(now, group, &idle) {
                 self.quiescence.quiesce(now.mono, group, idle);
             }
         }
     }
 
-    fn resume_where(&mut self, now: Now, is_chosen: impl Fn(&Quiescent) -> bool) {
+    fn resume_where(&mut self, now: Now, is_chosen: impl Fn(&QuiescentReplica) -> bool) {
         let chosen = self.quiescence.quiescent.iter().filter(|(_, quiescent)| is_chosen(quiescent));
         for group in chosen.map(|(group, _)| *group).collect::<Vec<_>>() {
             self.keep_active(now, group);
         }
     }
 
-    /// Resume the replicas with a silent peer first, with the same time: a listed group must have a lease.
+    /// Sends each peer the list of the quiescent primaries that have a backup there. Resume the replicas with a silent
+    /// peer first, with the same time: a listed group must have a lease.
     fn send_node_heartbeats(&mut self, now: Now) {
         let mut lists: BTreeMap<NodeId, Vec<ListedGroup>> = BTreeMap::new();
         let mut interval = CHECK_EVERY;
-        let quiescent = self.quiescence.quiescent.iter();
-        for (group, Quiescent { idle, .. }) in quiescent.filter(|(_, q)| q.idle.primary == self.context.settings.node) {
+        for (group, QuiescentReplica { idle, .. }) in &self.quiescence.quiescent {
+            if idle.primary != self.context.settings.node {
+                continue;
+            }
             interval = interval.min(idle.heartbeat);
             let listed = ListedGroup { group: *group, state: idle.state, promise: Duration::ZERO };
             for peer in &idle.peers {
                 lists.entry(*peer).or_default().push(listed);
             }
         }
+
         self.quiescence.next_heartbeat = now.mono + interval;
         for (to, groups) in lists {
             let heartbeat = NodeHeartbeat {
@@ -253,32 +280,40 @@ impl Node {
     fn send_node_heartbeat(&mut self, now: Now, to: NodeId, heartbeat: NodeHeartbeat) {
         let header = Header { boot: self.context.boot, wall_ms: now.wall_ms, ..Header::default() };
         let body = Body::NodeHeartbeat(heartbeat);
-        let (group, message) = (NO_GROUP, Message { header, body });
-        self.context.io.out.push(Output::Send { to, group, message });
+        self.context.io.out.push(Output::Send { to, group: NO_GROUP, message: Message { header, body } });
     }
 
+    /// Handles the heartbeat of another node, or its acknowledgement of ours.
     pub(super) fn on_node_heartbeat(&mut self, now: Now, from: NodeId, header: Header, heartbeat: NodeHeartbeat) {
-        if self.quiescence.wall_has_stepped(from, heartbeat.clock, header.wall_ms) {
+        let has_stepped = self.quiescence.note_clocks(from, heartbeat.clock, header.wall_ms);
+        if has_stepped {
             self.resume_all(now);
         }
-        let is_own = |(boot, clock): &(BootId, Mono)| *boot == self.context.boot && *clock <= now.mono;
+
+        // A returned clock reading counts only if this incarnation can have sent it.
+        let returned = match heartbeat.returned {
+            Some((boot, clock)) if boot == self.context.boot && clock <= now.mono => Some(clock),
+            _ => None,
+        };
         let contact = Contact {
             from,
             boot: header.boot,
             clock: heartbeat.clock,
             wall_ms: header.wall_ms,
             received: now.mono,
-            returned: heartbeat.returned.filter(is_own).map(|(_, clock)| clock),
+            returned,
             promise: Duration::ZERO,
         };
         let mut groups = heartbeat.groups;
         if heartbeat.is_acknowledgement {
             return self.note_acknowledgement(contact, &groups);
         }
-        groups.retain_mut(|listed| {
+
+        // The acknowledgement lists only the groups whose backups make a promise.
+        for listed in &mut groups {
             listed.promise = self.promise(now, listed.group, listed.state, contact).unwrap_or_default();
-            !listed.promise.is_zero()
-        });
+        }
+        groups.retain(|listed| !listed.promise.is_zero());
         let acknowledgement = NodeHeartbeat {
             is_acknowledgement: true,
             clock: now.mono,
@@ -295,14 +330,14 @@ impl Node {
         if contact.returned.is_none() {
             return;
         }
-        let (me, quiescence) = (self.context.settings.node, &mut self.quiescence);
-        quiescence.acknowledged.insert(contact.from, (contact.boot, contact.clock));
+        self.quiescence.acknowledged.insert(contact.from, (contact.boot, contact.clock));
+
         for listed in groups {
-            if let Some(quiescent) = quiescence.quiescent.get_mut(&listed.group)
-                && (quiescent.idle.primary, quiescent.idle.state) == (me, listed.state)
-                && quiescent.idle.peers.contains(&contact.from)
-                && contact.returned >= Some(quiescent.since)
-            {
+            let Some(quiescent) = self.quiescence.quiescent.get_mut(&listed.group) else { continue };
+            let idle = &quiescent.idle;
+            let leads_listed_state = idle.primary == self.context.settings.node && idle.state == listed.state;
+            let is_of_this_period = contact.returned >= Some(quiescent.since);
+            if leads_listed_state && is_of_this_period && idle.peers.contains(&contact.from) {
                 quiescent.note(Contact { promise: listed.promise, ..contact });
             }
         }
@@ -310,7 +345,9 @@ impl Node {
 
     /// Passes a node heartbeat to the backup of a listed group. Returns the length of its promise, if it makes one.
     fn promise(&mut self, now: Now, group: GroupId, state: IdleState, contact: Contact) -> Option<Duration> {
-        let agrees = |idle: &Idle| (idle.primary, idle.state) == (contact.from, state);
+        let agrees = |idle: &Idle| idle.primary == contact.from && idle.state == state;
+
+        // An active backup becomes quiescent too. If it has tasks, it stays active and gets the heartbeat at once.
         if !self.quiescence.contains(group) {
             let idle = self.idle(now, group).filter(agrees)?;
             if self.has_tasks(now, group, &idle) {
@@ -319,13 +356,18 @@ impl Node {
             }
             self.quiescence.quiesce(now.mono, group, idle);
         }
+
         let quiescent = self.quiescence.quiescent.get_mut(&group).filter(|quiescent| agrees(&quiescent.idle))?;
         let promise = quiescent.idle.promise;
-        quiescent.note(Contact { promise, ..contact }).then_some(promise)
+        let is_newest = quiescent.note(Contact { promise, ..contact });
+        is_newest.then_some(promise)
     }
 
     fn idle(&self, now: Now, group: GroupId) -> Option<Idle> {
-        self.service(group).filter(|_| !self.is_isolated(group))?.idle(now)
+        if self.is_isolated(group) {
+            return None;
+        }
+        self.service(group)?.idle(now)
     }
 
     fn has_tasks(&self, now: Now, group: GroupId, idle: &Idle) -> bool {

@@ -16,26 +16,29 @@ impl Node {
         if let Some(reason) = &self.fatal {
             return Err(format!("the node is stopping: {reason}"));
         }
+
         let node = self.context.settings.node;
-        match &self.context.map {
-            None => return Err("no cluster map yet; waiting for the metadata store".to_owned()),
-            Some(map) if map.version() == MapVersion::ZERO || !map.nodes().contains_key(&node) => {
-                return Err(format!("{node} is not registered in the cluster map yet"));
-            }
-            Some(_) => {}
+        let Some(map) = &self.context.map else {
+            return Err("no cluster map yet; waiting for the metadata store".to_owned());
+        };
+        if map.version() == MapVersion::ZERO || !map.nodes().contains_key(&node) {
+            return Err(format!("{node} is not registered in the cluster map yet"));
         }
+
         if !disk_healthy {
             return Err("the disk is unhealthy: an fsync is overdue or has failed".to_owned());
         }
         if let Some((group, reason)) = self.stopped.first_key_value() {
             return Err(format!("the replica of {group} has stopped: {reason}"));
         }
+
         // Ignore retained replicas. The cluster map places their groups elsewhere, so clients do not use them.
         // Quiescent replicas are ready, because they are in sync and in contact with their peers.
-        let mut placed = self
-            .replicas
-            .iter()
-            .filter(|(group, _)| !self.retained.contains(*group) && !self.quiescence.contains(**group));
-        placed.try_for_each(|(_, replica)| replica.readiness(node, now))
+        for (group, replica) in &self.replicas {
+            if !self.retained.contains(group) && !self.quiescence.contains(*group) {
+                replica.readiness(node, now)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -9,6 +9,7 @@
 //!
 //! The same rules apply to a leaderless replica. It keeps the objects of an older copy or an unclean shutdown.
 
+use super::disk_version::DiskVersion;
 use super::hosted::HostedReplica;
 use super::{Cores, NodeContext};
 use crate::event::Observation;
@@ -21,17 +22,13 @@ use fulcrum_storage::{GroupStore, OpenedGroup};
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
 use std::sync::Arc;
 
+/// Opens replicas, with what the node knows about its last shutdown and its disk.
 pub(super) struct Opener<'a> {
     pub(super) cores: &'a Cores,
     pub(super) entropy: &'a mut (dyn FnMut() -> u64 + Send),
     /// The previous incarnation closed the store cleanly.
     pub(super) clean: bool,
-    /// The disk is an older copy of this node's disk.
-    pub(super) reverted: bool,
-    /// The node could not compare its disk version with the metadata store yet.
-    pub(super) unchecked: bool,
-    /// See [`fulcrum_storage::dropped_tail`].
-    pub(super) dropped_tail: u64,
+    pub(super) disk: &'a DiskVersion,
 }
 
 impl Opener<'_> {
@@ -43,8 +40,11 @@ impl Opener<'_> {
         group: GroupId,
         keyspace: Arc<Keyspace>,
     ) -> Result<HostedReplica, ReplicaFault> {
-        let opened = GroupStore::open(&node.io.store, group).map_err(ReplicaFault::from);
-        match opened.and_then(|opened| self.assemble(node, now, opened, keyspace.clone())) {
+        let replica = match GroupStore::open(&node.io.store, group) {
+            Ok(opened) => self.assemble(node, now, opened, keyspace.clone()),
+            Err(error) => Err(error.into()),
+        };
+        match replica {
             Err(ReplicaFault::Damaged(reason)) => self.rebuild(node, now, group, keyspace, reason),
             other => other,
         }
@@ -64,31 +64,34 @@ impl Opener<'_> {
         self.assemble(node, now, opened, keyspace)
     }
 
-    fn fresh(&mut self) -> DataId {
+    fn new_data_id(&mut self) -> DataId {
         DataId((self.entropy)().max(1))
     }
 
     /// The data id on disk if it can be trusted, else a new one.
     fn data_id(&mut self, node: &mut NodeContext, group: GroupId, opened: &OpenedGroup, keyspace: &Keyspace) -> DataId {
-        let Some(known) = opened.hard_state.as_ref().map(|h| h.data).filter(|data| *data != DataId::ZERO) else {
-            return self.fresh();
+        let Some(stored) = opened.hard_state.as_ref().map(|state| state.data).filter(|data| *data != DataId::ZERO)
+        else {
+            return self.new_data_id();
         };
         let trusted = self.clean || keyspace.options.fsync == Fsync::Always;
-        if trusted && !self.reverted {
-            return known;
+        if trusted && !self.disk.is_reverted() {
+            return stored;
         }
+
         // If the disk is an older copy, an ordered core reports that later through its hard state, and the log then
         // emits `NewData`. Do not emit it twice.
-        if !self.reverted {
+        if !self.disk.is_reverted() {
             let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
             node.observe(Observation::NewData { group, reason });
         } else if keyspace.is_leaderless() {
             let reason = "the disk is an older copy, so acknowledged writes may be missing";
             node.observe(Observation::NewData { group, reason });
         }
-        self.fresh()
+        self.new_data_id()
     }
 
+    /// Builds the service of a replica on its opened storage.
     fn assemble(
         &mut self,
         node: &mut NodeContext,
@@ -101,25 +104,27 @@ impl Opener<'_> {
             let start = Start {
                 data: self.data_id(node, group, &opened, &keyspace),
                 entropy: (self.entropy)(),
-                dropped_tail: self.dropped_tail,
+                dropped_tail: self.disk.dropped_tail(),
             };
-            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.unchecked)?;
+            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked())?;
             return Ok(HostedReplica::Leaderless(Box::new(service)));
         }
+
         let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
         let data = self.data_id(node, group, &opened, &keyspace);
         let options = node.settings.options(group, &keyspace);
         let start = LogStart {
             boot: node.boot,
             data,
-            reverted: self.reverted,
-            unchecked: self.unchecked,
-            dropped_tail: self.dropped_tail,
+            reverted: self.disk.is_reverted(),
+            unchecked: self.disk.is_unchecked(),
+            dropped_tail: self.disk.dropped_tail(),
             applied: machine.applied().position.index,
             fsync: keyspace.options.fsync,
             initial_mode: keyspace.initial_mode(),
             grace: keyspace.options.timing.grace,
         };
+
         let log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
         let service = KeyValueService::new(keyspace, log, machine);
         Ok(HostedReplica::Ordered(Box::new(service)))

@@ -9,8 +9,7 @@ use bytes::Bytes;
 use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
-use fulcrum_storage::DiskSpace;
-use fulcrum_storage::{Certificate, Fullness, Space, StorageCounts, StorageError, certificates};
+use fulcrum_storage::{Certificate, DiskSpace, Fullness, Space, StorageCounts, StorageError, certificates};
 use fulcrum_types::{
     BootId, Direction, GroupId, Index, KeyRange, MapVersion, Mono, NodeId, Now, Participant, TransactionId, Verdict,
 };
@@ -55,7 +54,7 @@ pub struct NodeStatus {
 
 /// The unfinished transactions in a replica's state. Available on backups and learners as well as on the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unfinished {
+pub struct UnfinishedTransactions {
     /// Transactions that are prepared and not resolved, each with its home group.
     pub prepared: Vec<(TransactionId, Participant)>,
     /// Transactions that were committed here and that some participants may not have resolved.
@@ -78,7 +77,7 @@ impl Node {
             replicas: self.replicas.len(),
             quiescent: self.quiescence.len(),
             stopped: self.stopped.clone(),
-            damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason.clone())).collect(),
+            damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason().to_owned())).collect(),
             waiting: self.context.requests.len(),
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
             pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
@@ -102,8 +101,8 @@ impl Node {
     /// group's time is known.
     #[must_use]
     pub fn group_times(&self, now: Mono) -> Option<(u64, u64)> {
-        let times = self.ordered().filter_map(|service| service.id_time(now));
-        times.map(|time| (time.0, time.0)).reduce(|(oldest, newest), (time, _)| (oldest.min(time), newest.max(time)))
+        let times = || self.ordered().filter_map(|service| service.id_time(now));
+        Some((times().min()?.0, times().max()?.0))
     }
 
     /// The status of one replica's protocol core.
@@ -145,8 +144,7 @@ impl Node {
 
     /// The version bases of each replica.
     pub fn version_bases(&self) -> BTreeMap<GroupId, VersionBases> {
-        let bases = |group: &GroupId| Some((*group, self.service(*group)?.machine().version_bases().clone()));
-        self.replicas.keys().filter_map(bases).collect()
+        self.ordered().map(|service| (service.log().id(), service.machine().version_bases().clone())).collect()
     }
 
     /// Returns a replica's applied index and a checksum of its state. Replicas of a group with the same applied index
@@ -161,16 +159,16 @@ impl Node {
     }
 
     /// The unfinished transactions in a replica's state, as of the last applied entry. Intended for invariant checks.
-    pub fn unfinished(&self, group: GroupId) -> Result<Option<Unfinished>, StorageError> {
+    pub fn unfinished(&self, group: GroupId) -> Result<Option<UnfinishedTransactions>, StorageError> {
         let Some(service) = self.service(group) else {
             return Ok(None);
         };
         let machine = service.machine();
         let intents = machine.intents_between(&self.context.io.store, &KeyRange::default(), Direction::Forward, 1)?;
-        Ok(Some(Unfinished {
-            prepared: machine.prepared().map(|(id, held)| (id, held.home)).collect(),
-            unresolved: machine.unresolved().map(|(id, _)| id).collect(),
-            locked_keys: machine.locked_keys(),
+        Ok(Some(UnfinishedTransactions {
+            prepared: machine.transactions().prepared().map(|(id, prepared)| (id, prepared.home)).collect(),
+            unresolved: machine.transactions().unresolved().map(|(id, _)| id).collect(),
+            locked_keys: machine.transactions().locked_keys(),
             intents: !intents.is_empty(),
         }))
     }
@@ -181,7 +179,7 @@ impl Node {
         let Some(service) = self.service(group) else {
             return Ok(None);
         };
-        service.machine().verdict_on(&self.context.io.store, id)
+        service.machine().transactions().verdict_on(&self.context.io.store, id)
     }
 
     /// The status of a leaderless replica's protocol core.
@@ -195,6 +193,7 @@ impl Node {
         let Some(service) = self.leaderless(group) else {
             return Ok(None);
         };
+
         let damaged = || StorageError::Damaged { space: Space::State, reason: "cannot decode an object".into() };
         let records = service.table(&self.context.io.store, Table::Objects)?.into_iter();
         let objects = records.map(|(key, record)| Ok((key, Object::decode(&record).ok_or_else(damaged)?)));

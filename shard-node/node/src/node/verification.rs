@@ -24,28 +24,38 @@ pub(super) struct Verification {
 }
 
 impl Verification {
+    /// Reads the next records, up to the limit of work or the first block that is not in memory.
     fn step(&mut self, store: &Store) -> Result<(), StorageError> {
-        let Some(rest) = self.rest.as_mut().filter(|_| !self.fetch.is_pending()) else {
+        let Some(rest) = &mut self.rest else { return Ok(()) };
+        if self.fetch.is_pending() {
             return Ok(());
-        };
-        let (mut last, mut work) = (None, 0);
-        let is_finished = self.fetch.attempt(|| {
+        }
+
+        let mut last_key = None;
+        let attempt = self.fetch.attempt(|| -> Result<bool, StorageError> {
+            let mut work = 0;
             for record in store.records(Space::State, &rest.start, &rest.end) {
                 let record = record?;
                 work += record.work();
-                last = Some(record.key);
+                last_key = Some(record.key);
                 if work >= WORK_PER_TICK {
                     return Ok(false);
                 }
             }
             Ok(true)
         });
-        if let Some(last) = last {
-            rest.start = successor(&last);
+
+        // Keep the progress even if the attempt has missed a block.
+        if let Some(last_key) = last_key {
+            rest.start = successor(&last_key);
             self.fetch.forget_earlier();
         }
-        self.rest.take_if(|_| is_finished == Some(Ok(true)));
-        is_finished.transpose().map(drop)
+
+        let is_finished = attempt.transpose()?.unwrap_or(false);
+        if is_finished {
+            self.rest = None;
+        }
+        Ok(())
     }
 }
 
@@ -55,6 +65,7 @@ impl Node {
         let start = || Verification { rest: Some(group_range(group)), fetch: Fetch::default(), needed_until: now };
         let verification = self.verifications.entry(group).or_insert_with(start);
         verification.needed_until = now + CHECK_EVERY;
+
         if verification.rest.is_none() && self.replicas.contains_key(&group) {
             let message = Message { header: Header::default(), body: Body::Intact };
             self.context.io.out.push(Output::Send { to: peer, group, message });
@@ -63,10 +74,12 @@ impl Node {
 
     /// Continues one verification.
     pub(super) fn tick_verifications(&mut self, now: Mono) {
-        self.verifications.retain(|group, one| now < one.needed_until && !self.damaged.contains_key(group));
-        if let Some((&group, verification)) = self.verifications.iter_mut().find(|(_, one)| one.rest.is_some())
-            && let Err(error) = verification.step(&self.context.io.store)
-        {
+        self.verifications
+            .retain(|group, verification| now < verification.needed_until && !self.damaged.contains_key(group));
+
+        let unfinished = self.verifications.iter_mut().find(|(_, verification)| verification.rest.is_some());
+        let Some((&group, verification)) = unfinished else { return };
+        if let Err(error) = verification.step(&self.context.io.store) {
             self.note_damage(now, group, error.to_string());
         }
     }

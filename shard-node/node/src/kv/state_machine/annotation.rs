@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EntryAnnotation {
     /// The command had no effect, because it was a retry or was rejected.
-    pub(super) nothing: bool,
+    pub(super) has_no_effect: bool,
     /// Indexes, within the entry, of the writes that had no effect: the condition failed, there was nothing to
     /// delete, or an increment was impossible.
     pub(super) unchanged: Vec<u32>,
@@ -25,7 +25,7 @@ pub(super) struct EntryAnnotation {
     /// Expired values that were removed after the writes: their keys and versions.
     pub(super) expired: Vec<(Bytes, Version)>,
     /// Writes of the transactions that this entry committed. The entry's command does not include these writes.
-    pub(super) became: Vec<Became>,
+    pub(super) committed: Vec<CommittedWrite>,
     /// The slots that the entry released or adopted.
     pub(super) ownership: Option<Box<OwnershipChange>>,
     /// Whether the entry changed the owned slots without a release or an adoption.
@@ -34,7 +34,7 @@ pub(super) struct EntryAnnotation {
 
 /// The effect of a committed transaction on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Became {
+pub(super) struct CommittedWrite {
     pub(super) key: Bytes,
     /// Version of the expired value that was replaced, if there was one.
     pub(super) upon_expired: Option<Version>,

@@ -14,6 +14,9 @@ use std::hash::BuildHasher;
 /// buckets, and the allocator's bookkeeping.
 const ENTRY_BYTES: usize = 80;
 
+/// A generation has room for at least this many entries. Larger records are not cached.
+const ENTRIES_MIN: usize = 8;
+
 struct Entry {
     hash: u64,
     key_length: usize,
@@ -22,7 +25,7 @@ struct Entry {
 }
 
 impl Entry {
-    fn is_of(&self, key: &[u8]) -> bool {
+    fn has_key(&self, key: &[u8]) -> bool {
         &self.bytes[..self.key_length] == key
     }
 
@@ -68,6 +71,7 @@ impl Cache {
         }
     }
 
+    /// Drops the old generation, and makes the young one old.
     fn age(&mut self) {
         self.old = std::mem::take(&mut self.young);
         self.young_bytes = 0;
@@ -76,10 +80,12 @@ impl Cache {
     /// Calls `read` with the record of a key, if the key is cached.
     pub(crate) fn get<T>(&mut self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let hash = self.hasher.hash_one(key);
-        if let Some(entry) = self.young.find(hash, |entry| entry.is_of(key)) {
+        if let Some(entry) = self.young.find(hash, |entry| entry.has_key(key)) {
             return Some(read(entry.record()));
         }
-        let (entry, _) = self.old.find_entry(hash, |entry| entry.is_of(key)).ok()?.remove();
+
+        // A hit in the old generation makes the entry young again.
+        let (entry, _) = self.old.find_entry(hash, |entry| entry.has_key(key)).ok()?.remove();
         let found = read(entry.record());
         self.add(entry);
         Some(found)
@@ -90,6 +96,8 @@ impl Cache {
     pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let hashes = keys.map(|key| self.hasher.hash_one(key));
         let entries = hashes.filter_map(|hash| self.young.find(hash, |entry| entry.hash == hash));
+
+        // Touch the first, the middle and the last byte. That covers all cache lines of a small entry.
         for entry in entries.collect::<Vec<_>>() {
             let middle = entry.bytes.get(entry.bytes.len() / 2);
             std::hint::black_box([entry.bytes.first(), middle, entry.bytes.last()].map(Option::<&u8>::copied));
@@ -98,7 +106,7 @@ impl Cache {
 
     /// Adds the record of a key that is not cached.
     pub(crate) fn insert(&mut self, key: &[u8], record: &[u8]) {
-        if key.len() + record.len() + ENTRY_BYTES <= self.budget / 8 {
+        if key.len() + record.len() + ENTRY_BYTES <= self.budget / ENTRIES_MIN {
             self.add(Entry {
                 hash: self.hasher.hash_one(key),
                 key_length: key.len(),
@@ -117,10 +125,14 @@ impl Cache {
 
     /// Updates the record of a key after a write, but only if the key is cached.
     pub(crate) fn update(&mut self, key: &[u8], record: &[u8]) {
-        let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.is_of(key));
+        let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.has_key(key));
         if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
             entry.bytes[key.len()..].copy_from_slice(record);
-        } else if self.forget(key) {
+            return;
+        }
+
+        let was_cached = self.forget(key);
+        if was_cached {
             self.insert(key, record);
         }
     }
@@ -128,12 +140,16 @@ impl Cache {
     /// Removes a key. Returns whether it was cached.
     pub(super) fn forget(&mut self, key: &[u8]) -> bool {
         let hash = self.hasher.hash_one(key);
-        if let Ok(found) = self.young.find_entry(hash, |entry| entry.is_of(key)) {
-            self.young_bytes -= found.remove().0.size();
+        if let Ok(found) = self.young.find_entry(hash, |entry| entry.has_key(key)) {
+            let (entry, _) = found.remove();
+            self.young_bytes -= entry.size();
             return true;
         }
-        let found = self.old.find_entry(hash, |entry| entry.is_of(key));
-        found.map(|found| found.remove()).is_ok()
+        if let Ok(found) = self.old.find_entry(hash, |entry| entry.has_key(key)) {
+            found.remove();
+            return true;
+        }
+        false
     }
 }
 

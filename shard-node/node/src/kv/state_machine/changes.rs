@@ -4,7 +4,7 @@
 //! Changes from writes come first, then changes from expiries. The writes of a cross-group transaction become changes
 //! at the entry that resolves the transaction, because they become visible there. Its annotation contains the writes.
 
-use super::annotation::{Became, EntryAnnotation};
+use super::annotation::{CommittedWrite, EntryAnnotation};
 use super::value::{Content, ValueRecord};
 use super::{Command, VersionBases};
 use bytes::Bytes;
@@ -16,30 +16,33 @@ use fulcrum_types::{Change, ChangeKind, Entry, OwnershipChange, Payload, Version
 ///
 /// # Errors
 /// The entry or its annotation is damaged.
-pub fn changes_of(noted: &Noted, bases: &VersionBases) -> Result<Vec<Change>, Malformed> {
-    let entry = &noted.entry;
-    let annotation = noted.annotation.as_deref().map(codec::decode).transpose()?;
+pub fn changes_of(annotated: &Noted, bases: &VersionBases) -> Result<Vec<Change>, Malformed> {
+    let entry = &annotated.entry;
+    let annotation = annotated.annotation.as_deref().map(codec::decode).transpose()?;
     let annotation: EntryAnnotation = annotation.unwrap_or_default();
-    let mut made = Made { entry, changes: Vec::new() };
-    if let (Payload::Command(bytes), false) = (&entry.payload, annotation.nothing) {
+
+    let mut list = ChangeList { entry, changes: Vec::new() };
+    if let Payload::Command(bytes) = &entry.payload
+        && !annotation.has_no_effect
+    {
         let version = bases.version_at(entry.position.index);
-        made.writes(Command::decode(bytes)?.into_writes(), version, &annotation);
+        list.add_writes(Command::decode(bytes)?.into_writes(), version, &annotation);
     }
-    for became in annotation.became {
-        made.became(became);
+    for write in annotation.committed {
+        list.add_committed(write);
     }
     for (key, version) in annotation.expired {
-        made.push(key, ChangeKind::Expire { version });
+        list.push(key, ChangeKind::Expire { version });
     }
-    Ok(made.changes)
+    Ok(list.changes)
 }
 
 /// Returns the slots that an applied entry released or adopted, if any.
 ///
 /// # Errors
 /// The entry's annotation is damaged.
-pub fn ownership_change_of(noted: &Noted) -> Result<Option<OwnershipChange>, Malformed> {
-    let ownership = move_annotation(noted)?.and_then(|annotation| annotation.ownership);
+pub fn ownership_change_of(annotated: &Noted) -> Result<Option<OwnershipChange>, Malformed> {
+    let ownership = move_annotation(annotated)?.and_then(|annotation| annotation.ownership);
     Ok(ownership.map(|change| *change))
 }
 
@@ -48,23 +51,28 @@ pub fn ownership_change_of(noted: &Noted) -> Result<Option<OwnershipChange>, Mal
 ///
 /// # Errors
 /// The annotation is damaged.
-pub fn resets_slots(noted: &Noted) -> Result<bool, Malformed> {
-    Ok(move_annotation(noted)?.is_some_and(|annotation| annotation.slots_reset))
+pub fn resets_slots(annotated: &Noted) -> Result<bool, Malformed> {
+    Ok(move_annotation(annotated)?.is_some_and(|annotation| annotation.slots_reset))
 }
 
-fn move_annotation(noted: &Noted) -> Result<Option<EntryAnnotation>, Malformed> {
-    let is_move = matches!(&noted.entry.payload, Payload::Command(bytes) if Command::is_move(bytes));
-    let annotation = noted.annotation.as_deref().filter(|_| is_move);
-    annotation.map(codec::decode).transpose()
+/// Decodes the annotation of an entry if the entry is a step of a slot move.
+fn move_annotation(annotated: &Noted) -> Result<Option<EntryAnnotation>, Malformed> {
+    match &annotated.entry.payload {
+        Payload::Command(bytes) if Command::is_move(bytes) => {
+            annotated.annotation.as_deref().map(codec::decode).transpose()
+        }
+        _ => Ok(None),
+    }
 }
 
-struct Made<'a> {
+/// Collects the changes of one entry, and numbers them.
+struct ChangeList<'a> {
     entry: &'a Entry,
     changes: Vec<Change>,
 }
 
-impl Made<'_> {
-    fn writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
+impl ChangeList<'_> {
+    fn add_writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
         let mut incremented = annotation.incremented.iter().peekable();
         for (number, op) in (0u32..).zip(ops) {
             for (_, version) in annotation.upon_expired.iter().filter(|(op, _)| *op == number) {
@@ -73,10 +81,13 @@ impl Made<'_> {
             if op.is_renewal() || annotation.unchanged.contains(&number) {
                 continue;
             }
+
+            // The command does not show the result of an increment.
             if let Some((_, record)) = incremented.next_if(|(op, _)| *op == number) {
-                self.record(op.key, record.clone());
+                self.add_record(op.key, record.clone());
                 continue;
             }
+
             let kind = match op.mutation.value() {
                 Some(value) => ChangeKind::Put(Versioned {
                     value: value.clone(),
@@ -89,17 +100,17 @@ impl Made<'_> {
         }
     }
 
-    fn became(&mut self, became: Became) {
-        let Became { key, upon_expired, record } = became;
+    fn add_committed(&mut self, write: CommittedWrite) {
+        let CommittedWrite { key, upon_expired, record } = write;
         if let Some(version) = upon_expired {
             self.push(key.clone(), ChangeKind::Expire { version });
         }
         if let Some(record) = record {
-            self.record(key, record);
+            self.add_record(key, record);
         }
     }
 
-    fn record(&mut self, key: Bytes, record: ValueRecord) {
+    fn add_record(&mut self, key: Bytes, record: ValueRecord) {
         let version = record.version;
         let kind = match record.content {
             Content::Value { value, expires_at_ms } => ChangeKind::Put(Versioned { value, version, expires_at_ms }),

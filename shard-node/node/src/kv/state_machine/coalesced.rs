@@ -7,35 +7,44 @@
 //! No key occurs twice in an entry. This is checked before the entry is proposed. The version of a key is the index of
 //! its entry, so two writes of one key would get the same version.
 
-use super::{ApplyOutcome, Moment, StateMachine};
-use fulcrum_storage::{StorageError, Store};
+use super::ApplyOutcome;
+use super::retry::RetryTable;
+use super::transactions::Transactions;
+use super::writer::EntryWriter;
+use super::writes::RequestWrites;
+use fulcrum_storage::StorageError;
 use fulcrum_types::{RequestError, WriteOutcome, WriteRequest};
 
-impl StateMachine {
-    pub(super) fn coalesced(
-        &mut self,
-        store: &mut Store,
-        moment: Moment,
-        requests: &[WriteRequest],
-    ) -> Result<ApplyOutcome, StorageError> {
-        let mut results = Vec::with_capacity(requests.len());
-        // Index of the request's first write within the entry.
-        let mut first = 0;
-        for WriteRequest { idempotency, ops, .. } in requests {
-            let outcome = self.write(store, moment, idempotency.as_ref(), first, ops)?;
-            let next = first + ops.len() as u32;
-            if !matches!(outcome, ApplyOutcome::Written(_)) {
-                self.annotation.unchanged.extend(first..next);
-            }
-            first = next;
-            results.push(answer(outcome, ops.len()));
-        }
-        Ok(ApplyOutcome::Several(results))
+/// Applies the write requests of an entry.
+pub(super) fn apply(
+    writer: &mut EntryWriter<'_>,
+    retries: &mut RetryTable,
+    transactions: &Transactions,
+    requests: &[WriteRequest],
+) -> Result<ApplyOutcome, StorageError> {
+    // The outcome of a single request is that of the entry. If it is blocked, the primary lets it wait for the lock.
+    if let [request] = requests {
+        let outcome = RequestWrites::new(request, 0).apply(writer, retries, transactions)?;
+        writer.annotation.has_no_effect = !matches!(outcome, ApplyOutcome::Written(_));
+        return Ok(outcome);
     }
+
+    let mut results = Vec::with_capacity(requests.len());
+    let mut first_write = 0;
+    for request in requests {
+        let outcome = RequestWrites::new(request, first_write).apply(writer, retries, transactions)?;
+        let end = first_write + request.ops.len() as u32;
+        if !matches!(outcome, ApplyOutcome::Written(_)) {
+            writer.annotation.unchanged.extend(first_write..end);
+        }
+        results.push(result_of(outcome, request.ops.len()));
+        first_write = end;
+    }
+    Ok(ApplyOutcome::Several(results))
 }
 
 /// Converts `outcome` into the result of one write request. `ops` is the number of writes in that request.
-fn answer(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, RequestError> {
+fn result_of(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, RequestError> {
     match outcome {
         ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) if outcomes.len() == ops => Ok(outcomes),
         ApplyOutcome::Written(_) | ApplyOutcome::Repeated(_) => Err(RequestError::Invalid {

@@ -5,32 +5,22 @@
 //! and resolves continue. The log alone shows whether the pause lasted until `Resume`. A pause expires at a fixed
 //! replicated time, and `Resume` reports whether it was applied before the expiry.
 //!
-//! **Protocol.** [`StateMachine::cut`] applies a step. The state machine checks [`StateMachine::is_paused`] before each
-//! prepare or commit. It keeps a record of the last cut only, and this record makes repeated steps idempotent. [`page`]
-//! and `verdicts` read the pinned snapshot: [`page`] returns keys with their intents, and `verdicts` returns the
-//! decisions of a home group. The backup reader combines the two.
+//! **Protocol.** [`LastCut::apply`] applies a step. Each prepare and commit first checks [`LastCut::is_paused`]. The
+//! state has a record of the last cut only, and this record makes repeated steps idempotent. The module `pinned` reads
+//! the snapshot of a cut.
 //!
 //! **Out of scope.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
 
-use super::moves::Ownership;
+use super::limits::millis;
 use super::place::Place;
-use super::transactions::Moment;
-use super::value::Summary;
-use super::{ApplyOutcome, ApplyRejection, StateMachine, read_decoded};
-use bytes::Bytes;
-use fulcrum_cluster::{Partitioning, lock_queue, slot_of};
-use fulcrum_storage::{
-    Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
-};
-use fulcrum_types::codec;
-use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
+use super::writer::Moment;
+use super::{ApplyOutcome, ApplyRejection, read_decoded};
+use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
+use fulcrum_types::{CutAnswer, CutId, CutPoint, CutStep, ReplicatedTime, codec};
 use serde::{Deserialize, Serialize};
-use std::iter::Peekable;
+use std::time::Duration;
 
-/// Maximum work for one page. A small record counts 1. This limits the duration of an event loop iteration.
-const WORK_PER_PAGE: usize = 8_192;
-
-/// The last cut of a group.
+/// The record of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Pause {
     id: CutId,
@@ -42,131 +32,84 @@ pub(super) struct Pause {
 }
 
 impl Pause {
-    /// Reads the last cut from a state, if there is one.
-    pub(super) fn load(
-        reader: &impl Reader,
-        group: GroupId,
-        generation: Generation,
-    ) -> Result<Option<Self>, StorageError> {
-        read_decoded(reader, &key(group, generation), "cut")
-    }
-
     fn is_active(&self, now: ReplicatedTime) -> bool {
         !self.resumed && now.0 <= self.until_ms
     }
 }
 
-fn key(group: GroupId, generation: Generation) -> Bytes {
-    state_key(group, generation, StateKind::Cut, &[])
+/// The last cut of a group.
+pub(crate) struct LastCut {
+    place: Place,
+    /// `None` if the group has never paused.
+    pause: Option<Pause>,
 }
 
-impl StateMachine {
-    /// Whether the group is paused and must not prepare or commit new transactions.
-    pub(super) fn is_paused(&self, moment: Moment) -> bool {
-        self.pause.is_some_and(|pause| pause.is_active(moment.time))
+impl LastCut {
+    pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
+        let pause = read_decoded(reader, &place.key(StateKind::Cut, &[]), "cut")?;
+        Ok(Self { place, pause })
     }
 
-    pub(super) fn cut(&mut self, store: &mut Store, moment: Moment, step: CutStep) -> ApplyOutcome {
+    /// Whether the group is paused and must not prepare or commit new transactions.
+    pub(super) fn is_paused(&self, now: ReplicatedTime) -> bool {
+        self.pause.is_some_and(|pause| pause.is_active(now))
+    }
+
+    /// Applies a step of a cut.
+    pub(super) fn apply(&mut self, store: &mut Store, moment: Moment, step: CutStep) -> ApplyOutcome {
         let answer = match step {
             CutStep::Pause { id, pause } => {
-                match self.pause.filter(|known| known.id == id || known.is_active(moment.time)) {
-                    Some(known) if known.id != id => return ApplyOutcome::Rejected(ApplyRejection::PausedForBackup),
-                    // This `Pause` is a duplicate. It must not start a new pause.
-                    Some(known) if known.is_active(moment.time) => CutAnswer::Paused(known.point),
-                    Some(_) => CutAnswer::Lapsed,
-                    None => {
-                        let point = CutPoint { position: moment.position(), time: moment.time };
-                        let until_ms = moment.time.0.saturating_add(super::millis(pause));
-                        self.store_pause(store, Pause { id, point, until_ms, resumed: false });
-                        CutAnswer::Paused(point)
-                    }
+                if self.pause.is_some_and(|other| other.id != id && other.is_active(moment.time)) {
+                    return ApplyOutcome::Rejected(ApplyRejection::PausedForBackup);
                 }
+                self.begin_pause(store, moment, id, pause)
             }
-            CutStep::Resume { id } => match self.pause.filter(|known| known.id == id) {
-                Some(known) if known.resumed || known.is_active(moment.time) => {
-                    self.store_pause(store, Pause { resumed: true, ..known });
-                    CutAnswer::Paused(known.point)
-                }
-                _ => CutAnswer::Lapsed,
-            },
-            CutStep::End { id } => {
-                if let Some(known) = self.pause.filter(|known| known.id == id && !known.resumed) {
-                    self.store_pause(store, Pause { until_ms: 0, ..known });
-                }
-                CutAnswer::Done
-            }
+            CutStep::Resume { id } => self.resume(store, moment.time, id),
+            CutStep::End { id } => self.end(store, id),
             CutStep::Keep { .. } => CutAnswer::Done,
         };
         ApplyOutcome::Cut(answer)
     }
 
-    fn store_pause(&mut self, store: &mut Store, pause: Pause) {
-        store.put(Space::State, key(self.group, self.generation), codec::encode(&pause));
-        self.pause = Some(pause);
-    }
-}
-
-/// Returns one page of a pinned snapshot's keys in order, beginning at `start`. A page holds about `max_bytes`, and at
-/// least one key if any is left. The value of a key and its intent are always on the same page. Keys of slots that
-/// the group does not own are skipped, and so are the queues of locks.
-pub(crate) fn page(
-    state: &impl Reader,
-    group: GroupId,
-    generation: Generation,
-    partitioning: Partitioning,
-    at: ReplicatedTime,
-    start: &[u8],
-    max_bytes: usize,
-) -> Result<CutPage, StorageError> {
-    let range = |kind| {
-        let from = state_key(group, generation, kind, start);
-        let (_, to) = state_range(group, generation, kind);
-        state.records(Space::State, &from, &to).peekable()
-    };
-    let (mut values, mut intents) = (range(StateKind::Value), range(StateKind::Intent));
-    let place = Place { group, generation };
-    let owned = Ownership::load(state, place)?.owned();
-    let mut page = CutPage { slots: owned.map(Box::new), ..CutPage::default() };
-    let (mut bytes, mut work) = (0, 0);
-    loop {
-        let value = next_key(values.peek())?;
-        let intent = next_key(intents.peek())?;
-        let Some(key) = value.iter().chain(&intent).min().cloned() else {
-            return Ok(page);
-        };
-        if bytes >= max_bytes || work >= WORK_PER_PAGE {
-            page.next = Some(key);
-            return Ok(page);
+    fn begin_pause(&mut self, store: &mut Store, moment: Moment, id: CutId, duration: Duration) -> CutAnswer {
+        // A duplicate must not start a new pause.
+        if let Some(pause) = self.pause_of(id) {
+            return if pause.is_active(moment.time) { CutAnswer::Paused(pause.point) } else { CutAnswer::Lapsed };
         }
-        bytes += key.len();
-        let mut take = |records: &mut Peekable<RecordIter<'_>>, next: Option<Bytes>| {
-            let record = records.next_if(|_| next.as_ref() == Some(&key)).transpose()?;
-            work += record.as_ref().map_or(0, Record::work);
-            Ok::<_, StorageError>(record.and_then(|record| record.value))
-        };
-        if let Some(stored) = take(&mut values, value)?
-            && owned.is_none_or(|owned| owned.contains(slot_of(&key, partitioning)))
-            && !lock_queue::is_entry(&key)
-            && Summary::decode(stored.clone())?.current(at).is_some()
-            && let Some(versioned) = place.record(state, &key, stored)?.visible(at)
+
+        let point = CutPoint { position: moment.position(), time: moment.time };
+        let until_ms = moment.time.0.saturating_add(millis(duration));
+        self.stage(store, Pause { id, point, until_ms, resumed: false });
+        CutAnswer::Paused(point)
+    }
+
+    /// Ends the pause, and reports whether it has lasted until now.
+    fn resume(&mut self, store: &mut Store, now: ReplicatedTime, id: CutId) -> CutAnswer {
+        match self.pause_of(id) {
+            Some(pause) if pause.resumed || pause.is_active(now) => {
+                self.stage(store, Pause { resumed: true, ..pause });
+                CutAnswer::Paused(pause.point)
+            }
+            _ => CutAnswer::Lapsed,
+        }
+    }
+
+    /// Makes a pause expire if its cut ends without a `Resume`.
+    fn end(&mut self, store: &mut Store, id: CutId) -> CutAnswer {
+        if let Some(pause) = self.pause_of(id)
+            && !pause.resumed
         {
-            bytes += versioned.value.len();
-            page.rows.push((key.clone(), versioned));
+            self.stage(store, Pause { until_ms: 0, ..pause });
         }
-        if let Some(found) = take(&mut intents, intent)? {
-            bytes += found.len();
-            let read = super::transactions::pinned::intent(state, group, generation, at, key, found)?;
-            page.intents.push(read);
-        }
+        CutAnswer::Done
     }
-}
 
-type Peeked<'a> = Option<&'a Result<Record, StorageError>>;
+    fn pause_of(&self, id: CutId) -> Option<Pause> {
+        self.pause.filter(|pause| pause.id == id)
+    }
 
-fn next_key(peeked: Peeked<'_>) -> Result<Option<Bytes>, StorageError> {
-    match peeked {
-        Some(Ok(record)) => Ok(Some(record.key.slice(STATE_PREFIX..))),
-        Some(Err(error)) => Err(error.clone()),
-        None => Ok(None),
+    fn stage(&mut self, store: &mut Store, pause: Pause) {
+        store.put(Space::State, self.place.key(StateKind::Cut, &[]), codec::encode(&pause));
+        self.pause = Some(pause);
     }
 }

@@ -5,80 +5,102 @@
 //!
 //! [`Fetch`]: fulcrum_storage::Fetch
 
-use super::due::due;
-use super::{Command, SWEEP_PER_ENTRY, StateMachine};
-use bytes::Bytes;
-use fulcrum_storage::{StateKind, Store};
-use fulcrum_types::{Condition, MoveRequest, MoveStep, Mutation, Part, ReplicatedTime, WriteOp, WriteRequest};
+use super::moves::MovedRecord;
+use super::{Command, StateMachine, SweepLimits};
+use fulcrum_storage::Store;
+use fulcrum_types::{
+    Condition, MoveRequest, MoveStep, Mutation, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest, codec,
+};
 
 impl StateMachine {
     /// Reads the records for an entry with this command and replicated time.
     pub(super) fn prefetch_entry(&mut self, store: &Store, command: Option<&Command>, now: ReplicatedTime) {
-        let mut sweep = SWEEP_PER_ENTRY;
+        let mut writes = 0;
         match command {
-            Some(Command::Write(requests)) => sweep = sweep.max(2 * self.prefetch_writes(store, requests, now)),
-            Some(Command::Transact { request, .. }) => {
-                self.prefetch_transaction(store, request.id, now);
-                self.prefetch_part(store, &request.part);
-            }
-            Some(Command::Prepare { request, .. }) => {
-                self.prefetch_transaction(store, request.id, now);
-                self.prefetch_part(store, &request.part);
-            }
+            Some(Command::Write(requests)) => writes = self.prefetch_writes(store, requests, now),
+            Some(Command::Transact { request, .. }) => self.prefetch_part(store, request.id, &request.part, now),
+            Some(Command::Prepare { request, .. }) => self.prefetch_part(store, request.id, &request.part, now),
             Some(Command::Decide(decide)) => self.prefetch_transaction(store, decide.id, now),
-            Some(Command::Resolve(all)) => all.iter().for_each(|one| self.prefetch_transaction(store, one.id, now)),
-            Some(Command::Move(operation)) => match &operation.request {
-                MoveRequest::Step(MoveStep::Purge { budget }) => self.prefetch_purge(store, *budget as usize),
-                MoveRequest::Step(MoveStep::Import { page, copy_start, .. }) => {
-                    self.prefetch_page(store, page, copy_start.is_some());
+            Some(Command::Resolve(resolutions)) => {
+                for resolution in resolutions {
+                    self.prefetch_transaction(store, resolution.id, now);
                 }
-                _ => {}
-            },
-            Some(Command::Forget(ids)) => ids.iter().for_each(|id| self.prefetch_overdue(store, *id, now)),
+            }
+            Some(Command::Forget(ids)) => {
+                for id in ids {
+                    self.transactions.prefetch_overdue(store, &self.moves, *id, now);
+                }
+            }
+            Some(Command::Move(operation)) => self.prefetch_move(store, &operation.request),
             Some(Command::Cut(_) | Command::Upgrade(_)) | None => {}
         }
-        if self.next_due_ms <= now.0
-            && let Ok(due) = due(store, self.place(), StateKind::Due, self.next_due_ms, now, sweep)
-        {
-            due.entries.iter().for_each(|entry| self.prefetch_key(store, &entry.own, &Condition::None));
+
+        // Every entry also sweeps due records.
+        let most = SweepLimits::for_writes(writes);
+        for entry in self.values.due().prefetch(store, now.0, most.values) {
+            self.values.prefetch(store, &entry.subject, &Condition::None);
         }
-        self.prefetch_due_transactions(store, now, SWEEP_PER_ENTRY);
-        self.prefetch_due_clients(store, now, 2 * sweep);
+        self.transactions.prefetch_sweep(store, &self.moves, now, most.transactions);
+        self.retries.prefetch_sweep(store, now, most.retries);
     }
 
     /// Returns the number of writes.
     fn prefetch_writes(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) -> usize {
         let ops = requests.iter().flat_map(|request| &request.ops);
-        self.cache.prefetch(ops.clone().map(|op| &op.key[..]));
-        self.prefetch_retries(store, requests, now);
-        ops.map(|op| self.prefetch_write(store, op, now)).count()
+        self.values.prefetch_cached(ops.clone().map(|op| &op.key[..]));
+        self.retries.prefetch(store, &self.moves, requests, now);
+        for op in ops.clone() {
+            self.prefetch_write(store, op, now);
+        }
+        ops.count()
     }
 
     fn prefetch_write(&mut self, store: &Store, op: &WriteOp, now: ReplicatedTime) {
-        self.prefetch_key(store, &op.key, &op.condition);
+        self.values.prefetch(store, &op.key, &op.condition);
         if let Mutation::Renew { .. } = op.mutation {
-            drop(self.last_renewal(store, &op.key));
+            drop(self.moves.last_renewal(store, &op.key));
         }
+
         // The entry itself sweeps a value that has already expired.
         let expires_at_ms = op.mutation.expires_at_ms(now.0, None);
         if (1..=now.0).contains(&expires_at_ms) {
-            drop(due(store, self.place(), StateKind::Due, expires_at_ms, now, 1));
+            self.values.due().prefetch_from(store, expires_at_ms, now.0, 1);
         }
     }
 
-    fn prefetch_part(&mut self, store: &Store, part: &Part) {
-        let keys = part.reads.iter().map(|read| &read.key).chain(part.writes.iter().map(|write| &write.key));
-        keys.for_each(|key| self.prefetch_key(store, key, &Condition::None));
-        part.conditions.iter().for_each(|test| self.prefetch_key(store, &test.key, &test.condition));
+    fn prefetch_transaction(&mut self, store: &Store, id: TransactionId, now: ReplicatedTime) {
+        self.transactions.prefetch(store, &mut self.values, &self.moves, id, now);
     }
 
-    pub(super) fn prefetch_key(&mut self, store: &Store, key: &Bytes, condition: &Condition) {
-        match condition {
-            Condition::ValueIs(value) if value.len() >= super::value::LARGE_VALUE_BYTES => {
-                drop(self.read_record(store, key));
+    fn prefetch_part(&mut self, store: &Store, id: TransactionId, part: &Part, now: ReplicatedTime) {
+        self.prefetch_transaction(store, id, now);
+        for read in &part.reads {
+            self.values.prefetch(store, &read.key, &Condition::None);
+        }
+        for write in &part.writes {
+            self.values.prefetch(store, &write.key, &Condition::None);
+        }
+        for test in &part.conditions {
+            self.values.prefetch(store, &test.key, &test.condition);
+        }
+    }
+
+    fn prefetch_move(&mut self, store: &Store, request: &MoveRequest) {
+        match request {
+            MoveRequest::Step(MoveStep::Purge { budget }) => self.moves.prefetch_purge(store, *budget as usize),
+            MoveRequest::Step(MoveStep::Import { page, copy_start, .. }) => {
+                let mut rest = page.records.clone();
+                while let Ok(record) = codec::take(&mut rest) {
+                    match record {
+                        // The group has no record of a key that the copy brings.
+                        MovedRecord::Key(..) if copy_start.is_some() => {}
+                        MovedRecord::Key(key, _) => self.values.prefetch(store, &key, &Condition::None),
+                        MovedRecord::Client(client) => self.retries.prefetch_import(store, &client),
+                        MovedRecord::Marker(marker) => self.transactions.prefetch_marker(store, &self.moves, &marker),
+                    }
+                }
             }
-            _ if self.cache.get(key, |_| ()).is_some() => {}
-            _ => drop(self.read_stored(store, key)),
+            _ => {}
         }
     }
 }

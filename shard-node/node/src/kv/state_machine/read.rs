@@ -1,13 +1,17 @@
 //! Reads of the state at the applied position.
 
 use super::StateMachine;
+use super::due::NEVER;
 use super::value::Summary;
+use super::versions::VersionBases;
 use bytes::Bytes;
 use fulcrum_cluster::lock_queue;
 use fulcrum_storage::{
-    BYTES_PER_WORK, Reader, RecordIter, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
+    BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
-use fulcrum_types::{Direction, KeyRange, ReplicatedTime, ScanQuery, SlotSet, Versioned};
+use fulcrum_types::{
+    Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet, Versioned,
+};
 use xxhash_rust::xxh3::Xxh3;
 
 /// After this many consecutive keys of other slots, a scan jumps past their partition. During a slot move, a group can
@@ -30,20 +34,52 @@ impl StateMachine {
     /// Returns the replicated time of the last applied entry. Reads use it to check whether a value has expired.
     #[must_use]
     pub fn time(&self) -> ReplicatedTime {
-        self.applied.time
+        self.time
+    }
+
+    /// Returns the time at which the next value or tombstone is due, if there is one.
+    #[must_use]
+    pub fn next_due(&self) -> Option<ReplicatedTime> {
+        match self.values.due().next_ms() {
+            NEVER => None,
+            at_ms => Some(ReplicatedTime(at_ms)),
+        }
+    }
+
+    /// The slots that the group owns and has not sealed. `None` if the group has never taken part in a move.
+    #[must_use]
+    pub fn served_slots(&self) -> Option<SlotSet> {
+        self.moves.served_slots()
+    }
+
+    /// The version bases, which turn the index of an applied entry into its version.
+    #[must_use]
+    pub fn version_bases(&self) -> &VersionBases {
+        self.moves.version_bases()
+    }
+
+    /// See `MoveAnswer::added`.
+    pub(crate) fn added_work(&self) -> u64 {
+        self.values.added()
+    }
+
+    /// Returns the recorded outcome of a request that wrote a key in `slot`. The outcome covers the request's writes in
+    /// this group.
+    pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
+        self.retries.outcome(store, &self.moves, key, slot, self.time)
     }
 
     /// Makes the following reads of these keys faster.
     pub fn prefetch(&self, keys: &[Bytes]) {
         if keys.len() > 1 {
-            self.cache.prefetch(keys.iter().map(|key| &key[..]));
+            self.values.prefetch_cached(keys.iter().map(|key| &key[..]));
         }
     }
 
     /// Returns the value of a key.
     pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<Versioned>, StorageError> {
         let at = self.time();
-        Ok(self.read_record(store, key)?.and_then(|record| record.visible(at)))
+        Ok(self.values.read_record(store, key)?.and_then(|record| record.visible(at)))
     }
 
     /// Returns one page of a scan. Its first row may exceed the byte limit.
@@ -51,75 +87,80 @@ impl StateMachine {
     /// If `slots` is set, it skips the keys of other slots. It ends early, even without a row, if it has skipped many
     /// records.
     pub fn scan(&self, store: &Store, scan: &ScanQuery, slots: Option<&SlotSet>) -> Result<Rows, StorageError> {
-        let (direction, at) = (scan.direction, self.time());
-        let walk = |range: &KeyRange| self.visible_values(store, range, direction);
-        let (mut found, mut bytes, mut skipped, mut foreign) = (Rows::default(), 0, 0, 0);
-        let mut records = walk(&scan.range);
+        let direction = scan.direction;
+        let mut records = self.values.walk(store, &scan.range, direction, self.time);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut skipped_work = 0;
+        let mut foreign_keys = 0;
+
         while let Some(record) = records.next().transpose()? {
             let key = record.key.slice(STATE_PREFIX..);
-            skipped += record.wasted();
+            skipped_work += record.wasted();
+
             match &record.value {
                 None => {}
-                Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped += 1,
-                Some(_) if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key))) => {
-                    skipped += record.work() - record.wasted();
-                    foreign += 1;
-                    if let Some(next) = (foreign >= SEEK_AFTER).then(|| self.after_partition(&key, direction)).flatten()
+                Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped_work += 1,
+
+                // The key belongs to another slot. After many of those, jump over the rest of their partition.
+                Some(_) if slots.is_some_and(|slots| !slots.contains(self.moves.slot_of(&key))) => {
+                    skipped_work += record.work() - record.wasted();
+                    foreign_keys += 1;
+                    if foreign_keys >= SEEK_AFTER
+                        && let Some(next) = self.after_partition(&key, direction)
                     {
-                        skipped += SEEK_WORK;
-                        (records, foreign) = (walk(&scan.range.rest(direction, next)), 0);
+                        records = self.values.walk(store, &scan.range.rest(direction, next), direction, self.time);
+                        skipped_work += SEEK_WORK;
+                        foreign_keys = 0;
                     }
                 }
+
+                // The key is a row. Its summary tells whether it fits, before a large value is read.
                 Some(stored) => {
+                    foreign_keys = 0;
                     let summary = Summary::decode(stored.clone())?;
-                    let length = summary.length.filter(|_| !scan.keys_only).unwrap_or(0);
-                    (bytes, foreign) = (bytes + key.len() + length, 0);
-                    let is_too_large = bytes > scan.max_bytes as usize && !found.rows.is_empty();
-                    if found.rows.len() == scan.limit as usize || is_too_large {
-                        found.next = Some(direction.before(&key));
-                        break;
-                    }
-                    let row = if scan.keys_only {
-                        skipped += stored.len() / BYTES_PER_WORK;
-                        let (value, expires_at_ms) = (Bytes::new(), summary.due_ms);
-                        summary.current(at).map(|version| Versioned { value, version, expires_at_ms })
+                    bytes += key.len();
+                    if scan.keys_only {
+                        skipped_work += stored.len() / BYTES_PER_WORK;
                     } else {
-                        self.place().record(store, &key, stored.clone())?.visible(at)
-                    };
-                    found.rows.extend(row.map(|row| (key.clone(), row)));
+                        bytes += summary.length.unwrap_or(0);
+                    }
+
+                    let is_too_large = bytes > scan.max_bytes as usize && !rows.is_empty();
+                    if rows.len() == scan.limit as usize || is_too_large {
+                        return Ok(Rows { rows, next: Some(direction.before(&key)) });
+                    }
+                    if let Some(row) = self.row(store, scan, &key, stored, &summary)? {
+                        rows.push((key.clone(), row));
+                    }
                 }
             }
-            if skipped >= SKIPPED_MAX {
-                found.next = Some(direction.after(&key));
-                break;
+
+            if skipped_work >= SKIPPED_MAX {
+                return Ok(Rows { rows, next: Some(direction.after(&key)) });
             }
         }
-        Ok(found)
+        Ok(Rows { rows, next: None })
     }
 
-    /// Walks over the values of a range. Tombstones and expired values count as deleted records.
-    pub(super) fn visible_values<'a>(
+    /// Returns the row of a stored record. Its value is empty if the scan wants only keys.
+    fn row(
         &self,
-        store: &'a Store,
-        range: &KeyRange,
-        direction: Direction,
-    ) -> RecordIter<'a> {
-        // Replicated time never goes back, so an expired value stays hidden.
-        let at = self.time();
-        let hidden_version = move |stored: &Bytes| {
-            let found = Summary::decode(stored.clone()).ok()?;
-            found.version.filter(|_| found.current(at).is_none())
-        };
-        store.visible(self.value_range(range), direction, hidden_version)
-    }
-
-    /// Returns the state keys of the values in a range.
-    pub(super) fn value_range(&self, range: &KeyRange) -> KeyRange {
-        let end = match &range.end[..] {
-            [] => state_range(self.group, self.generation, StateKind::Value).1,
-            end => self.value_key(end),
-        };
-        KeyRange::new(self.value_key(&range.start), end)
+        store: &Store,
+        scan: &ScanQuery,
+        key: &[u8],
+        stored: &Bytes,
+        summary: &Summary,
+    ) -> Result<Option<Versioned>, StorageError> {
+        if scan.keys_only {
+            let version = summary.current(self.time);
+            return Ok(version.map(|version| Versioned {
+                value: Bytes::new(),
+                version,
+                expires_at_ms: summary.due_ms,
+            }));
+        }
+        Ok(self.place.record(store, key, stored.clone())?.visible(self.time))
     }
 
     /// Returns the boundary after all keys that begin like `key`, up to the end of its partition key. All these keys
@@ -134,13 +175,13 @@ impl StateMachine {
     pub fn checksum(&self, store: &Store) -> Result<u64, StorageError> {
         let mut hash = Xxh3::new();
         for kind in StateKind::ALL {
-            let (start, end) = state_range(self.group, self.generation, kind);
+            let (start, end) = state_range(self.place.group, self.place.generation, kind);
             for record in store.range(Space::State, &start, &end) {
                 let (key, value) = record?;
                 // Leave out group and generation, because a snapshot installs the same state under another generation.
-                let own = &key[start.len() - 1..];
-                hash.update(&(own.len() as u64).to_be_bytes());
-                hash.update(own);
+                let kind_and_key = &key[start.len() - 1..];
+                hash.update(&(kind_and_key.len() as u64).to_be_bytes());
+                hash.update(kind_and_key);
                 hash.update(&(value.len() as u64).to_be_bytes());
                 hash.update(&value);
             }

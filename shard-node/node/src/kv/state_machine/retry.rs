@@ -8,8 +8,8 @@
 //! mark. A client library raises its own mark. For all clients, the [`sweep`] raises the mark above each outcome that
 //! is older than the retention. The mark outlives the outcomes by [`Limits::idle_client`].
 //!
-//! After that, the group cannot tell a late duplicate from the next write of an idle client, and applies it. Keys with a
-//! low-water mark avoid this. Their client renews its id, so the group rejects an old id before it forgets the mark.
+//! After that, the group cannot tell a late duplicate from the next write of an idle client, and applies it. Keys with
+//! a low-water mark avoid this. Their client renews its id, so the group rejects an old id before it forgets the mark.
 //!
 //! The outcome of a single write with a low-water mark goes into the client's record, while that has room ([`recent`]).
 //! All other outcomes have records of their own.
@@ -20,51 +20,72 @@
 //! [`Limits::idle_client`]: super::Limits::idle_client
 
 mod moved;
+mod prefetch;
 mod recent;
 mod record;
 mod sweep;
 
-pub(super) use moved::MovedClient;
+pub(super) use moved::{ClientExport, MovedClient};
 #[cfg(test)]
 pub(super) use recent::RECENT_MAX;
-pub(super) use record::{Client, Recorded};
+pub(super) use record::{Client, RequestOutcomes, without_slots};
 
-use super::due::NEVER;
-use super::moves::Listed;
+use super::due::{DueIndex, NEVER};
+use super::limits::{Limits, millis};
+use super::moves::{ListedChange, Moves};
 use super::place::Place;
-use super::{ApplyRejection, StateMachine, damaged, read_decoded};
+use super::writer::EntryWriter;
+use super::{ApplyRejection, damaged, read_decoded};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::codec;
-use fulcrum_types::{ClientId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome, WriteRequest};
+use fulcrum_types::{
+    ClientId, IdempotencyKey, Index, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOutcome, codec,
+};
 use record::slot_bit;
+use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// After this many writes of a client, the table deletes up to twice as many outcomes below the client's mark. Most
+/// After this many writes of a client, the table deletes up to [`TRIM_MAX`] outcomes below the client's mark. Most
 /// outcomes of a busy client library thus never reach the disk.
 const TRIM_EVERY: u64 = 64;
+const TRIM_MAX: usize = 2 * TRIM_EVERY as usize;
 
 /// What the table knows about a request before it is applied.
-pub(super) enum Seen {
+pub(super) enum RetryStatus {
     /// The request is new and must be applied.
     New,
     /// The request was applied before, with these outcomes.
-    Before(Recorded),
+    Applied(RequestOutcomes),
     /// The request must not be applied.
     Rejected(ApplyRejection),
 }
 
-/// The part of the retry table that is in memory.
-pub(super) struct RetryTable {
+/// Whether the table already has outcomes of the request that it records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recording {
+    First,
+    Replacement,
+}
+
+/// The retry table of a group.
+pub(crate) struct RetryTable {
+    place: Place,
+    limits: Limits,
     /// How far the table's clock is behind replicated time, in milliseconds.
     skipped_ms: u64,
-    /// When the sweep next visits a client, on the table's clock. [`NEVER`] if the table is empty.
-    next_due_ms: u64,
-    /// The two times above, as they are in the store.
-    staged: (u64, u64),
+    /// When the sweep visits each client, on the table's clock.
+    visits: DueIndex,
+    staged_times: StoredTimes,
     /// The records of the clients that have sent requests or have changed since the table was last staged.
     open: BTreeMap<ClientId, Client>,
+}
+
+/// The times of the table, as they are in the store.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct StoredTimes {
+    skipped_ms: u64,
+    next_visit_ms: u64,
 }
 
 impl Place {
@@ -83,19 +104,37 @@ impl Place {
 }
 
 impl RetryTable {
-    pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
-        let staged = read_decoded(reader, &place.times(), "retry table")?.unwrap_or((0, NEVER));
-        Ok(Self { skipped_ms: staged.0, next_due_ms: staged.1, staged, open: BTreeMap::new() })
+    pub(super) fn load(reader: &impl Reader, place: Place, limits: &Limits) -> Result<Self, StorageError> {
+        let stored = read_decoded(reader, &place.times(), "retry table")?;
+        let times = stored.unwrap_or(StoredTimes { skipped_ms: 0, next_visit_ms: NEVER });
+        Ok(Self {
+            place,
+            limits: limits.clone(),
+            skipped_ms: times.skipped_ms,
+            visits: DueIndex::starting_at(place, StateKind::ClientDue, times.next_visit_ms),
+            staged_times: times,
+            open: BTreeMap::new(),
+        })
     }
 
     /// Stages the open client records, and the times if they have changed.
-    pub(super) fn stage(&mut self, store: &mut Store, place: Place) {
+    pub(super) fn stage(&mut self, store: &mut Store) {
         while let Some((id, client)) = self.open.pop_first() {
-            store.put_encoded(place.prefix(StateKind::Client), &id.0.to_be_bytes(), |to| codec::put(to, &client));
+            store.put_encoded(self.place.prefix(StateKind::Client), &id.0.to_be_bytes(), |to| codec::put(to, &client));
         }
-        let times = (self.skipped_ms, self.next_due_ms);
-        if std::mem::replace(&mut self.staged, times) != times {
-            store.put(Space::State, place.times(), codec::encode(&times));
+
+        let times = StoredTimes { skipped_ms: self.skipped_ms, next_visit_ms: self.visits.next_ms() };
+        if times != self.staged_times {
+            store.put(Space::State, self.place.times(), codec::encode(&times));
+            self.staged_times = times;
+        }
+    }
+
+    /// Advances the table's clock from the previous entry to the next one. Call it before that entry is executed.
+    pub(super) fn advance_clock(&mut self, previous: ReplicatedTime, next: ReplicatedTime) {
+        if self.visits.next_ms() != NEVER {
+            let passed_ms = next.0.saturating_sub(previous.0);
+            self.skipped_ms += passed_ms.saturating_sub(millis(self.limits.retry_clock_step));
         }
     }
 
@@ -103,140 +142,117 @@ impl RetryTable {
     fn clock(&self, time: ReplicatedTime) -> u64 {
         time.0.saturating_sub(self.skipped_ms)
     }
-}
 
-impl StateMachine {
-    /// Checks a request at replicated time `now`.
-    pub(super) fn check_retry(
+    /// Checks a request before it is applied. See [`Moves::id_time`] for `id_time`.
+    pub(super) fn check(
         &self,
         store: &Store,
         key: &IdempotencyKey,
-        now: ReplicatedTime,
-    ) -> Result<Seen, StorageError> {
+        id_time: ReplicatedTime,
+    ) -> Result<RetryStatus, StorageError> {
         if key.sequence.0 == u64::MAX {
-            return Ok(Seen::Rejected(ApplyRejection::SequenceTooHigh));
+            return Ok(RetryStatus::Rejected(ApplyRejection::SequenceTooHigh));
         }
-        if key.low_water != Sequence::ZERO && self.is_old_id(key, now) {
-            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
+        if key.low_water != Sequence::ZERO && self.is_old_id(key, id_time) {
+            return Ok(RetryStatus::Rejected(ApplyRejection::OutcomeExpired));
         }
-        self.find_retry(store, key)
+        self.find(store, key)
     }
 
     /// Looks a request up, whatever the age of its id.
-    pub(super) fn find_retry(&self, store: &Store, key: &IdempotencyKey) -> Result<Seen, StorageError> {
+    fn find(&self, store: &Store, key: &IdempotencyKey) -> Result<RetryStatus, StorageError> {
         let Some(client) = self.client(store, key.client)? else {
-            return Ok(Seen::New);
+            return Ok(RetryStatus::New);
         };
         if key.sequence.0 < client.low_water {
-            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
+            return Ok(RetryStatus::Rejected(ApplyRejection::OutcomeExpired));
         }
         let recorded = self.recorded(store, key.client, &client, key.sequence.0)?;
-        Ok(recorded.map_or(Seen::New, Seen::Before))
+        Ok(recorded.map_or(RetryStatus::New, RetryStatus::Applied))
     }
 
-    /// Whether the group may have applied a request and forgotten it. A key without a mark promises that its request is
-    /// recent, but only a known client gets that trust.
-    pub(super) fn may_have_forgotten(&self, store: &Store, key: &IdempotencyKey) -> Result<bool, StorageError> {
-        Ok(self.is_old_id(key, self.applied.time)
-            && (key.low_water != Sequence::ZERO || self.client(store, key.client)?.is_none()))
+    /// Returns the recorded outcome of a request that wrote a key in `slot`.
+    pub(super) fn outcome(
+        &self,
+        store: &Store,
+        moves: &Moves,
+        key: &IdempotencyKey,
+        slot: Slot,
+        now: ReplicatedTime,
+    ) -> Result<RecordedOutcome, StorageError> {
+        // The group may have applied a request with an old id and forgotten it. A key without a mark promises that its
+        // request is recent, but only a known client gets that trust.
+        let may_have_forgotten = self.is_old_id(key, moves.id_time(now))
+            && (key.low_water != Sequence::ZERO || self.client(store, key.client)?.is_none());
+        let unknown = if may_have_forgotten { RecordedOutcome::Expired } else { RecordedOutcome::NotSeen };
+
+        let mut recorded = match self.find(store, key)? {
+            RetryStatus::Applied(recorded) => recorded,
+            RetryStatus::New => return Ok(unknown),
+            RetryStatus::Rejected(_) => return Ok(RecordedOutcome::Expired),
+        };
+
+        // After a move, the record can lack some slots of the request, and can include slots that have left.
+        if let Some(owned) = moves.owned_slots() {
+            if recorded.iter().all(|(written, _)| *written != slot) {
+                return Ok(unknown);
+            }
+            recorded.retain(|(written, _)| owned.contains(*written));
+        }
+        Ok(RecordedOutcome::Known(without_slots(recorded)))
     }
 
     /// An id counts as old after half of the idle period. The other half allows for issue times from a group whose
     /// replicated time is ahead.
-    fn is_old_id(&self, key: &IdempotencyKey, now: ReplicatedTime) -> bool {
-        let age_ms = self.id_time(now).0.saturating_sub(key.issued_at_ms);
+    fn is_old_id(&self, key: &IdempotencyKey, id_time: ReplicatedTime) -> bool {
+        let age_ms = id_time.0.saturating_sub(key.issued_at_ms);
         age_ms > self.limits.retry_window_ms() + self.limits.idle_client_ms() / 2
     }
 
-    /// Stores the outcomes of a request that [`Self::check_retry`] has accepted. `is_new` is false if they replace
-    /// earlier outcomes of the request.
-    pub(super) fn record_retry(
+    /// Stores the outcomes of a request that [`Self::check`] has accepted.
+    pub(super) fn record(
         &mut self,
-        store: &mut Store,
+        writer: &mut EntryWriter<'_>,
         key: &IdempotencyKey,
-        now: ReplicatedTime,
         mut outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
-        is_new: bool,
+        recording: Recording,
     ) -> Result<(), StorageError> {
         let id = key.client;
-        let now_ms = self.retries.clock(now);
-        let mut client = match self.retries.open.remove(&id) {
+        let mut client = match self.open.remove(&id) {
             Some(client) => client,
-            None => self.stored_client(store, id)?.unwrap_or_default(),
+            None => self.stored_client(writer.store, id)?.unwrap_or_default(),
         };
         let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
-        client.forget_ms = client.forget_ms.max(now_ms.saturating_add(life_ms));
-        self.raise_mark(store, id, &mut client, key.low_water.0);
+        client.keep_until(self.clock(writer.moment.time).saturating_add(life_ms));
+        raise_mark(writer, id, &mut client, key.low_water.0);
 
-        let is_recent = is_new && client.recent.room() > 0 && self.may_be_recent(key, outcomes.len());
+        // Prefer the client's record, which costs no further write.
+        let fits = recording == Recording::First && client.recent.room() > 0;
+        let is_recent = fits && may_be_recent(writer.moves, key, outcomes.len());
         if is_recent && let Some((slot, outcome)) = outcomes.next() {
             client.slots |= slot_bit(slot);
             client.recent.insert(key.sequence.0, slot, &outcome);
         } else {
-            self.put_outcome(store, id, &mut client, key.sequence.0, outcomes, is_new);
+            self.put_outcomes(writer, id, &mut client, key.sequence.0, outcomes.collect(), recording);
         }
 
         client.since_trim = (client.since_trim + 1) % TRIM_EVERY;
-        let trimmed =
-            if client.since_trim == 0 { self.trim(store, id, &mut client, 2 * TRIM_EVERY as usize) } else { Ok(0) };
+        let trimmed = if client.since_trim == 0 { self.trim(writer, id, &mut client, TRIM_MAX) } else { Ok(0) };
+
         // Keep the client even after an error, because it holds the outcomes of earlier entries.
-        self.keep_client(store, id, client, now_ms);
+        self.keep_client(writer, id, client);
         trimmed.map(drop)
     }
 
-    /// Whether the outcome of a request with this number of writes may go into its client's record. A move reads such
-    /// outcomes only in its first pass, so its source adds none.
-    fn may_be_recent(&self, key: &IdempotencyKey, writes: usize) -> bool {
-        key.low_water != Sequence::ZERO && writes == 1 && !self.is_move_source()
-    }
-
-    /// Reads the records that the requests of an entry with replicated time `now` need.
-    pub(super) fn prefetch_retries(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
-        let mut needs_stored = false;
-        for request in requests {
-            let Some(key) = &request.idempotency else { continue };
-            let has_room = |client: &Client| client.stored.is_empty() && client.recent.room() >= requests.len();
-            let fits = self.open_client(store, key.client).is_some_and(has_room);
-            needs_stored |= !fits || !self.may_be_recent(key, request.ops.len());
-        }
-        if needs_stored {
-            self.prefetch_stored_outcomes(store, requests, now);
-        }
-    }
-
-    /// Keeps a client's record in memory until the table is staged. Returns `None` if it is missing or unreadable.
-    fn open_client(&mut self, store: &Store, id: ClientId) -> Option<&Client> {
-        if !self.retries.open.contains_key(&id) {
-            let client = self.stored_client(store, id).ok()??;
-            self.retries.open.insert(id, client);
-        }
-        self.retries.open.get(&id)
-    }
-
-    fn prefetch_stored_outcomes(&self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
-        let mut clients = BTreeMap::new();
-        for key in requests.iter().filter_map(|request| request.idempotency.as_ref()) {
-            let load = || self.client(store, key.client).ok().flatten().unwrap_or_default().into_owned();
-            let client: &mut Client = clients.entry(key.client).or_insert_with(load);
-            drop(self.recorded(store, key.client, client, key.sequence.0));
-            client.note_stored(key.sequence.0);
-            (client.low_water, client.since_trim) = (client.low_water.max(key.low_water.0), client.since_trim + 1);
-        }
-        let is_due = |client: &Client| (1..=self.retries.clock(now)).contains(&client.due_ms);
-        for (id, client) in clients.iter().filter(|(_, client)| client.since_trim >= TRIM_EVERY || is_due(client)) {
-            self.prefetch_outcomes(store, *id, client, 0, 2 * TRIM_EVERY as usize);
-        }
-    }
-
     fn client(&self, store: &Store, id: ClientId) -> Result<Option<Cow<'_, Client>>, StorageError> {
-        match self.retries.open.get(&id) {
+        match self.open.get(&id) {
             Some(client) => Ok(Some(Cow::Borrowed(client))),
             None => Ok(self.stored_client(store, id)?.map(Cow::Owned)),
         }
     }
 
     fn stored_client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
-        read_decoded(store, &self.place().client(id), "client")
+        read_decoded(store, &self.place.client(id), "client")
     }
 
     /// Reads the outcomes of a request.
@@ -246,59 +262,65 @@ impl StateMachine {
         id: ClientId,
         client: &Client,
         sequence: u64,
-    ) -> Result<Option<Recorded>, StorageError> {
+    ) -> Result<Option<RequestOutcomes>, StorageError> {
         let recent = client.recent.get(sequence).map_err(|e| damaged("recent outcome", e))?;
         if recent.is_some() || !client.stored.contains(&sequence) {
             return Ok(recent);
         }
-        let record: Option<(Index, Recorded)> = read_decoded(store, &self.place().outcome(id, sequence), "outcome")?;
+        let record: Option<(Index, RequestOutcomes)> =
+            read_decoded(store, &self.place.outcome(id, sequence), "outcome")?;
         Ok(record.map(|(_, outcomes)| outcomes))
     }
 
     /// Stores the outcomes of a request in a record of their own, after the index of the current entry.
-    fn put_outcome(
+    fn put_outcomes(
         &self,
-        store: &mut Store,
+        writer: &mut EntryWriter<'_>,
         id: ClientId,
         client: &mut Client,
         sequence: u64,
-        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
-        is_new: bool,
+        outcomes: RequestOutcomes,
+        recording: Recording,
     ) {
-        let (index, mut is_moving) = (self.next_index(), false);
-        let outcomes = outcomes.inspect(|(slot, _)| {
+        for (slot, _) in &outcomes {
             client.slots |= slot_bit(*slot);
-            is_moving |= self.is_leaving(*slot);
-        });
-        let record = codec::encode(&(index, outcomes.collect::<Recorded>()));
+        }
         client.recent.remove(sequence);
         client.note_stored(sequence);
-        let put = if is_new { Store::put_new } else { Store::put };
-        put(store, Space::State, self.place().outcome(id, sequence), record);
-        if is_moving && let Some(listed) = self.listed_key(index, Listed::Outcome(id, sequence)) {
-            put(store, Space::State, listed, Bytes::new());
+
+        let index = writer.moment.index;
+        let put = if recording == Recording::First { Store::put_new } else { Store::put };
+        put(writer.store, Space::State, self.place.outcome(id, sequence), codec::encode(&(index, &outcomes)));
+
+        // The outcomes must follow their slots to another group.
+        let is_moving = outcomes.iter().any(|(slot, _)| writer.moves.is_leaving(*slot));
+        if is_moving && let Some(listed) = writer.moves.listed_key(index, ListedChange::Outcome(id, sequence)) {
+            put(writer.store, Space::State, listed, Bytes::new());
         }
     }
+}
 
-    /// Raises the client's mark to `low_water`, unless it is higher already.
-    fn raise_mark(&self, store: &mut Store, id: ClientId, client: &mut Client, low_water: u64) {
-        if low_water <= client.low_water {
-            return;
-        }
-        client.low_water = low_water;
-        client.recent.remove_below(low_water);
-        let index = self.next_index();
-        if client.raised_at != index {
-            self.unlist(store, client.raised_at, Listed::Mark(id));
-            if let Some(listed) = self.listed_key(index, Listed::Mark(id)) {
-                store.put_new(Space::State, listed, Bytes::new());
-            }
-            client.raised_at = index;
-        }
+/// Whether the outcome of a request with this number of writes may go into its client's record. A move reads such
+/// outcomes only in its first pass, so its source adds none.
+fn may_be_recent(moves: &Moves, key: &IdempotencyKey, writes: usize) -> bool {
+    key.low_water != Sequence::ZERO && writes == 1 && !moves.is_source()
+}
+
+/// Raises the client's mark to `low_water`, unless it is higher already.
+fn raise_mark(writer: &mut EntryWriter<'_>, id: ClientId, client: &mut Client, low_water: u64) {
+    if low_water <= client.low_water {
+        return;
     }
+    client.low_water = low_water;
+    client.recent.remove_below(low_water);
 
-    /// Index of the entry that is being applied.
-    pub(super) fn next_index(&self) -> Index {
-        self.applied.position.index.next()
+    // A slot move needs only the latest change of the mark.
+    let index = writer.moment.index;
+    if client.raised_at != index {
+        writer.moves.unlist(writer.store, client.raised_at, ListedChange::Mark(id));
+        if let Some(listed) = writer.moves.listed_key(index, ListedChange::Mark(id)) {
+            writer.store.put_new(Space::State, listed, Bytes::new());
+        }
+        client.raised_at = index;
     }
 }

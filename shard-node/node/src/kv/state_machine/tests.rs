@@ -12,15 +12,19 @@ mod retries;
 mod transactions;
 mod upgrade;
 
+use super::value::Summary;
 use super::*;
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_storage::{GroupStore, MemoryDisk, Store};
+use fulcrum_cluster::Partitioning;
+use fulcrum_storage::{GroupStore, MemoryDisk, StateKind, Store};
 use fulcrum_types::{
-    ClientId, DataSize, Direction, Epoch, IdempotencyKey, KeyRange, LogPosition, Mutation, RecordedOutcome, ScanQuery,
-    Sequence, Slot, Version, WriteOp, WriteRequest,
+    ClientId, Condition, CutAnswer, DataSize, Direction, Epoch, IdempotencyKey, Index, KeyRange, LogPosition,
+    MoveState, Mutation, Participant, RecordedOutcome, RequestError, ScanQuery, Sequence, Slot, TransactionAnswer,
+    TransactionId, Version, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::sync::Arc;
+use std::time::Duration;
 
 const GROUP: GroupId = GroupId(4);
 
@@ -47,7 +51,7 @@ impl Bench {
         let index = self.machine.applied().position.index.next();
         let entry = Entry { position: LogPosition { epoch: Epoch(1), index }, time: ReplicatedTime(time), payload };
         let outcome = self.apply_prefetched(&entry);
-        let (start, end) = fulcrum_storage::state_range(GROUP, self.machine.generation, StateKind::Value);
+        let (start, end) = fulcrum_storage::state_range(GROUP, self.machine.place.generation, StateKind::Value);
         let (mut counted, mut large) = (DataSize::default(), 0);
         for (key, stored) in self.store.range(Space::State, &start, &end).map(Result::unwrap) {
             let summary = Summary::decode(stored).unwrap();
@@ -82,7 +86,7 @@ impl Bench {
     }
 
     fn restart(&mut self) {
-        let (generation, limits) = (self.machine.generation, self.machine.limits.clone());
+        let (generation, limits) = (self.machine.place.generation, self.machine.limits.clone());
         self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 10_000).unwrap();
     }
 
@@ -93,7 +97,7 @@ impl Bench {
 
     /// Number of records of one kind in the store.
     fn count(&self, kind: StateKind) -> usize {
-        let (start, end) = fulcrum_storage::state_range(GROUP, self.machine.generation, kind);
+        let (start, end) = fulcrum_storage::state_range(GROUP, self.machine.place.generation, kind);
         self.store.range(Space::State, &start, &end).count()
     }
 }
@@ -351,7 +355,7 @@ fn restarts_do_not_change_the_state() {
             let idempotency = request(step, time / 64 * 64, step.saturating_sub(3));
             let outcome = steady.write(time, idempotency, op.clone());
             assert_eq!(restarted.write(time, idempotency, op), outcome);
-            let generation = restarted.machine.generation;
+            let generation = restarted.machine.place.generation;
             restarted.machine = StateMachine::open(&restarted.store, GROUP, generation, limits.clone(), 0).unwrap();
             let sums = [&steady, &restarted].map(|b| b.machine.checksum(&b.store).unwrap());
             assert_eq!(sums[0], sums[1], "seed {seed}, step {step}: the restart changed the state");

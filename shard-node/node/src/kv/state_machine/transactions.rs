@@ -21,148 +21,130 @@
 //! **Out of scope.** The primary handles lock waits, timeouts and requests to the home group (`kv`). The state of these
 //! tasks is not replicated.
 
+mod conflicts;
 mod decide;
 mod intents;
 mod keys;
 mod locks;
 mod markers;
-pub(super) mod pinned;
 mod prepare;
 mod ranges;
+mod reads;
 mod record;
 mod resolve;
 mod sweep;
 mod table;
 
-pub use intents::Intent;
-pub use prepare::{LockKeys, waits_for_any_holder};
+pub(crate) use conflicts::Rank;
+pub use conflicts::{LockKeys, waits_for_any_holder};
 pub use ranges::TransactionReadError;
-pub use record::{Committed, Prepared};
-pub use table::TransactionEvent;
+pub use reads::Intent;
+pub use record::{CommitRecord, PreparedTransaction};
 
+pub(super) use intents::decode_intent;
 pub(super) use keys::id_from_key;
 pub(super) use markers::Marker;
 pub(super) use record::TransactionRecord;
-pub(super) use table::Table;
 
-use super::moves::Listed;
-use super::{ApplyOutcome, StateMachine, read_decoded};
+use super::ApplyOutcome;
+use super::due::DueIndex;
+use super::limits::Limits;
+use super::moves::{ListedChange, Moves};
+use super::outcome::ApplyRejection;
+use super::place::Place;
+use super::writer::EntryWriter;
 use bytes::Bytes;
-use fulcrum_storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
-use fulcrum_types::{
-    Decision, Epoch, GroupId, Index, LogPosition, ReplicatedTime, TransactionAnswer, TransactionId, TransactionState,
-    Verdict, Version, Vote,
-};
+use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
+use fulcrum_types::{AbortCause, Decision, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote};
+use ranges::EntryRanges;
 use std::sync::Arc;
+use table::OpenTransactions;
 
-/// Position and time of the entry that is being applied.
-#[derive(Clone, Copy)]
-pub(super) struct Moment {
-    pub(super) epoch: Epoch,
-    pub(super) index: Index,
-    pub(super) time: ReplicatedTime,
-    /// The version of the entry's writes.
-    pub(super) version: Version,
-}
-
-impl Moment {
-    pub(super) fn position(self) -> LogPosition {
-        LogPosition::new(self.epoch, self.index)
-    }
-}
-
-/// Age of a transaction, compared with the group's replicated time.
+/// Effect of an applied entry on a transaction. The primary uses it to wake waiting requests and to update metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Age {
-    /// The transaction is older than the maximum transaction age.
-    Past,
-    Now,
-    /// The begin time is ahead of the group's replicated time by more than the largest allowed difference between
-    /// groups.
-    Future,
+pub enum TransactionEvent {
+    /// The transaction was prepared and holds locks.
+    Prepared(TransactionId),
+    /// The prepare was rejected, and a marker was stored.
+    Refused(TransactionId, AbortCause),
+    /// The locks were released.
+    Released {
+        /// The transaction.
+        id: TransactionId,
+        /// Whether its writes took effect.
+        committed: bool,
+    },
+    /// This home group recorded a commit that other participants must still resolve.
+    Unresolved(TransactionId),
+    /// This home group recorded a commit.
+    Committed(TransactionId),
+    /// This home group recorded an abort.
+    Aborted(TransactionId, AbortCause),
+    /// Every participant has resolved the transaction.
+    Forgotten(TransactionId),
+    /// An abort arrived for a transaction that is committed here. This is always a bug.
+    InvalidAbort(TransactionId),
 }
 
-fn key(group: GroupId, generation: Generation, id: TransactionId) -> Bytes {
-    state_key(group, generation, StateKind::Transaction, &keys::id_key(id))
+/// The transactions of a group.
+pub(crate) struct Transactions {
+    place: Place,
+    limits: Limits,
+    open: OpenTransactions,
+    /// When the records of finished transactions may be removed.
+    expiries: DueIndex,
+    /// The events since the last [`Transactions::take_events`].
+    events: Vec<TransactionEvent>,
+    entry_ranges: EntryRanges,
 }
 
-/// Reads the record of a transaction, from the current state or from a pinned snapshot.
-fn find(
-    state: &impl Reader,
-    group: GroupId,
-    generation: Generation,
-    id: TransactionId,
-) -> Result<Option<TransactionRecord>, StorageError> {
-    read_decoded(state, &key(group, generation, id), "transaction")
-}
-
-impl StateMachine {
-    fn age(&self, id: TransactionId, now: ReplicatedTime) -> Age {
-        let max_transaction_age = self.limits.max_transaction_age_ms();
-        if self.id_time(now).0 > id.begun_at_ms.saturating_add(max_transaction_age) {
-            Age::Past
-        } else if id.begun_at_ms > now.0.saturating_add(self.limits.spread_ms()) {
-            Age::Future
-        } else {
-            Age::Now
-        }
+impl Transactions {
+    pub(super) fn load(reader: &impl Reader, place: Place, limits: &Limits) -> Result<Self, StorageError> {
+        Ok(Self {
+            place,
+            limits: limits.clone(),
+            expiries: DueIndex::load(reader, place, StateKind::TransactionDue)?,
+            open: OpenTransactions::load(reader, place, limits.partitioning)?,
+            events: Vec::new(),
+            entry_ranges: EntryRanges::default(),
+        })
     }
 
-    /// Returns the first replicated time, in milliseconds, at which the transaction exceeds the maximum transaction
-    /// age.
-    fn past_at(&self, id: TransactionId) -> u64 {
-        id.begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()).saturating_add(1)
+    /// Transactions that are prepared in this group, oldest first.
+    pub(crate) fn prepared(&self) -> impl Iterator<Item = (TransactionId, &Arc<PreparedTransaction>)> {
+        self.open.prepared().iter().map(|(id, prepared)| (*id, prepared))
     }
 
-    fn transaction_key(&self, id: TransactionId) -> Bytes {
-        key(self.group, self.generation, id)
+    /// Returns a transaction if it is prepared in this group.
+    pub(crate) fn find_prepared(&self, id: TransactionId) -> Option<&Arc<PreparedTransaction>> {
+        self.open.prepared().get(&id)
     }
 
-    fn transaction(&self, reader: &impl Reader, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
-        find(reader, self.group, self.generation, id)
+    /// Commits recorded in this home group that some participant may not have resolved yet, oldest first.
+    pub(crate) fn unresolved(&self) -> impl Iterator<Item = (TransactionId, &CommitRecord)> {
+        self.open.unresolved().iter().map(|(id, committed)| (*id, committed))
     }
 
-    fn put_transaction(&mut self, store: &mut Store, id: TransactionId, record: Bytes) {
-        if let Some(listed) = self.listed_key(self.next_index(), Listed::Transaction(id)) {
-            store.put(Space::State, listed, Bytes::new());
-        }
-        store.put(Space::State, self.transaction_key(id), record);
+    /// Returns the commit record of this transaction, but only while some participant may not have resolved it yet.
+    pub(crate) fn find_unresolved(&self, id: TransactionId) -> Option<&CommitRecord> {
+        self.open.unresolved().get(&id)
     }
 
-    fn drop_transaction(&mut self, store: &mut Store, id: TransactionId) {
-        store.delete(Space::State, self.transaction_key(id));
+    /// Number of locked keys and ranges.
+    pub(crate) fn locked_keys(&self) -> usize {
+        self.open.locks().len()
     }
 
-    /// Updates the index of open transactions. Call it before a transaction enters the table, with `opens` set, and
-    /// after it has left the table.
-    fn index_open(&self, store: &mut Store, id: TransactionId, opens: bool) {
-        if self.transactions.prepared.contains_key(&id) || self.transactions.unresolved.contains_key(&id) {
-            return;
-        }
-        let key = state_key(self.group, self.generation, StateKind::OpenTransaction, &keys::id_key(id));
-        if opens { store.put_new(Space::State, key, Bytes::new()) } else { store.delete(Space::State, key) }
-    }
-
-    /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group
-    /// resolved the transaction as a participant, because only the home group reports the decision.
-    pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionState>, StorageError> {
-        Ok(Some(match self.as_home(store, id)? {
-            Some(TransactionRecord::Committed(committed)) => TransactionState::Decided(committed.decision()),
-            Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
-                TransactionState::Decided(Decision::Aborted(cause))
-            }
-            Some(TransactionRecord::Prepared(prepared)) => TransactionState::Promised { home: prepared.home },
-            Some(TransactionRecord::Resolved { .. }) => return Ok(None),
-            None if self.age(id, self.time()) == Age::Past => TransactionState::Expired,
-            None => TransactionState::NotSeen,
-        }))
+    /// Whether any key is locked. Without locks there are no intents.
+    pub(crate) fn holds_locks(&self) -> bool {
+        !self.open.locks().is_empty()
     }
 
     /// Returns how a transaction ended in this group, as home group or as participant.
-    pub fn verdict_on(&self, store: &Store, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
-        Ok(match self.transaction(store, id)? {
+    pub(crate) fn verdict_on(&self, store: &Store, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
+        Ok(match self.own_record(store, id)? {
             Some(
-                TransactionRecord::Committed(Committed { fingerprint, .. })
+                TransactionRecord::Committed(CommitRecord { fingerprint, .. })
                 | TransactionRecord::Resolved { fingerprint, .. },
             ) => Some(Verdict::Commit(fingerprint)),
             Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
@@ -172,58 +154,49 @@ impl StateMachine {
         })
     }
 
-    /// Returns an error if a transaction that began at `begun_at_ms` is too old or too far in the future at `now`.
-    ///
-    /// To detect old transactions, the caller can pass the time of the last applied entry as `now`. To detect begin
-    /// times in the future, the caller must pass the current time, because the applied time does not advance in a group
-    /// without writes.
-    #[must_use]
-    pub fn out_of_time(&self, begun_at_ms: u64, now: ReplicatedTime) -> Option<super::ApplyRejection> {
-        let id = TransactionId { begun_at_ms, ..TransactionId::default() };
-        match self.age(id, now) {
-            Age::Past => Some(super::ApplyRejection::OutcomeExpired),
-            Age::Future => Some(super::ApplyRejection::TransactionOfTheFuture),
-            Age::Now => None,
-        }
-    }
-
-    /// Transactions that are prepared in this group, oldest first.
-    pub fn prepared(&self) -> impl Iterator<Item = (TransactionId, &Arc<Prepared>)> {
-        self.transactions.prepared.iter().map(|(id, prepared)| (*id, prepared))
-    }
-
-    /// Returns a transaction if it is prepared in this group.
-    #[must_use]
-    pub fn promise_to(&self, id: TransactionId) -> Option<&Arc<Prepared>> {
-        self.transactions.prepared.get(&id)
-    }
-
-    /// Commits recorded in this home group that some participant may not have resolved yet, oldest first.
-    pub fn unresolved(&self) -> impl Iterator<Item = (TransactionId, &Committed)> {
-        self.transactions.unresolved.iter().map(|(id, committed)| (*id, committed))
-    }
-
-    /// Returns the commit record of this transaction, but only while some participant may not have resolved it yet.
-    #[must_use]
-    pub fn unresolved_one(&self, id: TransactionId) -> Option<&Committed> {
-        self.transactions.unresolved.get(&id)
-    }
-
-    /// Number of locked keys and ranges.
-    #[must_use]
-    pub fn locked_keys(&self) -> usize {
-        self.transactions.locks.len()
-    }
-
     /// Returns and clears the transaction events of the entries applied since the last call, in order.
-    pub fn take_events(&mut self) -> Vec<TransactionEvent> {
-        std::mem::take(&mut self.transactions.events)
+    pub(crate) fn take_events(&mut self) -> Vec<TransactionEvent> {
+        std::mem::take(&mut self.events)
     }
 
-    /// Whether [`StateMachine::take_events`] would return any events.
-    #[must_use]
-    pub fn has_events(&self) -> bool {
-        !self.transactions.events.is_empty()
+    /// Rejects a transaction that is too old at `now`, or whose begin time is further ahead than the replicated time of
+    /// any group can be.
+    fn check_age(&self, moves: &Moves, begun_at_ms: u64, now: ReplicatedTime) -> Result<(), ApplyRejection> {
+        if moves.id_time(now).0 > begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()) {
+            return Err(ApplyRejection::OutcomeExpired);
+        }
+        if begun_at_ms > now.0.saturating_add(self.limits.spread_ms()) {
+            return Err(ApplyRejection::TransactionOfTheFuture);
+        }
+        Ok(())
+    }
+
+    /// Whether a transaction exceeds the maximum transaction age.
+    fn is_too_old(&self, moves: &Moves, id: TransactionId, now: ReplicatedTime) -> bool {
+        self.check_age(moves, id.begun_at_ms, now) == Err(ApplyRejection::OutcomeExpired)
+    }
+
+    /// Returns the first replicated time, in milliseconds, at which the transaction exceeds the maximum transaction
+    /// age.
+    fn too_old_at(&self, id: TransactionId) -> u64 {
+        id.begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()).saturating_add(1)
+    }
+
+    /// Reads the record that this group has written. The module `markers` adds those of other groups.
+    fn own_record(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
+        TransactionRecord::read(store, self.place, id)
+    }
+
+    /// Writes a record, and lists it for a running slot move.
+    fn put_record(&self, writer: &mut EntryWriter<'_>, id: TransactionId, record: &TransactionRecord) {
+        if let Some(listed) = writer.moves.listed_key(writer.moment.index, ListedChange::Transaction(id)) {
+            writer.store.put(Space::State, listed, Bytes::new());
+        }
+        writer.store.put(Space::State, TransactionRecord::key(self.place, id), record.encode());
+    }
+
+    fn delete_record(&self, store: &mut Store, id: TransactionId) {
+        store.delete(Space::State, TransactionRecord::key(self.place, id));
     }
 }
 

@@ -7,7 +7,7 @@
 //! [`Command::Upgrade`]: super::Command::Upgrade
 
 use super::place::Place;
-use super::{ApplyOutcome, StateMachine, read_decoded};
+use super::read_decoded;
 use fulcrum_storage::{Space, StateKind, StorageError, Store};
 use fulcrum_types::{ClusterVersion, Release, codec};
 
@@ -25,18 +25,17 @@ fn supported(version: ClusterVersion) -> Result<ClusterVersion, StorageError> {
     Ok(version)
 }
 
-impl StateMachine {
-    /// The version by which the state machine applies the next entry.
-    #[must_use]
-    pub fn cluster_version(&self) -> ClusterVersion {
-        self.cluster_version
+/// Raises the version of a state from `current` to `wanted`, unless it is higher already. Returns the new version.
+pub(super) fn raise(
+    store: &mut Store,
+    place: Place,
+    current: ClusterVersion,
+    wanted: ClusterVersion,
+) -> Result<ClusterVersion, StorageError> {
+    if wanted <= current {
+        return Ok(current);
     }
-
-    pub(super) fn upgrade(&mut self, store: &mut Store, version: ClusterVersion) -> Result<ApplyOutcome, StorageError> {
-        if version > self.cluster_version {
-            self.cluster_version = supported(version)?;
-            store.put(Space::State, self.place().key(StateKind::ClusterVersion, &[]), codec::encode(&version));
-        }
-        Ok(ApplyOutcome::Noop)
-    }
+    let version = supported(wanted)?;
+    store.put(Space::State, place.key(StateKind::ClusterVersion, &[]), codec::encode(&version));
+    Ok(version)
 }

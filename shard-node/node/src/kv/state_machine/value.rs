@@ -12,23 +12,28 @@ use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{DataSize, Mutation, ReplicatedTime, Version, Versioned};
 use serde::{Deserialize, Serialize};
 
+// The first byte of a stored record.
 const VALUE: u8 = 1;
 const EXPIRING: u8 = 2;
 const TOMBSTONE: u8 = 3;
 const LARGE: u8 = 4;
 
+/// Maximum size of the tag, the version and the time at the start of a record.
+const HEADER_BYTES_MAX: usize = 21;
+
 /// A value of at least this size is large. All replicas must use the same number.
 pub(super) const LARGE_VALUE_BYTES: usize = 16 * 1024;
 
+/// The whole record of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ValueRecord {
+pub(crate) struct ValueRecord {
     /// Version of the last write.
     pub(super) version: Version,
     pub(super) content: Content,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Content {
+pub(crate) enum Content {
     /// A value. An `expires_at_ms` of 0 means that it never expires.
     Value { value: Bytes, expires_at_ms: u64 },
     /// The key was deleted or has expired. The group keeps the record until `until_ms`, which is 0 in an intent.
@@ -46,13 +51,28 @@ impl ValueRecord {
         }
     }
 
+    /// When the value expires (0 means never), or until when the group keeps the tombstone.
+    pub(super) fn due_ms(&self) -> u64 {
+        let (Content::Value { expires_at_ms: due_ms, .. } | Content::Tombstone { until_ms: due_ms }) = self.content;
+        due_ms
+    }
+
+    /// Converts that time to the replicated time of a group that is `shift_ms` ahead.
+    pub(super) fn shift_due_time(&mut self, shift_ms: i64) {
+        let (Content::Value { expires_at_ms: due_ms, .. } | Content::Tombstone { until_ms: due_ms }) =
+            &mut self.content;
+        if *due_ms != 0 {
+            *due_ms = due_ms.saturating_add_signed(shift_ms).max(1);
+        }
+    }
+
     /// Encodes the stored record. It ends with the value, so that reads need not copy the value.
     pub(super) fn encode(&self) -> Bytes {
         let (value, due_ms) = match &self.content {
             Content::Value { value, expires_at_ms } => (Some(&value[..]), *expires_at_ms),
             Content::Tombstone { until_ms } => (None, *until_ms),
         };
-        let mut buffer = Vec::with_capacity(value.map_or(0, <[u8]>::len) + 21);
+        let mut buffer = Vec::with_capacity(value.map_or(0, <[u8]>::len) + HEADER_BYTES_MAX);
         put_record(&mut buffer, self.version, due_ms, value);
         buffer.into()
     }
@@ -115,17 +135,11 @@ impl Summary {
 
     /// Decodes a record of the kind `Value`.
     pub(super) fn decode(stored: Bytes) -> Result<Self, StorageError> {
-        let large = |(version, length, due_ms)| Self {
-            version: Some(version),
-            length: Some(length),
-            due_ms,
-            small_value: None,
-        };
-        let summary = match stored.first() {
-            Some(&LARGE) => codec::decode(&stored[1..]).map(large),
-            _ => ValueRecord::decode(stored).map(Self::from),
-        };
-        summary.map_err(|e| damaged("value", e))
+        if let Some((&LARGE, rest)) = stored.split_first() {
+            let (version, length, due_ms) = codec::decode(rest).map_err(|e| damaged("value", e))?;
+            return Ok(Self { version: Some(version), length: Some(length), due_ms, small_value: None });
+        }
+        ValueRecord::decode(stored).map(Self::from).map_err(|e| damaged("value", e))
     }
 
     /// Appends a record of the kind `Value`.
@@ -157,23 +171,30 @@ impl Summary {
 
     /// Returns the version of the value, unless the key is deleted or the value has expired by `at`.
     pub(super) fn current(&self, at: ReplicatedTime) -> Option<Version> {
-        self.length.and(self.version).filter(|_| self.expired(at).is_none())
+        if self.length.is_some() && !self.is_due(at) { self.version } else { None }
     }
 
     /// Returns the version of the value if it has expired by `at`.
     pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
-        self.length.and(self.version).filter(|_| (1..=at.0).contains(&self.due_ms))
+        if self.length.is_some() && self.is_due(at) { self.version } else { None }
+    }
+
+    fn is_due(&self, at: ReplicatedTime) -> bool {
+        self.due_ms != 0 && self.due_ms <= at.0
     }
 
     /// Returns the contribution of the record to the data size. A tombstone adds nothing.
     pub(super) fn size(&self, key: &[u8]) -> DataSize {
-        self.length.map_or_else(DataSize::default, |length| DataSize { keys: 1, bytes: (key.len() + length) as u64 })
+        match self.length {
+            Some(length) => DataSize { keys: 1, bytes: (key.len() + length) as u64 },
+            None => DataSize::default(),
+        }
     }
 }
 
 impl Place {
     /// Turns a record of the kind `Value` into an encoded [`ValueRecord`]. Reads the value if it is large.
-    pub(super) fn load(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<Bytes, StorageError> {
+    pub(super) fn encoded_record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<Bytes, StorageError> {
         if stored.first() != Some(&LARGE) {
             return Ok(stored);
         }
@@ -185,6 +206,7 @@ impl Place {
         if stored.first() != Some(&LARGE) {
             return ValueRecord::decode(stored).map_err(|e| damaged("value", e));
         }
+
         let summary = Summary::decode(stored)?;
         let large = match reader.get(Space::State, &self.key(StateKind::LargeValue, key)) {
             // The attempt has failed. It continues, so that the pool reads the other values of a page at the same time.

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// Least and most by which the base rises more than it must. The later batches of the same move then rarely need
 /// another row. Within this range, the margin ends at the bound of the current time.
-const MARGIN: (u64, u64) = (1_000, 1_000_000);
+const MARGIN_MIN: u64 = 1_000;
+const MARGIN_MAX: u64 = 1_000_000;
 /// No request raises the base above this value, so that versions never overflow.
 const HIGHEST_FLOOR: Version = Version(1 << 62);
 
@@ -49,7 +50,7 @@ impl VersionBases {
         let is_too_low = self.version_at(index) <= floor;
         if is_too_low {
             let room = Version::bound_at(now.0).0.saturating_sub(floor.0);
-            let margin = room.clamp(MARGIN.0, MARGIN.1);
+            let margin = room.clamp(MARGIN_MIN, MARGIN_MAX);
             self.0.push((index, (floor.0 - index.0).saturating_add(margin)));
         }
         is_too_low

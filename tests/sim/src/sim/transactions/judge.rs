@@ -9,7 +9,7 @@ use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::{RunFailure, World};
 use fulcrum_checker::bank::{self, Ledger};
 use fulcrum_checker::{TransactionHistory, TransactionOutcome, convergence, serializability};
-use fulcrum_node::Unfinished;
+use fulcrum_node::UnfinishedTransactions;
 use fulcrum_types::{Fsync, GroupId, NodeId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,18 +68,18 @@ fn await_end(world: &mut World, doubts: &mut BTreeMap<(GroupId, TransactionId), 
     }
 }
 
-fn of_primaries(world: &World) -> Vec<(GroupId, Unfinished)> {
+fn of_primaries(world: &World) -> Vec<(GroupId, UnfinishedTransactions)> {
     let led = world.primaries().into_iter();
     led.filter_map(|(group, node)| Some((group, unfinished(world, group, node)?))).collect()
 }
 
-fn of_replicas(world: &World) -> Vec<(GroupId, Unfinished)> {
+fn of_replicas(world: &World) -> Vec<(GroupId, UnfinishedTransactions)> {
     let replicas = world.plan.groups.iter();
     let replicas = replicas.flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node)));
     replicas.filter_map(|(group, node)| Some((group, unfinished(world, group, node)?))).collect()
 }
 
-fn unfinished(world: &World, group: GroupId, node: NodeId) -> Option<Unfinished> {
+fn unfinished(world: &World, group: GroupId, node: NodeId) -> Option<UnfinishedTransactions> {
     world.hosts[&node].node.as_ref()?.unfinished(group).ok()?
 }
 
@@ -107,7 +107,7 @@ fn check_in_doubt(world: &mut World, since: &mut BTreeMap<(GroupId, TransactionI
 /// Returns whether no process has work in flight and no running replica has unfinished transactions.
 #[must_use]
 pub fn is_finished(world: &World) -> bool {
-    let done = |unfinished: &Unfinished| *unfinished == Unfinished::default();
+    let done = |unfinished: &UnfinishedTransactions| *unfinished == UnfinishedTransactions::default();
     !world.transactions.clients.iter().any(Client::is_busy)
         && !world.transactions.backups.is_busy()
         && world.applications.is_idle()
@@ -119,8 +119,10 @@ pub fn is_finished(world: &World) -> bool {
 /// Describes the work that is still in flight.
 #[must_use]
 pub fn unfinished_work(world: &World) -> String {
-    let left: Vec<_> =
-        of_replicas(world).into_iter().filter(|(_, unfinished)| *unfinished != Unfinished::default()).collect();
+    let left: Vec<_> = of_replicas(world)
+        .into_iter()
+        .filter(|(_, unfinished)| *unfinished != UnfinishedTransactions::default())
+        .collect();
     let busy = world.transactions.clients.iter().filter(|client| client.is_busy()).count();
     let coordinators: Vec<_> = world.transactions.coordinators.iter().map(super::Coordinator::status).collect();
     format!("busy clients: {busy}, coordinators: {coordinators:?}, groups: {left:?}")

@@ -3,10 +3,10 @@
 //! The list is ordered by log index, so a pass over the changes reads only what is new. It follows the last slot in the
 //! `Touched` index, and the purge deletes both.
 
+use super::Moves;
 use super::ownership::Task;
-use crate::kv::state_machine::StateMachine;
 use bytes::Bytes;
-use fulcrum_storage::{Space, StateKind, Store, state_key};
+use fulcrum_storage::{Space, StateKind, Store};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{ClientId, Index, Slot, TransactionId};
 use serde::{Deserialize, Serialize};
@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 /// The first bytes of the list's keys. No slot has this number.
 const LIST: [u8; 2] = [u8::MAX; 2];
 
-/// The smallest budget of a step that reads or deletes the list. Writes add entries at their own pace, and smaller steps
-/// would not overtake them.
+/// The smallest budget of a step that reads or deletes the list. Writes add entries at their own pace, and smaller
+/// steps would not overtake them.
 pub(super) const LIST_BUDGET_MIN: usize = 8 * 1024;
 
 /// A record that a move must copy.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(in crate::kv::state_machine) enum Listed {
+pub(crate) enum ListedChange {
     /// The outcomes of the request with this sequence number.
     Outcome(ClientId, u64),
     /// The low-water mark of a client.
@@ -36,36 +36,37 @@ pub(super) fn list_start(index: Index) -> Vec<u8> {
     [&LIST[..], &index.0.to_be_bytes()].concat()
 }
 
-impl Listed {
+impl ListedChange {
     /// Decodes a key of the list, without the prefix of state keys.
-    pub(super) fn from_key(own: &[u8]) -> Result<Self, Malformed> {
-        codec::decode(own.get(LIST.len() + size_of::<Index>()..).ok_or(Malformed::TooShort)?)
+    pub(super) fn from_key(suffix: &[u8]) -> Result<Self, Malformed> {
+        codec::decode(suffix.get(LIST.len() + size_of::<Index>()..).ok_or(Malformed::TooShort)?)
     }
 }
 
-impl StateMachine {
+impl Moves {
     /// Whether this group is the source of a move.
-    pub(in crate::kv::state_machine) fn is_move_source(&self) -> bool {
+    pub(crate) fn is_source(&self) -> bool {
         matches!(self.ownership.task, Task::Source(_))
     }
 
     /// Whether `slot` is moving away from this group.
-    pub(in crate::kv::state_machine) fn is_leaving(&self, slot: Slot) -> bool {
+    pub(crate) fn is_leaving(&self, slot: Slot) -> bool {
         matches!(&self.ownership.task, Task::Source(outgoing) if outgoing.moving.contains(slot))
     }
 
     /// Returns the key that lists a change by the entry at `index`. `None` if no list covers that entry.
-    pub(in crate::kv::state_machine) fn listed_key(&self, index: Index, listed: Listed) -> Option<Bytes> {
-        let is_listed = matches!(&self.ownership.task, Task::Source(outgoing) if index > outgoing.begun.index);
-        is_listed.then(|| {
-            let own = [&list_start(index)[..], &codec::encode(&listed)].concat();
-            state_key(self.group, self.generation, StateKind::Touched, &own)
-        })
+    pub(crate) fn listed_key(&self, index: Index, change: ListedChange) -> Option<Bytes> {
+        let Task::Source(outgoing) = &self.ownership.task else { return None };
+        if index <= outgoing.begun.index {
+            return None;
+        }
+        let suffix = [&list_start(index)[..], &codec::encode(&change)].concat();
+        Some(self.place.key(StateKind::Touched, &suffix))
     }
 
     /// Removes a change that a later one makes obsolete, so that the list does not grow with every write.
-    pub(in crate::kv::state_machine) fn unlist(&self, store: &mut Store, index: Index, listed: Listed) {
-        if let Some(key) = self.listed_key(index, listed) {
+    pub(crate) fn unlist(&self, store: &mut Store, index: Index, change: ListedChange) {
+        if let Some(key) = self.listed_key(index, change) {
             store.delete(Space::State, key);
         }
     }

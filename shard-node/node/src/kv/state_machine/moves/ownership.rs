@@ -1,15 +1,15 @@
-//! The record of a group's slots and of its current move.
+//! The stored record of a group's slots and of its current move. The module `steps` changes it.
 
 use crate::kv::state_machine::place::Place;
 use crate::kv::state_machine::{VersionBases, read_decoded};
 use bytes::Bytes;
-use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store, state_key};
-use fulcrum_types::codec;
-use fulcrum_types::{Adoption, Index, LogPosition, MoveId, MoveStartId, ReplicatedTime, Seal, SlotSet};
+use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
+use fulcrum_types::{Adoption, Index, LogPosition, MoveId, MoveStartId, ReplicatedTime, Seal, SlotSet, codec};
 use serde::{Deserialize, Serialize};
 
+/// The slots that a group owns, and what it must remember of past and current moves.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(in crate::kv::state_machine) struct Ownership {
+pub(crate) struct Ownership {
     /// `None` until the first step of a move states the group's slots.
     pub(super) owned: Option<SlotSet>,
     /// The newest move that the group has begun or ended. Steps of older moves have no effect.
@@ -17,7 +17,7 @@ pub(in crate::kv::state_machine) struct Ownership {
     pub(super) task: Task,
     /// Position of the group's first adoption.
     pub(super) first_adoption: Option<LogPosition>,
-    pub(in crate::kv::state_machine) bases: VersionBases,
+    pub(super) bases: VersionBases,
     /// The highest `Seal::time` of the slots that the group has adopted.
     pub(super) adopted_time: ReplicatedTime,
     /// No expiry is postponed beyond this time.
@@ -35,19 +35,23 @@ pub(super) enum Task {
     Purge(PurgeCursor),
 }
 
+/// The state of a move at its source.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Outgoing {
+    /// Position of `Begin` in this group's log.
     pub(super) begun: LogPosition,
     /// The moving slots that the group has not released.
     pub(super) moving: SlotSet,
     /// The group accepts no seal of an earlier round.
     pub(super) round: u64,
+    /// The slots that accept no requests until the group releases or unseals them.
     pub(super) seal: Option<Seal>,
     /// The slots that could not be sealed because of locks. They get no new locks until `locked_until`.
     pub(super) locked: SlotSet,
     pub(super) locked_until: ReplicatedTime,
 }
 
+/// The state of a move at its destination.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Incoming {
     /// Position of `Begin` in the source's log.
@@ -60,6 +64,7 @@ pub(super) struct Incoming {
     pub(super) imported: Index,
     /// The highest `MovePage::shift_ms` of the imported pages, and at least 0.
     pub(super) shift_ms: u64,
+    /// The latest adoption of this move.
     pub(super) adoption: Option<Adoption>,
 }
 
@@ -72,20 +77,20 @@ pub(super) struct PurgeCursor {
 }
 
 fn key(place: Place) -> Bytes {
-    state_key(place.group, place.generation, StateKind::Slots, &[])
+    place.key(StateKind::Slots, &[])
 }
 
 impl Ownership {
     /// Reads the record from the current state or from a pinned snapshot.
-    pub(in crate::kv::state_machine) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
+    pub(crate) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
         Ok(read_decoded(reader, &key(place), "slots")?.unwrap_or_default())
     }
 
-    pub(in crate::kv::state_machine) fn stage(&self, store: &mut Store, place: Place) {
+    pub(crate) fn stage(&self, store: &mut Store, place: Place) {
         store.put(Space::State, key(place), codec::encode(self));
     }
 
-    pub(in crate::kv::state_machine) fn owned(&self) -> Option<SlotSet> {
+    pub(crate) fn owned(&self) -> Option<SlotSet> {
         self.owned
     }
 

@@ -5,23 +5,17 @@
 //! read the list of their changes.
 
 use super::import::MovedRecord;
-use super::listed::{LIST_BUDGET_MIN, Listed, list_start};
-use super::ownership::Task;
-use super::{STEP_BYTES_MAX, TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
-use crate::kv::state_machine::retry::MovedClient;
+use super::listed::{LIST_BUDGET_MIN, ListedChange, list_start};
+use super::ownership::{Outgoing, Task};
+use super::{RECORD_COST, SKIPPED_BYTES_PER_COST, STEP_BYTES_MAX, TOUCHED_PREFIX, skip_cost, touched_end};
+use crate::kv::state_machine::retry::ClientExport;
 use crate::kv::state_machine::transactions::id_from_key;
 use crate::kv::state_machine::value::Summary;
 use crate::kv::state_machine::{StateMachine, damaged, key_numbers};
 use bytes::{Bytes, BytesMut};
-use fulcrum_storage::{
-    BYTES_PER_WORK, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
-};
+use fulcrum_storage::{BYTES_PER_WORK, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
-use std::ops::ControlFlow;
-
-/// Estimated work to import a record, in addition to its size.
-const RECORD_COST: usize = 32;
 
 /// Sections of a pass over the changes, in order.
 mod section {
@@ -35,13 +29,57 @@ mod section {
     pub(super) const LISTED: u8 = 5;
 }
 
-/// Either the key at which a full page ends, or the end of the section.
-type Section = Result<ControlFlow<Bytes>, StorageError>;
+impl StateMachine {
+    /// Reads one page of move `id`. If this group is not its source, returns the state of the move instead.
+    pub fn pull(&self, store: &Store, id: MoveId, pull: &Pull, budget: u32) -> Result<MoveState, StorageError> {
+        let outgoing = match &self.moves.ownership.task {
+            Task::Source(outgoing) if id == self.moves.ownership.latest => outgoing,
+            _ => return Ok(self.moves.state_of(id, &self.values, self.time, self.time)),
+        };
 
+        let source = PageSource { store, machine: self, outgoing };
+        let mut page = PageBuilder { budget: budget as usize, ..PageBuilder::default() };
+        let next = match pull {
+            Pull::Copy { start } => source.read_values(&mut page, start)?,
+            Pull::Changes { slots, keys_after, keys_through, markers_after, resume } => {
+                let pass = ChangePass {
+                    slots: *slots & outgoing.moving,
+                    keys_after: *keys_after,
+                    keys_through: *keys_through,
+                    markers_after: *markers_after,
+                };
+                source.read_changes(&mut page, &pass, resume)?
+            }
+        };
+
+        Ok(MoveState::Page(MovePage {
+            read_at: self.position,
+            settled: source.settled_version(),
+            keys: page.keys,
+            examined: page.examined,
+            cost: u32::try_from(page.cost()).unwrap_or(u32::MAX),
+            records: page.records.freeze(),
+            next,
+            shift_ms: 0,
+        }))
+    }
+}
+
+/// The changes that one pass reads. See [`Pull::Changes`].
+struct ChangePass {
+    slots: SlotSet,
+    keys_after: Version,
+    keys_through: Version,
+    markers_after: Index,
+}
+
+/// Collects records until their cost exceeds the budget.
 #[derive(Default)]
 struct PageBuilder {
     records: BytesMut,
+    /// Number of keys in `records`.
     keys: u32,
+    /// Number of keys that the copy has read, including those that stay.
     examined: u32,
     /// The cost in addition to the size of `records`.
     overhead: usize,
@@ -59,196 +97,200 @@ impl PageBuilder {
 
     fn push(&mut self, record: &MovedRecord) {
         codec::put(&mut self.records, record);
-        self.keys += u32::from(matches!(record, MovedRecord::Key(..)));
         self.overhead += RECORD_COST;
+        if matches!(record, MovedRecord::Key(..)) {
+            self.keys += 1;
+        }
     }
 }
 
-impl StateMachine {
-    /// Reads one page of move `id`. If this group is not its source, returns the state of the move instead.
-    pub fn pull(&self, store: &Store, id: MoveId, pull: &Pull, budget: u32) -> Result<MoveState, StorageError> {
-        let (moving, begun) = match &self.ownership.task {
-            Task::Source(outgoing) if id == self.ownership.latest => (outgoing.moving, outgoing.begun.index),
-            _ => return Ok(self.move_state(id, self.time(), false)),
-        };
-        let mut page = PageBuilder { budget: budget as usize, ..PageBuilder::default() };
-        let next = match pull {
-            Pull::Copy { start } => self.pull_values(store, &mut page, &moving, begun, start)?.break_value(),
-            Pull::Changes { slots, keys_after, keys_through, markers_after, resume } => {
-                let (&first, mut start) = resume.split_first().unwrap_or((&section::KEYS, &[]));
-                let mut next = None;
-                for section in first..=section::LISTED {
-                    let end = match section {
-                        section::KEYS => {
-                            self.pull_touched(store, &mut page, *slots & moving, (*keys_after, *keys_through), start)?
-                        }
-                        _ if (section == section::LISTED) == (*markers_after < begun) => ControlFlow::Continue(()),
-                        _ => self.pull_records(store, &mut page, &moving, section, *markers_after, start)?,
-                    };
-                    if let ControlFlow::Break(key) = end {
-                        next = Some([&[section][..], &key].concat().into());
-                        break;
-                    }
-                    start = &[];
-                }
-                next
-            }
-        };
-        Ok(MoveState::Page(MovePage {
-            read_at: self.applied.position,
-            settled: self.settled_version(),
-            keys: page.keys,
-            examined: page.examined,
-            cost: u32::try_from(page.cost()).unwrap_or(u32::MAX),
-            records: page.records.freeze(),
-            next,
-            shift_ms: 0,
-        }))
-    }
+/// The state of a move's source. Each read returns the key at which the page became full, or `None` at its end.
+struct PageSource<'a> {
+    store: &'a Store,
+    machine: &'a StateMachine,
+    outgoing: &'a Outgoing,
+}
 
+impl PageSource<'_> {
     /// Returns a version below those of all future changes. A prepared transaction will write with the version of its
     /// prepare, which is older than the applied position.
     fn settled_version(&self) -> Version {
-        let applied = self.ownership.bases.version_at(self.applied.position.index);
-        let prepared = self.prepared().map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
-        prepared.fold(applied, Version::min)
+        let applied = self.machine.version_bases().version_at(self.machine.position.index);
+        self.machine.transactions.prepared().map(|(_, prepared)| prepared.version_before()).fold(applied, Version::min)
     }
 
-    /// Skips the keys that were created after the entry `begun`, so that the copy overtakes appends. It must not skip
-    /// overwritten keys: a forced start can lose their entries in the `Touched` index, and restore their old values.
-    fn pull_values(
-        &self,
-        store: &Store,
-        page: &mut PageBuilder,
-        moving: &SlotSet,
-        begun: Index,
-        start: &[u8],
-    ) -> Section {
-        let begun = self.ownership.bases.version_at(begun);
-        let is_new = |key: &[u8], value: &Bytes| -> Result<bool, StorageError> {
-            let version = Summary::decode(value.clone())?.version.unwrap_or_default();
-            Ok(version > begun && self.is_created(store, key, version)?)
-        };
-        let (_, end) = state_range(self.group, self.generation, StateKind::Value);
-        for record in store.records(Space::State, &self.value_key(start), &end) {
+    /// Reads a page of the copy.
+    fn read_values(&self, page: &mut PageBuilder, start: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let place = self.machine.place;
+        let start = place.key(StateKind::Value, start);
+        for record in self.store.records(Space::State, &start, &place.end(StateKind::Value)) {
             let Record { key, value, overhead, .. } = record?;
             let key = key.slice(STATE_PREFIX..);
             if page.is_full() {
-                return Ok(ControlFlow::Break(key));
+                return Ok(Some(key));
             }
-            page.overhead += overhead * BYTES_PER_WORK / 8;
-            let Some(value) = value else {
+
+            // Overwritten and deleted records cost work too.
+            page.overhead += overhead * BYTES_PER_WORK / SKIPPED_BYTES_PER_COST;
+            let Some(stored) = value else {
                 page.overhead += skip_cost(&key, &[]);
                 continue;
             };
+
             page.examined += 1;
-            if moving.contains(self.slot_of(&key)) && !is_new(&key, &value)? {
-                let value = self.place().load(store, &key, value)?;
-                page.push(&MovedRecord::Key(key, Some(value)));
+            if self.belongs_in_copy(&key, &stored)? {
+                let encoded = place.encoded_record(self.store, &key, stored)?;
+                page.push(&MovedRecord::Key(key, Some(encoded)));
             } else {
-                page.overhead += skip_cost(&key, &value)
+                page.overhead += skip_cost(&key, &stored);
             }
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(None)
     }
 
-    fn pull_touched(
+    /// The copy skips the keys that were created during the move, so that it overtakes appends. It must not skip
+    /// overwritten keys: a forced start can lose their entries in the `Touched` index, and restore their old values.
+    fn belongs_in_copy(&self, key: &[u8], stored: &Bytes) -> Result<bool, StorageError> {
+        let moves = &self.machine.moves;
+        if !self.outgoing.moving.contains(moves.slot_of(key)) {
+            return Ok(false);
+        }
+
+        let version = Summary::decode(stored.clone())?.version.unwrap_or_default();
+        let begun = moves.version_bases().version_at(self.outgoing.begun.index);
+        let is_new = version > begun && moves.is_created(self.store, key, version)?;
+        Ok(!is_new)
+    }
+
+    /// Reads the sections of a pass, beginning at the cursor `resume`. Returns the next cursor.
+    fn read_changes(
         &self,
-        store: &Store,
         page: &mut PageBuilder,
-        slots: SlotSet,
-        (after, through): (Version, Version),
+        pass: &ChangePass,
+        resume: &[u8],
+    ) -> Result<Option<Bytes>, StorageError> {
+        let is_first_pass = pass.markers_after < self.outgoing.begun.index;
+        let (&first_section, mut start) = resume.split_first().unwrap_or((&section::KEYS, &[]));
+
+        for section in first_section..=section::LISTED {
+            let full_at = match section {
+                section::KEYS => self.read_touched(page, pass, start)?,
+                section::LISTED if is_first_pass => None,
+                section::LISTED => {
+                    page.budget = page.budget.max(LIST_BUDGET_MIN);
+                    let first_change = list_start(pass.markers_after.next());
+                    self.read_records(page, StateKind::Touched, start.max(&first_change))?
+                }
+
+                // Only the first pass reads whole tables.
+                _ if !is_first_pass => None,
+                section::OUTCOMES => self.read_records(page, StateKind::Outcome, start)?,
+                // The record with the empty key is not a client.
+                section::MARKS => self.read_records(page, StateKind::Client, start.max(&[0]))?,
+                section::OWN_MARKERS => self.read_records(page, StateKind::Transaction, start)?,
+                section::IMPORTED_MARKERS => self.read_records(page, StateKind::ImportedMarker, start)?,
+                _ => None,
+            };
+
+            if let Some(key) = full_at {
+                return Ok(Some([&[section][..], &key].concat().into()));
+            }
+            start = &[];
+        }
+        Ok(None)
+    }
+
+    /// Reads the current records of the keys that the `Touched` index lists.
+    fn read_touched(
+        &self,
+        page: &mut PageBuilder,
+        pass: &ChangePass,
         start: &[u8],
-    ) -> Section {
-        let listed = |own: &[u8]| state_key(self.group, self.generation, StateKind::Touched, own);
-        for slot in slots.iter() {
-            let first = touched_key(slot, Version(after.0.saturating_add(1)), &[]);
-            let (first, end) = (first.as_slice().max(start), touched_end(slot, through));
-            if first >= &end[..] {
+    ) -> Result<Option<Bytes>, StorageError> {
+        let place = self.machine.place;
+        for slot in pass.slots.iter() {
+            let first_change = touched_end(slot, pass.keys_after);
+            let first = place.key(StateKind::Touched, start.max(&first_change));
+            let end = place.key(StateKind::Touched, &touched_end(slot, pass.keys_through));
+            if first >= end {
                 continue;
             }
-            for record in store.range(Space::State, &listed(first), &listed(&end)) {
-                let own = record?.0.slice(STATE_PREFIX..);
+
+            for record in self.store.range(Space::State, &first, &end) {
+                let (index_key, _) = record?;
+                let change = index_key.slice(STATE_PREFIX..);
                 if page.is_full() {
-                    return Ok(ControlFlow::Break(own));
+                    return Ok(Some(change));
                 }
-                let key = own.get(TOUCHED_PREFIX..).ok_or_else(|| damaged("touched keys", "a key is too short"))?;
-                let value = store.get(Space::State, &self.value_key(key))?;
-                let value = value.map(|stored| self.place().load(store, key, stored)).transpose()?;
-                page.push(&MovedRecord::Key(own.slice_ref(key), value));
+
+                let key = change.get(TOUCHED_PREFIX..).ok_or_else(|| damaged("touched keys", "a key is too short"))?;
+                let stored = self.store.get(Space::State, &place.key(StateKind::Value, key))?;
+                let encoded = stored.map(|stored| place.encoded_record(self.store, key, stored)).transpose()?;
+                page.push(&MovedRecord::Key(change.slice_ref(key), encoded));
             }
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(None)
     }
 
-    /// Reads a section of the retry table or of the transaction records.
-    fn pull_records(
+    /// Reads records of the retry table, transaction records, or the list of their changes.
+    fn read_records(
         &self,
-        store: &Store,
         page: &mut PageBuilder,
-        moving: &SlotSet,
-        section: u8,
-        after: Index,
+        kind: StateKind,
         start: &[u8],
-    ) -> Section {
-        type Decode = fn(&[u8]) -> Result<Listed, Malformed>;
-        if section == section::LISTED {
-            page.budget = page.budget.max(LIST_BUDGET_MIN);
-        }
-        let (kind, first, decode): (_, _, Decode) = match section {
-            section::OUTCOMES => (StateKind::Outcome, vec![], |key| {
-                key_numbers(key).map(|[id, sequence]| Listed::Outcome(ClientId(id), sequence))
-            }),
-            // The record with the empty key is not a client.
-            section::MARKS => {
-                (StateKind::Client, vec![0], |key| key_numbers(key).map(|[id]| Listed::Mark(ClientId(id))))
-            }
-            section::OWN_MARKERS => (StateKind::Transaction, vec![], |key| id_from_key(key).map(Listed::Transaction)),
-            section::IMPORTED_MARKERS => {
-                (StateKind::ImportedMarker, vec![], |key| id_from_key(key).map(Listed::ImportedMarker))
-            }
-            _ => (StateKind::Touched, list_start(after.next()), Listed::from_key),
-        };
-        let first = state_key(self.group, self.generation, kind, first.as_slice().max(start));
-        let (_, end) = state_range(self.group, self.generation, kind);
-        let slot_bits = MovedClient::slot_bits(moving);
-        let client = |id, sequence| -> Result<_, StorageError> {
-            let client = self.export_client(store, id, sequence, moving, slot_bits)?;
-            Ok(client.map(MovedRecord::Client))
-        };
-        let marker = |id, is_own| -> Result<_, StorageError> {
-            let marker = self.export_marker(store, id, is_own)?;
-            Ok(marker.map(MovedRecord::Marker))
-        };
-        for record in store.records(Space::State, &first, &end) {
+    ) -> Result<Option<Bytes>, StorageError> {
+        let place = self.machine.place;
+        let clients = ClientExport::new(&self.machine.retries, self.store, &self.outgoing.moving, self.machine.time);
+
+        for record in self.store.records(Space::State, &place.key(kind, start), &place.end(kind)) {
             let Record { key, value, .. } = record?;
-            let own = key.slice(STATE_PREFIX..);
+            let suffix = key.slice(STATE_PREFIX..);
             if page.is_full() {
-                return Ok(ControlFlow::Break(own));
+                return Ok(Some(suffix));
             }
             let Some(value) = value else {
                 page.overhead += skip_cost(&key, &[]);
                 continue;
             };
-            let moved = match decode(&own).map_err(|e| damaged("key of a moving record", e))? {
-                Listed::Outcome(id, sequence) => client(id, Some(sequence))?,
-                Listed::Mark(id) if section == section::MARKS => {
-                    // Only the first pass reads the recent outcomes. They cost work even if none of them moves.
-                    page.overhead += value.len() / 8;
-                    for recent in self.export_recent(store, id, moving, slot_bits)? {
-                        page.push(&MovedRecord::Client(recent));
-                    }
-                    client(id, None)?
+            let change = decode_key(kind, &suffix).map_err(|e| damaged("key of a moving record", e))?;
+
+            // Only the first pass reads the recent outcomes. They cost work even if none of them moves.
+            if let (StateKind::Client, ListedChange::Mark(id)) = (kind, change) {
+                page.overhead += value.len() / SKIPPED_BYTES_PER_COST;
+                for recent in clients.read_recent(id)? {
+                    page.push(&MovedRecord::Client(recent));
                 }
-                Listed::Mark(id) => client(id, None)?,
-                Listed::Transaction(id) => marker(id, true)?,
-                Listed::ImportedMarker(id) => marker(id, false)?,
-            };
-            match moved {
+            }
+
+            match self.export(&clients, change)? {
                 Some(moved) => page.push(&moved),
                 None => page.overhead += skip_cost(&key, &value),
             }
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(None)
+    }
+
+    /// Reads the record that `change` names. Returns `None` if the destination does not need it.
+    fn export(&self, clients: &ClientExport<'_>, change: ListedChange) -> Result<Option<MovedRecord>, StorageError> {
+        let StateMachine { transactions, moves, .. } = self.machine;
+        Ok(match change {
+            ListedChange::Outcome(id, sequence) => clients.read(id, Some(sequence))?.map(MovedRecord::Client),
+            ListedChange::Mark(id) => clients.read(id, None)?.map(MovedRecord::Client),
+            ListedChange::Transaction(id) => transactions.own_marker(self.store, id)?.map(MovedRecord::Marker),
+            ListedChange::ImportedMarker(id) => {
+                transactions.imported_marker(self.store, moves, id)?.map(MovedRecord::Marker)
+            }
+        })
+    }
+}
+
+/// Returns the record that a key of this kind stands for.
+fn decode_key(kind: StateKind, suffix: &[u8]) -> Result<ListedChange, Malformed> {
+    match kind {
+        StateKind::Outcome => key_numbers(suffix).map(|[id, sequence]| ListedChange::Outcome(ClientId(id), sequence)),
+        StateKind::Client => key_numbers(suffix).map(|[id]| ListedChange::Mark(ClientId(id))),
+        StateKind::Transaction => id_from_key(suffix).map(ListedChange::Transaction),
+        StateKind::ImportedMarker => id_from_key(suffix).map(ListedChange::ImportedMarker),
+        _ => ListedChange::from_key(suffix),
     }
 }

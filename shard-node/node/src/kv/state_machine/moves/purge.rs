@@ -3,68 +3,76 @@
 
 use super::listed::LIST_BUDGET_MIN;
 use super::ownership::{PurgeCursor, Task};
-use super::{STEP_BYTES_MAX, skip_cost};
-use crate::kv::state_machine::StateMachine;
+use super::{Moves, STEP_BYTES_MAX, skip_cost};
 use crate::kv::state_machine::value::Summary;
+use crate::kv::state_machine::values::Values;
 use bytes::Bytes;
-use fulcrum_storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use fulcrum_storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store};
 
 /// Estimated work to delete a record, in the unit of `MovePage::cost`.
 const DELETE_COST: usize = 64;
 
-/// The records that one step of a purge deletes, and the key at which the next step starts.
-type PurgeStep = (Vec<(Bytes, Bytes)>, Option<Bytes>);
+/// What one step of a purge deletes.
+struct PurgeStep {
+    /// Keys in the store, with their values.
+    records: Vec<(Bytes, Bytes)>,
+    /// The key at which the next step starts. `None` if no record of this kind is left.
+    next: Option<Bytes>,
+}
 
-impl StateMachine {
-    /// Reads the records that the next step of the purge will examine.
-    pub(in crate::kv::state_machine) fn prefetch_purge(&self, store: &Store, budget: usize) {
-        if let Task::Purge(cursor) = &self.ownership.task {
-            drop(self.select_doomed(store, cursor, budget));
-        }
-    }
-
-    fn select_doomed(&self, store: &Store, cursor: &PurgeCursor, budget: usize) -> Result<PurgeStep, StorageError> {
-        let (kind, budget) = if cursor.in_values {
-            (StateKind::Value, budget)
-        } else {
-            (StateKind::Touched, budget.max(LIST_BUDGET_MIN))
-        };
-        let start = state_key(self.group, self.generation, kind, &cursor.key);
-        let (_, end) = state_range(self.group, self.generation, kind);
-        let (mut doomed, mut doomed_cost, mut cost) = (Vec::new(), 0, 0);
-        for record in store.range(Space::State, &start, &end) {
-            let (key, value) = record?;
-            if cost > budget || doomed_cost > STEP_BYTES_MAX {
-                return Ok((doomed, Some(Bytes::copy_from_slice(&key[STATE_PREFIX..]))));
-            }
-            cost += skip_cost(&key, &value);
-            if !cursor.in_values || !self.serves(self.slot_of(&key[STATE_PREFIX..])) {
-                cost += DELETE_COST;
-                doomed_cost += DELETE_COST + skip_cost(&key, &value);
-                doomed.push((key, value));
-            }
-        }
-        Ok((doomed, None))
-    }
-
-    /// Continues the purge, if there is one.
-    pub(super) fn purge(&mut self, store: &mut Store, budget: usize) -> Result<(), StorageError> {
+impl Moves {
+    /// Continues the purge, if there is one. It deletes the `Touched` index first, and then the keys of other groups.
+    pub(super) fn purge(&mut self, store: &mut Store, values: &mut Values, budget: usize) -> Result<(), StorageError> {
         let Task::Purge(cursor) = &self.ownership.task else {
             return Ok(());
         };
-        let (in_values, (doomed, next)) = (cursor.in_values, self.select_doomed(store, cursor, budget)?);
-        for (key, value) in doomed {
+        let in_values = cursor.in_values;
+        let step = self.next_purge_step(store, cursor, budget)?;
+
+        for (key, value) in step.records {
             if in_values {
-                self.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?)
+                values.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?);
             } else {
-                store.delete(Space::State, key)
+                store.delete(Space::State, key);
             }
         }
-        self.ownership.task = match next {
+
+        self.ownership.task = match step.next {
             Some(key) => Task::Purge(PurgeCursor { in_values, key }),
             None if in_values => Task::Idle,
             None => Task::Purge(PurgeCursor { in_values: true, key: Bytes::new() }),
         };
         Ok(())
+    }
+
+    /// Reads the records that the next step of the purge will examine.
+    pub(crate) fn prefetch_purge(&self, store: &Store, budget: usize) {
+        if let Task::Purge(cursor) = &self.ownership.task {
+            drop(self.next_purge_step(store, cursor, budget));
+        }
+    }
+
+    fn next_purge_step(&self, store: &Store, cursor: &PurgeCursor, budget: usize) -> Result<PurgeStep, StorageError> {
+        let kind = if cursor.in_values { StateKind::Value } else { StateKind::Touched };
+        let budget = if cursor.in_values { budget } else { budget.max(LIST_BUDGET_MIN) };
+        let mut records = Vec::new();
+        let mut total_cost = 0;
+        let mut delete_cost = 0;
+
+        for record in store.range(Space::State, &self.place.key(kind, &cursor.key), &self.place.end(kind)) {
+            let (key, value) = record?;
+            if total_cost > budget || delete_cost > STEP_BYTES_MAX {
+                return Ok(PurgeStep { records, next: Some(Bytes::copy_from_slice(&key[STATE_PREFIX..])) });
+            }
+
+            total_cost += skip_cost(&key, &value);
+            let is_needed = cursor.in_values && self.serves(self.slot_of(&key[STATE_PREFIX..]));
+            if !is_needed {
+                total_cost += DELETE_COST;
+                delete_cost += DELETE_COST + skip_cost(&key, &value);
+                records.push((key, value));
+            }
+        }
+        Ok(PurgeStep { records, next: None })
     }
 }

@@ -3,120 +3,132 @@
 //! A slot takes its outcomes along. The low-water marks of its clients move too, because the destination must reject a
 //! late duplicate whose outcome the source has deleted. A mark is valid in all groups, so marks merge by their maximum.
 
-use super::record::{Client, Recorded, slot_bit};
-use crate::kv::state_machine::StateMachine;
+use super::record::{Client, RequestOutcomes, slot_bit};
+use super::{Recording, RetryTable, raise_mark};
+use crate::kv::state_machine::writer::EntryWriter;
 use fulcrum_storage::{StorageError, Store};
 use fulcrum_types::{ClientId, ReplicatedTime, SlotSet};
 use serde::{Deserialize, Serialize};
 
 /// A client's low-water mark, and optionally the outcomes of one of its requests in the moving slots.
 #[derive(Serialize, Deserialize)]
-pub(in crate::kv::state_machine) struct MovedClient {
+pub(crate) struct MovedClient {
     id: ClientId,
     low_water: u64,
     /// How much longer the source keeps the client, in milliseconds.
     life_ms: u64,
     /// The client's slot bits that include a moving slot.
     slots: u64,
-    request: Option<(u64, Recorded)>,
+    /// A sequence number with its outcomes.
+    request: Option<(u64, RequestOutcomes)>,
 }
 
-impl MovedClient {
-    /// Returns the slot bits that [`StateMachine::export_client`] needs for a set of moving slots.
-    pub(in crate::kv::state_machine) fn slot_bits(moving: &SlotSet) -> u64 {
-        moving.iter().map(slot_bit).fold(0, |bits, bit| bits | bit)
+/// Reads the parts of the retry table that concern the moving slots, at the source.
+pub(crate) struct ClientExport<'a> {
+    table: &'a RetryTable,
+    store: &'a Store,
+    moving: &'a SlotSet,
+    /// The [`slot_bit`]s of `moving`.
+    moving_bits: u64,
+    /// The time on the table's clock.
+    now_ms: u64,
+}
+
+impl<'a> ClientExport<'a> {
+    pub(crate) fn new(table: &'a RetryTable, store: &'a Store, moving: &'a SlotSet, now: ReplicatedTime) -> Self {
+        let moving_bits = moving.iter().map(slot_bit).fold(0, |bits, bit| bits | bit);
+        Self { table, store, moving, moving_bits, now_ms: table.clock(now) }
     }
-}
 
-impl StateMachine {
     /// Reads a client's mark, and the outcomes of its request `sequence` if one is given. Returns `None` if they do not
-    /// concern the `moving` slots.
-    pub(in crate::kv::state_machine) fn export_client(
-        &self,
-        store: &Store,
-        id: ClientId,
-        sequence: Option<u64>,
-        moving: &SlotSet,
-        slot_bits: u64,
-    ) -> Result<Option<MovedClient>, StorageError> {
-        let client = self.client(store, id)?;
-        client.map_or(Ok(None), |client| self.export(store, id, &client, sequence, moving, slot_bits))
+    /// concern the moving slots.
+    pub(crate) fn read(&self, id: ClientId, sequence: Option<u64>) -> Result<Option<MovedClient>, StorageError> {
+        let Some(client) = self.table.client(self.store, id)? else { return Ok(None) };
+        self.export(id, &client, sequence)
     }
 
-    /// Reads the recent outcomes of a client that concern the `moving` slots.
-    pub(in crate::kv::state_machine) fn export_recent(
-        &self,
-        store: &Store,
-        id: ClientId,
-        moving: &SlotSet,
-        slot_bits: u64,
-    ) -> Result<Vec<MovedClient>, StorageError> {
-        let client = self.client(store, id)?.unwrap_or_default();
-        let export = |sequence| self.export(store, id, &client, Some(sequence), moving, slot_bits).transpose();
-        client.recent.sequences().filter_map(export).collect()
+    /// Reads the recent outcomes of a client.
+    pub(crate) fn read_recent(&self, id: ClientId) -> Result<Vec<MovedClient>, StorageError> {
+        let client = self.table.client(self.store, id)?.unwrap_or_default();
+        let mut moved = Vec::new();
+        for sequence in client.recent.sequences() {
+            moved.extend(self.export(id, &client, Some(sequence))?);
+        }
+        Ok(moved)
     }
 
     fn export(
         &self,
-        store: &Store,
         id: ClientId,
         client: &Client,
         sequence: Option<u64>,
-        moving: &SlotSet,
-        slot_bits: u64,
     ) -> Result<Option<MovedClient>, StorageError> {
-        if client.slots & slot_bits == 0 {
+        let slots = client.slots & self.moving_bits;
+        if slots == 0 {
             return Ok(None);
         }
-        let mut request = None;
-        if let Some(sequence) = sequence.filter(|sequence| *sequence >= client.low_water) {
-            let mut outcomes = self.recorded(store, id, client, sequence)?.unwrap_or_default();
-            outcomes.retain(|(slot, _)| moving.contains(*slot));
-            if outcomes.is_empty() {
-                return Ok(None);
-            }
-            request = Some((sequence, outcomes));
-        } else if client.low_water == 0 {
-            return Ok(None);
-        }
-        Ok(Some(MovedClient {
-            id,
-            low_water: client.low_water,
-            life_ms: client.forget_ms.saturating_sub(self.retries.clock(self.applied.time)),
-            slots: client.slots & slot_bits,
-            request,
-        }))
-    }
 
-    /// Reads the records that [`StateMachine::import_client`] needs.
-    pub(in crate::kv::state_machine) fn prefetch_client(&self, store: &Store, moved: &MovedClient) {
-        if let (Ok(Some(client)), Some((sequence, _))) = (self.client(store, moved.id), &moved.request) {
+        // The mark replaces the outcomes below it. A mark of 0 rejects nothing, so it need not move.
+        let request = match sequence {
+            Some(sequence) if sequence >= client.low_water => {
+                let mut outcomes = self.table.recorded(self.store, id, client, sequence)?.unwrap_or_default();
+                outcomes.retain(|(slot, _)| self.moving.contains(*slot));
+                if outcomes.is_empty() {
+                    return Ok(None);
+                }
+                Some((sequence, outcomes))
+            }
+            _ if client.low_water == 0 => return Ok(None),
+            _ => None,
+        };
+
+        let life_ms = client.forget_ms.saturating_sub(self.now_ms);
+        Ok(Some(MovedClient { id, low_water: client.low_water, life_ms, slots, request }))
+    }
+}
+
+impl RetryTable {
+    /// Reads the records that [`RetryTable::import`] needs.
+    pub(crate) fn prefetch_import(&self, store: &Store, moved: &MovedClient) {
+        if let Ok(Some(client)) = self.client(store, moved.id)
+            && let Some((sequence, _)) = &moved.request
+        {
             drop(self.recorded(store, moved.id, &client, *sequence));
         }
     }
 
     /// Merges a client's mark and outcomes into the table. Ignores outcomes of slots outside `moving`.
-    pub(in crate::kv::state_machine) fn import_client(
+    pub(crate) fn import(
         &mut self,
-        store: &mut Store,
-        now: ReplicatedTime,
+        writer: &mut EntryWriter<'_>,
         moved: MovedClient,
         moving: &SlotSet,
     ) -> Result<(), StorageError> {
-        let (id, now_ms) = (moved.id, self.retries.clock(now));
-        let mut client = self.client(store, id)?.unwrap_or_default().into_owned();
-        client.forget_ms = client.forget_ms.max(now_ms.saturating_add(moved.life_ms));
+        let id = moved.id;
+        let mut client = self.client(writer.store, id)?.unwrap_or_default().into_owned();
+        client.keep_until(self.clock(writer.moment.time).saturating_add(moved.life_ms));
         client.slots |= moved.slots;
-        self.raise_mark(store, id, &mut client, moved.low_water);
-        let (sequence, mut arrived) = moved.request.unwrap_or_default();
-        arrived.retain(|(slot, _)| moving.contains(*slot));
-        if !arrived.is_empty() && (client.low_water..u64::MAX).contains(&sequence) {
-            let known = self.recorded(store, id, &client, sequence)?;
-            let (is_new, replaced) = (known.is_none(), arrived.iter().map(|(slot, _)| *slot).collect::<SlotSet>());
-            let kept = known.into_iter().flatten().filter(|(slot, _)| !replaced.contains(*slot));
-            self.put_outcome(store, id, &mut client, sequence, kept.chain(arrived), is_new);
+        raise_mark(writer, id, &mut client, moved.low_water);
+
+        // This group may have outcomes of the same request, because a batch can span groups.
+        let (sequence, mut imported) = moved.request.unwrap_or_default();
+        imported.retain(|(slot, _)| moving.contains(*slot));
+        if !imported.is_empty() && (client.low_water..u64::MAX).contains(&sequence) {
+            let known = self.recorded(writer.store, id, &client, sequence)?;
+            let recording = if known.is_none() { Recording::First } else { Recording::Replacement };
+            let outcomes = merge_by_slot(known.unwrap_or_default(), imported);
+            self.put_outcomes(writer, id, &mut client, sequence, outcomes, recording);
         }
-        self.keep_client(store, id, client, now_ms);
+
+        self.keep_client(writer, id, client);
         Ok(())
     }
+}
+
+/// Merges two lists of outcomes. If both contain a slot, the imported outcomes replace the known ones.
+fn merge_by_slot(mut known: RequestOutcomes, imported: RequestOutcomes) -> RequestOutcomes {
+    let replaced: SlotSet = imported.iter().map(|(slot, _)| *slot).collect();
+    known.retain(|(slot, _)| !replaced.contains(*slot));
+    known.extend(imported);
+    known
 }

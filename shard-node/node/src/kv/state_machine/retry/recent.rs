@@ -3,14 +3,14 @@
 //! A client library raises its mark above an outcome within milliseconds. A record for each outcome would cost an
 //! insert, a walk and a delete. The outcomes stay encoded, so loading and staging the client only copies them.
 
-use super::record::Recorded;
+use super::record::RequestOutcomes;
 use bytes::{Buf, Bytes, BytesMut};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{Slot, WriteOutcome};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of recent outcomes of a client. All replicas must use the same number.
-pub(in crate::kv::state_machine) const RECENT_MAX: usize = 256;
+pub(crate) const RECENT_MAX: usize = 256;
 
 const SEQUENCE_BYTES: usize = 8;
 /// A slot takes at most 2 bytes, and an outcome of an ordered group at most 21.
@@ -52,7 +52,7 @@ impl RecentOutcomes {
         self.items().iter().map(sequence_of)
     }
 
-    pub(super) fn get(&self, sequence: u64) -> Result<Option<Recorded>, Malformed> {
+    pub(super) fn get(&self, sequence: u64) -> Result<Option<RequestOutcomes>, Malformed> {
         let Ok(at) = self.search(sequence) else {
             return Ok(None);
         };
@@ -66,6 +66,7 @@ impl RecentOutcomes {
         item[..SEQUENCE_BYTES].copy_from_slice(&sequence.to_be_bytes());
         codec::put(&mut &mut item[SEQUENCE_BYTES..], &(slot, outcome));
 
+        // Append the item, and rotate it into its position.
         let (Ok(at) | Err(at)) = self.search(sequence);
         self.0.extend_from_slice(&item);
         self.0[at * ITEM_BYTES..].rotate_right(ITEM_BYTES);

@@ -6,11 +6,15 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// The outcomes of a request's writes, in order, each with the slot of its key.
-pub(in crate::kv::state_machine) type Recorded = Vec<(Slot, WriteOutcome)>;
+pub(crate) type RequestOutcomes = Vec<(Slot, WriteOutcome)>;
+
+pub(crate) fn without_slots(outcomes: RequestOutcomes) -> Vec<WriteOutcome> {
+    outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+}
 
 /// What a group knows about a client. All times are on the table's clock, in milliseconds.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(in crate::kv::state_machine) struct Client {
+pub(crate) struct Client {
     /// The low-water mark. The group rejects lower sequence numbers.
     pub(super) low_water: u64,
     /// The sequence numbers of all outcomes with records of their own are in this range. Others need no lookup.
@@ -34,14 +38,25 @@ pub(in crate::kv::state_machine) struct Client {
 impl Client {
     /// Returns a sequence number above those of all outcomes. `None` if the client has no outcomes.
     pub(super) fn outcomes_end(&self) -> Option<u64> {
-        let last = self.recent.sequences().next_back().max(self.stored.clone().next_back());
-        last.map(|last| last.saturating_add(1))
+        let last_recent = self.recent.sequences().next_back();
+        let last_stored = self.stored.clone().next_back();
+        last_recent.max(last_stored).map(|last| last.saturating_add(1))
+    }
+
+    /// Keeps this record at least until `at_ms`.
+    pub(super) fn keep_until(&mut self, at_ms: u64) {
+        self.forget_ms = self.forget_ms.max(at_ms);
     }
 
     /// Extends [`Client::stored`] to a sequence number.
     pub(super) fn note_stored(&mut self, sequence: u64) {
-        let (Range { start, end }, after) = (self.stored.clone(), sequence.saturating_add(1));
-        self.stored = if start >= end { sequence..after } else { start.min(sequence)..end.max(after) };
+        let end = sequence.saturating_add(1);
+        if self.stored.is_empty() {
+            self.stored = sequence..end;
+        } else {
+            self.stored.start = self.stored.start.min(sequence);
+            self.stored.end = self.stored.end.max(end);
+        }
     }
 }
 

@@ -2,8 +2,8 @@
 
 use crate::kv::state_machine::annotation::EntryAnnotation;
 use crate::kv::state_machine::cut::Pause;
-use crate::kv::state_machine::moves::{Listed, MovedRecord, Ownership};
-use crate::kv::state_machine::retry::{Client, Recorded};
+use crate::kv::state_machine::moves::{ListedChange, MovedRecord, Ownership};
+use crate::kv::state_machine::retry::{Client, RequestOutcomes};
 use crate::kv::state_machine::transactions::TransactionRecord;
 use crate::kv::state_machine::value::{Content, ValueRecord};
 use bytes::Bytes;
@@ -29,9 +29,9 @@ fn encodings_match_the_golden_file() {
         .with::<EntryAnnotation>("EntryAnnotation")
         .with::<Pause>("Pause")
         .with::<Ownership>("Ownership")
-        .with::<Listed>("Listed")
+        .with::<ListedChange>("ListedChange")
         .with::<Client>("Client")
-        .with::<Recorded>("Recorded")
+        .with::<RequestOutcomes>("RequestOutcomes")
         .with::<TransactionRecord>("TransactionRecord")
         .with::<MovedRecord>("MovedRecord")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");

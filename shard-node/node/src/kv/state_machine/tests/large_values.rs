@@ -29,7 +29,7 @@ fn filled() -> Bench {
 /// Applies an entry, and checks that it reads no large value.
 fn apply_cheaply(bench: &mut Bench, time: u64, ops: Vec<WriteOp>) -> ApplyOutcome {
     let entry = Entry {
-        position: LogPosition::new(1, bench.machine.next_index().0),
+        position: LogPosition::new(1, bench.machine.position.index.next().0),
         time: ReplicatedTime(time),
         payload: writes(None, ops),
     };
@@ -106,9 +106,9 @@ fn a_scan_reads_only_the_large_values_that_it_returns() {
 fn a_page_of_a_backup_has_the_large_values_that_have_not_expired() {
     let bench = filled();
     let page = |at| {
-        let (generation, at) = (bench.machine.generation, ReplicatedTime(at));
+        let (generation, at) = (bench.machine.place.generation, ReplicatedTime(at));
         bench.store.take_work();
-        let page = cut::page(&bench.store, GROUP, generation, Partitioning::default(), at, b"", 1_000);
+        let page = PinnedState::new(&bench.store, GROUP, generation, &Limits::default(), at).page(b"", 1_000);
         assert!(bench.store.take_work() < 2 * VALUE_WORK);
         page.unwrap().rows.into_iter().map(|(_, row)| row.value).collect::<Vec<_>>()
     };

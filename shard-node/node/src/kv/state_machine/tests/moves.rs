@@ -388,7 +388,7 @@ fn read_locks_do_not_delay_a_seal() {
     request.participants = vec![request.home];
     request.part = Part { reads: vec![fulcrum_types::Observed::default().check("a".into())], ..Part::default() };
     run.source.run(NOW, Command::Prepare { request, give_way });
-    assert!(run.source.machine.holds_locks());
+    assert!(run.source.machine.transactions.holds_locks());
     assert!(run.seal(1).is_some());
 }
 

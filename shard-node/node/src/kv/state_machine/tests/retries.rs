@@ -220,7 +220,7 @@ fn no_request_is_applied_twice_and_replicas_agree() {
                 continue;
             }
             let entry = Entry {
-                position: LogPosition::new(1, other.machine.next_index().0),
+                position: LogPosition::new(1, other.machine.position.index.next().0),
                 time: ReplicatedTime(time),
                 payload: writes(Some(key), vec![increment("n", 1)]),
             };

@@ -169,7 +169,7 @@ impl Bench {
 
     /// Reopens the state machine, which rebuilds its in-memory state from the store.
     fn reopen(&mut self) {
-        let (generation, limits) = (self.machine.generation, self.machine.limits.clone());
+        let (generation, limits) = (self.machine.place.generation, self.machine.limits.clone());
         self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 0).unwrap();
     }
 

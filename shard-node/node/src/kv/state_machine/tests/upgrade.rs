@@ -29,7 +29,7 @@ fn an_upgrade_to_an_unknown_version_is_not_applied() {
 fn a_snapshot_carries_the_version_and_an_unknown_one_is_not_taken_for_damage() {
     let mut source = Bench::new(Limits::default());
     source.write(1, None, put("a", "1"));
-    let place = source.machine.place();
+    let place = source.machine.place;
     source.store.put(Space::State, place.key(StateKind::ClusterVersion, &[]), codec::encode(&too_new()));
     source.store.put(Space::State, place.key(StateKind::Slots, &[]), "a newer format".into());
     let chunk = SnapshotSource::new(&source.store, GROUP, place.generation).next_part().unwrap().unwrap();

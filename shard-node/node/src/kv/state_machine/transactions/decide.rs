@@ -4,111 +4,110 @@
 //! this prepare asks the home group to record an abort. Other groups record no decision, because only the home group
 //! decides their prepared transactions.
 
-use super::record::{Committed, TransactionRecord};
-use super::table::TransactionEvent;
-use super::{Age, Moment};
-use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine};
-use fulcrum_storage::{StorageError, Store};
+use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
+use super::{TransactionEvent, Transactions};
+use crate::kv::state_machine::moves::Moves;
+use crate::kv::state_machine::writer::EntryWriter;
+use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
+use fulcrum_storage::StorageError;
 use fulcrum_types::{AbortCause, Decide, Decision, Fingerprint, Participant, TransactionAnswer, TransactionId};
 
-impl StateMachine {
-    pub(in crate::kv::state_machine) fn decide(
+impl Transactions {
+    /// Returns the recorded decision of a transaction. If there is none, records an abort.
+    pub(crate) fn decide(
         &mut self,
-        store: &mut Store,
-        moment: Moment,
-        asked: &Decide,
+        writer: &mut EntryWriter<'_>,
+        request: &Decide,
     ) -> Result<ApplyOutcome, StorageError> {
-        let id = asked.id;
-        let known = self.as_home(store, id)?;
-        if let Some((home, held)) = known.as_ref().and_then(home_elsewhere) {
-            return Ok(match asked.fingerprint {
-                // In this group, the id belongs to a transaction with a different fingerprint. The requested
-                // transaction can therefore never be prepared here.
-                Some(of) if of != held => recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.group })),
-                // A participant has prepared the transaction with this group as its home, and this group has prepared
-                // it with another home. Each prepare prevents the other commit. Without this answer, both groups would
-                // ask each other forever.
-                Some(_) if asked.home_slot.is_none() && self.has_moved() && self.promise_to(id).is_some() => {
-                    recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.group }))
+        let id = request.id;
+        if let Some(record) = self.record_as_home(writer.store, writer.moves, id)? {
+            return Ok(match record {
+                TransactionRecord::Committed(commit) => recorded(commit.decision()),
+                TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause) => {
+                    recorded(Decision::Aborted(cause))
                 }
-                // The home slot may have moved here from `home`. The transaction then ends as an abort there.
-                _ if asked.home_slot.is_some() && self.has_moved() && self.promise_to(id).is_some() => {
-                    ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
+                TransactionRecord::Prepared(PreparedTransaction { home, fingerprint, .. })
+                | TransactionRecord::Resolved { home, fingerprint, .. } => {
+                    self.answer_as_participant(writer.moves, request, home, fingerprint)
                 }
-                _ => ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id, home }),
             });
         }
-        match &known {
-            Some(TransactionRecord::Committed(committed)) => return Ok(recorded(committed.decision())),
-            Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
-                return Ok(recorded(Decision::Aborted(*cause)));
-            }
-            Some(TransactionRecord::Prepared(_) | TransactionRecord::Resolved { .. }) | None => {}
-        }
-        if asked.home_slot.is_some_and(|slot| !self.serves(slot)) {
+        if request.home_slot.is_some_and(|slot| !writer.moves.serves(slot)) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
-        let cause = match self.age(id, moment.time) {
-            // The transaction is older than the maximum transaction age. It may have committed, and its record may have
-            // been removed since. `Expired` is therefore the only correct cause.
-            Age::Past => AbortCause::Expired,
-            Age::Now | Age::Future => asked.cause,
-        };
-        self.record_abort(store, moment, id, cause);
+
+        // An old transaction may have committed, and its record may have been removed since. `Expired` is therefore
+        // the only correct cause.
+        let is_too_old = self.is_too_old(writer.moves, id, writer.moment.time);
+        let cause = if is_too_old { AbortCause::Expired } else { request.cause };
+        self.record_abort(writer, id, cause);
         Ok(recorded(Decision::Aborted(cause)))
     }
 
-    /// Marks commits as resolved by all participants.
-    pub(in crate::kv::state_machine) fn forget(
-        &mut self,
-        store: &mut Store,
-        ids: &[TransactionId],
-    ) -> Result<ApplyOutcome, StorageError> {
-        for id in ids {
-            let Some(mut committed) = self.transactions.unresolved.remove(id) else {
-                continue;
-            };
-            self.index_open(store, *id, false);
-            committed.unresolved = false;
-            self.put_transaction(store, *id, TransactionRecord::Committed(committed.clone()).encode());
-            self.keep_decided(store, *id, &committed);
-            self.transactions.events.push(TransactionEvent::Forgotten(*id));
+    /// Answers a request for a decision if this group's record names another group as `home`.
+    fn answer_as_participant(
+        &self,
+        moves: &Moves,
+        request: &Decide,
+        home: Participant,
+        fingerprint: Fingerprint,
+    ) -> ApplyOutcome {
+        let not_prepared = recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.place.group }));
+
+        // In this group, the id belongs to another transaction. The requested one can never be prepared here.
+        if request.fingerprint.is_some_and(|requested| requested != fingerprint) {
+            return not_prepared;
         }
-        Ok(ApplyOutcome::Transaction(TransactionAnswer::Done))
+
+        if moves.has_moved() && self.find_prepared(request.id).is_some() {
+            // The home slot may have moved here from `home`. The transaction then ends as an abort there.
+            if request.home_slot.is_some() {
+                return ApplyOutcome::Rejected(ApplyRejection::SlotMoving);
+            }
+            // A participant has prepared the transaction with this group as its home, and this group has prepared it
+            // with another home. Each prepare prevents the other commit. Without this answer, both groups would ask
+            // each other forever.
+            if request.fingerprint.is_some() {
+                return not_prepared;
+            }
+        }
+        ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id: request.id, home })
     }
 
-    /// Records a commit.
-    pub(super) fn record_commit(&mut self, store: &mut Store, id: TransactionId, committed: Committed) {
-        self.put_transaction(store, id, TransactionRecord::Committed(committed.clone()).encode());
-        self.transactions.events.push(TransactionEvent::Committed(id));
-        if committed.unresolved {
-            self.index_open(store, id, true);
-            self.transactions.unresolved.insert(id, committed);
-            self.transactions.events.push(TransactionEvent::Unresolved(id));
+    /// Marks commits as resolved by all participants.
+    pub(crate) fn forget(&mut self, writer: &mut EntryWriter<'_>, ids: &[TransactionId]) -> ApplyOutcome {
+        for &id in ids {
+            let Some(commit) = self.open.remove_unresolved(writer.store, id) else { continue };
+            let expiry_ms = self.commit_expiry(id, &commit);
+            self.put_record(writer, id, &TransactionRecord::Committed(CommitRecord { unresolved: false, ..commit }));
+            self.schedule_record(writer.store, expiry_ms, id);
+            self.events.push(TransactionEvent::Forgotten(id));
+        }
+        ApplyOutcome::Transaction(TransactionAnswer::Done)
+    }
+
+    /// Records a commit. The record cannot expire until all participants have resolved it.
+    pub(super) fn record_commit(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, commit: CommitRecord) {
+        self.put_record(writer, id, &TransactionRecord::Committed(commit.clone()));
+        self.events.push(TransactionEvent::Committed(id));
+
+        if commit.unresolved {
+            self.open.add_unresolved(writer.store, id, commit);
+            self.events.push(TransactionEvent::Unresolved(id));
         } else {
-            self.keep_decided(store, id, &committed);
+            self.schedule_record(writer.store, self.commit_expiry(id, &commit), id);
         }
     }
 
     /// Records an abort, even for an unknown transaction id. Past the maximum transaction age no record is needed,
     /// because no commit can follow.
-    pub(super) fn record_abort(&mut self, store: &mut Store, moment: Moment, id: TransactionId, cause: AbortCause) {
-        self.transactions.events.push(TransactionEvent::Aborted(id, cause));
-        if self.age(id, moment.time) == Age::Past {
-            self.drop_transaction(store, id);
-            return;
+    pub(super) fn record_abort(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, cause: AbortCause) {
+        self.events.push(TransactionEvent::Aborted(id, cause));
+        if self.is_too_old(writer.moves, id, writer.moment.time) {
+            self.delete_record(writer.store, id);
+        } else {
+            self.put_until_too_old(writer, id, &TransactionRecord::Aborted(cause));
         }
-        self.put_transaction(store, id, TransactionRecord::Aborted(cause).encode());
-        self.schedule_transaction(store, self.past_at(id), id);
-    }
-}
-
-/// Returns the transaction's home group and fingerprint if the record shows that another group is the home group.
-fn home_elsewhere(record: &TransactionRecord) -> Option<(Participant, Fingerprint)> {
-    match record {
-        TransactionRecord::Prepared(prepared) => Some((prepared.home, prepared.fingerprint)),
-        TransactionRecord::Resolved { home, fingerprint, .. } => Some((*home, *fingerprint)),
-        TransactionRecord::Refused(_) | TransactionRecord::Committed(_) | TransactionRecord::Aborted(_) => None,
     }
 }
 

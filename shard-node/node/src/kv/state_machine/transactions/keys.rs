@@ -17,6 +17,6 @@ pub(super) fn id_key(id: TransactionId) -> [u8; ID_BYTES] {
 }
 
 /// Decodes the output of [`id_key`].
-pub(in crate::kv::state_machine) fn id_from_key(own: &[u8]) -> Result<TransactionId, Malformed> {
-    key_numbers(own).map(|[begun_at_ms, client, sequence]| TransactionId::new(begun_at_ms, client, sequence))
+pub(crate) fn id_from_key(encoded: &[u8]) -> Result<TransactionId, Malformed> {
+    key_numbers(encoded).map(|[begun_at_ms, client, sequence]| TransactionId::new(begun_at_ms, client, sequence))
 }

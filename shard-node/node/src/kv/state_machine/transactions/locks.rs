@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, btree_set};
 use std::ops::Bound;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum LockMode {
     /// A write lock. Only one transaction can hold it.
     Exclusive,
     /// A read lock. Several transactions can hold it, and it prevents changes to the value.
@@ -25,7 +25,7 @@ enum Lock {
 /// The locks of a group. The hash map has a random seed per process, so its order differs between replicas. Never
 /// iterate over it.
 #[derive(Debug, Default)]
-pub(in crate::kv::state_machine) struct Locks {
+pub(crate) struct Locks {
     by_key: HashMap<Bytes, Lock, RandomState>,
     /// The keys with an exclusive lock. Scans find intents here, because the store also holds the deleted ones.
     exclusive: BTreeSet<Bytes>,
@@ -49,13 +49,15 @@ impl Locks {
     }
 
     /// Returns the transactions that hold conflicting locks, oldest first.
-    pub(super) fn in_the_way(&self, key: &[u8], mode: Mode) -> Vec<TransactionId> {
+    pub(super) fn conflicting_holders(&self, key: &[u8], mode: LockMode) -> Vec<TransactionId> {
         let mut holders = match (self.by_key.get(key), mode) {
-            (None, _) | (Some(Lock::Shared(_)), Mode::Shared) => Vec::new(),
+            (None, _) | (Some(Lock::Shared(_)), LockMode::Shared) => Vec::new(),
             (Some(Lock::Exclusive(holder)), _) => vec![*holder],
-            (Some(Lock::Shared(holders)), Mode::Exclusive) => holders.iter().copied().collect(),
+            (Some(Lock::Shared(holders)), LockMode::Exclusive) => holders.iter().copied().collect(),
         };
-        if mode == Mode::Exclusive && !self.ranges.is_empty() {
+
+        // A write also conflicts with the locked ranges that contain its key.
+        if mode == LockMode::Exclusive && !self.ranges.is_empty() {
             let ranges = self.ranges.get(&slot_of(key, self.partitioning)).into_iter().flatten();
             holders.extend(ranges.filter(|(_, range)| range.contains(key)).map(|(holder, _)| *holder));
             holders.sort_unstable();
@@ -64,7 +66,7 @@ impl Locks {
     }
 
     /// Returns the transaction that holds the exclusive lock on the key.
-    pub(in crate::kv::state_machine) fn writer(&self, key: &[u8]) -> Option<TransactionId> {
+    pub(crate) fn writer(&self, key: &[u8]) -> Option<TransactionId> {
         match self.by_key.get(key)? {
             Lock::Exclusive(holder) => Some(*holder),
             Lock::Shared(_) => None,
@@ -91,31 +93,32 @@ impl Locks {
 
     pub(super) fn release_range(&mut self, range: &KeyRange, id: TransactionId) {
         let slot = slot_of(&range.start, self.partitioning);
-        let Some(held) = self.ranges.get_mut(&slot) else { return };
-        held.retain(|(holder, locked)| (*holder, locked) != (id, range));
-        if held.is_empty() {
+        let Some(ranges) = self.ranges.get_mut(&slot) else { return };
+        ranges.retain(|(holder, locked)| (*holder, locked) != (id, range));
+        if ranges.is_empty() {
             self.ranges.remove(&slot);
         }
     }
 
     /// Takes a lock. The caller has checked that no other lock conflicts with it.
-    pub(super) fn take(&mut self, key: &Bytes, mode: Mode, id: TransactionId) {
+    pub(super) fn take(&mut self, key: &Bytes, mode: LockMode, id: TransactionId) {
         match (self.by_key.get_mut(key), mode) {
-            (Some(Lock::Shared(holders)), Mode::Shared) => {
+            (Some(Lock::Shared(holders)), LockMode::Shared) => {
                 holders.insert(id);
             }
-            (None, Mode::Shared) => {
+            (None, LockMode::Shared) => {
                 self.by_key.insert(key.clone(), Lock::Shared(BTreeSet::from([id])));
             }
-            (_, Mode::Exclusive) | (Some(Lock::Exclusive(_)), _) => {
+            (_, LockMode::Exclusive) | (Some(Lock::Exclusive(_)), _) => {
                 self.by_key.insert(key.clone(), Lock::Exclusive(id));
                 self.exclusive.insert(key.clone());
             }
         }
     }
 
+    /// Releases the lock of a transaction on a key. Other holders of a shared lock keep theirs.
     pub(super) fn release(&mut self, key: &[u8], id: TransactionId) {
-        let free = match self.by_key.get_mut(key) {
+        let is_free = match self.by_key.get_mut(key) {
             None => return,
             Some(Lock::Exclusive(holder)) => *holder == id,
             Some(Lock::Shared(holders)) => {
@@ -123,7 +126,8 @@ impl Locks {
                 holders.is_empty()
             }
         };
-        if free {
+
+        if is_free {
             self.by_key.remove(key);
             self.exclusive.remove(key);
         }

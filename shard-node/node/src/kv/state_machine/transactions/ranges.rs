@@ -64,6 +64,7 @@ struct RangeRecord {
 #[derive(Default)]
 struct Tally {
     rows: usize,
+    /// The sum of a hash of each row's key and version. It does not depend on the direction of the walk.
     digest: u128,
     /// No removed key of the range has a higher version. It can come from a key just outside the range.
     removed: Version,
@@ -96,12 +97,15 @@ impl Tally {
 #[derive(Default)]
 struct SkipBudget {
     spent: usize,
+    /// Whether the previous record was a removed key.
     is_in_run: bool,
 }
 
 impl SkipBudget {
     fn spend(&mut self, record: &RangeRecord) -> Result<(), TransactionReadError> {
-        let was_in_run = std::mem::replace(&mut self.is_in_run, record.stored.is_none());
+        let was_in_run = self.is_in_run;
+        self.is_in_run = record.stored.is_none();
+
         // The first key of a run is free, because every attempt must read it.
         if was_in_run && self.is_in_run {
             self.spent += record.work.min(REMOVED_WORK_MAX);
@@ -114,9 +118,28 @@ impl SkipBudget {
 #[derive(Default)]
 pub(super) struct EntryRanges {
     entry: LogPosition,
-    /// For each range: what the walk has found, and the part of the range that it has not covered.
-    walks: Vec<(Tally, KeyRange)>,
+    walks: Vec<RangeWalk>,
+    /// Number of complete walks.
     finished: usize,
+}
+
+/// The progress of a walk over one range.
+struct RangeWalk {
+    tally: Tally,
+    /// The part of the range that the walk has not covered.
+    rest: KeyRange,
+}
+
+impl EntryRanges {
+    fn new(entry: LogPosition, checks: &[RangeCheck]) -> Self {
+        let walks = checks.iter().map(|check| RangeWalk { tally: Tally::default(), rest: check.range.clone() });
+        Self { entry, walks: walks.collect(), finished: 0 }
+    }
+
+    /// Returns the position of the first range whose rows have changed since the read.
+    pub(super) fn first_changed(&self, checks: &[RangeCheck]) -> Option<usize> {
+        self.walks.iter().zip(checks).position(|(walk, check)| !walk.tally.has_same_rows(check))
+    }
 }
 
 impl StateMachine {
@@ -129,15 +152,18 @@ impl StateMachine {
         direction: Direction,
         at: ReplicatedTime,
     ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
-        self.visible_values(store, range, direction).map(move |record| {
+        self.values.walk(store, range, direction, self.time).map(move |record| {
             let record = record?;
-            let (key, work) = (record.key.slice(STATE_PREFIX..), record.work());
+            let key = record.key.slice(STATE_PREFIX..);
+            let work = record.work();
             let Some(stored) = record.value else {
                 return Ok(RangeRecord { key, stored: None, version: record.hidden, work });
             };
+
             let summary = Summary::decode(stored.clone())?;
             let version = summary.version.unwrap_or_default();
-            Ok(RangeRecord { key, stored: summary.current(at).and(Some(stored)), version, work })
+            let stored = if summary.current(at).is_some() { Some(stored) } else { None };
+            Ok(RangeRecord { key, stored, version, work })
         })
     }
 
@@ -150,7 +176,11 @@ impl StateMachine {
         bytes: &mut usize,
     ) -> Result<ObservedRange, TransactionReadError> {
         let RangeQuery { range, direction, limit } = query;
-        let (mut tally, mut budget, mut rows, mut next) = (Tally::default(), SkipBudget::default(), Vec::new(), None);
+        let mut tally = Tally::default();
+        let mut budget = SkipBudget::default();
+        let mut rows = Vec::new();
+        let mut next = None;
+
         for record in self.range_records(store, range, *direction, self.time()) {
             let record = record?;
             budget.spend(&record)?;
@@ -159,20 +189,24 @@ impl StateMachine {
             if tally.is_overfull() {
                 return Err(LimitError::TooManyRows.into());
             }
-            let row = self.place().record(store, &key, stored)?.visible(self.time());
+
+            let row = self.place.record(store, &key, stored)?.visible(self.time());
             *bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
             if *bytes > MAX_TRANSACTION_BYTES {
                 return Err(LimitError::ReadTooLarge.into());
             }
             rows.extend(row.map(|row| (key.clone(), row)));
+
             if tally.rows == *limit as usize {
                 next = Some(direction.after(&key));
                 break;
             }
         }
+
+        // An intent commits with the version of its prepare, so a validation must look for changes from there on.
         let range = range.covered(*direction, next.as_ref());
-        let applied = self.version_bases().version_at(self.applied.position.index);
-        let below_intents = self.writers_in(&range).map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
+        let applied = self.version_bases().version_at(self.position.index);
+        let below_intents = self.transactions.writers_in(&range).map(|(_, prepared)| prepared.version_before());
         let since = below_intents.fold(applied, Version::min);
         Ok(ObservedRange { rows, check: RangeCheck { range, since, digest: tally.digest } })
     }
@@ -182,7 +216,8 @@ impl StateMachine {
     /// The result can be false for an unchanged range, if a key just outside of it was removed. It can also be false if
     /// the read found an intent that was aborted later.
     pub fn is_range_untouched(&self, store: &Store, check: &RangeCheck) -> Result<bool, TransactionReadError> {
-        let (mut tally, mut budget) = (Tally::default(), SkipBudget::default());
+        let mut tally = Tally::default();
+        let mut budget = SkipBudget::default();
         for record in self.range_records(store, &check.range, Direction::Forward, self.time()) {
             let record = record?;
             budget.spend(&record)?;
@@ -196,7 +231,7 @@ impl StateMachine {
 
     /// Continues the walks over the ranges that the next entry checks. Returns whether they are complete. The state
     /// does not change between two calls, because the entry is applied only afterwards.
-    pub(in crate::kv::state_machine) fn walk_ranges(
+    pub(crate) fn walk_ranges(
         &mut self,
         store: &Store,
         entry: &Entry,
@@ -207,10 +242,10 @@ impl StateMachine {
             Some(Command::Prepare { request, .. }) => &request.part.ranges,
             _ => return Ok(true),
         };
+
         let mut ranges = std::mem::take(&mut self.transactions.entry_ranges);
         if ranges.entry != entry.position {
-            let walks = checks.iter().map(|check| (Tally::default(), check.range.clone())).collect();
-            ranges = EntryRanges { entry: entry.position, walks, finished: 0 };
+            ranges = EntryRanges::new(entry.position, checks);
         }
         let is_complete = self.continue_walks(store, &mut ranges, entry.time);
         self.transactions.entry_ranges = ranges;
@@ -225,12 +260,13 @@ impl StateMachine {
         at: ReplicatedTime,
     ) -> Result<bool, StorageError> {
         let mut work = 0;
-        while let Some((tally, rest)) = ranges.walks.get_mut(ranges.finished) {
+        while let Some(RangeWalk { tally, rest }) = ranges.walks.get_mut(ranges.finished) {
             for record in self.range_records(store, rest, Direction::Forward, at) {
                 let record = record?;
                 tally.add(&record);
                 rest.start = Direction::Forward.after(&record.key);
                 work += record.work;
+
                 if tally.is_overfull() {
                     break;
                 }
@@ -241,12 +277,6 @@ impl StateMachine {
             ranges.finished += 1;
         }
         Ok(true)
-    }
-
-    /// Returns the position of the first range of the current entry whose rows have changed since the read.
-    pub(super) fn changed_range(&self, checks: &[RangeCheck]) -> Option<usize> {
-        let walks = &self.transactions.entry_ranges.walks;
-        walks.iter().zip(checks).position(|((tally, _), check)| !tally.has_same_rows(check))
     }
 }
 

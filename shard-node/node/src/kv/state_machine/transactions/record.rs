@@ -1,28 +1,33 @@
 //! Transaction records. Each group that a transaction touches stores one record for that transaction.
 
+use super::keys::id_key;
+use crate::kv::state_machine::place::Place;
+use crate::kv::state_machine::read_decoded;
 use bytes::Bytes;
-use fulcrum_types::codec;
-use fulcrum_types::{AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, Priority, Version};
+use fulcrum_storage::{Reader, StateKind, StorageError};
+use fulcrum_types::{
+    AbortCause, CommittedPart, Decision, Fingerprint, KeyRange, Participant, Priority, TransactionId, Version, codec,
+};
 use serde::{Deserialize, Serialize};
 
 /// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::kv::state_machine) enum TransactionRecord {
+pub(crate) enum TransactionRecord {
     /// Prepared. Its locks and intents stay until the decision is known.
-    Prepared(Prepared),
+    Prepared(PreparedTransaction),
     /// Marker of an attempt that can never commit: this group rejected the attempt's prepare, or learned of its abort.
     Refused(AbortCause),
     /// Marker of a committed transaction. Its writes have become values.
     Resolved { version: Version, fingerprint: Fingerprint, home: Participant },
     /// The transaction was committed.
-    Committed(Committed),
+    Committed(CommitRecord),
     /// The transaction was aborted.
     Aborted(AbortCause),
 }
 
 /// A prepared transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prepared {
+pub struct PreparedTransaction {
     /// Version of its writes: the version of the prepare entry.
     pub version: Version,
     /// Priority for wait-die. It decides which transaction waits for a lock and which one is aborted.
@@ -38,14 +43,14 @@ pub struct Prepared {
     /// Size of its writes, in bytes.
     pub bytes: u64,
     /// Written keys, in order.
-    pub(in crate::kv::state_machine) exclusive: Vec<Bytes>,
+    pub(crate) exclusive: Vec<Bytes>,
     /// Keys that were only read or tested, in order.
-    pub(in crate::kv::state_machine) shared: Vec<Bytes>,
+    pub(crate) shared: Vec<Bytes>,
     /// Ranges that were read.
-    pub(in crate::kv::state_machine) ranges: Vec<KeyRange>,
+    pub(crate) ranges: Vec<KeyRange>,
 }
 
-impl Prepared {
+impl PreparedTransaction {
     /// Whether the record holds only read locks. It never commits, and no result depends on its locks.
     #[must_use]
     pub fn only_locks(&self) -> bool {
@@ -57,11 +62,16 @@ impl Prepared {
     pub fn keys(&self) -> usize {
         self.exclusive.len() + self.shared.len() + self.ranges.len()
     }
+
+    /// The highest version below that of its writes.
+    pub(crate) fn version_before(&self) -> Version {
+        Version(self.version.0.saturating_sub(1))
+    }
 }
 
 /// A recorded commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Committed {
+pub struct CommitRecord {
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
     /// All participants, with the versions of their writes.
@@ -72,7 +82,7 @@ pub struct Committed {
     pub unresolved: bool,
 }
 
-impl Committed {
+impl CommitRecord {
     /// Returns the `Decision` to send in responses.
     #[must_use]
     pub fn decision(&self) -> Decision {
@@ -81,6 +91,15 @@ impl Committed {
 }
 
 impl TransactionRecord {
+    pub(super) fn key(place: Place, id: TransactionId) -> Bytes {
+        place.key(StateKind::Transaction, &id_key(id))
+    }
+
+    /// Reads the record of a transaction, from the current state or from a pinned snapshot.
+    pub(crate) fn read(reader: &impl Reader, place: Place, id: TransactionId) -> Result<Option<Self>, StorageError> {
+        read_decoded(reader, &Self::key(place, id), "transaction")
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         codec::encode(self)
     }

@@ -1,117 +1,120 @@
 //! Applies `Resolve` commands, which carry a transaction's decision to a participant. The participant keeps a marker of
 //! each transaction, so that it rejects a late prepare.
 
-use super::record::{Committed, TransactionRecord};
-use super::table::TransactionEvent;
-use super::{Age, Moment};
-use crate::kv::state_machine::{ApplyOutcome, StateMachine};
-use fulcrum_storage::{StorageError, Store};
-use fulcrum_types::{AbortCause, Resolution, Resolved, TransactionAnswer, TransactionId, Verdict};
+use super::record::{CommitRecord, TransactionRecord};
+use super::{TransactionEvent, Transactions};
+use crate::kv::state_machine::ApplyOutcome;
+use crate::kv::state_machine::writer::EntryWriter;
+use fulcrum_storage::StorageError;
+use fulcrum_types::{AbortCause, Fingerprint, Resolution, Resolved, TransactionAnswer, TransactionId, Verdict};
 
-impl StateMachine {
-    pub(in crate::kv::state_machine) fn resolve(
+/// How a prepared transaction ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    Commit,
+    Abort,
+}
+
+impl Transactions {
+    /// Applies the decisions of several transactions, and reports the effect of each.
+    pub(crate) fn resolve(
         &mut self,
-        store: &mut Store,
-        moment: Moment,
+        writer: &mut EntryWriter<'_>,
         resolutions: &[Resolution],
     ) -> Result<ApplyOutcome, StorageError> {
-        let mut found = Vec::with_capacity(resolutions.len());
-        for resolution in resolutions {
-            found.push(self.resolve_one(store, moment, *resolution)?);
+        let mut results = Vec::with_capacity(resolutions.len());
+        for &Resolution { id, verdict } in resolutions {
+            results.push(match verdict {
+                Verdict::Commit(fingerprint) => self.resolve_commit(writer, id, fingerprint)?,
+                Verdict::Abort { of, cause } => self.resolve_abort(writer, id, of, cause)?,
+            });
         }
-        Ok(ApplyOutcome::Transaction(TransactionAnswer::Resolved(found)))
+        Ok(ApplyOutcome::Transaction(TransactionAnswer::Resolved(results)))
     }
 
-    fn resolve_one(
+    fn resolve_commit(
         &mut self,
-        store: &mut Store,
-        moment: Moment,
-        resolution: Resolution,
+        writer: &mut EntryWriter<'_>,
+        id: TransactionId,
+        fingerprint: Fingerprint,
     ) -> Result<Resolved, StorageError> {
-        let Resolution { id, verdict } = resolution;
-        let known = self.as_participant(store, id)?;
-        match (known, verdict) {
-            (Some(TransactionRecord::Prepared(prepared)), Verdict::Commit(fingerprint)) => {
-                if prepared.fingerprint != fingerprint {
-                    self.abort_prepared(store, moment, id, AbortCause::NotPrepared { group: self.group })?;
-                    return Ok(Resolved::Now);
+        let prepared = match self.record_as_participant(writer.store, writer.moves, id)? {
+            Some(TransactionRecord::Prepared(prepared)) => prepared,
+            Some(_) => return Ok(Resolved::Before),
+            None => return Ok(Resolved::Nothing),
+        };
+
+        if prepared.fingerprint == fingerprint {
+            self.release(writer, id, Ending::Commit)?;
+            let marker = TransactionRecord::Resolved { version: prepared.version, fingerprint, home: prepared.home };
+            self.put_until_too_old(writer, id, &marker);
+        } else {
+            // Another transaction with the same id has committed, so the one that is prepared here never will.
+            self.abort_prepared(writer, id, AbortCause::NotPrepared { group: self.place.group })?;
+        }
+        Ok(Resolved::Now)
+    }
+
+    /// Applies an abort. If it names a `target`, it concerns only the transaction with that fingerprint.
+    fn resolve_abort(
+        &mut self,
+        writer: &mut EntryWriter<'_>,
+        id: TransactionId,
+        target: Option<Fingerprint>,
+        cause: AbortCause,
+    ) -> Result<Resolved, StorageError> {
+        let Some(record) = self.record_as_participant(writer.store, writer.moves, id)? else {
+            // The prepare may still arrive.
+            self.record_refusal(writer, id, cause);
+            return Ok(Resolved::Nothing);
+        };
+
+        let is_target = |fingerprint| target.is_none_or(|target| target == fingerprint);
+        match record {
+            TransactionRecord::Prepared(prepared) if is_target(prepared.fingerprint) => {
+                self.abort_prepared(writer, id, cause)?;
+                Ok(Resolved::Now)
+            }
+            // The abort is for another transaction with the same id. The one that is prepared here may have committed.
+            TransactionRecord::Prepared(_) => Ok(Resolved::Nothing),
+            TransactionRecord::Resolved { fingerprint, .. }
+            | TransactionRecord::Committed(CommitRecord { fingerprint, .. }) => {
+                if is_target(fingerprint) {
+                    self.events.push(TransactionEvent::InvalidAbort(id));
                 }
-                self.release(store, moment, id, true)?;
-                let resolved =
-                    TransactionRecord::Resolved { version: prepared.version, fingerprint, home: prepared.home };
-                self.put_transaction(store, id, resolved.encode());
-                self.schedule_transaction(store, self.past_at(id), id);
-                Ok(Resolved::Now)
-            }
-            (Some(TransactionRecord::Prepared(prepared)), Verdict::Abort { of, .. })
-                if of.is_some_and(|of| of != prepared.fingerprint) =>
-            {
-                // The abort is for another transaction with the same id. The transaction prepared here may have
-                // committed.
-                Ok(Resolved::Nothing)
-            }
-            (Some(TransactionRecord::Prepared(_)), Verdict::Abort { cause, .. }) => {
-                self.abort_prepared(store, moment, id, cause)?;
-                Ok(Resolved::Now)
-            }
-            (
-                Some(
-                    TransactionRecord::Resolved { fingerprint, .. }
-                    | TransactionRecord::Committed(Committed { fingerprint, .. }),
-                ),
-                Verdict::Abort { of, .. },
-            ) if of.is_none_or(|of| of == fingerprint) => {
-                self.transactions.events.push(TransactionEvent::InvalidAbort(id));
                 Ok(Resolved::Before)
             }
-            (Some(_), _) => Ok(Resolved::Before),
-            (None, Verdict::Commit(_)) => Ok(Resolved::Nothing),
-            (None, Verdict::Abort { cause, .. }) => {
-                self.mark(store, moment, id, cause);
-                Ok(Resolved::Nothing)
-            }
+            TransactionRecord::Refused(_) | TransactionRecord::Aborted(_) => Ok(Resolved::Before),
         }
     }
 
     /// Aborts a prepared transaction: releases its locks, deletes its intents and stores a marker.
     pub(super) fn abort_prepared(
         &mut self,
-        store: &mut Store,
-        moment: Moment,
+        writer: &mut EntryWriter<'_>,
         id: TransactionId,
         cause: AbortCause,
     ) -> Result<(), StorageError> {
-        self.release(store, moment, id, false)?;
-        self.drop_transaction(store, id);
-        self.mark(store, moment, id, cause);
+        self.release(writer, id, Ending::Abort)?;
+        self.delete_record(writer.store, id);
+        self.record_refusal(writer, id, cause);
         Ok(())
     }
 
     /// Stores a marker for an attempt that can never commit. An attempt older than the maximum transaction age needs no
     /// marker, because its prepare is rejected as too old.
-    pub(super) fn mark(&mut self, store: &mut Store, moment: Moment, id: TransactionId, cause: AbortCause) {
-        if self.age(id, moment.time) == Age::Past {
-            return;
+    pub(super) fn record_refusal(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, cause: AbortCause) {
+        if !self.is_too_old(writer.moves, id, writer.moment.time) {
+            self.put_until_too_old(writer, id, &TransactionRecord::Refused(cause));
         }
-        self.put_transaction(store, id, TransactionRecord::Refused(cause).encode());
-        self.schedule_transaction(store, self.past_at(id), id);
     }
 
     /// Releases the locks and intents of a transaction, if it is prepared. On a commit, the intents become values.
-    pub(super) fn release(
-        &mut self,
-        store: &mut Store,
-        moment: Moment,
-        id: TransactionId,
-        committed: bool,
-    ) -> Result<(), StorageError> {
-        let Some(prepared) = self.transactions.prepared.get(&id).cloned() else {
-            return Ok(());
-        };
-        self.settle_intents(store, moment, id, &prepared, committed)?;
-        self.transactions.release(id);
-        self.index_open(store, id, false);
-        self.transactions.events.push(TransactionEvent::Released { id, committed });
+    fn release(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, ending: Ending) -> Result<(), StorageError> {
+        let Some(prepared) = self.find_prepared(id).cloned() else { return Ok(()) };
+        self.settle_intents(writer, id, &prepared, ending)?;
+        self.open.remove_prepared(writer.store, id);
+        self.events.push(TransactionEvent::Released { id, committed: ending == Ending::Commit });
         Ok(())
     }
 }

@@ -1,117 +1,96 @@
 //! Removes old transaction records. Their age is measured in the group's replicated time. Each log entry removes a
 //! bounded number of records.
 
-use super::Moment;
+use super::Transactions;
 use super::keys::{ID_BYTES, id_from_key, id_key};
-use super::record::{Committed, TransactionRecord};
-use crate::kv::state_machine::due::{Due, due};
-use crate::kv::state_machine::{StateMachine, damaged};
-use bytes::Bytes;
-use fulcrum_storage::{Space, StateKind, StorageError, Store, state_key};
+use super::record::{CommitRecord, TransactionRecord};
+use crate::kv::state_machine::damaged;
+use crate::kv::state_machine::due::DueEntry;
+use crate::kv::state_machine::moves::Moves;
+use crate::kv::state_machine::writer::EntryWriter;
+use fulcrum_storage::{Space, StorageError, Store};
 use fulcrum_types::{ReplicatedTime, TransactionId};
 
-impl StateMachine {
+/// Follows the id in the index entry of an imported marker, to distinguish it from that of the group's own record.
+const IMPORTED_SUFFIX: &[u8] = &[1];
+
+impl Transactions {
     /// Schedules the transaction's record to be checked for removal at `at_ms`.
-    pub(super) fn schedule_transaction(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
-        self.schedule_key(store, at_ms, self.due_key(at_ms, id));
+    pub(super) fn schedule_record(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
+        self.expiries.schedule(store, at_ms, &id_key(id));
     }
 
-    /// Schedules an imported marker to be checked for removal at `at_ms`. One more byte in the key distinguishes the
-    /// entry from that of the group's own record.
+    /// Schedules an imported marker to be checked for removal at `at_ms`.
     pub(super) fn schedule_marker(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
-        self.schedule_key(store, at_ms, [&self.due_key(at_ms, id)[..], &[1]].concat().into());
+        self.expiries.schedule(store, at_ms, &[&id_key(id)[..], IMPORTED_SUFFIX].concat());
     }
 
-    fn schedule_key(&mut self, store: &mut Store, at_ms: u64, key: Bytes) {
-        store.put(Space::State, key, Bytes::new());
-        let next = &mut self.transactions.next_due_ms;
-        *next = (*next).min(at_ms);
+    /// Writes a record that answers late commands until the age of its transaction rejects them.
+    pub(super) fn put_until_too_old(
+        &mut self,
+        writer: &mut EntryWriter<'_>,
+        id: TransactionId,
+        record: &TransactionRecord,
+    ) {
+        self.put_record(writer, id, record);
+        self.schedule_record(writer.store, self.too_old_at(id), id);
     }
 
-    fn due_key(&self, at_ms: u64, id: TransactionId) -> Bytes {
-        let mut own = [0; 8 + ID_BYTES];
-        own[..8].copy_from_slice(&at_ms.to_be_bytes());
-        own[8..].copy_from_slice(&id_key(id));
-        state_key(self.group, self.generation, StateKind::TransactionDue, &own)
-    }
-
-    /// Keeps the record of a fully resolved commit, to answer clients that ask for the outcome.
-    pub(super) fn keep_decided(&mut self, store: &mut Store, id: TransactionId, committed: &Committed) {
-        self.schedule_transaction(store, self.outlived_at(id, committed.at_ms), id);
-    }
-
-    /// Returns when the record of a resolved commit expires, in milliseconds.
-    pub(super) fn outlived_at(&self, id: TransactionId, decided_at_ms: u64) -> u64 {
-        let retained = decided_at_ms.saturating_add(self.limits.retention_ms()).saturating_add(1);
-        self.past_at(id).max(retained)
+    /// Returns when the record of a resolved commit expires. Until then, it answers clients that ask for the outcome.
+    pub(super) fn commit_expiry(&self, id: TransactionId, commit: &CommitRecord) -> u64 {
+        let retained_until = commit.at_ms.saturating_add(self.limits.retention_ms()).saturating_add(1);
+        self.too_old_at(id).max(retained_until)
     }
 
     /// Removes up to `most` expired records.
-    pub(in crate::kv::state_machine) fn sweep_transactions(
-        &mut self,
-        store: &mut Store,
-        moment: Moment,
-        most: usize,
-    ) -> Result<(), StorageError> {
-        if self.transactions.next_due_ms <= moment.time.0 {
-            self.sweep_due_transactions(store, moment.time, most)?;
+    pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, most: usize) -> Result<(), StorageError> {
+        for entry in self.expiries.take(writer.store, writer.moment.time.0, most)? {
+            let id = transaction_of(&entry)?;
+            writer.store.delete(Space::State, entry.index_key);
+
+            let is_imported = entry.subject.len() > ID_BYTES;
+            if is_imported {
+                self.expire_marker(writer, id, entry.at_ms)?;
+            } else {
+                self.expire_record(writer.store, id)?;
+            }
         }
         Ok(())
     }
 
-    /// Reads the records that [`StateMachine::sweep_transactions`] needs.
-    pub(in crate::kv::state_machine) fn prefetch_due_transactions(
-        &self,
-        store: &Store,
-        now: ReplicatedTime,
-        most: usize,
-    ) {
-        self.prefetch_due_from(store, self.transactions.next_due_ms, now, most);
+    /// Removes the record of a transaction, unless the transaction is still open.
+    fn expire_record(&self, store: &mut Store, id: TransactionId) -> Result<(), StorageError> {
+        let Some(record) = self.own_record(store, id)? else { return Ok(()) };
+        let is_open = match record {
+            TransactionRecord::Prepared(_) => true,
+            TransactionRecord::Committed(commit) => commit.unresolved,
+            TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. } | TransactionRecord::Aborted(_) => false,
+        };
+        if !is_open {
+            self.delete_record(store, id);
+        }
+        Ok(())
+    }
+
+    /// Reads the records that [`Transactions::sweep`] needs.
+    pub(crate) fn prefetch_sweep(&self, store: &Store, moves: &Moves, now: ReplicatedTime, most: usize) {
+        self.prefetch_records(store, moves, &self.expiries.prefetch(store, now.0, most));
     }
 
     /// Reads the records that the sweep needs if an entry schedules an old transaction, which is due at once.
-    pub(in crate::kv::state_machine) fn prefetch_overdue(&self, store: &Store, id: TransactionId, now: ReplicatedTime) {
-        self.prefetch_due_from(store, self.past_at(id), now, 1);
+    pub(crate) fn prefetch_overdue(&self, store: &Store, moves: &Moves, id: TransactionId, now: ReplicatedTime) {
+        self.prefetch_records(store, moves, &self.expiries.prefetch_from(store, self.too_old_at(id), now.0, 1));
     }
 
-    fn prefetch_due_from(&self, store: &Store, from_ms: u64, now: ReplicatedTime, most: usize) {
-        if from_ms <= now.0
-            && let Ok(due) = due(store, self.place(), StateKind::TransactionDue, from_ms, now, most)
-        {
-            for id in due.entries.iter().filter_map(|entry| id_from_key(entry.own.get(..ID_BYTES)?).ok()) {
-                drop((self.transaction(store, id), self.imported(store, id)));
-            }
-        }
-    }
-
-    fn sweep_due_transactions(
-        &mut self,
-        store: &mut Store,
-        now: ReplicatedTime,
-        most: usize,
-    ) -> Result<(), StorageError> {
-        let from_ms = self.transactions.next_due_ms;
-        let Due { entries, next_ms } = due(store, self.place(), StateKind::TransactionDue, from_ms, now, most)?;
-        self.transactions.next_due_ms = next_ms;
+    fn prefetch_records(&self, store: &Store, moves: &Moves, entries: &[DueEntry]) {
         for entry in entries {
-            let is_imported = entry.own.len() > ID_BYTES;
-            let id = id_from_key(entry.own.get(..ID_BYTES).unwrap_or_default());
-            let id = id.map_err(|e| damaged("transaction expiry index", e))?;
-            store.delete(Space::State, entry.index_key);
-            if is_imported { self.outlive_marker(store, id, entry.at_ms)? } else { self.outlive(store, id)? }
+            let Ok(id) = transaction_of(entry) else { continue };
+            drop(self.own_record(store, id));
+            drop(self.imported_record(store, moves, id));
         }
-        Ok(())
     }
+}
 
-    /// Removes a record that has expired.
-    fn outlive(&mut self, store: &mut Store, id: TransactionId) -> Result<(), StorageError> {
-        match self.transaction(store, id)? {
-            Some(
-                TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. } | TransactionRecord::Aborted(_),
-            ) => self.drop_transaction(store, id),
-            Some(TransactionRecord::Committed(committed)) if !committed.unresolved => self.drop_transaction(store, id),
-            Some(TransactionRecord::Prepared(_) | TransactionRecord::Committed(_)) | None => {}
-        }
-        Ok(())
-    }
+fn transaction_of(entry: &DueEntry) -> Result<TransactionId, StorageError> {
+    id_from_key(entry.subject.get(..ID_BYTES).unwrap_or_default()).map_err(|e| damaged("transaction expiry index", e))
 }

@@ -10,7 +10,7 @@ fn a_one_group_transaction_commits_in_one_entry() {
     assert_eq!(bench.transact(T, id(1), wanted.clone()), one_group_commit(id(1), 2));
     assert_eq!(bench.get("a"), Some(("2".into(), 2)));
     assert_eq!(bench.get("b"), Some(("2".into(), 2)));
-    assert!(!bench.machine.holds_locks());
+    assert!(!bench.machine.transactions.holds_locks());
     bench.write(T, None, put("a", "3"));
     assert_eq!(
         bench.transact(T, id(1), wanted),
@@ -68,7 +68,7 @@ fn prepared_writes_are_invisible_until_the_commit() {
     assert_eq!(bench.commit(id(1)), Resolved::Now);
     assert_eq!(bench.get("a"), Some(("2".into(), 2)), "the version must be the index of the prepare");
     assert_eq!(bench.machine.observe(&bench.store, &"c".into()).unwrap().value.unwrap().expires_at_ms, T + 500);
-    assert!(!bench.machine.holds_locks());
+    assert!(!bench.machine.transactions.holds_locks());
     assert_eq!(bench.count(StateKind::Intent), 0);
     assert_eq!(bench.commit(id(1)), Resolved::Before);
     assert_eq!(
@@ -90,7 +90,7 @@ fn a_prepare_after_an_abort_is_rejected() {
     assert_eq!(bench.abort(id(2)), Resolved::Nothing, "the transaction is unknown");
     assert_eq!(bench.prepare(id(2), part().put("a", "1")), rejected);
     assert_eq!(bench.get("a"), None);
-    assert!(!bench.machine.holds_locks());
+    assert!(!bench.machine.transactions.holds_locks());
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn a_rejected_prepare_stays_rejected() {
     let failing = part().only_if("a", Condition::Absent).put("b", "1");
     let rejected = refused(AbortCause::ConditionFailed { group: GROUP, condition: 0, current: Some(Version(2)) });
     assert_eq!(bench.prepare(id(2), failing), rejected);
-    assert!(!bench.machine.holds_locks());
+    assert!(!bench.machine.transactions.holds_locks());
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn the_first_decision_of_the_home_group_wins() {
     let wanted = part().put("a", "1");
     assert_eq!(bench.prepare_home(id(1), wanted.clone()), commits(id(1), 1));
     assert_eq!(bench.get("a"), Some(("1".into(), 1)), "the commit applies the writes at once");
-    assert!(!bench.machine.holds_locks());
+    assert!(!bench.machine.transactions.holds_locks());
     assert_eq!(
         bench.decide(T, id(1), AbortCause::Operator),
         reported(committed(id(1), 1)),
@@ -163,7 +163,7 @@ fn only_the_home_group_decides() {
     bench.prepare(id(1), part().put("a", "1"));
     assert_eq!(bench.decide(T, id(1), AbortCause::Client), not_here);
     assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), not_here);
-    assert!(bench.machine.promise_to(id(1)).is_some(), "the transaction must stay prepared");
+    assert!(bench.machine.transactions.find_prepared(id(1)).is_some(), "the transaction must stay prepared");
     bench.commit(id(1));
     assert_eq!(bench.decide(T, id(1), AbortCause::Client), not_here, "only the home group knows the decision");
     assert_eq!(bench.prepare_home(id(1), part().put("a", "1")), not_here);
@@ -206,7 +206,7 @@ fn an_abort_of_another_transaction_with_the_same_id_changes_nothing() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
     assert_eq!(bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))), Resolved::Nothing);
-    assert!(bench.machine.promise_to(id(1)).is_some());
+    assert!(bench.machine.transactions.find_prepared(id(1)).is_some());
     bench.commit(id(1));
     bench.events();
     assert_eq!(bench.resolve(T, id(1), abort_of(Some(Fingerprint(7)))), Resolved::Before);
@@ -366,8 +366,8 @@ fn each_command_reports_its_transaction_events() {
     bench.prepare_home(id(2), part().put("a", "2"));
     let id = id(2);
     assert_eq!(bench.events(), [E::Committed(id), E::Unresolved(id)]);
-    assert_eq!(bench.machine.unresolved().count(), 1);
+    assert_eq!(bench.machine.transactions.unresolved().count(), 1);
     assert_eq!(bench.command(T, Command::Forget(vec![id])), ApplyOutcome::Transaction(TransactionAnswer::Done));
     assert_eq!(bench.events(), [E::Forgotten(id)]);
-    assert_eq!(bench.machine.unresolved().count(), 0);
+    assert_eq!(bench.machine.transactions.unresolved().count(), 0);
 }

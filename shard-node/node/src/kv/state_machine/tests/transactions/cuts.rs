@@ -1,7 +1,6 @@
 //! Groups that are paused for a backup, and reads of the consistent cut.
 
 use super::*;
-use crate::kv::state_machine::{page, verdicts};
 use fulcrum_types::{CutId, CutPage, CutPoint, CutStep, CutVerdict};
 
 const CUT: CutId = CutId(70);
@@ -27,7 +26,9 @@ impl Bench {
     fn page(&self, start: &'static str, max_bytes: usize) -> CutPage {
         let machine = &self.machine;
         let (at, start) = (machine.time(), start.as_bytes());
-        page(&self.store, GROUP, machine.generation, Default::default(), at, start, max_bytes).unwrap()
+        PinnedState::new(&self.store, GROUP, machine.place.generation, &machine.limits, at)
+            .page(start, max_bytes)
+            .unwrap()
     }
 }
 
@@ -163,7 +164,9 @@ fn pages_contain_each_value_and_intent_once() {
     let (mut together, mut start, mut pages) = (CutPage::default(), Bytes::new(), 0);
     loop {
         let machine = &bench.machine;
-        let one = page(&bench.store, GROUP, machine.generation, Default::default(), machine.time(), &start, 1).unwrap();
+        let one = PinnedState::new(&bench.store, GROUP, machine.place.generation, &machine.limits, machine.time())
+            .page(&start, 1)
+            .unwrap();
         together.rows.extend(one.rows);
         together.intents.extend(one.intents);
         pages += 1;
@@ -183,7 +186,9 @@ fn a_home_group_reports_the_commits_in_its_snapshot() {
     bench.prepare(id(3), part().put("b", "1"));
     let ask = |bench: &Bench, ids: &[TransactionId]| {
         let machine = &bench.machine;
-        verdicts(&bench.store, GROUP, machine.generation, machine.time(), MAX_AGE, ids).unwrap()
+        PinnedState::new(&bench.store, GROUP, machine.place.generation, &machine.limits, machine.time())
+            .verdicts(ids)
+            .unwrap()
     };
     let committed = CutVerdict::Committed(fingerprint(id(1)));
     let found = ask(&bench, &[id(1), id(2), id(3), id(4)]);

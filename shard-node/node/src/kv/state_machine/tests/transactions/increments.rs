@@ -50,7 +50,7 @@ fn an_increment_that_cannot_take_effect_aborts_the_whole_part() {
         assert_eq!(bench.transact(T, id(1), wanted.clone()), voted(Vote::Decided(Decision::Aborted(cause))));
         assert_eq!(bench.prepare(id(2), wanted.clone()), refused(cause));
         assert_eq!(bench.prepare_home(id(3), wanted), refused(cause));
-        assert_eq!((bench.count(StateKind::Value), bench.machine.locked_keys()), (2, 0));
+        assert_eq!((bench.count(StateKind::Value), bench.machine.transactions.locked_keys()), (2, 0));
         assert!(!cause.is_worth_a_retry());
     }
 }

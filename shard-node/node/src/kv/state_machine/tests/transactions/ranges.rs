@@ -153,7 +153,7 @@ fn a_range_lock_blocks_new_keys_until_the_decision_and_survives_a_restart() {
     assert_eq!(bench.write(T, None, renewal), applied(1, true));
     bench.commit(id(5));
     assert_eq!(bench.write(T, None, put("{r}a", "1")), applied(12, false));
-    assert!(!bench.machine.holds_locks());
+    assert!(!bench.machine.transactions.holds_locks());
 }
 
 #[test]

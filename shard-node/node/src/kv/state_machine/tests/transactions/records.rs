@@ -11,7 +11,7 @@ use fulcrum_types::TransactionState;
 fn a_sweep_does_not_scan_before_the_next_due_record() {
     let mut bench = Bench::new(Limits::default());
     bench.decide(T, id(1), AbortCause::Client);
-    let behind = fulcrum_storage::state_key(GROUP, bench.machine.generation, StateKind::TransactionDue, &[0; 32]);
+    let behind = fulcrum_storage::state_key(GROUP, bench.machine.place.generation, StateKind::TransactionDue, &[0; 32]);
     bench.store.put(Space::State, behind.clone(), Bytes::new());
     assert_eq!(bench.count(StateKind::TransactionDue), 2);
     bench.apply(T + MAX_AGE + 9, Payload::Noop).unwrap();
@@ -38,7 +38,7 @@ fn transaction_markers_are_removed_after_the_maximum_age() {
         (1, 0),
         "a prepared transaction must stay until its decision"
     );
-    assert!(bench.machine.promise_to(id(5)).is_some());
+    assert!(bench.machine.transactions.find_prepared(id(5)).is_some());
     assert_eq!(bench.resolve(T + MAX_AGE + 9, id(5), abort_of(None)), Resolved::Now);
     assert_eq!(bench.count(StateKind::Transaction), 0);
 }
@@ -72,8 +72,8 @@ fn opening_a_state_reads_only_the_open_transactions() {
     bench.commit(id(5));
     assert_eq!(bench.count(StateKind::OpenTransaction), 2);
     bench.restart();
-    assert!(bench.machine.unresolved().map(|(id, _)| id).eq([id(2)]));
-    assert!(bench.machine.prepared().map(|(id, _)| id).eq([id(4)]));
+    assert!(bench.machine.transactions.unresolved().map(|(id, _)| id).eq([id(2)]));
+    assert!(bench.machine.transactions.prepared().map(|(id, _)| id).eq([id(4)]));
 }
 
 #[test]
@@ -106,8 +106,8 @@ fn locks_survive_a_restart() {
     bench.reopen();
     assert_eq!(bench.write(T, None, put("a", "x")), blocked(id(2)));
     assert_eq!(bench.write(T, None, put("b", "x")), blocked(id(2)));
-    assert_eq!(bench.machine.prepared().count(), 2);
-    assert_eq!(bench.machine.unresolved().count(), 1);
+    assert_eq!(bench.machine.transactions.prepared().count(), 2);
+    assert_eq!(bench.machine.transactions.unresolved().count(), 1);
     bench.commit(id(2));
     assert_eq!(bench.write(T, None, put("b", "x")), blocked(id(3)));
     assert_eq!(bench.get("a"), Some(("1".into(), 1)));
@@ -128,7 +128,7 @@ fn a_snapshot_contains_intents_and_transaction_records() {
     let mut bench = Bench::new(Limits::default());
     bench.prepare(id(1), part().put("a", "1"));
     bench.abort(id(2));
-    let mut source = fulcrum_storage::SnapshotSource::new(&bench.store, GROUP, bench.machine.generation);
+    let mut source = fulcrum_storage::SnapshotSource::new(&bench.store, GROUP, bench.machine.place.generation);
     let mut kinds = std::collections::BTreeSet::new();
     let (start, end) = (GROUP.0.to_be_bytes().to_vec(), (GROUP.0 + 1).to_be_bytes().to_vec());
     for record in bench.store.range(Space::State, &start, &end) {
@@ -256,13 +256,16 @@ fn is_the_same_answer(first: &ApplyOutcome, again: &ApplyOutcome) -> bool {
 /// Asserts that each intent belongs to the holder of its lock, and that there are no other intents or locks.
 fn check_locks(bench: &Bench) {
     let machine = &bench.machine;
-    let written: usize = machine.prepared().map(|(_, prepared)| prepared.exclusive.len()).sum();
+    let written: usize = machine.transactions.prepared().map(|(_, prepared)| prepared.exclusive.len()).sum();
     assert_eq!(bench.count(StateKind::Intent), written);
-    for (id, prepared) in machine.prepared() {
+    for (id, prepared) in machine.transactions.prepared() {
         for key in &prepared.exclusive {
-            assert_eq!(machine.transactions.locks.writer(key), Some(id));
+            assert_eq!(machine.transactions.writer_of(key), Some(id));
             assert_eq!(machine.intent_on(&bench.store, key).unwrap().unwrap().id, id);
         }
     }
-    assert_eq!(machine.holds_locks(), machine.prepared().any(|(_, prepared)| prepared.keys() > 0));
+    assert_eq!(
+        machine.transactions.holds_locks(),
+        machine.transactions.prepared().any(|(_, prepared)| prepared.keys() > 0)
+    );
 }

@@ -1,0 +1,144 @@
+//! The log and the state of one replica, and its place in the cluster map.
+//!
+//! [`LocalReplica`] holds no requests. It checks and evaluates them for the other parts of the service, which borrow
+//! it.
+
+mod evaluation;
+mod intents;
+mod request_checks;
+mod slot_checks;
+mod transaction_checks;
+
+pub(super) use evaluation::ReadResult;
+pub(super) use intents::INTENTS_PER_SCAN;
+pub(crate) use request_checks::scan_bounds;
+pub(super) use transaction_checks::check_ids;
+
+use super::state_machine::{StateMachine, Transactions};
+use crate::context::NodeContext;
+use crate::log::ReplicatedLog;
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::Input;
+use fulcrum_types::{
+    Answer, GroupId, Level, LogPosition, Mode, ModeChange, Mono, MoveAnswer, MoveState, Participant, Receipt,
+    RequestError, SlotSet, StalenessBasis,
+};
+use std::sync::Arc;
+
+/// This node's replica of a group.
+pub(crate) struct LocalReplica {
+    pub(super) id: GroupId,
+    pub(super) log: ReplicatedLog,
+    pub(super) machine: StateMachine,
+    keyspace: Arc<Keyspace>,
+    /// The slots that `keyspace` assigns to this group.
+    mapped_slots: SlotSet,
+}
+
+impl LocalReplica {
+    pub(super) fn new(keyspace: Arc<Keyspace>, log: ReplicatedLog, machine: StateMachine) -> Self {
+        let id = log.id();
+        Self { id, log, machine, mapped_slots: keyspace.slots.set_of(id), keyspace }
+    }
+
+    pub(super) fn keyspace(&self) -> &Arc<Keyspace> {
+        &self.keyspace
+    }
+
+    pub(super) fn mapped_slots(&self) -> SlotSet {
+        self.mapped_slots
+    }
+
+    /// Applies changed options of the keyspace.
+    pub(super) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
+        let options = &keyspace.options;
+        self.log.set_fsync(options.fsync);
+
+        let mode_change = keyspace.alteration.mode_change;
+        let concerns_core = options.min_in_sync != self.keyspace.options.min_in_sync
+            || options.wait_after_restart != self.keyspace.options.wait_after_restart
+            || mode_change != self.keyspace.alteration.mode_change;
+        if concerns_core {
+            let min_in_sync = options.min_in_sync as usize;
+            self.log.input(Input::Alter { min_in_sync, mode_change, wait_after_restart: options.wait_after_restart });
+        }
+
+        if !Arc::ptr_eq(&self.keyspace, &keyspace) {
+            self.mapped_slots = keyspace.slots.set_of(self.id);
+        }
+        self.keyspace = keyspace;
+    }
+
+    /// The mode that clients can rely on: the mode in the cluster map, or `async` if the group has switched to `async`
+    /// and the map is outdated.
+    pub(super) fn mode(&self) -> Mode {
+        if self.map_promises_too_much() { Mode::Async } else { self.keyspace.options.mode }
+    }
+
+    /// Whether the group has switched to `async`, and the cluster map does not show that yet.
+    pub(super) fn map_promises_too_much(&self) -> bool {
+        let group = self.log.last_status();
+        let map_is_old = group.mode_change > ModeChange::number_of(self.keyspace.alteration.mode_change);
+        map_is_old && group.mode.may_lose_writes() && !self.keyspace.options.mode.may_lose_writes()
+    }
+
+    pub(super) fn applied(&self) -> LogPosition {
+        self.machine.applied().position
+    }
+
+    /// The transactions in the applied state.
+    pub(super) fn transactions(&self) -> &Transactions {
+        self.machine.transactions()
+    }
+
+    /// This group as a participant of transactions.
+    pub(super) fn as_participant(&self) -> Participant {
+        Participant::new(self.keyspace.id, self.id)
+    }
+
+    /// Returns the error with which a non-primary replica rejects a request that needs the primary.
+    pub(super) fn not_primary(&self, node: &NodeContext) -> RequestError {
+        let status = self.log.last_status();
+        match status.lost_majority() {
+            _ if status.needs_forced_start => RequestError::NoDataLeft,
+            Some((have, need)) => RequestError::NoMajority { group: self.id, have, need },
+            None => RequestError::NotPrimary { hint: self.log.hint(&node.io) },
+        }
+    }
+
+    /// Returns a receipt with the fields that are common to all requests on this replica. The caller sets the remaining
+    /// fields.
+    pub(super) fn receipt(&self, node: &NodeContext, position: LogPosition, arrived: Mono, now: Mono) -> Receipt {
+        let level = Level::Eventual;
+        Receipt {
+            mode: self.mode(),
+            asked: level,
+            achieved: level,
+            lowered: None,
+            group: self.id,
+            replica: node.io.node,
+            zone: node.zone(),
+            role: self.log.last_status().role,
+            epoch: position.epoch,
+            index: position.index,
+            acknowledged_by: Vec::new(),
+            durable: false,
+            staleness: None,
+            basis: StalenessBasis::None,
+            map_version: node.map_version(),
+            rounds: 0,
+            elapsed: now.since(arrived),
+            quorum: None,
+        }
+    }
+
+    /// Adds what the driver of a slot move needs to size its pages and to compare the times of both groups.
+    pub(super) fn move_answer(&self, now: Mono, state: MoveState) -> Answer {
+        let time = self.log.replicated_time(now).unwrap_or(self.machine.time());
+        Answer::Move(Box::new(MoveAnswer { state, added: self.machine.added_work(), time: Some(time) }))
+    }
+}
+
+pub(super) fn invalid(reason: String) -> RequestError {
+    RequestError::Invalid { reason }
+}

@@ -1,0 +1,173 @@
+//! Evaluates a read on the applied state.
+//!
+//! An evaluation changes nothing, so the read path can repeat it after it has waited for the disk or for a new permit.
+
+use super::LocalReplica;
+use crate::context::NodeContext;
+use crate::kv::read_table::{FoundIntent, Read, ReadKind, TransactionRead};
+use crate::kv::state_machine::{Rows, TransactionReadError};
+use crate::kv::transaction_tasks::TransactionTasks;
+use crate::kv::watches::search;
+use crate::log::ReplicaFault;
+use bytes::Bytes;
+use fulcrum_cluster::limits::MAX_BATCH_BYTES;
+use fulcrum_storage::{StorageError, Store};
+use fulcrum_types::{Answer, Index, Level, LogPosition, Query, RecordedOutcome, RequestError, ScanQuery, WriteOutcome};
+use std::cmp::Ordering;
+
+/// The result of a read.
+pub(crate) struct ReadResult {
+    pub(crate) answer: Result<Answer, RequestError>,
+    /// The intents that can still change the answer.
+    pub(crate) intents: Vec<FoundIntent>,
+}
+
+impl ReadResult {
+    pub(crate) fn rejected(error: RequestError) -> Self {
+        Self { answer: Err(error), intents: Vec::new() }
+    }
+}
+
+impl LocalReplica {
+    /// Evaluates a read. Returns `None` if it has reached its limit of work and must be evaluated again.
+    pub(crate) fn evaluate(
+        &mut self,
+        node: &NodeContext,
+        tasks: &TransactionTasks,
+        read: &Read,
+    ) -> Result<Option<ReadResult>, ReplicaFault> {
+        if let Err(error) = self.check_before_evaluation(node, read) {
+            return Ok(Some(ReadResult::rejected(error)));
+        }
+
+        let store = &node.io.store;
+        let mut answer = match &read.kind {
+            ReadKind::Query(Query::Get { keys, coalesced }) => self.get(node, keys, *coalesced)?,
+            ReadKind::Query(Query::Scan(scan) | Query::Current(scan)) => Ok(self.scan(store, read, scan)?),
+            ReadKind::Query(Query::Changes(query)) => search::answer_poll(self, node, query)?,
+            ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(store, key, *slot)?)),
+            ReadKind::Pull { id, pull, budget } => {
+                Ok(self.move_answer(read.arrived, self.machine.pull(store, *id, pull, *budget)?))
+            }
+            ReadKind::Transactional(wanted) => match wanted.evaluate(self, store, tasks, read.arrived) {
+                Ok(answer) => Ok(Answer::Transaction(answer)),
+                Err(TransactionReadError::Rejected(error)) => Err(error),
+                Err(TransactionReadError::Unfinished) => return Ok(None),
+                Err(TransactionReadError::Storage(error)) => return Err(error.into()),
+            },
+        };
+
+        let intents = match &mut answer {
+            Ok(answer) => self.find_intents(store, read, answer)?,
+            Err(_) => Vec::new(),
+        };
+        Ok(Some(ReadResult { answer, intents }))
+    }
+
+    /// The history, the slots and the replication mode can all change while a read waits.
+    fn check_before_evaluation(&self, node: &NodeContext, read: &Read) -> Result<(), RequestError> {
+        self.check_history(node, read)?;
+        self.check_served(node, read)?;
+        self.check_level(read)
+    }
+
+    /// Checks that the keyspace's replication mode supports the read's consistency level. Transaction lookups and lists
+    /// are always allowed, because no mode loses transaction records.
+    pub(crate) fn check_level(&self, read: &Read) -> Result<(), RequestError> {
+        let mode = self.mode();
+        let reads_only_records =
+            matches!(read.kind, ReadKind::Transactional(TransactionRead::LookUp(..) | TransactionRead::List { .. }));
+        if read.level == Level::Linearizable && mode.may_lose_writes() && !reads_only_records {
+            return Err(RequestError::IllegalLevel { level: read.level, mode });
+        }
+        Ok(())
+    }
+
+    /// Rejects a read if this replica's history contradicts what the session has seen (rule "session history"). A log
+    /// that only lags within the session's epoch is not a contradiction. A replica whose log ends in an epoch before
+    /// the session's cannot detect a contradiction, so it cannot serve the read. The check applies at every consistency
+    /// level. Without it, the session token would advance to a position in this replica's history, and the client would
+    /// never learn that writes were lost.
+    fn check_history(&self, node: &NodeContext, read: &Read) -> Result<(), RequestError> {
+        let Some(seen) = read.seen.filter(|seen| seen.index > Index::ZERO) else { return Ok(()) };
+        let history = self.log.history();
+        let own_epoch = history.epoch_of(seen.index.min(history.last()));
+        match own_epoch.cmp(&seen.epoch) {
+            Ordering::Equal => Ok(()),
+            Ordering::Greater => Err(RequestError::HistoryLost { group: self.id, seen }),
+            Ordering::Less => {
+                Err(RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) })
+            }
+        }
+    }
+
+    /// Returns the first values that fit into a response. A coalesced get needs all of them.
+    fn get(
+        &mut self,
+        node: &NodeContext,
+        keys: &[Bytes],
+        coalesced: bool,
+    ) -> Result<Result<Answer, RequestError>, ReplicaFault> {
+        self.machine.prefetch(keys);
+        let mut values = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
+
+        for key in keys {
+            let value = match self.machine.get(&node.io.store, key) {
+                // The attempt has failed. It continues, so that the pool reads the other keys at the same time.
+                Err(StorageError::NotInMemory) => None,
+                found => found?,
+            };
+
+            bytes += value.as_ref().map_or(0, |found| found.value.len());
+            if bytes > MAX_BATCH_BYTES && !coalesced {
+                break;
+            }
+            if bytes > MAX_BATCH_BYTES {
+                let reason =
+                    format!("the values exceed the limit of {MAX_BATCH_BYTES} bytes; read fewer keys per request");
+                return Ok(Err(RequestError::Invalid { reason }));
+            }
+            values.push(value);
+        }
+        Ok(Ok(Answer::Values(values)))
+    }
+
+    fn scan(&self, store: &Store, read: &Read, scan: &ScanQuery) -> Result<Answer, StorageError> {
+        let Rows { rows, next } = self.machine.scan(store, scan, self.scanned_slots(read).as_ref())?;
+
+        // The router asks many groups at once. It gets a large row only by asking for it.
+        if matches!(read.kind, ReadKind::Query(Query::Scan(_)))
+            && let [(key, row)] = &rows[..]
+            && key.len() + row.value.len() > scan.max_bytes as usize
+            && !scan.begins_at(key)
+        {
+            return Ok(Answer::Rows { rows: Vec::new(), next: Some(scan.direction.before(key)) });
+        }
+        Ok(Answer::Rows { rows, next })
+    }
+
+    /// The position for the receipt of a read. The outcome of an earlier write gets that write's position, if its
+    /// version tells the index.
+    pub(crate) fn position_of(&self, answer: &Result<Answer, RequestError>) -> LogPosition {
+        let versions_are_indexes = !self.machine.moves().has_moved() && self.machine.version_bases().are_zero();
+        let written_at = match answer {
+            Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) if versions_are_indexes => index_of(outcomes),
+            _ => None,
+        };
+        let index = written_at.unwrap_or(self.applied().index);
+        LogPosition::new(self.log.history().epoch_of(index), index)
+    }
+}
+
+/// Returns the log index of the write request that had these outcomes, or `None` if none of its writes was applied.
+fn index_of(outcomes: &[WriteOutcome]) -> Option<Index> {
+    let versions = outcomes.iter().filter_map(|outcome| match outcome {
+        WriteOutcome::Applied { version, .. } | WriteOutcome::Incremented { version, .. } => Some(Index(version.0)),
+        WriteOutcome::ConditionFailed { .. }
+        | WriteOutcome::NotIncremented { .. }
+        | WriteOutcome::Stored { .. }
+        | WriteOutcome::TooManySiblings => None,
+    });
+    versions.max()
+}

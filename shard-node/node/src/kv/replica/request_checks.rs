@@ -1,0 +1,116 @@
+//! Checks plain reads and writes before they reach the replication core. A request that fails a check was not applied.
+
+use super::LocalReplica;
+use crate::context::NodeContext;
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
+use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
+use fulcrum_types::{Feature, LogPosition, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest};
+use std::collections::HashSet;
+
+impl LocalReplica {
+    /// Checks a read, and reduces limits that are too large.
+    pub(crate) fn check_read(&self, node: &NodeContext, request: &mut ReadRequest) -> Result<(), RequestError> {
+        if let Some(slots) = &request.slots {
+            self.check_slots(node, slots)?;
+        }
+
+        match &mut request.query {
+            Query::Get { keys, .. } => self.check_keys(node, keys)?,
+            Query::Scan(scan) | Query::Current(scan) => {
+                (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
+            }
+            Query::Changes(poll) => {
+                if let Selection::Key(key) = &poll.selection {
+                    validate_key(key)?;
+                    // A poll with a cursor reads the log, which still has the changes of slots that have left.
+                    if poll.after.is_none() {
+                        self.check_owner(node, key)?;
+                    }
+                }
+                poll.max_bytes = poll.max_bytes.clamp(1, MAX_CHANGES_BYTES);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_keys(&self, node: &NodeContext, keys: &[Bytes]) -> Result<(), RequestError> {
+        validate_keys(keys)?;
+        keys.iter().try_for_each(|key| self.check_owner(node, key))
+    }
+
+    /// Checks the write requests that will share one log entry.
+    pub(crate) fn check_write_requests(
+        &self,
+        node: &NodeContext,
+        requests: &[WriteRequest],
+    ) -> Result<(), RequestError> {
+        let ops = requests.iter().flat_map(|request| &request.ops);
+        self.check_writes(node, ops.clone())?;
+        if let [request] = requests {
+            return self.check_seen(node, request.seen);
+        }
+
+        // Two writes of one key would get the same version.
+        let mut keys = HashSet::with_capacity_and_hasher(requests.len(), RandomState::default());
+        keys.extend(ops.clone().map(|op| &op.key));
+        if keys.len() < ops.count() {
+            return Err(RequestError::Invalid {
+                reason: "a coalesced request writes a key twice; nothing was applied; send these writes one by one"
+                    .into(),
+            });
+        }
+        requests.iter().try_for_each(|request| self.check_seen_of_coalesced(node, request.seen))
+    }
+
+    fn check_writes<'a>(
+        &self,
+        node: &NodeContext,
+        ops: impl Iterator<Item = &'a WriteOp> + Clone,
+    ) -> Result<(), RequestError> {
+        validate_writes(ops.clone())?;
+
+        let mode = self.mode();
+        for op in ops.clone() {
+            self.check_owner(node, &op.key)?;
+            // The router's cluster map may not show a change to `async` yet.
+            if op.is_renewal() && !mode.is_strict() {
+                return Err(RequestError::NotInMode { feature: Feature::Renewals, mode });
+            }
+        }
+
+        node.check_room(self.id, ops.map(|op| &op.mutation))
+    }
+
+    /// Rejects a write if its session has seen a log position that this replica's history lacks (rule
+    /// "session history"). Only the primary can conclude that the position was lost.
+    pub(crate) fn check_seen(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
+        let Some(seen) = seen.filter(|seen| !self.log.history().holds(*seen)) else {
+            return Ok(());
+        };
+        if !self.log.is_primary() || seen.epoch > self.log.last_status().epoch {
+            return Err(self.not_primary(node));
+        }
+        Err(RequestError::HistoryLost { group: self.id, seen })
+    }
+
+    /// Runs [`LocalReplica::check_seen`] for one write of a coalesced request. If the write's session has seen an
+    /// epoch that this primary does not know, returns `HistoryLost` instead of `NotPrimary`. The router then splits the
+    /// coalesced request instead of redirecting all of it to another replica.
+    fn check_seen_of_coalesced(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
+        match (self.check_seen(node, seen), seen) {
+            (Err(RequestError::NotPrimary { .. }), Some(seen)) if self.log.is_primary() => {
+                Err(RequestError::HistoryLost { group: self.id, seen })
+            }
+            (checked, _) => checked,
+        }
+    }
+}
+
+/// Clamps the row and byte limits of a scan. A limit of 0 selects the default.
+pub(crate) fn scan_bounds(limit: u32, max_bytes: u32) -> (u32, u32) {
+    let limit = if limit == 0 { DEFAULT_SCAN_ROWS } else { limit.min(MAX_SCAN_ROWS) };
+    let max_bytes = if max_bytes == 0 { MAX_SCAN_BYTES } else { max_bytes.min(MAX_SCAN_BYTES) };
+    (limit, max_bytes)
+}

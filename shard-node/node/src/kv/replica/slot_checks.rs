@@ -1,0 +1,93 @@
+//! Checks that the group serves the slots of a request.
+//!
+//! A replica serves a slot only if its node's cluster map assigns the slot to the group, and its applied state owns the
+//! slot and has not sealed it. The map is checked at admission. The state is checked when a command is applied or a
+//! read is evaluated, because a seal can precede either.
+
+use super::LocalReplica;
+use crate::context::NodeContext;
+use crate::kv::read_table::{Read, ReadKind, TransactionRead};
+use bytes::Bytes;
+use fulcrum_types::{ChangesQuery, Query, RequestError, Selection, Slot, SlotSet};
+
+impl LocalReplica {
+    /// Checks at admission that the group serves a slot. The sender may have used an older cluster map.
+    pub(crate) fn check_slot(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
+        if !self.mapped_slots.contains(slot) {
+            return Err(wrong_group(node));
+        }
+        // Other replicas may lag behind. They redirect the request, or check the slot when they evaluate it.
+        if self.machine.moves().serves(slot) || !self.log.is_primary() { Ok(()) } else { Err(RequestError::SlotMoving) }
+    }
+
+    /// Runs [`LocalReplica::check_slot`] for the slot of a key.
+    pub(crate) fn check_owner(&self, node: &NodeContext, key: &Bytes) -> Result<(), RequestError> {
+        self.check_slot(node, self.keyspace.slot_of(key))
+    }
+
+    /// Checks at admission that the cluster map assigns all these slots to the group.
+    pub(crate) fn check_slots(&self, node: &NodeContext, slots: &SlotSet) -> Result<(), RequestError> {
+        if slots.is_subset(&self.mapped_slots) { Ok(()) } else { Err(wrong_group(node)) }
+    }
+
+    /// The slots whose rows a scan returns. `None` if the state holds no other keys.
+    pub(crate) fn scanned_slots(&self, read: &Read) -> Option<SlotSet> {
+        let wanted = read.slots.as_deref().unwrap_or(&self.mapped_slots);
+        let may_hold_other_keys = self.machine.moves().has_moved() || *wanted != self.mapped_slots;
+        may_hold_other_keys.then_some(*wanted)
+    }
+
+    /// Checks that the applied state allows this replica to evaluate a read.
+    pub(crate) fn check_served(&self, node: &NodeContext, read: &Read) -> Result<(), RequestError> {
+        let Some(is_served) = self.serves_read(read) else { return Ok(()) };
+        // A replica that has not begun the group's last move has an outdated record of its slots, or none.
+        let is_current = self.machine.moves().has_begun(self.keyspace.scaling.last_move(self.id));
+
+        if is_served && is_current {
+            Ok(())
+        } else if self.log.is_primary() {
+            Err(RequestError::SlotMoving)
+        } else {
+            Err(RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) })
+        }
+    }
+
+    /// Whether the applied state serves the slots of a read. `None` if the read concerns no slot.
+    fn serves_read(&self, read: &Read) -> Option<bool> {
+        let moves = self.machine.moves();
+        let wanted = read.slots.as_deref().unwrap_or(&self.mapped_slots);
+
+        Some(match &read.kind {
+            ReadKind::Query(Query::Get { keys, .. }) => moves.serves_keys(keys.iter()),
+            ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }) => {
+                moves.serves_keys(keys.iter().chain(ranges.iter().map(|query| &query.range.start)))
+            }
+            ReadKind::Transactional(TransactionRead::Validate { reads, ranges, .. }) => {
+                let starts = ranges.iter().map(|check| &check.range.start);
+                moves.serves_keys(reads.iter().map(|read| &read.key).chain(starts))
+            }
+            ReadKind::Outcome(_, slot) | ReadKind::Transactional(TransactionRead::LookUp(_, Some(slot))) => {
+                moves.serves(*slot)
+            }
+            ReadKind::Query(Query::Scan(_) | Query::Current(_)) => {
+                moves.served_slots().is_none_or(|served| wanted.is_subset(&served))
+            }
+
+            // Only the first poll of a watch depends on the state. Later polls follow the slots through the log.
+            ReadKind::Query(Query::Changes(ChangesQuery { after: None, selection: Selection::Key(key), .. }))
+                if read.slots.is_none() =>
+            {
+                moves.serves(moves.slot_of(key))
+            }
+            ReadKind::Query(Query::Changes(ChangesQuery { after: None, .. })) => {
+                moves.owned_slots().unwrap_or(self.mapped_slots) == *wanted
+            }
+            ReadKind::Query(Query::Changes(_)) | ReadKind::Transactional(_) | ReadKind::Pull { .. } => return None,
+        })
+    }
+}
+
+fn wrong_group(node: &NodeContext) -> RequestError {
+    let map_version = node.map_version();
+    RequestError::WrongGroup { map_version }
+}

@@ -1,0 +1,105 @@
+//! Reads of transactions and their intents at the applied position. The module `ranges` reads ranges.
+
+use super::intents::decode_intent;
+use super::record::TransactionRecord;
+use crate::kv::state_machine::outcome::ApplyRejection;
+use crate::kv::state_machine::value::ValueRecord;
+use crate::kv::state_machine::{StateMachine, damaged};
+use bytes::Bytes;
+use fulcrum_storage::{Reader, Space, StorageError, Store};
+use fulcrum_types::{
+    Decision, Direction, Fingerprint, KeyRange, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId,
+    TransactionState, Versioned,
+};
+
+/// An intent that a read has found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Intent {
+    /// The transaction.
+    pub id: TransactionId,
+    /// Fingerprint of the transaction.
+    pub fingerprint: Fingerprint,
+    /// The group that records the decision.
+    pub home: Participant,
+    /// The state that the key will have if the transaction commits, evaluated at the replicated time of the last
+    /// applied entry.
+    pub becomes: Observed,
+}
+
+impl StateMachine {
+    /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group
+    /// resolved the transaction as a participant, because only the home group reports the decision.
+    pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionState>, StorageError> {
+        Ok(Some(match self.transactions.record_as_home(store, &self.moves, id)? {
+            Some(TransactionRecord::Committed(committed)) => TransactionState::Decided(committed.decision()),
+            Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
+                TransactionState::Decided(Decision::Aborted(cause))
+            }
+            Some(TransactionRecord::Prepared(prepared)) => TransactionState::Promised { home: prepared.home },
+            Some(TransactionRecord::Resolved { .. }) => return Ok(None),
+            None if self.transactions.is_too_old(&self.moves, id, self.time) => TransactionState::Expired,
+            None => TransactionState::NotSeen,
+        }))
+    }
+
+    /// Returns an error if a transaction that began at `begun_at_ms` is too old or too far in the future at `now`.
+    ///
+    /// To detect old transactions, the caller can pass the time of the last applied entry as `now`. To detect begin
+    /// times in the future, the caller must pass the current time, because the applied time does not advance in a group
+    /// without writes.
+    pub fn check_transaction_age(&self, begun_at_ms: u64, now: ReplicatedTime) -> Result<(), ApplyRejection> {
+        self.transactions.check_age(&self.moves, begun_at_ms, now)
+    }
+
+    /// Returns the intent on a key, if there is one.
+    pub fn intent_on(&self, store: &Store, key: &[u8]) -> Result<Option<Intent>, StorageError> {
+        if !self.transactions.has_intent(key) {
+            return Ok(None);
+        }
+        let Some(stored) = store.get(Space::State, &self.transactions.intent_key(key))? else { return Ok(None) };
+
+        let (id, record) = decode_intent(stored)?;
+        let Some(prepared) = self.transactions.find_prepared(id) else {
+            return Err(damaged("intent", "its transaction is not prepared"));
+        };
+        let becomes = observed(Some(record), self.time);
+        Ok(Some(Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes }))
+    }
+
+    /// Returns the first `limit` intents of a range, in a direction.
+    pub fn intents_between(
+        &self,
+        store: &Store,
+        range: &KeyRange,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Intent)>, StorageError> {
+        let mut intents = Vec::new();
+        for key in direction.order(self.transactions.open.locks().exclusive_in(range)) {
+            if intents.len() == limit {
+                break;
+            }
+            if let Some(intent) = self.intent_on(store, key)? {
+                intents.push((key.clone(), intent));
+            }
+        }
+        Ok(intents)
+    }
+
+    /// Returns a key's value and version, as a transaction reads them. For a deleted key, the version is that of the
+    /// delete.
+    pub fn observe(&mut self, store: &Store, key: &Bytes) -> Result<Observed, StorageError> {
+        Ok(observed(self.values.read_record(store, key)?, self.time))
+    }
+
+    /// Whether a key is still as a transaction has read it.
+    pub fn is_unchanged(&mut self, store: &Store, read: &ReadCheck) -> Result<bool, StorageError> {
+        self.values.is_unchanged(store, read, self.time)
+    }
+}
+
+fn observed(record: Option<ValueRecord>, at: ReplicatedTime) -> Observed {
+    let version = record.as_ref().map(|record| record.version).unwrap_or_default();
+    let value: Option<Versioned> = record.and_then(|record| record.visible(at));
+    Observed { version, value }
+}

@@ -1,0 +1,269 @@
+//! The keys of a group, with their values and tombstones.
+//!
+//! [`Values`] keeps the records in the store consistent with their cache, the data size and the index of due times.
+//!
+//! A record that is due in the future has an entry in that index, at that time or earlier. A write that postpones the
+//! time therefore adds no entry, and the sweep moves an entry that comes too early. Renewals thus do not grow the
+//! index. Until it is swept, an expired value stays stored but invisible.
+
+use super::cache::Cache;
+use super::due::{DueEntry, DueIndex};
+use super::limits::Limits;
+use super::moves::added_cost;
+use super::place::Place;
+use super::value::{Content, LARGE_VALUE_BYTES, Summary, ValueRecord};
+use bytes::Bytes;
+use fulcrum_storage::{Reader, RecordIter, Space, StateKind, StorageError, Store};
+use fulcrum_types::{Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, Version};
+
+/// The records of a group's keys.
+pub(crate) struct Values {
+    place: Place,
+    cache: Cache,
+    /// When values expire, and when tombstones are no longer needed.
+    due: DueIndex,
+    /// How long a tombstone stays.
+    tombstone_ms: u64,
+    size: DataSize,
+    /// See `MoveAnswer::added`. It differs between replicas.
+    added: u64,
+}
+
+impl Values {
+    pub(super) fn load(
+        store: &Store,
+        place: Place,
+        limits: &Limits,
+        size: DataSize,
+        cache_bytes: usize,
+    ) -> Result<Self, StorageError> {
+        let due = DueIndex::load(store, place, StateKind::Due)?;
+        Ok(Self { place, cache: Cache::new(cache_bytes), due, tombstone_ms: limits.tombstone_ms(), size, added: 0 })
+    }
+
+    pub(super) fn size(&self) -> DataSize {
+        self.size
+    }
+
+    pub(super) fn added(&self) -> u64 {
+        self.added
+    }
+
+    pub(super) fn due(&self) -> &DueIndex {
+        &self.due
+    }
+
+    pub(super) fn resize_cache(&mut self, bytes: usize) {
+        self.cache.resize(bytes);
+    }
+
+    fn value_key(&self, key: &[u8]) -> Bytes {
+        self.place.key(StateKind::Value, key)
+    }
+}
+
+/// Reads.
+impl Values {
+    /// Reads a record of the kind `Value`.
+    fn read_stored(&mut self, store: &Store, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if let Some(cached) = self.cache.get(key, Bytes::copy_from_slice) {
+            return Ok(if cached.is_empty() { None } else { Some(cached) });
+        }
+        let found = store.get(Space::State, &self.value_key(key))?;
+        self.cache.insert(key, found.as_deref().unwrap_or_default());
+        Ok(found)
+    }
+
+    /// Reads the record of a key, without its value if that is large.
+    pub(super) fn read_summary(&mut self, store: &Store, key: &[u8]) -> Result<Summary, StorageError> {
+        match self.read_stored(store, key)? {
+            Some(stored) => Summary::decode(stored),
+            None => Ok(Summary::default()),
+        }
+    }
+
+    pub(super) fn read_record(&mut self, store: &Store, key: &[u8]) -> Result<Option<ValueRecord>, StorageError> {
+        let stored = self.read_stored(store, key)?;
+        stored.map(|stored| self.place.record(store, key, stored)).transpose()
+    }
+
+    /// Whether a condition holds for a key with the record `found`.
+    pub(super) fn holds(
+        &mut self,
+        store: &Store,
+        key: &[u8],
+        found: &Summary,
+        condition: &Condition,
+        now: ReplicatedTime,
+    ) -> Result<bool, StorageError> {
+        let current = found.current(now);
+        Ok(match condition {
+            Condition::None => true,
+            Condition::Absent => current.is_none(),
+            Condition::Exists => current.is_some(),
+            Condition::VersionIs(version) => current == Some(*version),
+            // Compare the sizes first, so that an entry reads no more bytes than it has.
+            Condition::ValueIs(value) if found.length != Some(value.len()) => false,
+            Condition::ValueIs(value) => {
+                let found = self.read_record(store, key)?.and_then(|record| record.visible(now));
+                found.is_some_and(|found| found.value == *value)
+            }
+            Condition::UnchangedSince(version) => found.version.is_none_or(|changed| changed <= *version),
+        })
+    }
+
+    /// Whether a key is still as a transaction has read it.
+    pub(super) fn is_unchanged(
+        &mut self,
+        store: &Store,
+        read: &ReadCheck,
+        at: ReplicatedTime,
+    ) -> Result<bool, StorageError> {
+        let found = self.read_summary(store, &read.key)?;
+        let exists = found.current(at).is_some();
+        Ok(found.version.unwrap_or_default() == read.version && exists == read.exists)
+    }
+
+    /// Walks over the values of a range. Tombstones and expired values count as deleted records. The store remembers
+    /// them, so `applied_time` must never go back.
+    pub(super) fn walk<'a>(
+        &self,
+        store: &'a Store,
+        range: &KeyRange,
+        direction: Direction,
+        applied_time: ReplicatedTime,
+    ) -> RecordIter<'a> {
+        let hidden_version = move |stored: &Bytes| {
+            let found = Summary::decode(stored.clone()).ok()?;
+            if found.current(applied_time).is_some() { None } else { found.version }
+        };
+        let end = if range.end.is_empty() { self.place.end(StateKind::Value) } else { self.value_key(&range.end) };
+        store.visible(KeyRange::new(self.value_key(&range.start), end), direction, hidden_version)
+    }
+
+    /// Loads the cached records of these keys into the processor's cache.
+    pub(super) fn prefetch_cached<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.cache.prefetch(keys);
+    }
+
+    /// Reads the records that a write with this condition needs. Ignores errors.
+    pub(super) fn prefetch(&mut self, store: &Store, key: &[u8], condition: &Condition) {
+        if matches!(condition, Condition::ValueIs(value) if value.len() >= LARGE_VALUE_BYTES) {
+            drop(self.read_record(store, key));
+        } else if self.cache.get(key, |_| ()).is_none() {
+            drop(self.read_stored(store, key));
+        }
+    }
+}
+
+/// Writes. Most of them take the summary of the record that they replace.
+impl Values {
+    /// Writes a record, and schedules it unless the index entry of `replaced` comes in time for it.
+    pub(super) fn put(
+        &mut self,
+        store: &mut Store,
+        key: &[u8],
+        replaced: &Summary,
+        record: &ValueRecord,
+        now: ReplicatedTime,
+    ) {
+        self.added += self.write_record(store, key, replaced, record);
+
+        let due_ms = record.due_ms();
+        let is_scheduled = replaced.due_ms > now.0 && replaced.due_ms <= due_ms;
+        if due_ms != 0 && !is_scheduled {
+            self.schedule(store, due_ms, key);
+        }
+    }
+
+    pub(super) fn put_tombstone(
+        &mut self,
+        store: &mut Store,
+        key: &[u8],
+        replaced: &Summary,
+        version: Version,
+        now: ReplicatedTime,
+    ) {
+        let until_ms = now.0.saturating_add(self.tombstone_ms);
+        let tombstone = ValueRecord { version, content: Content::Tombstone { until_ms } };
+        self.put(store, key, replaced, &tombstone, now);
+    }
+
+    /// Writes a record that a slot move has copied from another group.
+    pub(super) fn import(
+        &mut self,
+        store: &mut Store,
+        key: &[u8],
+        replaced: &Summary,
+        mut record: ValueRecord,
+        now: ReplicatedTime,
+    ) {
+        // This group's time can be ahead of the source's, so the retention of a tombstone starts again.
+        if let Content::Tombstone { until_ms } = &mut record.content {
+            *until_ms = now.0.saturating_add(self.tombstone_ms).max(*until_ms);
+        }
+        if record.due_ms() != 0 {
+            self.schedule(store, record.due_ms(), key);
+        }
+
+        // The record does not count as added. Only the keys that clients add can outrun a move.
+        self.write_record(store, key, replaced, &record);
+    }
+
+    /// Postpones the expiry of the value `found`. It writes only the summary of a large value. The key's entry in the
+    /// due index stays, and the sweep moves it to the new expiry.
+    pub(super) fn renew(&mut self, store: &mut Store, key: &[u8], found: Summary, due_ms: u64) {
+        self.write_stored(store, key, &Summary { due_ms, ..found });
+    }
+
+    /// Deletes the record of a key without leaving a tombstone.
+    pub(super) fn delete_record(&mut self, store: &mut Store, key: &[u8], deleted: &Summary) {
+        self.size.replace(deleted.size(key), Default::default());
+        if deleted.is_large() {
+            store.delete(Space::State, self.place.key(StateKind::LargeValue, key));
+        }
+        self.cache.forget(key);
+        store.delete(Space::State, self.value_key(key));
+    }
+
+    /// Schedules a key to be checked at `at_ms`.
+    pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, key: &[u8]) {
+        self.due.schedule(store, at_ms, key);
+    }
+
+    /// See [`DueIndex::take`].
+    pub(super) fn take_due(
+        &mut self,
+        store: &Store,
+        now: ReplicatedTime,
+        most: usize,
+    ) -> Result<Vec<DueEntry>, StorageError> {
+        self.due.take(store, now.0, most)
+    }
+
+    /// Writes the summary of a record and its large value. Returns the work that this adds to a slot move.
+    fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) -> u64 {
+        let summary = Summary::from(record.clone());
+        self.size.replace(replaced.size(key), summary.size(key));
+        let mut cost = added_cost(key, self.write_stored(store, key, &summary));
+
+        if let Content::Value { value, .. } = &record.content
+            && summary.is_large()
+        {
+            store.put(Space::State, self.place.key(StateKind::LargeValue, key), value.clone());
+            cost = added_cost(key, value);
+        } else if replaced.is_large() {
+            store.delete(Space::State, self.place.key(StateKind::LargeValue, key));
+        }
+
+        let is_new_key = replaced.length.is_none();
+        if is_new_key { cost } else { 0 }
+    }
+
+    /// Writes a record of the kind `Value`. Returns its encoding.
+    fn write_stored<'a>(&mut self, store: &'a mut Store, key: &[u8], summary: &Summary) -> &'a [u8] {
+        let stored = store.put_encoded(self.place.prefix(StateKind::Value), key, |to| summary.encode(to));
+        self.cache.update(key, stored);
+        stored
+    }
+}

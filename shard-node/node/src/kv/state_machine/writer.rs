@@ -1,0 +1,219 @@
+//! Changes keys on behalf of one log entry: by plain writes, by committed transactions, and by expiry.
+//!
+//! A change of a key has three effects, which [`EntryWriter`] keeps together. It writes the record, it lists the key
+//! for a running slot move, and it annotates the entry for watches.
+
+use super::annotation::{CommittedWrite, EntryAnnotation};
+use super::due::DueEntry;
+use super::moves::Moves;
+use super::value::{Content, Summary, ValueRecord};
+use super::values::Values;
+use bytes::Bytes;
+use fulcrum_storage::{Space, StorageError, Store, put_annotation};
+use fulcrum_types::{
+    Entry, Epoch, GroupId, Index, LogPosition, Mutation, ReplicatedTime, Version, WriteOp, WriteOutcome, codec,
+};
+
+/// Shortest and longest delay of an expiry whose slot is moving, in milliseconds.
+const POSTPONE_MIN_MS: u64 = 500;
+const POSTPONE_MAX_MS: u64 = 10_000;
+
+/// Position and time of the entry that is being applied.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    pub(super) epoch: Epoch,
+    pub(super) index: Index,
+    pub(super) time: ReplicatedTime,
+    /// The version of the entry's writes.
+    pub(super) version: Version,
+}
+
+impl Moment {
+    pub(super) fn position(self) -> LogPosition {
+        LogPosition::new(self.epoch, self.index)
+    }
+}
+
+/// The entry that is being applied, with the parts of the state that all commands borrow.
+pub(crate) struct EntryWriter<'a> {
+    pub(super) store: &'a mut Store,
+    pub(super) values: &'a mut Values,
+    pub(super) moves: &'a mut Moves,
+    pub(super) moment: Moment,
+    pub(super) annotation: EntryAnnotation,
+}
+
+impl<'a> EntryWriter<'a> {
+    pub(super) fn new(store: &'a mut Store, values: &'a mut Values, moves: &'a mut Moves, entry: &Entry) -> Self {
+        let LogPosition { epoch, index } = entry.position;
+        let moment = Moment { epoch, index, time: entry.time, version: moves.version_bases().version_at(index) };
+        Self { store, values, moves, moment, annotation: EntryAnnotation::default() }
+    }
+
+    /// Stores the annotation, if the entry needs one. Call it after the last change.
+    pub(super) fn stage_annotation(&mut self, group: GroupId) {
+        if !self.annotation.is_empty() {
+            put_annotation(self.store, group, self.moment.index, &codec::encode(&self.annotation));
+        }
+    }
+
+    pub(super) fn read_summary(&mut self, key: &[u8]) -> Result<Summary, StorageError> {
+        self.values.read_summary(self.store, key)
+    }
+
+    /// Applies a write. `number` is its index within the entry. The caller has checked its slot and the locks.
+    pub(super) fn write(&mut self, number: u32, op: &WriteOp) -> Result<WriteOutcome, StorageError> {
+        let Moment { version, time: now, .. } = self.moment;
+        if let Some(floor) = WriteOp::restore_floor(&op.context) {
+            self.moves.raise_versions_for_restore(self.store, self.moment, floor);
+        }
+
+        // Decide whether the write takes effect.
+        let found = self.read_summary(&op.key)?;
+        let current = found.current(now);
+        if !self.values.holds(self.store, &op.key, &found, &op.condition, now)? {
+            self.annotation.unchanged.push(number);
+            return Ok(WriteOutcome::ConditionFailed { current });
+        }
+        if op.is_renewal() {
+            return self.renew(op, found);
+        }
+        let (content, outcome) = match effect_of(&op.mutation, &found, self.moment) {
+            Ok(effect) => effect,
+            Err(outcome) => {
+                self.annotation.unchanged.push(number);
+                return Ok(outcome);
+            }
+        };
+
+        let record = ValueRecord { version, content };
+        self.replace(&op.key, &found, &record);
+
+        // Tell watches what the command does not show.
+        if let Some(version) = found.expired(now) {
+            self.annotation.upon_expired.push((number, version));
+        }
+        if current.is_none() && op.mutation == Mutation::Delete {
+            self.annotation.unchanged.push(number);
+        }
+        if op.is_increment() {
+            self.annotation.incremented.push((number, record));
+        }
+        Ok(outcome)
+    }
+
+    /// Extends the expiry of the value `found`.
+    fn renew(&mut self, op: &WriteOp, found: Summary) -> Result<WriteOutcome, StorageError> {
+        let Some(version) = found.current(self.moment.time) else {
+            return Ok(WriteOutcome::ConditionFailed { current: None });
+        };
+
+        let due_ms = op.mutation.expires_at_ms(self.moment.time.0, Some(found.due_ms));
+        if due_ms != found.due_ms {
+            self.moves.touch_renewed(self.store, &op.key, self.moment.version)?;
+            self.values.renew(self.store, &op.key, found, due_ms);
+        }
+        Ok(WriteOutcome::Applied { version, existed: true })
+    }
+
+    /// Makes the intent of a committed transaction the record of its key.
+    pub(super) fn commit_intent(&mut self, key: &Bytes, record: ValueRecord) -> Result<(), StorageError> {
+        let now = self.moment.time;
+        let replaced = self.read_summary(key)?;
+        self.replace(key, &replaced, &record);
+
+        // An increment takes over the expiry that it found at the prepare. Only the sum then expires.
+        let is_delete = matches!(record.content, Content::Tombstone { .. });
+        let keeps_expiry = !is_delete && record.due_ms() == replaced.due_ms;
+        let deletes_nothing = is_delete && replaced.current(now).is_none();
+        self.annotation.committed.push(CommittedWrite {
+            key: key.clone(),
+            upon_expired: if keeps_expiry { None } else { replaced.expired(now) },
+            record: if deletes_nothing { None } else { Some(record) },
+        });
+        Ok(())
+    }
+
+    fn replace(&mut self, key: &[u8], replaced: &Summary, record: &ValueRecord) {
+        let now = self.moment.time;
+        self.moves.touch(self.store, key, replaced.version, record.version);
+        match record.content {
+            Content::Value { .. } => self.values.put(self.store, key, replaced, record, now),
+            Content::Tombstone { .. } => self.values.put_tombstone(self.store, key, replaced, record.version, now),
+        }
+    }
+
+    /// Handles up to `most` due keys: removes expired values and old tombstones.
+    pub(super) fn sweep_values(&mut self, most: usize, has_intent: impl Fn(&[u8]) -> bool) -> Result<(), StorageError> {
+        let now = self.moment.time;
+        for DueEntry { index_key, subject: key, .. } in self.values.take_due(self.store, now, most)? {
+            self.store.delete(Space::State, index_key);
+
+            let found = self.read_summary(&key)?;
+            match found.expired(now) {
+                // Only the group that serves a slot may remove a value, because a watch must see the expiry once.
+                Some(_) if !self.moves.serves_keys([&key].into_iter()) => self.postpone_if_moving(&key, &found),
+                // The intent may be an increment, which precedes this expiry if it commits. Watches must see that
+                // order, so the resolve schedules the key again.
+                Some(_) if has_intent(&key) && found.is_counter() => {}
+                Some(version) => self.expire(key, &found, version),
+                None if found.is_due_tombstone(now) => self.values.delete_record(self.store, &key, &found),
+                None if found.due_ms > now.0 => self.values.schedule(self.store, found.due_ms, &key),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an expired value. Its tombstone keeps the value's version. A reader therefore sees an absent key with
+    /// that version both before and after the removal.
+    fn expire(&mut self, key: Bytes, expired: &Summary, version: Version) {
+        self.moves.touch(self.store, &key, Some(version), self.moment.version);
+        self.values.put_tombstone(self.store, &key, expired, version, self.moment.time);
+        self.annotation.expired.push((key, version));
+    }
+
+    /// Schedules an expired value again if this group may serve its slot after the current move.
+    fn postpone_if_moving(&mut self, key: &[u8], expired: &Summary) {
+        if !self.moves.is_moving(key) {
+            return;
+        }
+
+        let now = self.moment.time;
+        let delay_ms = (now.0 - expired.due_ms).clamp(POSTPONE_MIN_MS, POSTPONE_MAX_MS);
+        let until = ReplicatedTime(now.0.saturating_add(delay_ms));
+        self.values.schedule(self.store, until.0, key);
+        self.moves.note_postponed(self.store, until);
+    }
+}
+
+/// Returns the new content of a key with the record `found`, and the outcome of a put, delete or increment.
+///
+/// # Errors
+/// The outcome of an increment that changes nothing.
+pub(super) fn effect_of(
+    mutation: &Mutation,
+    found: &Summary,
+    moment: Moment,
+) -> Result<(Content, WriteOutcome), WriteOutcome> {
+    let version = moment.version;
+    let current = found.current(moment.time);
+    let expires_at_ms = mutation.expires_at_ms(moment.time.0, current.map(|_| found.due_ms));
+
+    let Mutation::Increment { by, at_least, .. } = *mutation else {
+        let content = match mutation.value() {
+            Some(value) => Content::Value { value: value.clone(), expires_at_ms },
+            None => Content::Tombstone { until_ms: 0 },
+        };
+        return Ok((content, WriteOutcome::Applied { version, existed: current.is_some() }));
+    };
+
+    // A large value is not a counter, like an empty one.
+    let counter = current.map(|_| found.small_value.as_deref().unwrap_or_default());
+    let value = Mutation::add_to_counter(counter, by)?;
+    if at_least.is_some_and(|bound| value < bound) {
+        return Err(WriteOutcome::ConditionFailed { current });
+    }
+    let content = Content::Value { value: value.to_string().into(), expires_at_ms };
+    Ok((content, WriteOutcome::Incremented { version, value }))
+}

@@ -1,0 +1,215 @@
+//! The polls that wait for a change at one replica.
+//!
+//! A poll that has searched the whole log is *indexed* by its selection, and shares one cursor with all such polls.
+//! Any other poll searches alone, from its own cursor.
+
+use super::search::{FoundChanges, first_of, try_find};
+use crate::context::NodeContext;
+use crate::event::RequestId;
+use crate::kv::read_table::{Read, ReadKind};
+use crate::kv::replica::LocalReplica;
+use crate::log::{ReplicaFault, ReplicatedLog};
+use fulcrum_cluster::lock_queue::is_watched;
+use fulcrum_storage::Fetch;
+use fulcrum_types::{Change, ChangesQuery, Cursor, Index, LogPosition, Mono, Query, SelectionIndex};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A poll that has not found a change yet.
+pub(super) struct WatchPoll {
+    /// The read that answers the poll.
+    read: Read,
+    query: ChangesQuery,
+    wait_until: Mono,
+    /// The log contains no change for this poll up to and including this index.
+    examined: Index,
+    /// Whether the search for the indexed polls has found a change for this one.
+    has_change: bool,
+}
+
+impl WatchPoll {
+    pub(super) fn new(now: Mono, read: Read, query: ChangesQuery) -> Self {
+        let examined = query.after.map(|after| first_of(after).prev()).unwrap_or_default();
+        Self { read, wait_until: now + query.wait, query, examined, has_change: false }
+    }
+
+    /// Searches the next part of the log. Returns whether the poll must become a read now.
+    pub(super) fn search(&mut self, replica: &LocalReplica, node: &NodeContext) -> Result<bool, ReplicaFault> {
+        if self.has_change {
+            return Ok(true);
+        }
+
+        // The first change is enough, because the read searches again.
+        let max_bytes = 1;
+        let after = self.query.after.unwrap_or_default();
+        let selects = |key: &[u8]| is_watched(&self.query.selection, key);
+        match try_find(replica, node, &mut self.read.fetch, after, max_bytes, selects)? {
+            Some(found) if found.changes.is_empty() => {
+                self.examined = found.reached.position.index;
+                self.query.after = Some(found.reached);
+                Ok(false)
+            }
+            _ => Ok(true),
+        }
+    }
+
+    /// Returns the read that answers the poll. It fails if the replica's history lacks the cursor.
+    pub(super) fn into_read(self) -> Read {
+        let Self { mut read, query, .. } = self;
+        if let Some(after) = query.after {
+            read.seen = Some(after.position);
+        }
+        read.kind = ReadKind::Query(Query::Changes(query));
+        read
+    }
+}
+
+/// The polls that wait at a replica.
+#[derive(Default)]
+pub(crate) struct Watches {
+    polls: BTreeMap<RequestId, WatchPoll>,
+    /// The polls that are not indexed, ordered by their `examined` index.
+    unindexed: BTreeSet<(Index, RequestId)>,
+    indexed: SelectionIndex,
+    /// The cursor of all indexed polls. It replaces their own when they leave the index.
+    indexed_at: Cursor,
+    /// All polls, by the end of their wait.
+    waits: BTreeSet<(Mono, RequestId)>,
+    /// The time until which the group counts as watched and retains extra log for watches.
+    watched_until: Option<Mono>,
+}
+
+impl Watches {
+    pub(crate) fn len(&self) -> usize {
+        self.polls.len()
+    }
+
+    /// Whether any poll has not yet searched the log up to the index `applied`.
+    pub(crate) fn is_behind(&self, applied: Index) -> bool {
+        self.unindexed.first().is_some_and(|(examined, _)| *examined < applied) || self.is_index_behind(applied)
+    }
+
+    fn is_index_behind(&self, applied: Index) -> bool {
+        !self.indexed.is_empty() && self.indexed_at.position.index < applied
+    }
+
+    pub(crate) fn forget(&mut self, id: RequestId) {
+        self.take(id);
+    }
+
+    pub(crate) fn take_all(&mut self) -> Vec<RequestId> {
+        self.unindexed.clear();
+        self.indexed = SelectionIndex::default();
+        self.waits.clear();
+        std::mem::take(&mut self.polls).into_keys().collect()
+    }
+
+    /// Adds a poll. It joins the index if it has the same cursor.
+    pub(super) fn insert(&mut self, id: RequestId, poll: WatchPoll, applied: LogPosition) {
+        if self.indexed.is_empty() {
+            self.indexed_at = Cursor::behind(applied);
+        }
+        if poll.query.after == Some(self.indexed_at) {
+            self.indexed.insert((&poll.query.selection).into(), id.0);
+        } else {
+            self.unindexed.insert((poll.examined, id));
+        }
+
+        self.waits.insert((poll.wait_until, id));
+        self.polls.insert(id, poll);
+    }
+
+    /// Makes a poll continue alone. Returns it if it was indexed.
+    fn unindex(&mut self, id: RequestId) -> Option<&mut WatchPoll> {
+        let poll = self.polls.get_mut(&id)?;
+        let was_indexed = self.indexed.remove((&poll.query.selection).into(), id.0);
+        if !was_indexed {
+            return None;
+        }
+
+        poll.query.after = Some(self.indexed_at);
+        poll.examined = self.indexed_at.position.index;
+        self.unindexed.insert((poll.examined, id));
+        Some(poll)
+    }
+
+    /// Searches the new entries once for all indexed polls.
+    pub(super) fn search_for_indexed(
+        &mut self,
+        replica: &LocalReplica,
+        node: &NodeContext,
+    ) -> Result<(), ReplicaFault> {
+        if self.is_index_behind(replica.applied().index) {
+            match try_find(replica, node, &mut Fetch::default(), self.indexed_at, u32::MAX, |_| true)? {
+                Some(found) => self.advance_index(&found),
+                None => self.unindex_all(),
+            }
+        }
+        Ok(())
+    }
+
+    fn unindex_all(&mut self) {
+        for id in self.indexed.ids().collect::<Vec<_>>() {
+            self.unindex(RequestId(id));
+        }
+    }
+
+    /// Advances the indexed polls over a part of the log, except those that select one of its changes.
+    fn advance_index(&mut self, found: &FoundChanges) {
+        for Change { key, .. } in &found.changes {
+            let candidates = self.indexed.hashes_of(key).flat_map(|hash| self.indexed.ids_of(hash)).map(RequestId);
+            let matching: Vec<_> = candidates.filter(|id| is_watched(&self.polls[id].query.selection, key)).collect();
+            for id in matching {
+                if let Some(poll) = self.unindex(id) {
+                    poll.has_change = true;
+                }
+            }
+        }
+        self.indexed_at = found.reached;
+    }
+
+    fn take(&mut self, id: RequestId) -> Option<WatchPoll> {
+        self.unindex(id);
+        let poll = self.polls.remove(&id)?;
+        self.unindexed.remove(&(poll.examined, id));
+        self.waits.remove(&(poll.wait_until, id));
+        Some(poll)
+    }
+
+    /// Removes and returns one poll that has applied entries left to search.
+    pub(super) fn take_behind(&mut self, applied: Index) -> Option<(RequestId, WatchPoll)> {
+        let (_, id) = *self.unindexed.first().filter(|(examined, _)| *examined < applied)?;
+        self.take(id).map(|poll| (id, poll))
+    }
+
+    /// Removes and returns one poll whose wait time has ended.
+    pub(super) fn take_overdue(&mut self, now: Mono) -> Option<(RequestId, WatchPoll)> {
+        let (_, id) = *self.waits.first().filter(|(until, _)| *until <= now)?;
+        self.take(id).map(|poll| (id, poll))
+    }
+}
+
+/// Log retention.
+impl Watches {
+    /// Marks the group as watched after a restart, if its log still has entries that were retained for watches.
+    pub(crate) fn resume(&mut self, log: &mut ReplicatedLog, node: &NodeContext, now: Mono) {
+        if log.kept_after() < log.base().position.index {
+            self.count_as_watched(log, node, now);
+        }
+    }
+
+    /// Makes the group retain extra log for watches, for the next `watched_for`.
+    pub(crate) fn count_as_watched(&mut self, log: &mut ReplicatedLog, node: &NodeContext, now: Mono) {
+        if self.watched_until.is_none() {
+            log.keep_for_watches(node.settings.watch_log_bytes);
+        }
+        self.watched_until = Some(now + node.settings.watched_for);
+    }
+
+    /// Releases the extra log if that time has passed.
+    pub(super) fn expire_retention(&mut self, log: &mut ReplicatedLog, now: Mono) {
+        if self.watched_until.is_some_and(|until| until <= now) {
+            self.watched_until = None;
+            log.keep_for_watches(0);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Searches a replica's log for the changes after the cursor of a watch.
+//!
+//! One search covers a bounded part of the log, so that a watch that is far behind cannot block the event loop.
+
+use crate::context::NodeContext;
+use crate::kv::replica::LocalReplica;
+use crate::kv::state_machine::{ApplyError, changes_of, ownership_change_of, resets_slots};
+use crate::log::ReplicaFault;
+use fulcrum_cluster::lock_queue::is_watched;
+use fulcrum_storage::Fetch;
+use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, OwnershipChange, ReplicatedTime, RequestError};
+
+/// About how many bytes of log one poll searches at a time.
+const LOG_BYTES_PER_SEARCH: usize = 512 * 1024;
+/// How many entries one poll searches at a time.
+const ENTRIES_PER_SEARCH: usize = 2_048;
+/// Fixed overhead in bytes that a log search adds to the size of each entry and each change when it checks its size
+/// limits.
+const OVERHEAD_BYTES: usize = 64;
+
+/// The result of searching a part of the log.
+pub(super) struct FoundChanges {
+    pub(super) changes: Vec<Change>,
+    /// Where the next search continues.
+    pub(super) reached: Cursor,
+    /// Replicated time of the last entry searched.
+    time: ReplicatedTime,
+    /// Set if the search stopped because the entry at `reached` released or adopted slots.
+    ownership: Option<Box<OwnershipChange>>,
+    /// The entry after `reached`, if no watch may pass it. See [`resets_slots`].
+    reset_at: Option<Index>,
+}
+
+/// Evaluates a watch poll: returns the changes after its cursor.
+pub(crate) fn answer_poll(
+    replica: &LocalReplica,
+    node: &NodeContext,
+    query: &ChangesQuery,
+) -> Result<Result<Answer, RequestError>, ReplicaFault> {
+    // A new watch starts at the applied position.
+    let applied = replica.machine.applied();
+    let Some(after) = query.after else {
+        return Ok(Ok(Answer::Changes {
+            changes: Vec::new(),
+            reached: Cursor::behind(applied.position),
+            time: applied.time,
+            ownership: None,
+        }));
+    };
+
+    if first_of(after) <= replica.log.kept_after() {
+        return Ok(Err(RequestError::Compacted {
+            group: replica.id,
+            after: after.position,
+            kept_after: replica.log.kept_after(),
+        }));
+    }
+
+    // The changes before a reset are still valid. The next poll then fails.
+    let found = find(replica, node, after, query.max_bytes, |key| is_watched(&query.selection, key))?;
+    if let Some(kept_after) = found.reset_at
+        && found.changes.is_empty()
+    {
+        return Ok(Err(RequestError::Compacted { group: replica.id, after: after.position, kept_after }));
+    }
+
+    Ok(Ok(Answer::Changes {
+        changes: found.changes,
+        reached: found.reached,
+        time: found.time,
+        ownership: found.ownership,
+    }))
+}
+
+/// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,
+/// or report a change of slot ownership, damage, or a cursor that was compacted or lost in a failover.
+pub(super) fn try_find(
+    replica: &LocalReplica,
+    node: &NodeContext,
+    fetch: &mut Fetch,
+    after: Cursor,
+    max_bytes: u32,
+    selects: impl Fn(&[u8]) -> bool,
+) -> Result<Option<FoundChanges>, ReplicaFault> {
+    if !replica.log.history().holds(after.position) || first_of(after) <= replica.log.kept_after() {
+        return Ok(None);
+    }
+
+    match fetch.attempt(|| find(replica, node, after, max_bytes, selects)) {
+        None | Some(Err(ReplicaFault::Unreadable(_))) => Ok(None),
+        Some(Ok(found)) if found.ownership.is_some() || found.reset_at.is_some() => Ok(None),
+        Some(found) => found.map(Some),
+    }
+}
+
+/// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
+/// at a change of slot ownership.
+fn find(
+    replica: &LocalReplica,
+    node: &NodeContext,
+    after: Cursor,
+    max_bytes: u32,
+    selects: impl Fn(&[u8]) -> bool,
+) -> Result<FoundChanges, ReplicaFault> {
+    let applied = replica.machine.applied();
+    let mut found =
+        FoundChanges { changes: Vec::new(), reached: after, time: applied.time, ownership: None, reset_at: None };
+    let first = first_of(after);
+    let last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
+    if first > last {
+        return Ok(found);
+    }
+
+    let mut searched_bytes = 0;
+    let mut found_bytes = 0;
+    for annotated in replica.log.entries(&node.io, first, last)? {
+        let annotated = annotated?;
+        let position = annotated.entry.position;
+        let index = position.index;
+        let damaged = |error| ApplyError::Command { index, error };
+        if resets_slots(&annotated).map_err(damaged)? {
+            found.reset_at = Some(index);
+            break;
+        }
+        found.time = annotated.entry.time;
+
+        // A change of ownership comes before the entry's changes of keys, and has a response of its own.
+        let already_sent = if index == after.position.index { after.part } else { None };
+        if already_sent.is_none()
+            && let Some(ownership) = ownership_change_of(&annotated).map_err(damaged)?
+        {
+            found.reached = Cursor::within(position);
+            found.ownership = Some(Box::new(ownership));
+            break;
+        }
+
+        let changes = changes_of(&annotated, replica.machine.version_bases()).map_err(damaged)?;
+        for change in changes.into_iter().skip(already_sent.unwrap_or(0) as usize) {
+            if selects(&change.key) {
+                found_bytes += change.bytes() + OVERHEAD_BYTES;
+                found.changes.push(change);
+            }
+        }
+
+        found.reached = Cursor::behind(position);
+        searched_bytes += annotated.entry.size() + OVERHEAD_BYTES;
+        if found_bytes >= max_bytes as usize || searched_bytes >= LOG_BYTES_PER_SEARCH {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// The first entry to search. If only some changes of the cursor's entry were sent, the search starts with that entry.
+pub(super) fn first_of(after: Cursor) -> Index {
+    match after.part {
+        Some(_) => after.position.index.max(Index(1)),
+        None => after.position.index.next(),
+    }
+}
