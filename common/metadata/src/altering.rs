@@ -15,35 +15,48 @@ impl ClusterStore {
             let found = map.keyspace_by_name(name);
             let before = found.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?.clone();
             before.check_not_scaling()?;
+
             let mut keyspace = Keyspace::clone(&before);
             keyspace.begin_alter(spec).map_err(MapError::from)?;
             if spec.primary_zone.is_some() {
                 map.check_primary_zone(&keyspace.options)?;
             }
+
+            // Only a higher replication factor needs more machines.
             let replication_factor = keyspace.target().replication_factor;
             let nodes = map.machines_without(&drained);
             if replication_factor > before.target().replication_factor && replication_factor as usize > nodes {
                 return Err(MapError::TooFewNodes { replication_factor, nodes }.into());
             }
-            Ok((keyspace != *before).then(|| map.insert_keyspace(keyspace)))
+
+            if keyspace == *before {
+                return Ok(None);
+            }
+            map.insert_keyspace(keyspace);
+            Ok(Some(()))
         };
-        Ok(self.change_map(change).await?.1)
+
+        Ok(self.change_map(change).await?.map)
     }
 
     /// Takes the next step of a keyspace's option change if its groups are ready ([`Keyspace::continue_alter`]). Does
     /// nothing if the keyspace in the store has changed since the map `known` was read.
     pub async fn continue_alter(&self, known: &ClusterMap, id: KeyspaceId) -> Result<(), StoreError> {
         let groups = try_join_all(known.groups_of(id).map(|group| self.configuration(group))).await?;
-        let groups: Option<Vec<_>> = groups.into_iter().collect();
-        let (Some(before), Some(groups)) = (known.keyspace(id), groups) else {
-            return Ok(());
-        };
+        let Some(groups) = groups.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
+        let Some(before) = known.keyspace(id) else { return Ok(()) };
+
         let mut keyspace = Keyspace::clone(before);
         if !keyspace.continue_alter(&groups) {
             return Ok(());
         }
+
         let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
-            Ok((map.keyspace(id) == Some(before)).then(|| map.insert_keyspace(keyspace.clone())))
+            if map.keyspace(id) != Some(before) {
+                return Ok(None);
+            }
+            map.insert_keyspace(keyspace.clone());
+            Ok(Some(()))
         };
         self.change_map(change).await.map(drop)
     }

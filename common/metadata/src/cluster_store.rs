@@ -42,6 +42,15 @@ pub(super) const MAP_ATTEMPTS: u32 = 16;
 
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
 
+/// The result of [`ClusterStore::change_map`].
+#[derive(Debug)]
+pub(super) struct MapUpdate<T> {
+    /// What the change returned. `None` if there was nothing to change.
+    pub(super) result: Option<T>,
+    /// The map that the store holds now.
+    pub(super) map: Arc<ClusterMap>,
+}
+
 /// Result of a compare-and-swap of a group's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CasResult {
@@ -113,11 +122,13 @@ impl ClusterStore {
         if let Some(guarded) = metadata.guarded() {
             guarded.check_version_of_copy()?;
         }
+
         let store = Self::new(metadata, cluster_id);
         let mut empty = ClusterMap::new(store.cluster_id.clone());
         empty.cluster_version = Release::current().newest;
         let empty = put_head(&store.map_keys, &empty)?;
         let absent = store.map_unchanged(MapVersion::ZERO);
+
         // Create the map if it is absent. The read below verifies that it exists, whatever the outcome.
         match store.metadata.txn(vec![absent], vec![empty]).await {
             Ok(_) | Err(MetadataError::Unknown(_)) => {}
@@ -164,6 +175,7 @@ impl ClusterStore {
                 let tokens = tokens.map(tokens_from).transpose()?.unwrap_or_default();
                 return Ok((Arc::new(map), Arc::new(tokens)));
             }
+
             match async { Ok((self.load_map().await?, self.tokens().await?)) }.await {
                 Err(StoreError::Unavailable(_) | StoreError::Unknown(_)) if Instant::now() < give_up => {
                     tokio::time::sleep(START_RETRY).await;
@@ -191,16 +203,17 @@ impl ClusterStore {
     pub(super) async fn change_map<T>(
         &self,
         mut change: impl FnMut(&mut ClusterMap, &mut Vec<Op>) -> Result<Option<T>, StoreError>,
-    ) -> Result<(Option<T>, Arc<ClusterMap>), StoreError> {
+    ) -> Result<MapUpdate<T>, StoreError> {
         for _ in 0..MAP_ATTEMPTS {
             let before = self.load_map().await?;
             let mut map = ClusterMap::clone(&before);
             let mut others = Vec::new();
             let Some(result) = change(&mut map, &mut others)? else {
-                return Ok((None, before));
+                return Ok(MapUpdate { result: None, map: before });
             };
+
             if let Some(stored) = self.replace_map(&before, map, others).await? {
-                return Ok((Some(result), stored));
+                return Ok(MapUpdate { result: Some(result), map: stored });
             }
         }
         Err(map_is_busy())
@@ -241,8 +254,10 @@ impl ClusterStore {
             }
             Ok(Some(id))
         };
-        let (id, map) = self.change_map(change).await?;
-        id.map(|id| (id, map)).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
+
+        let update = self.change_map(change).await?;
+        let id = update.result.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?;
+        Ok((id, update.map))
     }
 
     /// Hides a keyspace from clients. Returns its id and the new map. Its groups continue to exist until
@@ -252,12 +267,16 @@ impl ClusterStore {
             let Some((id, groups)) = map.drop_unreadable(name) else {
                 return Ok(Some(map.begin_drop(name)?));
             };
+
+            // The map's head and the keyspace's part need two operations of the transaction.
             let keys = groups.into_iter().map(|group| self.configuration_key(group));
             ops.extend(keys.take(super::MAX_TXN_OPS - 2).map(|key| Op::Delete { key }));
             Ok(Some(id))
         };
-        let (id, map) = self.change_map(change).await?;
-        id.map(|id| (id, map)).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
+
+        let update = self.change_map(change).await?;
+        let id = update.result.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?;
+        Ok((id, update.map))
     }
 
     /// Removes a keyspace with all its groups. Returns the new map. `drained` is true if the groups commit no more
@@ -271,7 +290,7 @@ impl ClusterStore {
             ops.extend(groups.map(|group| Op::Delete { key: self.configuration_key(group) }));
             Ok(Some(id))
         };
-        Ok(self.change_map(change).await?.1)
+        Ok(self.change_map(change).await?.map)
     }
 
     /// Drops a keyspace at once. Does not wait for its transactions.
@@ -284,6 +303,7 @@ impl ClusterStore {
     pub async fn register_node(&self, node: NodeId, info: NodeInfo, ttl: Duration) -> Result<NodeLease, StoreError> {
         let lease = self.metadata.grant_lease(ttl).await?;
         let alive = put_process(self.node_key(node), node.to_string(), lease)?;
+
         for _ in 0..MAP_ATTEMPTS {
             let map = self.load_map().await?;
             if map.nodes().get(&node) != Some(&info) {
@@ -298,6 +318,7 @@ impl ClusterStore {
                 self.change_map(change).await?;
                 return Ok(NodeLease { lease });
             }
+
             // The map already has this node, so write only its lease key. Still check the map's version, because an
             // operator may remove the node in the meantime.
             let unchanged = vec![self.map_unchanged(map.version())];
@@ -363,8 +384,13 @@ impl ClusterStore {
     /// Returns the configurations of all groups, as of one revision.
     pub async fn configurations(&self) -> Result<BTreeMap<GroupId, GroupConfiguration>, StoreError> {
         let listing = self.metadata.list(&format!("{}groups/", self.prefix)).await?;
-        let of_groups = listing.entries.iter().filter_map(|kv| Some((self.group_of_key(&kv.key)?, kv)));
-        of_groups.map(|(group, kv)| Ok((group, configuration_from(kv)?))).collect()
+        let mut configurations = BTreeMap::new();
+        for entry in &listing.entries {
+            if let Some(group) = self.group_of_key(&entry.key) {
+                configurations.insert(group, configuration_from(entry)?);
+            }
+        }
+        Ok(configurations)
     }
 
     /// Replaces a group's configuration if `expected` is its current `store_version`. `raft` and `paxos` groups assign
@@ -384,6 +410,7 @@ impl ClusterStore {
             // then recreate a dropped group.
             return self.lost(group).await;
         }
+
         let key = self.configuration_key(group);
         let value = encode(&key, &proposal)?;
         let unchanged = Compare::new(key.clone(), Revision(expected.0));

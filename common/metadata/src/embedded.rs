@@ -122,14 +122,16 @@ impl EmbeddedMetadata {
         if !any_expired {
             return Ok(0);
         }
+
         self.blocking(|inner| {
             let now = inner.clock.now().mono;
-            inner.write(|state| match state.expired(now) {
-                none if none.is_empty() => Decision::Answer(Ok(0)),
-                expired => {
-                    let count = expired.len();
-                    Decision::Write(state.end_leases(expired), count)
+            inner.write(|state| {
+                let expired = state.expired(now);
+                if expired.is_empty() {
+                    return Decision::Answer(Ok(0));
                 }
+                let count = expired.len();
+                Decision::Write(state.end_leases(expired), count)
             })
         })
         .await
@@ -175,16 +177,19 @@ impl Inner {
         }
     }
 
+    /// Decides on a change, makes it durable, and only then shows it to readers and watchers.
     fn write<T>(&self, decide: impl FnOnce(&MetadataState) -> Decision<T>) -> Result<T, MetadataError> {
         let _writing = self.writer.lock();
         let (change, answer) = match decide(&*self.serving()?) {
             Decision::Write(change, answer) => (change, answer),
             Decision::Answer(answer) => return answer,
         };
+
         if let Some(file) = &self.file {
             let next = self.state.lock().snapshot_after(&change);
             file.write(&next)?;
         }
+
         let revision = {
             let mut state = self.state.lock();
             state.apply(change, self.clock.now().mono);
@@ -240,6 +245,7 @@ impl Metadata for EmbeddedMetadata {
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
         // A new watch fails during an outage.
         drop(self.inner.serving()?);
+
         let follower = Follower {
             store: Arc::downgrade(&self.inner),
             changed: self.inner.changed.subscribe(),
@@ -255,6 +261,7 @@ impl Metadata for EmbeddedMetadata {
         if ttl.is_zero() {
             return Err(MetadataError::Invalid("the duration of a lease must not be 0".to_owned()));
         }
+
         self.blocking(move |inner| {
             inner.write(|state| {
                 let lease = state.next_lease();
@@ -291,7 +298,9 @@ struct Follower {
     store: Weak<Inner>,
     changed: watch::Receiver<Revision>,
     prefix: String,
+    /// The first revision that the watch has not fetched yet.
     from: Revision,
+    /// Events that are fetched but not delivered.
     ready: std::vec::IntoIter<WatchEvent>,
     ended: bool,
 }
@@ -305,6 +314,7 @@ impl Follower {
             if self.ended {
                 return None;
             }
+
             // Mark the current revision as seen before reading the state, so that any change after this point wakes the
             // wait below.
             self.changed.borrow_and_update();
@@ -318,6 +328,7 @@ impl Follower {
                     fetched => fetched,
                 }
             };
+
             match fetched {
                 Err(error) => {
                     self.ended = true;
@@ -328,6 +339,7 @@ impl Follower {
                     self.ready = events.into_iter();
                 }
             }
+
             if self.ready.len() == 0 {
                 self.changed.changed().await.ok()?;
             }

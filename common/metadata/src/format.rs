@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 
 const FORMAT: u32 = 3;
 
+/// A value with the number of its format.
 #[derive(Serialize, Deserialize)]
-struct Stored<T> {
+struct Envelope<T> {
     format: u32,
     value: Option<T>,
 }
@@ -23,7 +24,7 @@ struct Stored<T> {
 /// Encodes a value, and checks that it can be decoded. No process could read or change a stored value that cannot.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(key: &str, value: &T) -> Result<Bytes, StoreError> {
     let unstorable = |why: String| MapError::Unstorable(format!("cannot store metadata key {key}: {why}"));
-    let stored = Stored { format: FORMAT, value: Some(value) };
+    let stored = Envelope { format: FORMAT, value: Some(value) };
     let bytes = serde_json::to_vec(&stored).map_err(|error| unstorable(error.to_string()))?;
     decode::<T>(key, &bytes).map_err(|error| unstorable(reason_of(error)))?;
     Ok(bytes.into())
@@ -37,7 +38,7 @@ pub(super) fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, 
     parse(key, bytes)?.value.ok_or_else(|| corrupt(key, "the field `value` is missing"))
 }
 
-fn parse<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<Stored<T>, StoreError> {
+fn parse<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<Envelope<T>, StoreError> {
     serde_json::from_slice(bytes).map_err(|error| corrupt(key, error))
 }
 

@@ -191,6 +191,7 @@ pub fn check_txn(compare: &[Compare], ops: &[Op]) -> Result<(), MetadataError> {
             compare.len()
         )));
     }
+
     let mut keys = BTreeSet::new();
     let mut bytes = 0;
     for op in ops {
@@ -199,6 +200,7 @@ pub fn check_txn(compare: &[Compare], ops: &[Op]) -> Result<(), MetadataError> {
             Op::Delete { key } => (key, 0),
         };
         bytes += key.len() + value_len;
+
         if key.is_empty() {
             return Err(MetadataError::Invalid("the transaction contains an empty key".to_owned()));
         }
@@ -206,6 +208,7 @@ pub fn check_txn(compare: &[Compare], ops: &[Op]) -> Result<(), MetadataError> {
             return Err(MetadataError::Invalid(format!("the transaction changes key {key} twice")));
         }
     }
+
     if bytes > MAX_TXN_BYTES {
         return Err(MetadataError::Invalid(format!("the transaction has {bytes} bytes, the limit is {MAX_TXN_BYTES}")));
     }
@@ -343,6 +346,7 @@ pub trait Metadata: Send + Sync + 'static {
         if counter_in(found.as_ref())? >= value {
             return Ok(());
         }
+
         let unchanged = Compare::new(name, found.map_or(Revision::ABSENT, |found| found.mod_revision));
         match self.txn(vec![unchanged], vec![Op::put(name, value.to_string())]).await? {
             TxnOutcome::Succeeded { .. } => Ok(()),

@@ -76,6 +76,7 @@ impl Peers {
             .connect_timeout(DESCRIBE_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE);
+
         let client = MetadataPeerClient::with_interceptor((self.dial)(&endpoint), self.secret.clone());
         Some(Peer { address: address.to_owned(), client: client.max_decoding_message_size(MAX_RESPONSE_BYTES) })
     }
@@ -119,22 +120,29 @@ impl GuardedMetadata {
                 found(&mapped);
             }
             known = mapped;
+
             // A seed can be the name of several nodes. A new connection in each round reaches another one eventually.
             connections.retain(|address, _| known.contains(address));
+
             // The store decides which nodes belong to the cluster, so the seeds count only if it does not answer.
-            let needs_seeds = !self.is_confirmed() && self.relay().reaches_store() == Some(false);
-            let seeds = peers.seeds.iter().filter(|_| needs_seeds);
-            let addresses = Vec::from_iter(known.iter().chain(seeds).collect::<BTreeSet<_>>());
-            let mut round: Vec<Peer> = self.relay().route().into_peer().into_iter().collect();
+            let mut addresses: BTreeSet<&String> = known.iter().collect();
+            if !self.is_confirmed() && self.relay().reaches_store() == Some(false) {
+                addresses.extend(&peers.seeds);
+            }
+            let addresses = Vec::from_iter(addresses);
+
+            // The current relay comes first, so it stays selected while it works. The other nodes take turns.
+            let mut round = Vec::from_iter(self.relay().route().into_peer());
             for _ in 0..addresses.len().min(NODES_PER_ROUND) {
                 next += 1;
                 let address = addresses[next % addresses.len()];
-                let peer = connections.get(address).cloned().or_else(|| peers.connect(address));
-                if let Some(peer) = peer.filter(|_| round.iter().all(|other| other.address != *address)) {
+                let Some(peer) = connections.get(address).cloned().or_else(|| peers.connect(address)) else { continue };
+                if round.iter().all(|other| other.address != *address) {
                     connections.insert(address.clone(), peer.clone());
                     round.push(peer);
                 }
             }
+
             tokio::join!(self.run_round(&peers, round, &mut confirmers), sleep(ROUND_EVERY));
         }
     }
@@ -148,26 +156,34 @@ impl GuardedMetadata {
         for (peer, theirs) in round.into_iter().zip(results) {
             let Some(theirs) = theirs else { continue };
             let stamp = Stamp::of(&theirs);
-            if theirs.instance == self.instance() && stamp != Stamp::default() && !stamp.is_ahead_of(self.stamp()) {
+            let has_copy_of_cluster = theirs.instance == self.instance() && stamp != Stamp::default();
+            if has_copy_of_cluster && !stamp.is_ahead_of(self.stamp()) {
                 confirmers.insert(peer.address.clone(), theirs.is_confirmed);
             }
-            relay = relay.or(theirs.reaches_store.then_some(peer));
+            if relay.is_none() && theirs.reaches_store {
+                relay = Some(peer);
+            }
         }
+
         if !self.is_confirmed() && self.may_confirm(peers, confirmers).await {
             self.relay().is_confirmed.store(true, Ordering::Relaxed);
         }
-        if self.relay().fall_back(relay) {
+        let has_lost_last_route = self.relay().fall_back(relay);
+        if has_lost_last_route {
             self.announce_copy();
         }
     }
 
+    /// Whether the store or enough nodes have shown that this process's copy is recent.
     async fn may_confirm(&self, peers: &Peers, confirmers: &BTreeMap<String, bool>) -> bool {
         let (own, others) = self.node_addresses();
         let votes = others.iter().filter(|other| confirmers.contains_key(*other));
         let is_majority = 2 * votes.chain(&own).count() > others.iter().chain(&own).count();
-        if !(self.has_read_store() || is_majority || confirmers.values().any(|is_confirmed| *is_confirmed)) {
+        let has_confirmed_peer = confirmers.values().any(|is_confirmed| *is_confirmed);
+        if !(self.has_read_store() || is_majority || has_confirmed_peer) {
             return false;
         }
+
         // A second process with this node's number would make the peers close the links of the first one.
         let Some(mut own) = own.and_then(|own| peers.connect(&own)) else {
             return true;

@@ -69,33 +69,40 @@ impl ClusterStore {
     /// Returns the placement leader, if there is one.
     pub async fn placement_leader(&self) -> Result<Option<Leader>, StoreError> {
         let found = self.metadata.get(&self.leader_key()).await?;
-        Ok(found.as_ref().and_then(leader))
+        Ok(found.as_ref().and_then(decode_leader))
     }
 
     /// Reads the state of all nodes and groups, and the placement leader, as of one revision.
     pub async fn placement_view(&self) -> Result<PlacementView, StoreError> {
         let listing = self.metadata.list(&self.prefix).await?;
-        let (mut alive, mut drained) = (BTreeSet::new(), BTreeSet::new());
+        let settings_key = self.settings_key();
+        let leader_key = self.leader_key();
+        let nodes_prefix = format!("{}nodes/", self.prefix);
+        let drained_prefix = self.drained_prefix();
+
         let mut view = PlacementView::default();
+        let mut alive = BTreeSet::new();
+        let mut drained = BTreeSet::new();
         let mut configurations = BTreeMap::new();
-        let (settings_key, leader_key) = (self.settings_key(), self.leader_key());
-        let (nodes_prefix, drained_prefix) = (format!("{}nodes/", self.prefix), self.drained_prefix());
         for kv in &listing.entries {
             if kv.key == settings_key {
                 view.cluster_state.settings = decode(&kv.key, &kv.value)?;
             } else if kv.key == leader_key {
-                view.leader = leader(kv);
+                view.leader = decode_leader(kv);
             } else if let Some(group) = self.group_of_key(&kv.key) {
                 // Placement leaves a group with an unreadable configuration alone. The watcher logs the error.
-                configurations.extend(configuration_from(kv).map(|found| (group, found)));
-            } else if let Some(node) = numbered(kv, &nodes_prefix) {
+                if let Ok(configuration) = configuration_from(kv) {
+                    configurations.insert(group, configuration);
+                }
+            } else if let Some(node) = node_of_key(kv, &nodes_prefix) {
                 alive.insert(node);
-            } else if let Some(node) = numbered(kv, &drained_prefix) {
+            } else if let Some(node) = node_of_key(kv, &drained_prefix) {
                 drained.insert(node);
             }
         }
+
         let map = self.read_listed(&listing, MapReader::map)?;
-        fill(&mut view.cluster_state, &map, configurations, (&alive, &drained));
+        fill_cluster_state(&mut view.cluster_state, &map, configurations, &alive, &drained);
         Ok(view)
     }
 
@@ -116,22 +123,30 @@ impl ClusterStore {
             return Ok(false);
         };
         let map = self.load_map().await?;
-        let mut changed = ClusterMap::clone(&map);
-        if current.store_version() != change.expected || !changed.set_replicas(change.group, change.placed.clone()) {
+        if current.store_version() != change.expected {
             return Ok(false);
         }
+
+        let mut changed = ClusterMap::clone(&map);
+        let is_placed = changed.set_replicas(change.group, change.placed.clone());
+        if !is_placed {
+            return Ok(false);
+        }
+
         let key = self.configuration_key(change.group);
         let mut configuration = GroupConfiguration { replicas: change.replicas.clone(), ..current };
         // A leaderless group has no primary that could remove the member. A member that keeps its data removes itself.
         if map.is_leaderless(change.group) {
-            let in_sync = &mut configuration.in_sync;
-            in_sync.retain(|member| change.placed.contains(&member.node));
+            configuration.in_sync.retain(|member| change.placed.contains(&member.node));
         }
+
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::put(key.clone(), encode(&key, &configuration)?));
-        let others = [(key, Revision(change.expected.0)), (self.leader_key(), leader.revision)];
-        let mut compare = vec![self.map_unchanged(map.version())];
-        compare.extend(others.map(|(key, mod_revision)| Compare { key, mod_revision }));
+        let compare = vec![
+            self.map_unchanged(map.version()),
+            Compare::new(key, Revision(change.expected.0)),
+            Compare::new(self.leader_key(), leader.revision),
+        ];
         let outcome = self.metadata.txn(compare, ops).await?;
         Ok(matches!(outcome, TxnOutcome::Succeeded { .. }))
     }
@@ -179,13 +194,15 @@ impl ClusterStore {
         if cluster_state.is_alive(node) {
             return Err(MapError::NodeAlive(node).into());
         }
-        let groups =
-            cluster_state.groups.values().filter(|group| group.involves(node)).count().max(map.groups_on(node).count());
+
+        let involving_node = cluster_state.groups.values().filter(|group| group.involves(node)).count();
+        let groups = involving_node.max(map.groups_on(node).count());
         // The node may hold replicas of an unreadable keyspace.
         map.check_readable(None)?;
         if groups > 0 {
             return Err(MapError::NodeInUse { node, groups }.into());
         }
+
         let mut changed = ClusterMap::clone(&map);
         changed.remove_node(node);
         // The transaction checks again that the node is stopped and has no replicas. A new replica would change the
@@ -194,6 +211,7 @@ impl ClusterStore {
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::Delete { key: format!("{}{}", self.drained_prefix(), node.0) });
         ops.extend(retire_witness(&*self.metadata, &self.prefix, node).await?);
+
         let unchanged = vec![self.map_unchanged(map.version()), no_lease];
         match self.metadata.txn(unchanged, ops).await? {
             TxnOutcome::Succeeded { revision } => Ok(Arc::new(changed.with_version(MapVersion(revision.0)))),
@@ -207,25 +225,27 @@ impl ClusterStore {
     pub(super) async fn live_and_drained(&self) -> Result<(BTreeSet<NodeId>, BTreeSet<NodeId>), StoreError> {
         let prefix = self.drained_prefix();
         let drained = self.metadata.list(&prefix).await?;
-        let drained = drained.entries.iter().filter_map(|kv| numbered(kv, &prefix));
+        let drained = drained.entries.iter().filter_map(|kv| node_of_key(kv, &prefix));
         Ok((self.live_nodes().await?, drained.collect()))
     }
 }
 
-fn numbered(kv: &KeyValue, prefix: &str) -> Option<NodeId> {
+fn node_of_key(kv: &KeyValue, prefix: &str) -> Option<NodeId> {
     kv.key.strip_prefix(prefix)?.parse().ok().map(NodeId)
 }
 
-fn leader(kv: &KeyValue) -> Option<Leader> {
+fn decode_leader(kv: &KeyValue) -> Option<Leader> {
     let node = std::str::from_utf8(&kv.value).ok()?.parse().ok().map(NodeId)?;
     Some(Leader { node, revision: kv.mod_revision })
 }
 
-fn fill(
+/// Adds the nodes of the map to `cluster_state`, and the groups that have a configuration.
+fn fill_cluster_state(
     cluster_state: &mut ClusterState,
     map: &ClusterMap,
     mut configurations: BTreeMap<GroupId, GroupConfiguration>,
-    (alive, drained): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
+    alive: &BTreeSet<NodeId>,
+    drained: &BTreeSet<NodeId>,
 ) {
     for (id, info) in map.nodes() {
         let entry = NodeEntry {
@@ -236,10 +256,11 @@ fn fill(
         };
         cluster_state.nodes.insert(*id, entry);
     }
+
     for (id, group) in map.groups() {
-        let (Some(keyspace), Some(configuration)) = (map.keyspace_of(*id), configurations.remove(id)) else {
-            continue;
-        };
+        let Some(keyspace) = map.keyspace_of(*id) else { continue };
+        let Some(configuration) = configurations.remove(id) else { continue };
+
         // A group can name a node that the map lacks, usually because the node was removed. Add an entry for the node,
         // so that placement replaces its replicas.
         for node in group.replicas.iter().chain(&configuration.replicas) {
@@ -250,12 +271,13 @@ fn fill(
                 draining: drained.contains(node),
             });
         }
+
         let entry = GroupEntry {
             wanted: keyspace.target().replication_factor as usize,
             placed: group.replicas.clone(),
             configuration,
             moving: keyspace.scaling.current.is_some(),
-            write_quorum: Some(keyspace.options.write_quorum as usize).filter(|_| keyspace.is_leaderless()),
+            write_quorum: keyspace.is_leaderless().then_some(keyspace.options.write_quorum as usize),
             primary_zone: keyspace.options.primary_zone.clone(),
         };
         cluster_state.groups.insert(*id, entry);

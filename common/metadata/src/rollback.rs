@@ -92,6 +92,7 @@ impl Keys {
         format!("{}rollback/", self.root)
     }
 
+    /// Prefix of the parts of a saved copy.
     fn saved(&self, id: u64) -> String {
         format!("{}rollback/copies/{id:016x}/", self.root)
     }
@@ -121,6 +122,7 @@ impl Keys {
         format!("{}{}", self.witnesses(), node.0)
     }
 
+    /// The key with which a node claims its data directory.
     fn claim(&self, node: NodeId) -> String {
         format!("{}directories/{}", self.root, node.0)
     }

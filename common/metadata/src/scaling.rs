@@ -37,13 +37,14 @@ impl ClusterStore {
             self.randomize_ids(map);
             let request = ScaleRequest { groups, unfit: map.unfit(&live, &drained), traffic: traffic.clone(), now_ms };
             let id = id_of(map, name)?;
+
             let added = map.begin_scale(id, &request)?;
             for group in added.iter().flatten() {
                 ops.push(self.put_first_configuration(map, *group)?);
             }
             Ok(added)
         };
-        Ok(self.change_map(change).await?.1)
+        Ok(self.change_map(change).await?.map)
     }
 
     /// Cancels the scale of a keyspace, if one is in progress ([`ClusterMap::cancel_scale`]). Returns the new map.
@@ -52,7 +53,7 @@ impl ClusterStore {
             let id = id_of(map, name)?;
             Ok(map.cancel_scale(id).then_some(()))
         };
-        Ok(self.change_map(change).await?.1)
+        Ok(self.change_map(change).await?.map)
     }
 
     /// Applies a driver's change to its move ([`ClusterMap::change_move`]). Returns the stored map, whether or not the
@@ -74,17 +75,22 @@ impl ClusterStore {
         {
             return Ok(stored);
         }
-        Ok(self.change_map(|map, _| Ok(apply(map).then_some(()))).await?.1)
+
+        Ok(self.change_map(|map, _| Ok(apply(map).then_some(()))).await?.map)
     }
 
     /// Removes a retired group with its configuration ([`ClusterMap::remove_retired`]). Returns whether this call has
     /// removed it.
     pub async fn remove_retired(&self, group: GroupId) -> Result<bool, StoreError> {
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-            let key = self.configuration_key(group);
-            Ok(map.remove_retired(group).then(|| ops.push(Op::Delete { key })))
+            let is_removed = map.remove_retired(group);
+            if !is_removed {
+                return Ok(None);
+            }
+            ops.push(Op::Delete { key: self.configuration_key(group) });
+            Ok(Some(()))
         };
-        Ok(self.change_map(change).await?.0.is_some())
+        Ok(self.change_map(change).await?.result.is_some())
     }
 }
 

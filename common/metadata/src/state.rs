@@ -195,6 +195,7 @@ impl MetadataState {
         if from <= self.compacted {
             return Err(WatchError::Compacted { compacted: self.compacted });
         }
+
         let mut found: Vec<WatchEvent> = Vec::new();
         let start = self.history.partition_point(|event| event.revision() < from);
         for event in self.history.range(start..) {
@@ -206,6 +207,7 @@ impl MetadataState {
                 found.push(event.clone());
             }
         }
+
         // The next call must not start before `from`, which can be a future revision.
         Ok((found, from.max(self.revision.next())))
     }

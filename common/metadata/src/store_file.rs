@@ -34,6 +34,7 @@ impl StoreFile {
     pub(super) fn open(directory: &Path, expected: Option<&ClusterId>) -> Result<(Self, MetadataSnapshot), StartError> {
         fs::create_dir_all(directory).map_err(|error| StartError::file("create", directory, error))?;
         let lock = lock(directory)?;
+
         let path = directory.join(NAME);
         let content = checked_file::read(directory, NAME).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => corrupt(&path, error),
@@ -43,6 +44,7 @@ impl StoreFile {
             Some(content) => decode(&path, &content)?,
             None => create(directory, expected)?,
         };
+
         if let Some(expected) = expected.filter(|expected| **expected != cluster_id) {
             return Err(StartError::OtherCluster {
                 path,
@@ -95,20 +97,27 @@ fn encode(cluster_id: &ClusterId, snapshot: &MetadataSnapshot) -> Vec<u8> {
 
 fn decode(path: &Path, content: &[u8]) -> Result<(ClusterId, MetadataSnapshot), StartError> {
     let invalid = || corrupt(path, "this release cannot decode it");
-    let (format, cluster_id, snapshot) = split(content).ok_or_else(invalid)?;
+    let FileContent { format, cluster_id, snapshot } = split(content).ok_or_else(invalid)?;
     if format > FORMAT {
         return Err(StartError::NewerFormat { path: path.to_owned(), found: format, supported: FORMAT });
     }
+
     let cluster_id = ClusterId::new(cluster_id).map_err(|error| corrupt(path, error))?;
     let snapshot = MetadataSnapshot::decode(snapshot).ok_or_else(invalid)?;
     Ok((cluster_id, snapshot))
 }
 
-/// Returns the format, the cluster's id and the encoded snapshot.
-fn split(content: &[u8]) -> Option<(u32, &str, &[u8])> {
+/// The fields of the file, before they are validated.
+struct FileContent<'a> {
+    format: u32,
+    cluster_id: &'a str,
+    snapshot: &'a [u8],
+}
+
+fn split(content: &[u8]) -> Option<FileContent<'_>> {
     let end = content.iter().position(|byte| *byte == b'\n')?;
     let (format, cluster_id) = std::str::from_utf8(&content[..end]).ok()?.split_once(' ')?;
-    Some((format.parse().ok()?, cluster_id, &content[end + 1..]))
+    Some(FileContent { format: format.parse().ok()?, cluster_id, snapshot: &content[end + 1..] })
 }
 
 fn corrupt(path: &Path, detail: impl ToString) -> StartError {

@@ -37,7 +37,9 @@ impl Serialize for Part {
 impl<'de> Deserialize<'de> for Part {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let Self { keyspace, groups } = Self::deserialize(from)?;
-        keyspace.options.validate().and_then(|()| keyspace.target().validate()).map_err(D::Error::custom)?;
+        keyspace.options.validate().map_err(D::Error::custom)?;
+        keyspace.target().validate().map_err(D::Error::custom)?;
+
         if let Some((slot, _, group)) = keyspace.slots.ranges().iter().find(|(.., group)| !groups.contains_key(group)) {
             return Err(D::Error::custom(format!(
                 "slot {slot} maps to {group}, which is not a group of this keyspace"
@@ -101,23 +103,35 @@ impl MapReader {
         self.head = Err(self.keys.missing_head());
         let present: BTreeSet<KeyspaceId> = listed.iter().filter_map(|kv| self.keys.keyspace_of(&kv.key)).collect();
         let gone: Vec<KeyspaceId> = self.parts.keys().filter(|id| !present.contains(id)).copied().collect();
-        gone.into_iter().for_each(|id| self.remove(id));
-        listed.iter().for_each(|found| self.put(found));
+        for id in gone {
+            self.remove(id);
+        }
+
+        for entry in listed {
+            self.put(entry);
+        }
     }
 
     /// Applies a new value of a key. Ignores keys outside the map.
     pub(super) fn put(&mut self, found: &KeyValue) {
         if found.key == self.keys.head {
-            let head = decode_head(found);
-            self.head = head.map(|head| self.map.replace_head(head.with_version(MapVersion(found.mod_revision.0))));
+            match decode_head(found) {
+                Ok(head) => {
+                    self.map.replace_head(head.with_version(MapVersion(found.mod_revision.0)));
+                    self.head = Ok(());
+                }
+                Err(error) => self.head = Err(error),
+            }
             return;
         }
+
         let Some(id) = self.keys.keyspace_of(&found.key) else {
             return;
         };
         if self.parts.get(&id) == Some(&found.value) {
             return;
         }
+
         self.remove(id);
         self.parts.insert(id, found.value.clone());
         match decode(&found.key, &found.value) {
@@ -127,7 +141,7 @@ impl MapReader {
             }
             Err(error) => {
                 let keyspace = salvage(found, id, error);
-                let (name, reason) = (&keyspace.name, &keyspace.reason);
+                let UnreadableKeyspace { name, reason, .. } = &keyspace;
                 tracing::error!(keyspace = name, reason, "a keyspace is unreadable; repair its key, or drop it");
                 self.map.insert_unreadable(id, keyspace);
             }
@@ -157,14 +171,14 @@ impl MapReader {
 /// Decodes the head. Checks its cluster version first, because that version may have changed all other fields.
 fn decode_head(found: &KeyValue) -> Result<ClusterMap, StoreError> {
     #[derive(Deserialize)]
-    struct Stored {
+    struct Envelope {
         value: Head,
     }
     #[derive(Deserialize)]
     struct Head {
         cluster_version: ClusterVersion,
     }
-    if let Ok(Stored { value }) = serde_json::from_slice(&found.value) {
+    if let Ok(Envelope { value }) = serde_json::from_slice(&found.value) {
         Release::current().check(value.cluster_version)?;
     }
     decode(&found.key, &found.value)

@@ -82,6 +82,7 @@ impl TokenRecord {
         if self.grants.is_empty() || self.grants.len() > GRANTS_MAX {
             return Err(NotAToken::Grants(self.grants.len()));
         }
+
         for grant in &self.grants {
             if let Scope::Keyspace(name) = &grant.scope
                 && validate_name(name).is_err()
@@ -115,9 +116,16 @@ impl TokenTable {
     /// # Errors
     /// If there is none.
     pub fn find(&self, id_or_name: &str) -> Result<TokenId, NotAToken> {
-        let by_id = fulcrum_api::secret::id_of(id_or_name).filter(|id| self.tokens.contains_key(id));
-        let by_name = || self.tokens.iter().find(|(_, record)| record.name == id_or_name);
-        by_id.or_else(|| by_name().map(|(id, _)| *id)).ok_or_else(|| NotAToken::Unknown(id_or_name.to_owned()))
+        if let Some(id) = fulcrum_api::secret::id_of(id_or_name)
+            && self.tokens.contains_key(&id)
+        {
+            return Ok(id);
+        }
+
+        match self.tokens.iter().find(|(_, record)| record.name == id_or_name) {
+            Some((id, _)) => Ok(*id),
+            None => Err(NotAToken::Unknown(id_or_name.to_owned())),
+        }
     }
 
     /// Removes expired tokens, which would otherwise count towards the maximum.

@@ -116,6 +116,7 @@ impl ClusterStore {
             let before = self.tokens().await?;
             let mut table = TokenTable::clone(&before);
             let changed = change(&mut table)?;
+
             let value = encode(&key, &table.tokens)?;
             let unchanged = Compare::new(key.clone(), before.revision);
             let put = vec![Op::put(key.clone(), value)];

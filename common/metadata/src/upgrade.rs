@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// An error names at most this many processes.
-const NAMED: usize = 5;
+const REASONS_MAX: usize = 5;
 
 /// A running process. Every release must be able to read this value, so later releases may only add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +71,7 @@ impl ClusterStore {
             let before = self.load_map().await?;
             let mut processes = [self.processes_in("nodes").await?, self.processes().await?].concat();
             processes.push(Process { name: "the router of this request".to_owned(), release: release.clone() });
+
             let mut map = ClusterMap::clone(&before);
             map.cluster_version = common_version(&before, &processes)?;
             if map.cluster_version == before.cluster_version {
@@ -88,14 +89,25 @@ impl ClusterStore {
 fn common_version(map: &ClusterMap, processes: &[Process]) -> Result<ClusterVersion, MapError> {
     let active = map.cluster_version;
     let newest = processes.iter().map(|process| process.release.newest);
-    let (common, version) = (newest.clone().min().unwrap_or(active), newest.max().unwrap_or(active));
+    let common = newest.clone().min().unwrap_or(active);
+    let version = newest.max().unwrap_or(active);
     if version <= active {
         return Ok(active);
     }
-    let older = processes.iter().filter(|process| process.release.newest <= active);
-    let older = older.map(|Process { name, release }| format!("{name} runs {release}, so upgrade it"));
-    let down = map.nodes().keys().map(ToString::to_string).filter(|node| processes.iter().all(|up| up.name != *node));
-    let down = down.map(|node| format!("{node} is not running, so start or remove it"));
-    let reasons: Vec<String> = down.chain(older).take(NAMED).collect();
+
+    // A newer version exists. Collect what prevents it.
+    let mut reasons = Vec::new();
+    for node in map.nodes().keys().map(ToString::to_string) {
+        if processes.iter().all(|process| process.name != node) {
+            reasons.push(format!("{node} is not running, so start or remove it"));
+        }
+    }
+    for Process { name, release } in processes {
+        if release.newest <= active {
+            reasons.push(format!("{name} runs {release}, so upgrade it"));
+        }
+    }
+
+    reasons.truncate(REASONS_MAX);
     if reasons.is_empty() { Ok(common) } else { Err(MapError::Upgrade { version, reasons: reasons.join("; ") }) }
 }

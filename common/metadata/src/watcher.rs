@@ -4,7 +4,8 @@
 use super::cluster_store::{configuration_from, tokens_from};
 use super::stored_map::MapReader;
 use super::{ClusterEvent, ClusterStore, GuardedMetadata, KeyValue, Listing, Revision, WatchError, WatchEvent};
-use crate::{StoreError, TokenTable};
+use crate::{StoreError, TokenTable, WatchStream};
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use fulcrum_types::MapVersion;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -18,6 +19,11 @@ use tokio_stream::wrappers::ReceiverStream;
 const EVENTS_BUFFERED: usize = 256;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+
+/// The pauses between attempts to watch the store.
+fn retry_pauses() -> ExponentialBackoff {
+    ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(LONGEST_PAUSE).without_max_times().build()
+}
 
 impl ClusterStore {
     /// Reports the current metadata, then every change.
@@ -44,6 +50,7 @@ impl ClusterStore {
         if let Some(guarded) = self.metadata.guarded() {
             tokio::spawn(watcher().follow_copies(guarded));
         }
+
         // Either source can be ahead of the other.
         let mut newest = None::<MapVersion>;
         let is_news = move |event: &ClusterEvent| {
@@ -62,6 +69,7 @@ impl ClusterStore {
 struct Watcher {
     store: ClusterStore,
     map: MapReader,
+    /// The last reported revision of each key.
     reported: BTreeMap<String, Revision>,
     sender: mpsc::Sender<ClusterEvent>,
 }
@@ -81,6 +89,7 @@ impl Watcher {
                 () = self.sender.closed() => return Err(ReceiverDropped),
                 _ = changes.changed() => {}
             }
+
             let mut copy = guarded.copy();
             // A configuration without members tells a replica that its group has no data. Only the store can tell that.
             let has_no_members = |found: &KeyValue| {
@@ -89,6 +98,7 @@ impl Watcher {
             };
             let is_reported = |found: &KeyValue| self.reported.get(&found.key) >= Some(&found.mod_revision);
             copy.entries.retain(|found| is_reported(found) || !has_no_members(found));
+
             self.reported.retain(|key, _| copy.entries.binary_search_by(|found| found.key.cmp(key)).is_ok());
             self.report_all(&copy, None).await?;
         }
@@ -107,69 +117,90 @@ impl Watcher {
         Ok(())
     }
 
+    /// Follows the store, and starts over after every interruption.
     async fn run(mut self) {
-        let mut pause = FIRST_PAUSE;
+        let mut pauses = retry_pauses();
         while !self.sender.is_closed() {
-            let error = match self.list_and_follow(&mut pause).await {
+            let error = match self.list_and_follow(&mut pauses).await {
                 Err(ReceiverDropped) => return,
                 Ok(error) => error,
             };
             tracing::debug!(%error, "the watch of the cluster's metadata was interrupted; retrying");
             tokio::select! {
                 () = self.sender.closed() => return,
-                () = tokio::time::sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
+                () = tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)) => {}
             }
         }
     }
 
     /// Lists all keys and follows their changes. Returns the reason when the watch is interrupted.
-    async fn list_and_follow(&mut self, pause: &mut Duration) -> Result<String, ReceiverDropped> {
+    async fn list_and_follow(&mut self, pauses: &mut ExponentialBackoff) -> Result<String, ReceiverDropped> {
         let prefix = self.store.prefix.clone();
         let asked = Some(Instant::now());
         let listing = match self.store.metadata.list(&prefix).await {
             Ok(listing) => listing,
             Err(error) => return Ok(error.to_string()),
         };
-        let is_there = |key: &String| listing.entries.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
-        let (map_key, tokens_key) = (self.store.map_keys.head().to_owned(), self.store.tokens_key());
-        // Detect a vanished token table. Either an operator deleted its key, or the store was restored to a state
-        // before the first token. All previously reported tokens are then invalid. If the map is missing too, the store
-        // has lost all its data, so keep the tokens until a listing contains a map again.
-        let has_map = is_there(&map_key);
-        let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
-        self.reported.retain(|key, _| is_there(key) || (*key == tokens_key && !has_map));
-        if removed {
-            let table = Arc::new(TokenTable { revision: listing.revision, ..TokenTable::default() });
-            let sent = self.sender.send(ClusterEvent::Tokens { table, asked }).await;
-            sent.map_err(|_| ReceiverDropped)?;
-        }
+        self.forget_deleted_keys(&listing, asked).await?;
         self.report_all(&listing, asked).await?;
-        let mut changes = match self.store.metadata.watch(&prefix, listing.revision.next()).await {
+
+        let changes = match self.store.metadata.watch(&prefix, listing.revision.next()).await {
             Ok(changes) => changes,
             Err(error) => return Ok(error.to_string()),
         };
+
         // Check that the store was not restored from a snapshot since the listing. A restored store has a lower
         // revision than the listing, so the watch would report nothing until the store reached the listing's revision
         // again.
-        match self.store.metadata.list(&tokens_key).await {
+        match self.store.metadata.list(&self.store.tokens_key()).await {
             Ok(now) if now.revision < listing.revision => {
                 return Ok("the metadata store was restored to an earlier state".to_owned());
             }
             Ok(_) => {}
             Err(error) => return Ok(error.to_string()),
         }
+
+        self.follow(changes, pauses).await
+    }
+
+    /// Forgets the keys that a complete listing lacks, and reports a token table that has vanished.
+    async fn forget_deleted_keys(&mut self, listing: &Listing, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
+        let is_listed = |key: &str| listing.entries.binary_search_by(|entry| entry.key.as_str().cmp(key)).is_ok();
+        let tokens_key = self.store.tokens_key();
+
+        // The token table vanishes if an operator deletes its key, or the store is restored to a state before the first
+        // token. All previously reported tokens are then invalid. If the map is missing too, the store has lost all its
+        // data, so keep the tokens until a listing contains a map again.
+        let has_map = is_listed(self.store.map_keys.head());
+        let has_lost_tokens = self.reported.contains_key(&tokens_key) && !is_listed(&tokens_key) && has_map;
+        self.reported.retain(|key, _| is_listed(key) || (*key == tokens_key && !has_map));
+
+        if has_lost_tokens {
+            let table = Arc::new(TokenTable { revision: listing.revision, ..TokenTable::default() });
+            self.sender.send(ClusterEvent::Tokens { table, asked }).await.map_err(|_| ReceiverDropped)?;
+        }
+        Ok(())
+    }
+
+    /// Reports changes until the watch is interrupted, and returns the reason. Resets `pauses` while the store works.
+    async fn follow(
+        &mut self,
+        mut changes: WatchStream,
+        pauses: &mut ExponentialBackoff,
+    ) -> Result<String, ReceiverDropped> {
         loop {
             let change = tokio::select! {
                 () = self.sender.closed() => return Err(ReceiverDropped),
                 change = changes.next() => change,
             };
+
             match change {
                 Some(Ok(WatchEvent::Put(found))) => {
                     self.map.put(&found);
                     self.report(&found, None).await?;
                 }
                 Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
-                    *pause = FIRST_PAUSE;
+                    *pauses = retry_pauses();
                     return Ok("the metadata key that stores the tokens was deleted".to_owned());
                 }
                 Some(Ok(WatchEvent::Delete { key, .. })) => {
@@ -177,13 +208,13 @@ impl Watcher {
                     self.reported.remove(&key);
                 }
                 Some(Err(error @ WatchError::Compacted { .. })) => {
-                    *pause = FIRST_PAUSE;
+                    *pauses = retry_pauses();
                     return Ok(error.to_string());
                 }
                 Some(Err(error)) => return Ok(error.to_string()),
                 None => return Ok("the watch ended".to_owned()),
             }
-            *pause = FIRST_PAUSE;
+            *pauses = retry_pauses();
         }
     }
 
@@ -196,6 +227,7 @@ impl Watcher {
         if is_old && !(is_of_tokens && asked.is_some()) {
             return Ok(());
         }
+
         let event = if found.key == self.store.map_keys.head() {
             match self.map.map() {
                 Err(StoreError::Unsupported(error)) => Ok(ClusterEvent::Unsupported(error)),
@@ -204,16 +236,14 @@ impl Watcher {
         } else if let Some(group) = self.store.group_of_key(&found.key) {
             configuration_from(found).map(|config| ClusterEvent::Configuration(group, config))
         } else if is_of_tokens {
-            let tokens = tokens_from(found).map(Arc::new);
-            let event = tokens.map(|table| ClusterEvent::Tokens { table, asked });
-            Ok(event.unwrap_or_else(|error| ClusterEvent::TokensUnreadable {
-                error,
-                revision: found.mod_revision,
-                asked,
-            }))
+            Ok(match tokens_from(found) {
+                Ok(table) => ClusterEvent::Tokens { table: Arc::new(table), asked },
+                Err(error) => ClusterEvent::TokensUnreadable { error, revision: found.mod_revision, asked },
+            })
         } else {
             return Ok(());
         };
+
         self.reported.insert(found.key.clone(), found.mod_revision);
         match event {
             Ok(event) => self.sender.send(event).await.map_err(|_| ReceiverDropped),

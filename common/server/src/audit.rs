@@ -148,12 +148,14 @@ impl Audit {
             self.refused(&line, begun, &error).await;
             return Err(error_to_status(&error));
         }
+
         let begin = line.to_json(begun.wall_ms, AuditPhase::Begin, None, None);
         // Create the `AuditScope` guard before writing the first entry, because the client can disconnect during the
         // write.
         let mut scope = AuditScope { audit: self, line, begun: begun.mono, ended: false };
-        if let Err(reason) = self.write(begin, AuditPhase::Begin).await
-            && self.required
+        let written = self.write(begin, AuditPhase::Begin).await;
+        if self.required
+            && let Err(reason) = written
         {
             let reason = format!("cannot write the audit log ({reason})");
             let error = RequestError::Stopped { reason };
@@ -162,6 +164,7 @@ impl Audit {
             self.write_later(scope.end((error.code(), error.to_string())));
             return Err(error_to_status(&error));
         }
+
         let result = work.await;
         let outcome = match &result {
             Ok(_) => ("done", String::new()),
@@ -170,6 +173,7 @@ impl Audit {
                 (error.code(), error.to_string())
             }
         };
+
         let end = scope.end(outcome);
         // The action has happened, so the caller gets its result even if the file cannot be written. The normal log has
         // the entry.
@@ -180,14 +184,17 @@ impl Audit {
     /// Logs a rejected action, or only counts it if the rate limit is reached. The first rejection over the limit
     /// schedules the summary entry.
     async fn refused(&self, line: &Line, at: Now, error: &RequestError) {
-        let lines = &self.rejections.lines;
-        let (shown, _) = lines.lock().one_more(at.mono);
+        let (shown, _) = self.rejections.lines.lock().one_more(at.mono);
         if shown {
             let outcome = (error.code(), error.to_string());
             // Ignore a write error, because the action is rejected anyway. The normal log reports the error.
             let line = line.to_json(at.wall_ms, AuditPhase::Refused, Some(outcome), None);
             let _ = self.write(line, AuditPhase::Refused).await;
-        } else if self.rejections.left_out.fetch_add(1, Ordering::Relaxed) == 0 {
+            return;
+        }
+
+        let left_out_before = self.rejections.left_out.fetch_add(1, Ordering::Relaxed);
+        if left_out_before == 0 {
             let summary = RejectionSummary(self.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(REJECTION_WINDOW).await;

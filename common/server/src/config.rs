@@ -24,7 +24,9 @@ impl Overrides {
     /// Adds a flag, if it was given.
     #[must_use]
     pub fn set(mut self, key: &str, value: Option<impl ToString>) -> Self {
-        self.0.extend(value.map(|value| (key.to_owned(), value.to_string())));
+        if let Some(value) = value {
+            self.0.push((key.to_owned(), value.to_string()));
+        }
         self
     }
 }
@@ -57,13 +59,15 @@ where
     T: Default + Serialize + DeserializeOwned + Validate,
 {
     let (mut merged, mut settings) = checked::<T>("defaults", Config::try_from(&T::default()))?;
+
     if let Some(path) = file {
         let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
         let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
-        let over = Config::builder().add_source(merged).add_source(File::from_str(&text, FileFormat::Toml));
-        let built = over.build().map_err(|e| unreadable(e.to_string()))?;
+        let layers = Config::builder().add_source(merged).add_source(File::from_str(&text, FileFormat::Toml));
+        let built = layers.build().map_err(|e| unreadable(e.to_string()))?;
         (merged, settings) = checked(&format!("file {}", path.display()), Ok(built))?;
     }
+
     for (name, value) in environment {
         let origin = format!("environment variable {name}");
         let source = Environment::with_prefix(PREFIX)
@@ -72,10 +76,12 @@ where
             .source(Some(Map::from([(name, value)])));
         (merged, settings) = checked(&origin, Config::builder().add_source(merged).add_source(source).build())?;
     }
+
     for (key, value) in &overrides.0 {
-        let over = Config::builder().add_source(merged).set_override(key, value.as_str());
-        (merged, settings) = checked(&format!("flag for {key}"), over.and_then(|builder| builder.build()))?;
+        let layers = Config::builder().add_source(merged).set_override(key, value.as_str());
+        (merged, settings) = checked(&format!("flag for {key}"), layers.and_then(|builder| builder.build()))?;
     }
+
     settings.validate()?;
     Ok(settings)
 }

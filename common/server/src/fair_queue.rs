@@ -33,6 +33,8 @@ use target::Target;
 
 /// A keyspace with at most this much unanswered work may take the last places. It equals about 5 single puts.
 const LITTLE_WORK: u64 = 100;
+/// So may a keyspace with at most one part in this many of all unanswered work.
+const LITTLE_SHARE: u64 = 32;
 /// The load of a lane is its highest unanswered work in the current and the previous period.
 const LOAD_PERIOD: Duration = Duration::from_millis(500);
 /// Interval between searches for the lane with the lowest load.
@@ -81,6 +83,7 @@ pub struct FairQueue<T> {
     /// The lanes that have queued requests. It is the turn of the first one.
     turns: VecDeque<LaneId>,
     queued: usize,
+    /// The work of all unanswered requests.
     unanswered: u64,
     /// The load of the lightest lane in use, and that lane.
     lightest: Option<(u64, LaneId)>,
@@ -122,7 +125,9 @@ impl<T> FairQueue<T> {
             return false;
         }
         let work = |class| self.lanes.get(&(keyspace, class)).map_or(0, Lane::unanswered);
-        held >= limit || work(Class::Requests) + work(Class::Scans) > LITTLE_WORK.max(self.unanswered / 32)
+        let has_little_load =
+            work(Class::Requests) + work(Class::Scans) <= LITTLE_WORK.max(self.unanswered / LITTLE_SHARE);
+        held >= limit || !has_little_load
     }
 
     /// Counts a request as unanswered. Then call [`FairQueue::push`], unless [`FairQueue::start`] returns true.
@@ -131,6 +136,7 @@ impl<T> FairQueue<T> {
         let Some(work) = Work::of(operation) else {
             return Ticket::default();
         };
+
         let mut ticket = Ticket { keyspace, work, arrived: now, admitted: None };
         let lightest = other_load(self.lightest, ticket.lane());
         let lane = self.lane(&ticket);
@@ -163,6 +169,8 @@ impl<T> FairQueue<T> {
     /// Takes the next request that may start at `now`. The returned ticket replaces the request's earlier one.
     pub fn pop(&mut self, now: Mono) -> Option<(Ticket, T)> {
         self.survey(now);
+
+        // Stop after a whole round in which the limits of every lane held it back.
         let mut blocked = 0;
         while blocked < self.turns.len() {
             let lane = self.lanes.get_mut(&self.turns[0])?;
@@ -175,6 +183,7 @@ impl<T> FairQueue<T> {
                 self.queued -= 1;
                 return Some(started);
             } else {
+                // The lane has only used up its turn, so it can continue in a later round.
                 blocked = 0;
             }
             self.turns.rotate_left(1);
@@ -232,6 +241,7 @@ impl<T> FairQueue<T> {
             return;
         }
         self.next_survey = now + SURVEY_EVERY;
+
         if now >= self.next_period {
             let has_skipped_period = now >= self.next_period + LOAD_PERIOD;
             self.next_period = now + LOAD_PERIOD;
@@ -242,6 +252,7 @@ impl<T> FairQueue<T> {
         for (id, lane) in &mut self.lanes {
             lane.classify(other_load(self.lightest, *id));
         }
+
         if self.lanes.values().any(Lane::is_limited) {
             self.target.get_or_insert(Target::new(self.target_floor));
         } else {

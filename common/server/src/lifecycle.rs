@@ -15,9 +15,9 @@ use tokio::sync::{oneshot, watch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Starts,
-    Serves,
-    Stops,
+    Starting,
+    Serving,
+    Stopping,
 }
 
 /// The current stage of a service. Clones share the same stage.
@@ -32,16 +32,16 @@ impl Lifecycle {
     /// Creates the state of a starting service. `service` is its name in messages, for example `router`.
     #[must_use]
     pub fn of(service: &'static str) -> Self {
-        let stage = Arc::new(watch::Sender::new(Stage::Starts));
+        let stage = Arc::new(watch::Sender::new(Stage::Starting));
         Self { service, stage, failure: Arc::default() }
     }
 
     /// Marks the service as serving, unless it is already stopping.
     pub fn serves(&self) {
         self.stage.send_if_modified(|stage| {
-            let starts = *stage == Stage::Starts;
+            let starts = *stage == Stage::Starting;
             if starts {
-                *stage = Stage::Serves;
+                *stage = Stage::Serving;
             }
             starts
         });
@@ -49,7 +49,7 @@ impl Lifecycle {
 
     /// Marks the service as stopping. It never serves again.
     pub fn stops(&self) {
-        self.stage.send_replace(Stage::Stops);
+        self.stage.send_replace(Stage::Stopping);
     }
 
     /// Stops the service because it cannot continue.
@@ -68,7 +68,7 @@ impl Lifecycle {
     pub async fn stopped(&self) {
         let mut stage = self.stage.subscribe();
         // This cannot fail: `self` keeps the sender alive.
-        let _ = stage.wait_for(|stage| *stage == Stage::Stops).await;
+        let _ = stage.wait_for(|stage| *stage == Stage::Stopping).await;
     }
 
     /// Returns the function for the readiness probe.
@@ -76,9 +76,9 @@ impl Lifecycle {
     pub fn readiness(&self) -> Readiness {
         let lifecycle = self.clone();
         Arc::new(move || match *lifecycle.stage.borrow() {
-            Stage::Starts => Err(format!("the {} is starting", lifecycle.service)),
-            Stage::Serves => Ok(()),
-            Stage::Stops => Err(format!("the {} is stopping", lifecycle.service)),
+            Stage::Starting => Err(format!("the {} is starting", lifecycle.service)),
+            Stage::Serving => Ok(()),
+            Stage::Stopping => Err(format!("the {} is stopping", lifecycle.service)),
         })
     }
 }
@@ -111,6 +111,7 @@ impl ServiceThread {
         let (opened, opening) = oneshot::channel();
         let (ended, end) = watch::channel(None);
         let target = name.clone();
+
         // A send fails only if the caller has stopped waiting. The service then does not run.
         let run = move || {
             let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -120,6 +121,7 @@ impl ServiceThread {
                     return;
                 }
             };
+
             let result = runtime.block_on(async {
                 match open().await {
                     Ok((value, service)) => {
@@ -132,12 +134,16 @@ impl ServiceThread {
                     }
                 }
             });
+
             runtime.shutdown_timeout(blocking_wait);
             ended.send_replace(result);
         };
-        let thread = std::thread::Builder::new().name(name.clone()).spawn(run);
-        let thread =
-            thread.map_err(|source| StartError::Io { action: "start thread", target: name.clone(), source })?;
+
+        let thread = std::thread::Builder::new().name(name.clone()).spawn(run).map_err(|source| StartError::Io {
+            action: "start thread",
+            target: name.clone(),
+            source,
+        })?;
         let value =
             opening.await.map_err(|_| StartError::Config(format!("{name} failed during startup; see its log")))??;
         Ok((value, Self { thread: Some(thread), end }))

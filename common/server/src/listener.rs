@@ -78,6 +78,7 @@ impl GrpcPort {
         let (health, health_service) = Health::serving(names).await;
         let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
         let services = DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes));
+
         let mut servers = JoinSet::new();
         let mut queues = Vec::new();
         for runtime in runtimes {
@@ -144,7 +145,7 @@ impl Health {
 /// Adds the reflection services in both versions. They list these `services`. Fails if the compiled descriptors are
 /// invalid.
 fn with_reflection(routes: Routes, services: &[&str]) -> Result<Routes, Error> {
-    let of = |own: &str| {
+    let builder_for = |own: &str| {
         let described = Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
@@ -152,8 +153,8 @@ fn with_reflection(routes: Routes, services: &[&str]) -> Result<Routes, Error> {
         listed.fold(described, Builder::with_service_name)
     };
     Ok(routes
-        .add_service(of("grpc.reflection.v1.ServerReflection").build_v1()?)
-        .add_service(of("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?))
+        .add_service(builder_for("grpc.reflection.v1.ServerReflection").build_v1()?)
+        .add_service(builder_for("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?))
 }
 
 #[cfg(test)]

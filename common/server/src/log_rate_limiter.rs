@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Allows `most` lines per interval of length `within`.
+/// Allows `lines_max` lines per interval of length `interval`.
 #[derive(Clone, Copy, Debug)]
 pub struct LogRateLimiter {
-    most: u64,
-    within: Duration,
+    lines_max: u64,
+    interval: Duration,
+    /// The start of the current interval.
     since: Mono,
+    /// Number of lines in the current interval, including the suppressed ones.
     lines: u64,
 }
 
@@ -23,22 +25,24 @@ impl Default for LogRateLimiter {
 }
 
 impl LogRateLimiter {
-    /// Allows `most` lines per interval of length `within`.
+    /// Allows `lines_max` lines per interval of length `interval`.
     #[must_use]
-    pub const fn new(most: u64, within: Duration) -> Self {
-        Self { most, within, since: Mono(0), lines: 0 }
+    pub const fn new(lines_max: u64, interval: Duration) -> Self {
+        Self { lines_max, interval, since: Mono(0), lines: 0 }
     }
 
     /// Counts a line. Returns whether to write it, and how many lines were suppressed in the interval that has just
     /// ended.
     pub fn one_more(&mut self, now: Mono) -> (bool, u64) {
         let mut left_out = 0;
-        if now.since(self.since) >= self.within {
-            left_out = self.lines.saturating_sub(self.most);
-            (self.since, self.lines) = (now, 0);
+        if now.since(self.since) >= self.interval {
+            left_out = self.lines.saturating_sub(self.lines_max);
+            self.since = now;
+            self.lines = 0;
         }
+
         self.lines += 1;
-        (self.lines <= self.most, left_out)
+        (self.lines <= self.lines_max, left_out)
     }
 }
 

@@ -23,6 +23,7 @@ fn kernel_value(linux_path: &str, macos_name: &str) -> io::Result<String> {
     if cfg!(not(target_os = "macos")) {
         return Ok(fs::read_to_string(linux_path)?.trim().to_owned());
     }
+
     let output = Command::new("/usr/sbin/sysctl").args(["-n", macos_name]).output()?;
     if !output.status.success() {
         return Err(io::Error::other(format!("`sysctl {macos_name}` failed")));

@@ -8,12 +8,19 @@ use std::str::FromStr;
 
 /// Assumed memory size in bytes, if the system does not report one.
 const UNKNOWN_MACHINE: u64 = 2 * 1024 * 1024 * 1024;
-/// The controller, mount point and memory limit file of each cgroup layout: version 2, version 2 alongside version 1,
-/// and version 1.
-const CONTROL_GROUPS: [(&str, &str, &str); 3] = [
-    ("", "sys/fs/cgroup", "memory.max"),
-    ("", "sys/fs/cgroup/unified", "memory.max"),
-    ("memory", "sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+
+/// Where one layout of control groups keeps the memory limit.
+struct CgroupLayout {
+    controller: &'static str,
+    mount: &'static str,
+    limit_file: &'static str,
+}
+
+/// Version 2, version 2 alongside version 1, and version 1.
+const CGROUP_LAYOUTS: [CgroupLayout; 3] = [
+    CgroupLayout { controller: "", mount: "sys/fs/cgroup", limit_file: "memory.max" },
+    CgroupLayout { controller: "", mount: "sys/fs/cgroup/unified", limit_file: "memory.max" },
+    CgroupLayout { controller: "memory", mount: "sys/fs/cgroup/memory", limit_file: "memory.limit_in_bytes" },
 ];
 
 /// Returns how many bytes of memory this process may use. This is the machine's memory, or the limit of the process's
@@ -66,18 +73,26 @@ fn machine(root: &Path) -> Option<u64> {
 /// In a container, the path can refer to the host's hierarchy. However, the container mounts only its own control
 /// group, at the root. This function therefore skips control groups that do not exist.
 fn limits(root: &Path, line: &str) -> Vec<u64> {
-    let mut fields = line.splitn(3, ':').skip(1);
-    let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {
-        return Vec::new();
-    };
+    let Some((_hierarchy, rest)) = line.split_once(':') else { return Vec::new() };
+    let Some((controllers, path)) = rest.split_once(':') else { return Vec::new() };
     let names: PathBuf = Path::new(path).components().filter(|part| matches!(part, Component::Normal(_))).collect();
-    let mounts =
-        CONTROL_GROUPS.into_iter().filter(|(controller, ..)| controllers.split(',').any(|name| name == *controller));
-    mounts
-        .flat_map(|(_, mount, file)| names.ancestors().map(move |group| root.join(mount).join(group).join(file)))
-        // The value "max" means that there is no limit.
-        .filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok())
-        .collect()
+
+    let mut limits = Vec::new();
+    for layout in CGROUP_LAYOUTS {
+        if !controllers.split(',').any(|name| name == layout.controller) {
+            continue;
+        }
+        for group in names.ancestors() {
+            let file = root.join(layout.mount).join(group).join(layout.limit_file);
+            // The value "max" means that there is no limit.
+            if let Ok(text) = std::fs::read_to_string(file)
+                && let Ok(limit) = text.trim().parse()
+            {
+                limits.push(limit);
+            }
+        }
+    }
+    limits
 }
 
 /// A number of bytes, written for example as `512MiB`.

@@ -240,6 +240,7 @@ impl Metrics {
     }
 }
 
+/// Checks a metric against the naming conventions.
 fn check(name: &str, help: &str, kind: MetricType) -> Result<(), &'static str> {
     let ends_with = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
     if !name.starts_with(PREFIX) {

@@ -75,25 +75,12 @@ pub fn run<S, F>(
 where
     F: Future<Output = Result<(), ExitReason>>,
 {
-    let ended = settings.map_err(ExitReason::from).and_then(|settings| {
-        if check_only {
-            return Ok(());
-        }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime =
-            runtime.map_err(|error| ExitReason::Service(format!("cannot start the async runtime: {error}")))?;
-        let ended = runtime.block_on(async {
-            let guard = telemetry::init(name, &telemetry(&settings))?;
-            let ended = serve(settings, Signals::listen()?).await;
-            if let Err(failure) = &ended {
-                tracing::error!(%failure, "service stopped after an error");
-            }
-            guard.shutdown().await;
-            ended
-        });
-        runtime.shutdown_background();
-        ended
-    });
+    let ended = match settings {
+        Err(error) => Err(ExitReason::from(error)),
+        Ok(_) if check_only => Ok(()),
+        Ok(settings) => run_service(name, &telemetry(&settings), |signals| serve(settings, signals)),
+    };
+
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -102,6 +89,34 @@ where
             failure.exit_code()
         }
     }
+}
+
+/// Runs `serve` on a new runtime, with logs and traces.
+fn run_service<F>(
+    name: &'static str,
+    config: &TelemetryConfig,
+    serve: impl FnOnce(Signals) -> F,
+) -> Result<(), ExitReason>
+where
+    F: Future<Output = Result<(), ExitReason>>,
+{
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| ExitReason::Service(format!("cannot start the async runtime: {error}")))?;
+
+    let ended = runtime.block_on(async {
+        let guard = telemetry::init(name, config)?;
+        let ended = serve(Signals::listen()?).await;
+        if let Err(failure) = &ended {
+            tracing::error!(%failure, "service stopped after an error");
+        }
+        guard.shutdown().await;
+        ended
+    });
+
+    runtime.shutdown_background();
+    ended
 }
 
 /// Listens for `SIGTERM` and `SIGINT` (Ctrl-C).
@@ -142,6 +157,7 @@ impl Signals {
             never = registration.keep() => match never {},
             () = self.next() => {}
         }
+
         // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
         // requests to etcd.
         let stopping = tokio::task::spawn_blocking(move || {

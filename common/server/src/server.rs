@@ -108,27 +108,34 @@ impl<T: Send + 'static> Server<T> {
         create: impl FnOnce(ServerContext) -> (Routes, T) + Send + 'static,
     ) -> Result<Self, StartError> {
         let context = ServerContext::open(name, &config, store.clone(), clock).await?;
+
         let cannot_bind = move |error| StartError::bind(&format!("the {name}"), config.listen, error);
         let reserved = ReservedPort::at(config.listen).map_err(cannot_bind)?;
         let address = reserved.address().map_err(cannot_bind)?;
         let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &context.metrics);
-        let (registry, lifecycle) = (context.metrics.registry().clone(), context.lifecycle.clone());
+
+        let registry = context.metrics.registry().clone();
+        let lifecycle = context.lifecycle.clone();
         let tls = context.tls.as_ref();
         let metrics_server =
             MetricsServer::start_if(config.metrics_listen, tls, registry.clone(), lifecycle.readiness()).await?;
         let acceptor = tls.map(|tls| tls.acceptor(port));
+
+        // The rest runs on the server's thread, because sockets and tasks belong to the runtime that creates them.
         let crash = CancellationToken::new();
-        let (crashed, backends) = (crash.clone(), context.backends.clone());
+        let crashed = crash.clone();
+        let backends = context.backends.clone();
         let open = move || async move {
             let threads = ServingThreads::start(name, config.threads, DRAIN).await?;
             let listener = reserved.listen().map_err(cannot_bind)?;
             let port =
                 GrpcPort { listener, acceptor, config: config.connections, limits, window_bytes: CLIENT_WINDOW_BYTES };
-            let (cluster_clock, lifecycle) = (context.cluster_clock.clone(), context.lifecycle.clone());
-            tokio::spawn(context.requests.clone().expire_pauses());
-            tokio::spawn(context.guard.clone().end_expired());
-            tokio::spawn(cluster_clock.clone().follow(context.table.clone(), context.backends.clone()));
+
+            let cluster_clock = context.cluster_clock.clone();
+            let lifecycle = context.lifecycle.clone();
+            context.spawn_background_tasks();
             let (routes, services) = create(context);
+
             let serving = async move {
                 cluster_clock.refreshed().await;
                 lifecycle.serves();
@@ -137,6 +144,7 @@ impl<T: Send + 'static> Server<T> {
                     () = drain_timeout(&lifecycle) => Ok(()),
                     () = crashed.cancelled() => Ok(()),
                 };
+
                 lifecycle.stops();
                 served.map_err(|error| {
                     tracing::error!(%error, "the {name} stopped after an error");
@@ -146,6 +154,7 @@ impl<T: Send + 'static> Server<T> {
             };
             Ok((services, serving))
         };
+
         let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN, open).await?;
         Ok(Self { name, store, address, metrics_server, registry, services, backends, lifecycle, crash, thread })
     }
@@ -208,6 +217,13 @@ impl<T> Drop for Server<T> {
 }
 
 impl ServerContext {
+    fn spawn_background_tasks(&self) {
+        tokio::spawn(self.requests.clone().expire_pauses());
+        tokio::spawn(self.guard.clone().end_expired());
+        tokio::spawn(self.cluster_clock.clone().follow(self.table.clone(), self.backends.clone()));
+    }
+
+    /// Loads the certificates, the cluster map and the tokens, and creates everything that depends on them.
     async fn open(
         name: &'static str,
         config: &ServerConfig,
@@ -216,16 +232,20 @@ impl ServerContext {
     ) -> Result<Self, StartError> {
         let metrics = Metrics::new();
         let tls = Tls::open(&config.tls, &metrics)?;
+
         let (map, tokens) = store.load_at_start().await.map_err(|error| {
             StartError::Config(format!("cannot read the cluster map from the metadata store: {error}"))
         })?;
         register_metadata(store.untyped(), &metrics);
+
         let guard = Guard::open(&config.auth, clock.clone(), &metrics)?;
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
+
         let table = Arc::new(RoutingTable::new(map));
         register_release(table.clone(), &metrics);
         let backends = Backends::new(Dialer::of(tls.as_ref()).through(config.detour.clone()), guard.to_show());
+
         Ok(Self {
             audit: Audit::open(&config.audit, clock.clone())?,
             cluster_clock: ClusterClock::new(clock.clone()),

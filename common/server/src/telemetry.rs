@@ -131,21 +131,23 @@ impl Drop for TelemetryGuard {
 pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<TelemetryGuard, StartError> {
     config.validate()?;
     let filter = config.targets()?;
-    let again =
+    let already_initialised =
         |error: &dyn std::fmt::Display| StartError::Config(format!("telemetry is already initialised: {error}"));
+
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match config.format {
         LogFormat::Human => lines.boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     let layers = tracing_subscriber::registry().with(lines).with(filter);
-    layers.try_init().map_err(|error| again(&error))?;
+    layers.try_init().map_err(|error| already_initialised(&error))?;
+
     let Some(endpoint) = config.otlp_endpoint.as_deref() else {
         return Ok(TelemetryGuard { exporter: None });
     };
     let exporter = Arc::new(exporter(service, endpoint, config)?);
     let recorder = Recorder::new(Otlp(exporter.clone()), config.trace_ratio);
-    trace::install(recorder).map_err(|error| again(&error))?;
+    trace::install(recorder).map_err(|error| already_initialised(&error))?;
     Ok(TelemetryGuard { exporter: Some(exporter) })
 }
 
@@ -154,6 +156,7 @@ fn exporter(service: &'static str, endpoint: &str, config: &TelemetryConfig) -> 
     let exporter = exporter.map_err(|error| invalid("telemetry.otlp_endpoint", error.to_string()))?;
     let batches = BatchConfigBuilder::default().with_max_queue_size(QUEUE).with_scheduled_delay(EXPORT_EVERY).build();
     let mut processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
+
     let instance = config.instance.clone().unwrap_or_else(|| format!("{:016x}", random_u64()));
     let attributes =
         [KeyValue::new("service.instance.id", instance), KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))];
@@ -176,11 +179,13 @@ fn span_data(record: FinishedSpan) -> SpanData {
     let flags = TraceFlags::new(u8::from(context.sampled));
     let mut events = SpanEvents::default();
     events.events = record.events.into_iter().map(|(at, what)| Event::new(what, at, Vec::new(), 0)).collect();
+
     let attributes = record.attributes.into_iter().map(|(name, value)| match value {
         Value::Text(text) => KeyValue::new(name, text),
         Value::Number(number) => KeyValue::new(name, i64::try_from(number).unwrap_or(i64::MAX)),
     });
     let mut attributes: Vec<KeyValue> = attributes.collect();
+
     let status = match record.failed {
         Some(failed) => {
             attributes.push(KeyValue::new("error.type", failed.code));
@@ -188,6 +193,7 @@ fn span_data(record: FinishedSpan) -> SpanData {
         }
         None => Status::Unset,
     };
+
     SpanData {
         span_context: SpanContext::new(context.trace.into(), context.span.into(), flags, false, TraceState::default()),
         parent_span_id: record.parent.map_or(SpanId::INVALID, Into::into),

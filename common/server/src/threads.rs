@@ -56,11 +56,14 @@ pub(crate) struct ServingThreads {
 impl ServingThreads {
     /// Starts threads until there are `count`, including the current one. The default is one for each core.
     pub(crate) async fn start(name: &str, count: Option<u32>, blocking_wait: Duration) -> Result<Self, StartError> {
-        let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-        let count = count.map_or_else(cores, |count| count as usize).min(THREADS_MAX);
+        let count = match count {
+            Some(count) => count as usize,
+            None => std::thread::available_parallelism().map_or(1, usize::from),
+        };
+
         let mut threads =
             Self { runtimes: vec![Handle::current()], started: Vec::new(), stop: CancellationToken::new() };
-        for number in 1..count {
+        for number in 1..count.min(THREADS_MAX) {
             let stop = threads.stop.clone();
             let run = async move {
                 stop.cancelled().await;
@@ -70,6 +73,7 @@ impl ServingThreads {
                 NUMBER.set(number);
                 Ok((Handle::current(), run))
             };
+
             let (runtime, thread) = ServiceThread::start(format!("{name}-{number}"), blocking_wait, open).await?;
             threads.runtimes.push(runtime);
             threads.started.push(thread);

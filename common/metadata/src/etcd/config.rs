@@ -95,6 +95,7 @@ impl EtcdConfig {
         if self.endpoints.is_empty() {
             return Err(invalid("etcd.endpoints", "no endpoint; set one, for example http://127.0.0.1:2379"));
         }
+
         for endpoint in &self.endpoints {
             let has_scheme = endpoint.starts_with(PLAIN) || endpoint.starts_with(ENCRYPTED);
             if !has_scheme || Endpoint::from_shared(endpoint.clone()).is_err() {
@@ -102,6 +103,7 @@ impl EtcdConfig {
                 return Err(invalid("etcd.endpoints", reason));
             }
         }
+
         if self.is_encrypted() && self.endpoints.iter().any(|endpoint| endpoint.starts_with(PLAIN)) {
             let reason = "http:// and https:// are mixed; use https:// for all endpoints";
             return Err(invalid("etcd.endpoints", reason));
@@ -114,16 +116,20 @@ impl EtcdConfig {
             let reason = "missing; https:// endpoints need the CA certificate that signed etcd's certificates";
             return Err(invalid("etcd.ca_file", reason));
         }
+
         let named = [
             ("etcd.ca_file", self.ca_file.is_some()),
             ("etcd.certificate_file", self.certificate_file.is_some()),
             ("etcd.key_file", self.key_file.is_some()),
             ("etcd.server_name", self.server_name.is_some()),
         ];
-        if let Some((key, _)) = named.iter().find(|(_, is_named)| *is_named && !self.is_encrypted()) {
+        if !self.is_encrypted()
+            && let Some((key, _)) = named.iter().find(|(_, is_named)| *is_named)
+        {
             let reason = "has no effect without encryption; use https:// in etcd.endpoints or remove this setting";
             return Err(invalid(*key, reason));
         }
+
         match (&self.certificate_file, &self.key_file) {
             (Some(_), None) => Err(invalid("etcd.key_file", "missing; etcd.certificate_file needs its private key")),
             (None, Some(_)) => Err(invalid("etcd.certificate_file", "missing; etcd.key_file needs its certificate")),
@@ -136,11 +142,13 @@ impl Validate for EtcdConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         self.validate_endpoints()?;
         self.validate_certificates()?;
+
         match (&self.user, &self.password) {
             (Some(_), None) => return Err(invalid("etcd.password", "missing; etcd.user needs a password")),
             (None, Some(_)) => return Err(invalid("etcd.user", "missing; etcd.password needs a user")),
             _ => {}
         }
+
         if self.quota_bytes == 0 {
             return Err(invalid("etcd.quota_bytes", "must be 1 or more"));
         }

@@ -45,17 +45,17 @@ impl<'a> Counter<'a> {
             return Ok(());
         }
 
-        let lower = self.leases[usize::from(second < first)];
+        let lower = if second < first { self.leases[1] } else { self.leases[0] };
         if first.min(second).is_some() {
             let revoke = |client: Client| async move { client.lease_client().revoke(lower).await };
-            self.members.ask(revoke).await.of_write(&[LeaseId(lower.unsigned_abs())])?;
+            self.members.ask(revoke).await.for_write(&[LeaseId(lower.unsigned_abs())])?;
         }
 
         let seconds = (BASE_SECONDS + value).cast_signed();
         let grant = |client: Client| async move {
             client.lease_client().grant(seconds, Some(LeaseGrantOptions::new().with_id(lower))).await
         };
-        self.members.ask(grant).await.of_write(&[]).map(drop)
+        self.members.ask(grant).await.for_write(&[]).map(drop)
     }
 
     async fn values(&self) -> Result<(Option<u64>, Option<u64>), MetadataError> {
@@ -65,7 +65,7 @@ impl<'a> Counter<'a> {
     /// Returns `None` if the lease does not exist. etcd then reports a duration of 0.
     async fn value_of(&self, lease: i64) -> Result<Option<u64>, MetadataError> {
         let read = |client: Client| async move { client.lease_client().time_to_live(lease, None).await };
-        let granted = self.members.ask(read).await.of_read()?.granted_ttl();
+        let granted = self.members.ask(read).await.for_read()?.granted_ttl();
         Ok(u64::try_from(granted).ok().and_then(|seconds| seconds.checked_sub(BASE_SECONDS)))
     }
 }

@@ -82,9 +82,10 @@ pub fn classify(error: &Error) -> ErrorClass {
         // `etcd-client` reports the renewal of an unknown lease as a `LeaseKeepAliveError` with the text "lease not
         // found". etcd itself responds with a time to live of 0. Every other `LeaseKeepAliveError` comes from the
         // client's internal channels.
-        Error::LeaseKeepAliveError(said) => {
-            classify_message(said).filter(|class| *class == ErrorClass::NoLease).unwrap_or(ErrorClass::Unknown)
-        }
+        Error::LeaseKeepAliveError(message) => match classify_message(message) {
+            Some(ErrorClass::NoLease) => ErrorClass::NoLease,
+            _ => ErrorClass::Unknown,
+        },
         // The client detects these errors before it sends anything.
         Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::InvalidMetadataValue(_) => ErrorClass::Never,
         _ => ErrorClass::Unknown,
@@ -103,7 +104,7 @@ fn classify_status(status: &Status) -> ErrorClass {
 }
 
 fn classify_message(message: &str) -> Option<ErrorClass> {
-    KNOWN_MESSAGES.iter().find(|(said, _)| *said == message).map(|(_, class)| *class)
+    KNOWN_MESSAGES.iter().find(|(phrase, _)| *phrase == message).map(|(_, class)| *class)
 }
 
 /// Error messages with which etcd rejects a stale token. A token is stale if it has expired, predates the last change
@@ -118,7 +119,7 @@ const NO_RIGHTS: &str = "etcdserver: permission denied";
 pub(crate) fn is_stale_token(error: &Error) -> bool {
     let Error::GRpcStatus(status) = error else { return false };
     match status.message().strip_prefix(WATCH_REFUSED) {
-        Some(reason) => STALE.iter().chain([&NO_RIGHTS]).any(|said| reason.ends_with(said)),
+        Some(reason) => STALE.iter().chain([&NO_RIGHTS]).any(|phrase| reason.ends_with(phrase)),
         None => STALE.contains(&status.message()),
     }
 }
@@ -140,13 +141,13 @@ fn never_left(status: &Status) -> bool {
     false
 }
 
-pub(crate) fn of_read(error: &Error) -> MetadataError {
+pub(crate) fn for_read(error: &Error) -> MetadataError {
     MetadataError::Unavailable(explained(error))
 }
 
 /// Converts the error of a write. A missing lease maps to `Unavailable`, so a caller that needs `NoSuchLease` must
 /// check for that case first.
-pub(crate) fn of_write(error: &Error) -> MetadataError {
+pub(crate) fn for_write(error: &Error) -> MetadataError {
     match classify(error) {
         ErrorClass::NotSent | ErrorClass::NotNow | ErrorClass::NoLease => MetadataError::Unavailable(explained(error)),
         ErrorClass::Never => MetadataError::Invalid(explained(error)),
@@ -162,10 +163,13 @@ pub(crate) fn explained(error: &Error) -> String {
         Error::TransportError(error) => chain_of(error.to_string(), error),
         other => other.to_string(),
     };
-    match (text.is_empty(), tls::advice(&text)) {
-        (true, _) => format!("{error:?}"),
-        (_, Some(advice)) => format!("{advice} ({text})"),
-        (_, None) => text,
+    if text.is_empty() {
+        return format!("{error:?}");
+    }
+
+    match tls::advice(&text) {
+        Some(advice) => format!("{advice} ({text})"),
+        None => text,
     }
 }
 
@@ -209,8 +213,8 @@ mod tests {
 
     #[test]
     fn known_messages_of_etcd_determine_the_outcome() {
-        for (said, class) in KNOWN_MESSAGES.iter().filter(|(said, _)| said.starts_with("etcdserver: ")) {
-            assert_eq!(classify(&status(Code::Unknown, said)), *class, "{said}");
+        for (phrase, class) in KNOWN_MESSAGES.iter().filter(|(phrase, _)| phrase.starts_with("etcdserver: ")) {
+            assert_eq!(classify(&status(Code::Unknown, phrase)), *class, "{phrase}");
         }
         let gone = Error::LeaseKeepAliveError("lease not found".into());
         assert_eq!(classify(&gone), ErrorClass::NoLease);

@@ -6,7 +6,7 @@
 //! connection is replaced after a failure, so that the new connection uses the current certificate files.
 
 use crate::etcd::config::EtcdConfig;
-use crate::etcd::errors::{ErrorClass, classify, explained, is_stale_token, of_read, of_write};
+use crate::etcd::errors::{ErrorClass, classify, explained, for_read, for_write, is_stale_token};
 use crate::etcd::tls;
 use crate::{LeaseId, MetadataError};
 use etcd_client::{Client, ConnectOptions, Error};
@@ -96,13 +96,14 @@ impl Members {
 
     /// Returns the connection to an endpoint and opens it if necessary. If a user is configured, opening also requests
     /// a token. If opening fails, the next call tries again.
-    async fn connection(&self, at: usize) -> Result<Arc<Connection>, Error> {
-        let mut slot = self.connections[at].lock().await;
+    async fn connection(&self, endpoint: usize) -> Result<Arc<Connection>, Error> {
+        let mut slot = self.connections[endpoint].lock().await;
         if let Some(connection) = &*slot {
             return Ok(connection.clone());
         }
+
         let connection = Arc::new(Connection {
-            client: Client::connect([&self.config.endpoints[at]], Some(self.options()?)).await?,
+            client: Client::connect([&self.config.endpoints[endpoint]], Some(self.options()?)).await?,
             renewals: Mutex::new(0),
         });
         *slot = Some(connection.clone());
@@ -116,9 +117,11 @@ impl Members {
             .with_keep_alive(PING_EVERY, PONG_WITHIN)
             // Require a leader. Otherwise, a member that has lost its leader keeps a watch open but sends no changes.
             .with_require_leader(true);
+
         if let (Some(user), Some(password)) = (&config.user, &config.password) {
             options = options.with_user(user, password);
         }
+
         match tls::options(config) {
             Ok(Some(tls)) => options = options.with_tls(tls),
             Ok(None) => {}
@@ -130,11 +133,11 @@ impl Members {
     }
 
     /// Drops a TLS connection after a failure, so that the next request reads the certificate files again.
-    async fn reconsider(&self, at: usize, connection: &Arc<Connection>) {
+    async fn drop_tls_connection(&self, endpoint: usize, connection: &Arc<Connection>) {
         if self.config.ca_file.is_none() {
             return;
         }
-        let mut slot = self.connections[at].lock().await;
+        let mut slot = self.connections[endpoint].lock().await;
         if slot.as_ref().is_some_and(|kept| Arc::ptr_eq(kept, connection)) {
             *slot = None;
         }
@@ -147,45 +150,49 @@ impl Members {
         F: Future<Output = Result<T, Error>>,
     {
         let mut turn = Turn::of(self);
-        let (count, first) = (self.connections.len(), turn.at());
+        let count = self.connections.len();
+        let first = turn.endpoint();
+
         let asking = async {
             let mut reason = String::new();
-            for at in (first..first + count).map(|at| at % count) {
-                turn.at.store(at, Ordering::Relaxed);
-                match self.ask_one(at, &request).await {
-                    Ok(answer) => return Answer::Got(answer),
+            for endpoint in (first..first + count).map(|endpoint| endpoint % count) {
+                turn.endpoint.store(endpoint, Ordering::Relaxed);
+                match self.ask_one(endpoint, &request).await {
+                    Ok(answer) => return Answer::Success(answer),
                     Err(MemberError::NotSent(error)) => {
-                        reason = format!("{}: {}", self.config.endpoints[at], explained(&error));
+                        reason = format!("{}: {}", self.config.endpoints[endpoint], explained(&error));
                     }
                     Err(MemberError::Failed(error)) => return Answer::Failed(error),
                 }
             }
             Answer::NotSent(reason)
         };
+
         let within = self.config.request_timeout;
         let answer = tokio::time::timeout(within, asking).await.unwrap_or_else(|_| {
-            let asked = &self.config.endpoints[turn.at()];
-            Answer::Late(format!("no response from {asked} within {} ms", within.as_millis()))
+            let asked = &self.config.endpoints[turn.endpoint()];
+            Answer::TimedOut(format!("no response from {asked} within {} ms", within.as_millis()))
         });
-        turn.was_good = !answer.is_a_members_failure();
+        turn.has_succeeded = !answer.is_member_failure();
         answer
     }
 
-    async fn ask_one<T, F>(&self, at: usize, request: &impl Fn(Client) -> F) -> Result<T, MemberError>
+    async fn ask_one<T, F>(&self, endpoint: usize, request: &impl Fn(Client) -> F) -> Result<T, MemberError>
     where
         F: Future<Output = Result<T, Error>>,
     {
         // Opening a connection may ask etcd for a token, but it does not send the caller's request. If opening fails,
         // that request was therefore not sent.
-        let connection = self.connection(at).await.map_err(MemberError::NotSent)?;
+        let connection = self.connection(endpoint).await.map_err(MemberError::NotSent)?;
         let answer = connection.ask(request).await;
+
         let is_broken = match &answer {
             Ok(_) => false,
             Err(MemberError::NotSent(_)) => true,
             Err(MemberError::Failed(error)) => classify(error) == ErrorClass::Unknown,
         };
         if is_broken {
-            self.reconsider(at, &connection).await;
+            self.drop_tls_connection(endpoint, &connection).await;
         }
         answer
     }
@@ -196,68 +203,68 @@ impl Members {
 struct Turn<'a> {
     members: &'a Members,
     /// Index of the endpoint.
-    at: AtomicUsize,
-    was_good: bool,
+    endpoint: AtomicUsize,
+    has_succeeded: bool,
 }
 
 impl<'a> Turn<'a> {
     fn of(members: &'a Members) -> Self {
-        Self { members, at: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)), was_good: false }
+        Self { members, endpoint: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)), has_succeeded: false }
     }
 
-    fn at(&self) -> usize {
-        self.at.load(Ordering::Relaxed)
+    fn endpoint(&self) -> usize {
+        self.endpoint.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let next = self.at() + usize::from(!self.was_good);
+        let next = if self.has_succeeded { self.endpoint() } else { self.endpoint() + 1 };
         self.members.preferred.store(next % self.members.connections.len(), Ordering::Relaxed);
     }
 }
 
 /// Result of one request.
 pub(crate) enum Answer<T> {
-    Got(T),
+    Success(T),
     Failed(Error),
     /// The request was never sent.
     NotSent(String),
     /// The request exceeded `request_timeout`.
-    Late(String),
+    TimedOut(String),
 }
 
 impl<T> Answer<T> {
     /// Whether the request failed for a reason that may be specific to this etcd member, so that another member might
     /// succeed.
-    fn is_a_members_failure(&self) -> bool {
+    fn is_member_failure(&self) -> bool {
         match self {
-            Answer::Got(_) => false,
+            Answer::Success(_) => false,
             Answer::Failed(error) => matches!(classify(error), ErrorClass::Unknown | ErrorClass::NotNow),
-            Answer::NotSent(_) | Answer::Late(_) => true,
+            Answer::NotSent(_) | Answer::TimedOut(_) => true,
         }
     }
 
-    pub(crate) fn of_read(self) -> Result<T, MetadataError> {
+    pub(crate) fn for_read(self) -> Result<T, MetadataError> {
         match self {
-            Answer::Got(answer) => Ok(answer),
-            Answer::Failed(error) => Err(of_read(&error)),
-            Answer::NotSent(reason) | Answer::Late(reason) => Err(MetadataError::Unavailable(reason)),
+            Answer::Success(answer) => Ok(answer),
+            Answer::Failed(error) => Err(for_read(&error)),
+            Answer::NotSent(reason) | Answer::TimedOut(reason) => Err(MetadataError::Unavailable(reason)),
         }
     }
 
     /// Converts the result of a write. `leases` are the leases that the write refers to.
-    pub(crate) fn of_write(self, leases: &[LeaseId]) -> Result<T, MetadataError> {
+    pub(crate) fn for_write(self, leases: &[LeaseId]) -> Result<T, MetadataError> {
         match (self, leases) {
-            (Answer::Got(answer), _) => Ok(answer),
+            (Answer::Success(answer), _) => Ok(answer),
             // Report `NoSuchLease` only if the write names exactly one lease, because etcd does not say which of
             // several leases is missing.
             (Answer::Failed(error), [lease]) if classify(&error) == ErrorClass::NoLease => {
                 Err(MetadataError::NoSuchLease { lease: *lease })
             }
-            (Answer::Failed(error), _) => Err(of_write(&error)),
+            (Answer::Failed(error), _) => Err(for_write(&error)),
             (Answer::NotSent(reason), _) => Err(MetadataError::Unavailable(reason)),
-            (Answer::Late(reason), _) => Err(MetadataError::Unknown(reason)),
+            (Answer::TimedOut(reason), _) => Err(MetadataError::Unknown(reason)),
         }
     }
 }

@@ -115,20 +115,22 @@ impl Metadata for EtcdMetadata {
             let key = key.clone();
             async move { client.kv_client().max_decoding_message_size(MAX_ANSWER_BYTES).get(key, None).await }
         };
-        let answer = self.members.ask(get).await.of_read()?;
+        let answer = self.members.ask(get).await.for_read()?;
         Ok(answer.kvs().first().and_then(|found| self.key_value(found)))
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
         let prefix = self.key(prefix);
         let list = |client: Client| {
-            let (prefix, options) = (prefix.clone(), GetOptions::new().with_prefix());
+            let prefix = prefix.clone();
+            let options = GetOptions::new().with_prefix();
             async move {
                 let mut kv = client.kv_client().max_decoding_message_size(MAX_ANSWER_BYTES);
                 kv.get(prefix, Some(options)).await
             }
         };
-        let answer = self.members.ask(list).await.of_read()?;
+
+        let answer = self.members.ask(list).await.for_read()?;
         let revision = revision(answer.header())
             .ok_or_else(|| MetadataError::Unavailable("etcd's response has no revision".to_owned()))?;
         let entries = answer.kvs().iter().filter_map(|found| self.key_value(found)).collect();
@@ -138,20 +140,23 @@ impl Metadata for EtcdMetadata {
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         check_txn(&compare, &ops)?;
         let leases = leases_of(&ops);
+
         let compare: Vec<_> = compare
             .into_iter()
-            .map(|one| {
+            .map(|comparison| {
                 let equal = etcd_client::CompareOp::Equal;
-                etcd_client::Compare::mod_revision(self.key(&one.key), equal, as_etcd(one.mod_revision))
+                etcd_client::Compare::mod_revision(self.key(&comparison.key), equal, as_etcd(comparison.mod_revision))
             })
             .collect();
         let ops: Result<Vec<TxnOp>, MetadataError> = ops.into_iter().map(|op| self.op(op)).collect();
         let txn = Txn::new().when(compare).and_then(nested(ops?));
+
         let commit = |client: Client| {
             let txn = txn.clone();
             async move { client.kv_client().txn(txn).await }
         };
-        let answer = self.members.ask(commit).await.of_write(&leases)?;
+        let answer = self.members.ask(commit).await.for_write(&leases)?;
+
         let revision = revision(answer.header())
             .ok_or_else(|| MetadataError::Unknown("etcd's response has no revision".to_owned()))?;
         Ok(if answer.succeeded() { TxnOutcome::Succeeded { revision } } else { TxnOutcome::Failed { revision } })
@@ -169,12 +174,14 @@ impl Metadata for EtcdMetadata {
 
     async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
         let status = |client: Client| async move { client.maintenance_client().status().await };
-        let status = self.members.ask(status).await.of_read()?;
+        let status = self.members.ask(status).await.for_read()?;
         let used_bytes = u64::try_from(status.db_size()).unwrap_or(0);
+
         // After this alarm, etcd rejects writes whatever its size is.
         if status.errors().iter().any(|error| error.contains("NOSPACE")) {
             return Ok(Some(StoreSpace { used_bytes, quota_bytes: used_bytes }));
         }
+
         let reported = u64::try_from(status.db_size_quota()).ok().filter(|quota| *quota > 0);
         Ok(Some(StoreSpace { used_bytes, quota_bytes: reported.unwrap_or(self.config().quota_bytes) }))
     }
@@ -183,6 +190,7 @@ impl Metadata for EtcdMetadata {
         let key = self.key(prefix);
         // etcd interprets revision 0 as "from now on".
         let from = from.max(Revision(1));
+
         let create = |client: Client| {
             let options = WatchOptions::new().with_prefix().with_start_revision(as_etcd(from));
             let key = key.clone();
@@ -197,10 +205,12 @@ impl Metadata for EtcdMetadata {
                 }
             }
         };
-        let (changes, first) = self.members.ask(create).await.of_read()?;
+
+        let (changes, first) = self.members.ask(create).await.for_read()?;
         if first.is_none() {
             return Err(MetadataError::Unavailable("etcd closed the watch before its first response".to_owned()));
         }
+
         let forgotten = self.is_compaction(&key, from).await?;
         Ok(watch::stream(self.config().prefix.clone(), changes, first, forgotten.then_some(from)))
     }
@@ -209,12 +219,14 @@ impl Metadata for EtcdMetadata {
         if ttl.is_zero() {
             return Err(MetadataError::Invalid("a lease must be longer than 0 s".to_owned()));
         }
+
         // etcd counts in seconds. The lease can be longer than requested, but never shorter.
         let seconds = ttl.as_millis().div_ceil(1000);
         let seconds = i64::try_from(seconds)
             .map_err(|_| MetadataError::Invalid(format!("a lease of {seconds} s is too long")))?;
+
         let grant = |client: Client| async move { client.lease_client().grant(seconds, None).await };
-        let granted = self.members.ask(grant).await.of_write(&[])?;
+        let granted = self.members.ask(grant).await.for_write(&[])?;
         u64::try_from(granted.id())
             .map(LeaseId)
             .map_err(|_| MetadataError::Unknown(format!("etcd granted a lease with the invalid id {}", granted.id())))
@@ -223,13 +235,13 @@ impl Metadata for EtcdMetadata {
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let id = lease_as_etcd(lease)?;
         let keep = |client: Client| async move { client.lease_client().keep_alive(id).await };
-        self.members.ask(keep).await.of_write(&[lease]).map(drop)
+        self.members.ask(keep).await.for_write(&[lease]).map(drop)
     }
 
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let id = lease_as_etcd(lease)?;
         let revoke = |client: Client| async move { client.lease_client().revoke(id).await };
-        self.members.ask(revoke).await.of_write(&[lease]).map(drop)
+        self.members.ask(revoke).await.for_write(&[lease]).map(drop)
     }
 }
 
@@ -263,7 +275,7 @@ impl EtcdMetadata {
         match self.members.ask(look).await {
             Answer::Failed(Error::GRpcStatus(status)) if status.message() == watch::COMPACTED => Ok(true),
             Answer::Failed(Error::GRpcStatus(status)) if status.message() == watch::FUTURE => Ok(false),
-            answer => answer.of_read().map(|_| false),
+            answer => answer.for_read().map(|_| false),
         }
     }
 }

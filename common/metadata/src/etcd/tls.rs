@@ -17,9 +17,11 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
     let Some(ca_file) = &config.ca_file else {
         return Ok(None);
     };
+
     let authority = read("etcd.ca_file", ca_file, CERTIFICATE)?;
     let mut options =
         TlsOptions::new().ca_certificate(Certificate::from_pem(&authority)).timeout(config.connect_timeout);
+
     if let (Some(file), Some(key)) = (&config.certificate_file, &config.key_file) {
         let certificate = read("etcd.certificate_file", file, CERTIFICATE)?;
         // Check the expiry here, because etcd rejects an expired certificate by closing the connection without a
@@ -31,6 +33,7 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         let key = read("etcd.key_file", key, KEY)?;
         options = options.identity(Identity::from_pem(certificate, key));
     }
+
     if let Some(name) = &config.server_name {
         options = options.domain_name(name);
     }
@@ -96,7 +99,8 @@ pub(crate) fn advice(text: &str) -> Option<&'static str> {
         ("without sending TLS close_notify", HUNG_UP),
         ("InvalidContentType", "the endpoint does not use TLS: use http:// in etcd.endpoints, or enable TLS in etcd"),
     ];
-    let found = ADVICE.iter().find(|(said, _)| text.contains(said));
+
+    let found = ADVICE.iter().find(|(phrase, _)| text.contains(phrase));
     found.map(|(_, advice)| *advice)
 }
 

@@ -45,13 +45,15 @@ pub(crate) fn stream(
     forgotten: Option<Revision>,
 ) -> WatchStream {
     let mut follower = Follower { prefix, changes, ready: VecDeque::new(), end: None, ended: false };
-    match forgotten {
-        Some(from) => follower.end = Some(WatchError::Compacted { compacted: from }),
-        None => first.iter().for_each(|first| follower.take(first)),
+    if let Some(compacted) = forgotten {
+        follower.end = Some(WatchError::Compacted { compacted });
+    } else if let Some(first) = &first {
+        follower.take(first);
     }
     futures::stream::unfold(follower, Follower::next).boxed()
 }
 
+/// State of one watch.
 struct Follower {
     prefix: String,
     /// The bidirectional gRPC stream. The client must keep its sending half open, because closing that half makes etcd
@@ -72,10 +74,12 @@ impl Follower {
             if self.ended {
                 return None;
             }
+
             if let Some(end) = self.end.take() {
                 self.ended = true;
                 return Some((Err(end), self));
             }
+
             match self.changes.message().await {
                 Ok(Some(message)) => self.take(&message),
                 Ok(None) => self.end = Some(WatchError::Unavailable("etcd closed the watch".to_owned())),
@@ -84,6 +88,7 @@ impl Follower {
         }
     }
 
+    /// Queues the events of a response, and notes whether it ends the watch.
     fn take(&mut self, message: &WatchResponse) {
         self.ready.extend(message.events().iter().filter_map(|event| {
             let found = event.kv()?;
@@ -93,6 +98,7 @@ impl Follower {
                 _ => key_value(&self.prefix, found).map(WatchEvent::Put),
             }
         }));
+
         if message.compact_revision() > 0 {
             // The compaction revision itself also counts as compacted, because etcd may have dropped its deletes.
             let compacted = Revision(u64::try_from(message.compact_revision()).unwrap_or(0));

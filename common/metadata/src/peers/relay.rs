@@ -99,6 +99,7 @@ impl Relay {
             };
             let works = result.is_ok();
             self.probed.send_replace(Some(result));
+
             if works && !matches!(self.route(), Route::Direct) {
                 tracing::info!("the connection to the metadata store works again");
                 self.route.send_replace(Route::Direct);
@@ -113,6 +114,7 @@ impl Relay {
         let Some(Err(error)) = self.probed.borrow().clone() else {
             return false;
         };
+
         match (self.route(), peer) {
             (Route::Lost, None) => false,
             (Route::Through(current), Some(peer)) if current.address == peer.address => false,
@@ -160,6 +162,7 @@ impl Peer {
             let reason = format!("no response from the relay {}: {reason}", self.address);
             if is_read { MetadataError::Unavailable(reason) } else { MetadataError::Unknown(reason) }
         };
+
         match timeout(CALL_TIMEOUT, self.client.relay(relayed(&call))).await {
             Ok(Ok(response)) => codec::decode_versioned(&response.get_ref().encoded)
                 .unwrap_or_else(|error| Err(lost(&error.to_string()))),
@@ -174,6 +177,7 @@ impl Peer {
             let reason = format!("the relay {} cannot open a watch", self.address);
             return Err(MetadataError::Unavailable(reason));
         };
+
         let events = changes.into_inner().map(|change| match change {
             Ok(event) => codec::decode_versioned(&event.encoded).map_err(|e| WatchError::Unavailable(e.to_string())),
             Err(status) => Err(WatchError::Unavailable(status.message().to_owned())),
@@ -232,6 +236,7 @@ impl Metadata for Relay {
             Route::Through(peer) => peer.watch(prefix, from).await?,
             Route::Direct | Route::Lost => self.direct.watch(prefix, from).await?,
         };
+
         let changes = changes.take_until(async move { drop(routes.changed().await) });
         let end = WatchError::Unavailable("the route to the metadata store has changed, or is silent".to_owned());
         Ok(changes.chain(stream::iter([Err(end)])).boxed())

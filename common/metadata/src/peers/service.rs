@@ -48,6 +48,7 @@ impl MetadataPeerService {
             let reason = "a relay grants leases of at most 1 hour; lower times.node_lease";
             return Err(MetadataError::Invalid(reason.to_owned()));
         }
+
         let lease = self.metadata.relay().direct.grant_lease(ttl).await?;
         let mut leases = self.leases.lock();
         leases.push_front(lease);
@@ -55,9 +56,12 @@ impl MetadataPeerService {
         Ok(lease)
     }
 
+    /// Returns the lease if this relay has granted it.
     fn granted(&self, lease: LeaseId) -> Result<LeaseId, MetadataError> {
-        let is_granted = self.leases.lock().contains(&lease);
-        is_granted.then_some(lease).ok_or(MetadataError::NoSuchLease { lease })
+        if !self.leases.lock().contains(&lease) {
+            return Err(MetadataError::NoSuchLease { lease });
+        }
+        Ok(lease)
     }
 
     fn check_writable(&self, key: &str) -> Result<(), MetadataError> {
@@ -72,12 +76,10 @@ impl MetadataPeerService {
     /// Returns the direct connection to the store, if all `keys` belong to this cluster.
     fn store_for<'a>(&self, keys: impl IntoIterator<Item = &'a String>) -> Result<&dyn Metadata, MetadataError> {
         let relay = self.metadata.relay();
-        match keys.into_iter().find(|key| !key.starts_with(&relay.root)) {
-            None => Ok(&*relay.direct),
-            Some(_) => {
-                Err(MetadataError::Invalid(format!("this node relays only calls for keys under {}", relay.root)))
-            }
+        if keys.into_iter().any(|key| !key.starts_with(&relay.root)) {
+            return Err(MetadataError::Invalid(format!("this node relays only calls for keys under {}", relay.root)));
         }
+        Ok(&*relay.direct)
     }
 
     async fn call(&self, call: Call) -> Result<Relayed, MetadataError> {
@@ -86,7 +88,8 @@ impl MetadataPeerService {
             Call::Get(key) => success(self.store_for([&key])?.get(&key).await?),
             Call::List(prefix) => success(self.store_for([&prefix])?.list(&prefix).await?),
             Call::Txn(compare, ops) => {
-                let store = self.store_for(compare.iter().map(|one| &one.key).chain(ops.iter().map(key_of)))?;
+                let store =
+                    self.store_for(compare.iter().map(|comparison| &comparison.key).chain(ops.iter().map(key_of)))?;
                 ops.iter().try_for_each(|op| self.check_writable(key_of(op)))?;
                 success(store.txn(compare, ops).await?)
             }

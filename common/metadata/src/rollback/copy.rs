@@ -1,10 +1,19 @@
 //! A process's local copy of the cluster's metadata keys.
 
-use super::super::snapshot::MetadataSnapshot;
-use super::super::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
 use super::{Keys, count, find, revision_of};
+use crate::snapshot::MetadataSnapshot;
+use crate::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+
+/// Orders copies by age. The revision alone is not enough: after a forced repair, the store's revision can be lower
+/// than the revision in the copy of a node that was down.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CopyVersion {
+    /// Number of completed repairs.
+    pub(super) repairs: u64,
+    pub(super) revision: Revision,
+}
 
 /// All keys of a cluster that are not attached to a lease, as of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +38,7 @@ impl StoreCopy {
         if event.revision() < self.revision || revision_of(self.get(event.key())) >= event.revision() {
             return false;
         }
+
         self.revision = self.revision.max(event.revision());
         match event {
             WatchEvent::Put(entry) if Self::includes(keys, entry) => {
@@ -53,11 +63,8 @@ impl StoreCopy {
         is_newer
     }
 
-    /// Returns the pair (number of repairs, revision). The newer of two copies has the greater pair. The revision alone
-    /// is not enough: after a forced repair, the store's revision can be lower than the revision in the copy of a node
-    /// that was down.
-    pub(super) fn version(&self, keys: &Keys) -> (u64, Revision) {
-        (count(self.get(&keys.repairs())), self.revision)
+    pub(super) fn version(&self, keys: &Keys) -> CopyVersion {
+        CopyVersion { repairs: count(self.get(&keys.repairs())), revision: self.revision }
     }
 
     /// Merges two copies. The newer copy decides which keys exist.
@@ -66,13 +73,15 @@ impl StoreCopy {
     /// copy has seen more repairs, the older copy's group configurations are obsolete, and the merge ignores them.
     pub(super) fn merge(&self, keys: &Keys, other: &Self) -> Self {
         let (newer, older) = if other.version(keys) > self.version(keys) { (other, self) } else { (self, other) };
-        let is_before_repair = older.version(keys).0 < newer.version(keys).0;
+        let is_before_repair = older.version(keys).repairs < newer.version(keys).repairs;
+
         let mut merged = newer.clone();
         for entry in older.entries().filter(|entry| keys.change(&entry.key).is_some()) {
             let is_group = keys.is_group(&entry.key);
             if is_group && is_before_repair {
                 continue;
             }
+
             // A key that the newer copy lacks is kept only if it was created during the rollback, for example by a node
             // that joined. This never applies to group keys, because groups cannot be created during a rollback.
             let is_new = entry.mod_revision > newer.revision && !is_group;
@@ -143,19 +152,23 @@ impl StoreCopy {
     /// Returns a description of the evidence that the store was rolled back since this copy was made. Returns `None` if
     /// the listing could be the same state as the copy or a later one.
     pub(super) fn contradiction(&self, keys: &Keys, listing: &Listing) -> Option<String> {
-        let repairs = [find(listing, &keys.repairs()), self.get(&keys.repairs())].map(count);
-        if repairs[0] > repairs[1] {
+        // A repair assigns new revisions, so revisions are comparable only between two repairs.
+        let store_repairs = count(find(listing, &keys.repairs()));
+        let known_repairs = count(self.get(&keys.repairs()));
+        if store_repairs > known_repairs {
             return None;
         }
-        if repairs[0] < repairs[1] {
+        if store_repairs < known_repairs {
             return Some("the store's state predates the latest repair".to_owned());
         }
+
         if listing.revision < self.revision {
             return Some(format!(
                 "the store is at revision {}, but had already reached revision {}",
                 listing.revision.0, self.revision.0
             ));
         }
+
         let changed = self.entries().find(|known| {
             find(listing, &known.key).is_some_and(|found| {
                 let is_older = found.mod_revision < known.mod_revision;

@@ -3,12 +3,12 @@
 //! A process takes a copy only if that copy could be a later state of its own. The test is the one that detects a
 //! rollback of the store. A process that has followed a restored store therefore cannot pass that state on.
 
-use super::super::peers::Relay;
-use super::super::stored_map::{MapKeys, MapReader};
-use super::super::{KeyValue, Listing, Revision, StoreError};
-use super::copy::StoreCopy;
+use super::copy::{CopyVersion, StoreCopy};
 use super::guard::{GuardedMetadata, Memory};
 use super::keeper::save_copy;
+use crate::peers::Relay;
+use crate::stored_map::{MapKeys, MapReader};
+use crate::{KeyValue, Listing, Revision, StoreError};
 use bytes::Bytes;
 use fulcrum_api::wire::internal::{CopyStamp, DescribeResponse, MetadataCopy};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
@@ -79,7 +79,7 @@ impl GuardedMetadata {
     pub(crate) fn stamp(&self) -> Stamp {
         let keys = &self.shared.keys;
         let memory = &mut *self.shared.memory.lock();
-        let (repairs, revision) = memory.copy.version(keys);
+        let CopyVersion { repairs, revision } = memory.copy.version(keys);
         let sum = *memory.sum.get_or_insert_with(|| memory.copy.sum(keys));
         Stamp { repairs, revision, sum }
     }
@@ -137,14 +137,15 @@ impl GuardedMetadata {
     pub(crate) fn copy_for(&self, known: Stamp) -> MetadataCopy {
         let memory = self.shared.memory.lock();
         // A repair gives all keys new revisions, which can be lower.
-        let is_comparable = memory.copy.version(&self.shared.keys).0 == known.repairs;
+        let is_comparable = memory.copy.version(&self.shared.keys).repairs == known.repairs;
         let since = if is_comparable { known.revision } else { Revision::ABSENT };
         MetadataCopy { since: since.0, encoded: memory.copy.without_values_before(since).encode().into() }
     }
 
     /// Replaces this process's copy by that of another process, if that copy is a later state of the same store.
     pub(crate) async fn learn_copy(&self, offered: MetadataCopy) {
-        if self.replace_copy(&offered).is_none() {
+        let is_replaced = self.replace_copy(&offered);
+        if !is_replaced {
             return;
         }
         self.announce_copy();
@@ -154,23 +155,31 @@ impl GuardedMetadata {
         self.relay().end_watches();
     }
 
-    fn replace_copy(&self, offered: &MetadataCopy) -> Option<()> {
-        let (shared, keys) = (&self.shared, &self.shared.keys);
-        let partial = StoreCopy::decode(&offered.encoded)?;
-        let mut memory = shared.memory.lock();
-        let known = &memory.copy;
-        let copy = partial.with_values_before(Revision(offered.since), known)?;
-        let own = self.instance_in(&memory);
-        let is_same_cluster = match copy.get(&keys.cluster_instance()) {
+    /// Installs the offered copy if it is a later state of the same store. Returns whether it did.
+    fn replace_copy(&self, offered: &MetadataCopy) -> bool {
+        let keys = &self.shared.keys;
+        let Some(partial) = StoreCopy::decode(&offered.encoded) else { return false };
+        let mut memory = self.shared.memory.lock();
+        let Some(copy) = partial.with_values_before(Revision(offered.since), &memory.copy) else { return false };
+
+        let own_instance = self.instance_in(&memory);
+        let is_same_cluster = if own_instance.is_empty() {
             // Only the store can tell a new node which cluster it joins.
-            _ if own.is_empty() => shared.node.is_none(),
-            found => found.is_some_and(|found| found.value == own),
+            self.shared.node.is_none()
+        } else {
+            copy.get(&keys.cluster_instance()).is_some_and(|found| found.value == own_instance)
         };
-        let order = |copy: &StoreCopy| (copy.version(keys), copy.sum(keys));
-        if !is_same_cluster || order(&copy) <= order(known) || shared.proof(&memory, &copy.listing()).is_some() {
-            return None;
+        if !is_same_cluster {
+            return false;
         }
-        shared.install(&mut memory, copy);
-        Some(())
+
+        let order = |copy: &StoreCopy| (copy.version(keys), copy.sum(keys));
+        let is_newer = order(&copy) > order(&memory.copy);
+        if !is_newer || self.shared.rollback_evidence(&memory, &copy.listing()).is_some() {
+            return false;
+        }
+
+        self.shared.install(&mut memory, copy);
+        true
     }
 }

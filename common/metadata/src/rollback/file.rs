@@ -3,8 +3,8 @@
 //!
 //! Content of the [checked file](checked_file): witness (8 bytes, little-endian), encoded copy.
 
-use super::super::checked_file;
 use super::copy::StoreCopy;
+use crate::checked_file;
 use std::io;
 use std::path::Path;
 

@@ -13,13 +13,13 @@
 //!
 //! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
 
-use super::super::cluster_store::configuration_from;
-use super::super::{
+use super::copy::StoreCopy;
+use super::saved::{Mark, SavedCopy};
+use super::{Keys, key_of, revision_of};
+use crate::cluster_store::configuration_from;
+use crate::{
     Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent, WatchStream,
 };
-use super::copy::StoreCopy;
-use super::saved::{Mark, Saved};
-use super::{Keys, key_of, revision_of};
 use fulcrum_types::NodeId;
 use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +41,17 @@ pub(super) struct Rollback {
     is_stale: AtomicBool,
 }
 
+/// What a caller's comparison means during a rollback.
+enum Comparison {
+    Fails,
+    /// It holds, and its key is read-only, so the store need not check it.
+    Holds,
+    /// It holds as long as this comparison holds in the store.
+    HoldsIf(Compare),
+}
+
 impl Rollback {
-    pub(super) fn of(saved: Saved) -> Self {
+    pub(super) fn of(saved: SavedCopy) -> Self {
         Self {
             reason: saved.mark.reason.clone(),
             mark: Some((saved.mark, saved.at)),
@@ -93,6 +102,7 @@ impl Rollback {
         MetadataError::RolledBack(self.explain())
     }
 
+    /// Reads a key. A change during the rollback takes precedence over the saved copy.
     pub(super) async fn get(
         &self,
         store: &dyn Metadata,
@@ -113,10 +123,12 @@ impl Rollback {
         Ok(self.copy.get(key).cloned())
     }
 
+    /// Lists the saved copy, together with the live processes and the changes during the rollback.
     pub(super) async fn list(&self, store: &dyn Metadata, keys: &Keys, prefix: &str) -> Result<Listing, MetadataError> {
         let lasting = self.copy.with_prefix(prefix).filter(|entry| !keys.is_internal(&entry.key));
         let mut entries: BTreeMap<String, KeyValue> = lasting.map(|entry| (entry.key.clone(), entry.clone())).collect();
         let mut revision = self.copy.revision;
+
         if let Some((mark, _)) = &self.mark {
             let mut alive = Vec::new();
             for folder in keys.liveness() {
@@ -124,12 +136,14 @@ impl Rollback {
                     alive.extend(store.list(&folder).await?.entries);
                 }
             }
+
             let changes = store.list(&keys.changes()).await?;
             revision = mark.shown(changes.revision);
             let changes = changes.entries.iter().filter_map(|entry| mark.change(keys, entry));
             let wanted = alive.into_iter().chain(changes).filter(|entry| entry.key.starts_with(prefix));
             entries.extend(wanted.map(|entry| (entry.key.clone(), entry)));
         }
+
         let entries = entries.into_values().collect();
         Ok(Listing { revision, entries })
     }
@@ -146,20 +160,21 @@ impl Rollback {
         let Some((mark, at)) = &self.mark else {
             return Err(self.refuse());
         };
+
         let mut stored = vec![Compare::new(keys.mark(), *at)];
-        for one in compare {
-            if keys.is_liveness(&one.key) {
-                stored.push(one);
+        for comparison in compare {
+            if keys.is_liveness(&comparison.key) {
+                stored.push(comparison);
                 continue;
             }
-            match self.to_stored(store, keys, mark, &one).await? {
-                Some(compare) => stored.extend(compare),
-                None => {
-                    let revision = self.copy.revision;
-                    return Ok(TxnOutcome::Failed { revision });
-                }
+            match self.translate_comparison(store, keys, mark, &comparison).await? {
+                Comparison::Fails => return Ok(TxnOutcome::Failed { revision: self.copy.revision }),
+                Comparison::Holds => {}
+                Comparison::HoldsIf(compare) => stored.push(compare),
             }
         }
+
+        // A running repair would not write this change back.
         let is_change = ops.iter().any(|op| !keys.is_liveness(key_of(op)));
         if is_change {
             stored.push(Compare::new(keys.repairing(), Revision::ABSENT));
@@ -167,8 +182,9 @@ impl Rollback {
         for op in ops.iter().filter(|op| keys.is_group(key_of(op))) {
             self.check_members(store, keys, mark, op).await?;
         }
-        let ops: Option<Vec<Op>> = ops.into_iter().map(|op| to_store(keys, op)).collect();
-        match store.txn(stored, ops.ok_or_else(|| self.refuse())?).await? {
+
+        let Some(ops) = ops.into_iter().map(|op| translate_op(keys, op)).collect() else { return Err(self.refuse()) };
+        match store.txn(stored, ops).await? {
             TxnOutcome::Succeeded { revision } => Ok(TxnOutcome::Succeeded { revision: mark.shown(revision) }),
             TxnOutcome::Failed { revision } => {
                 if is_change && store.get(&keys.repairing()).await?.is_some() {
@@ -183,26 +199,26 @@ impl Rollback {
 
     /// Translates a caller's comparison into a comparison on the key under `rollback/changes/`, where changes are
     /// stored during a rollback.
-    ///
-    /// Returns `None` if the comparison does not hold. Returns `Some(None)` if it holds and the key is read-only during
-    /// the rollback, so that the store need not check it.
-    async fn to_stored(
+    async fn translate_comparison(
         &self,
         store: &dyn Metadata,
         keys: &Keys,
         mark: &Mark,
-        one: &Compare,
-    ) -> Result<Option<Option<Compare>>, MetadataError> {
-        let Some(key) = keys.change(&one.key) else {
-            return Ok(self.copy.holds(one).then_some(None));
+        comparison: &Compare,
+    ) -> Result<Comparison, MetadataError> {
+        let Some(key) = keys.change(&comparison.key) else {
+            return Ok(if self.copy.holds(comparison) { Comparison::Holds } else { Comparison::Fails });
         };
+
         let found = store.get(&key).await?;
         let holds = match found.as_ref().and_then(|found| mark.change(keys, found)) {
-            Some(change) => change.mod_revision == one.mod_revision,
-            None => self.copy.holds(one),
+            Some(change) => change.mod_revision == comparison.mod_revision,
+            None => self.copy.holds(comparison),
         };
-        let mod_revision = revision_of(found.as_ref());
-        Ok(holds.then_some(Some(Compare { key, mod_revision })))
+        if !holds {
+            return Ok(Comparison::Fails);
+        }
+        Ok(Comparison::HoldsIf(Compare::new(key, revision_of(found.as_ref()))))
     }
 
     /// Fails if a member of the group's in-sync set has not reported its copy of the metadata yet. Groups in `raft` and
@@ -219,23 +235,28 @@ impl Rollback {
         let Some(found) = self.get(store, keys, key).await? else {
             return Ok(());
         };
+
         let decode = |found| configuration_from(found).map_err(|error| MetadataError::Invalid(error.to_string()));
         let written = KeyValue { value: value.clone(), ..found.clone() };
-        let (configuration, next) = (decode(&found)?, decode(&written)?);
+        let configuration = decode(&found)?;
+        let next = decode(&written)?;
         if configuration.is_voting() && next.is_voting() && !next.leaving_votes {
             return Ok(());
         }
+
         let mut members: BTreeSet<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
         if members.is_empty() {
             // The group had no primary yet when the copy was made, so any replica may know a newer configuration.
             members.extend(&configuration.replicas);
         }
+
         let reports = store.list(&keys.reports()).await?;
         let missing = members.iter().filter(|node| !mark.has_report(keys, &reports, &node.0.to_string()));
         let missing: Vec<String> = missing.map(ToString::to_string).collect();
         if missing.is_empty() {
             return Ok(());
         }
+
         Err(MetadataError::RolledBack(format!(
             "{key} cannot change until nodes {} report their copy of the metadata; start them, or run `fulcrum \
              metadata repair --force` if they are lost",
@@ -254,13 +275,19 @@ impl Rollback {
         let Some((mark, _)) = &self.mark else {
             return Err(self.refuse());
         };
+
         let above = from.0.saturating_sub(mark.shown).max(1);
         let changes = store.watch(&keys.rollback(), Revision(mark.base + above)).await?;
-        let changes = changes.filter_map(move |change| std::future::ready(self.watched(&keys, change)));
+        let changes = changes.filter_map(move |change| std::future::ready(self.translate_event(&keys, change)));
         Ok(changes.boxed())
     }
 
-    fn watched(&self, keys: &Keys, change: Result<WatchEvent, WatchError>) -> Option<Result<WatchEvent, WatchError>> {
+    /// Converts an event of the store into the one that callers see, if any.
+    fn translate_event(
+        &self,
+        keys: &Keys,
+        change: Result<WatchEvent, WatchError>,
+    ) -> Option<Result<WatchEvent, WatchError>> {
         let error = match change {
             // An event on the rollback mark ends the watch, so that the caller lists the keys again. Either the mark
             // has changed, or it was created after the caller's listing.
@@ -281,7 +308,7 @@ impl Rollback {
 
 /// Redirects a caller's put to the key under `rollback/changes/`. Passes operations on liveness keys through
 /// unchanged. Returns `None` for operations that are not allowed during a rollback.
-fn to_store(keys: &Keys, op: Op) -> Option<Op> {
+fn translate_op(keys: &Keys, op: Op) -> Option<Op> {
     if keys.is_liveness(key_of(&op)) {
         return Some(op);
     }

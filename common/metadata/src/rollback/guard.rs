@@ -1,17 +1,23 @@
 //! Metadata store that detects rollbacks and hides them from its callers.
+//!
+//! While the store is current, calls pass through, and their revisions are compared with this process's copy. A
+//! response that looks too old starts a full comparison (`check`). If that proves a rollback, [`Rollback`] serves the
+//! calls until the store is repaired.
 
-use super::super::peers::Relay;
-use super::super::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
-    WatchEvent, WatchStream,
-};
+mod check;
+
 use super::copy::StoreCopy;
 use super::frozen::Rollback;
 use super::keeper::Keeper;
 use super::own_claim::OwnClaim;
 use super::repair::{Repair, repair};
-use super::saved::{Saved, find_saved, mark_revision, save};
-use super::{Keys, count, file, find, revision_of};
+use super::saved::mark_revision;
+use super::{Keys, file, find, revision_of};
+use crate::peers::Relay;
+use crate::{
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
+    WatchEvent, WatchStream,
+};
 use async_trait::async_trait;
 use bytes::Bytes;
 use fulcrum_cluster::map::ClusterId;
@@ -26,10 +32,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// Retry interval for writing the rollback mark to the store.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of attempts of one rollback check. The check starts over each time it has tried to save a metadata
-/// copy in the store, even if another process saved its own copy first.
-const ATTEMPTS: u32 = 5;
+const MARK_RETRY: Duration = Duration::from_secs(1);
 
 /// A metadata store that is checked for rollbacks. Clones share their state.
 #[derive(Clone)]
@@ -37,6 +40,7 @@ pub struct GuardedMetadata {
     pub(super) shared: Arc<GuardState>,
 }
 
+/// The state that the clones of a [`GuardedMetadata`] share with its background tasks.
 pub(super) struct GuardState {
     pub(super) store: Arc<Relay>,
     pub(super) keys: Keys,
@@ -62,6 +66,7 @@ pub(super) struct GuardState {
     pub(super) copy_changed: watch::Sender<()>,
 }
 
+/// What this process knows about the store. Every listing must be at least as new.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory {
     pub(super) copy: StoreCopy,
@@ -75,6 +80,7 @@ pub(super) struct Memory {
     pub(super) bound_instance: Bytes,
 }
 
+/// The result of the latest check. It decides what serves the calls.
 #[derive(Clone)]
 enum Mode {
     /// This process has not read the store yet.
@@ -83,7 +89,8 @@ enum Mode {
     RolledBack(Arc<Rollback>),
 }
 
-enum Checked {
+/// The result of comparing the store with this process's copy.
+enum Verdict {
     Current(Listing),
     RolledBack(Arc<Rollback>),
 }
@@ -152,8 +159,8 @@ impl GuardState {
             Mode::Current => Ok(None),
             Mode::RolledBack(rollback) if !rollback.is_stale() => Ok(Some(rollback)),
             Mode::Unchecked | Mode::RolledBack(_) => match self.check().await? {
-                Checked::Current(_) => Ok(None),
-                Checked::RolledBack(rollback) => Ok(Some(rollback)),
+                Verdict::Current(_) => Ok(None),
+                Verdict::RolledBack(rollback) => Ok(Some(rollback)),
             },
         }
     }
@@ -164,193 +171,6 @@ impl GuardState {
             Some(other) if other.is_other_cluster => Err(MetadataError::RolledBack(other.explain())),
             _ => Ok(&self.store),
         }
-    }
-
-    /// Lists all keys in the store and compares them with this process's copy of the metadata. If the comparison
-    /// reveals a rollback, saves the copy in the store and marks the store as rolled back.
-    async fn check(&self) -> Result<Checked, MetadataError> {
-        let _one = self.checking.lock().await;
-        for _ in 0..ATTEMPTS {
-            // Read this process's metadata copy before listing the store. This order guarantees that the listing is at
-            // least as new as the copy, unless the store was rolled back.
-            let known = self.memory.lock().clone();
-            let listing = self.store.list(&self.keys.root).await?;
-            let (store, keys, now) = (&*self.store, &self.keys, listing.revision);
-            let saved = find_saved(keys, &listing)?;
-            if self.is_other_cluster(&known.copy, &listing, saved.as_ref()) {
-                return Ok(self.reject(known.copy, listing));
-            }
-            let proof = self.proof(&known, &listing);
-            match (saved, proof) {
-                (None, None) => return Ok(self.accept(listing)),
-                (None, Some(reason)) => {
-                    if let Err(error) = save(store, keys, &known.copy, &reason, now, None).await {
-                        tracing::warn!(
-                            %error,
-                            "cannot save this process's newer metadata copy to the rolled-back metadata store; retrying"
-                        );
-                        return Ok(self.enter(Rollback::unmarked(reason, known.copy)));
-                    }
-                }
-                (Some(saved), proof) => {
-                    let current = saved.current(keys, &listing);
-                    if let Some(reason) = proof {
-                        let merged = current.merge(keys, &known.copy);
-                        if merged != current {
-                            save(store, keys, &merged, &reason, now, Some(&saved)).await?;
-                            continue;
-                        }
-                    }
-                    self.report(&saved, &listing).await?;
-                    self.adopt(current);
-                    return Ok(self.enter(Rollback::of(saved)));
-                }
-            }
-        }
-        Err(MetadataError::Unavailable(
-            "other processes are saving their metadata copies to the rolled-back store; retry".to_owned(),
-        ))
-    }
-
-    /// Compares the listing with this process's copy and witness counter. If the listing shows an older state, returns
-    /// a description of the evidence.
-    pub(super) fn proof(&self, known: &Memory, listing: &Listing) -> Option<String> {
-        if known.copy.is_empty() {
-            return None;
-        }
-        if find(listing, &self.keys.cluster_instance()).is_none()
-            && known.copy.get(&self.keys.cluster_instance()).is_some()
-        {
-            return Some("it has lost this cluster's metadata".to_owned());
-        }
-        let contradiction = known.copy.contradiction(&self.keys, listing);
-        let is_repaired = count(find(listing, &self.keys.repairs())) > count(known.copy.get(&self.keys.repairs()));
-        let witness = self.node.as_ref().filter(|_| !is_repaired).and_then(|(node, _)| {
-            let found = count(find(listing, &self.keys.witness(*node)));
-            (found < known.witness).then(|| format!("the store is missing the latest changes that {node} has seen"))
-        });
-        contradiction.or(witness)
-    }
-
-    /// Whether this is a shard-node that has used neither the store nor its copy yet.
-    fn is_starting(&self) -> bool {
-        let is_unchecked = matches!(*self.mode.lock(), Mode::Unchecked);
-        self.node.is_some() && is_unchecked && !self.has_used_copy.load(Ordering::Relaxed)
-    }
-
-    /// Whether the store belongs to another cluster with the same name. During start-up, an empty store also counts as
-    /// another cluster's, because the configured address may be wrong.
-    fn is_other_cluster(&self, known: &StoreCopy, listing: &Listing, saved: Option<&Saved>) -> bool {
-        let key = self.keys.cluster_instance();
-        let Some(own) = known.get(&key) else { return false };
-        let found = match saved {
-            Some(saved) => saved.copy.get(&key),
-            None => find(listing, &key),
-        };
-        match found {
-            Some(found) => found.value != own.value,
-            None => self.is_starting(),
-        }
-    }
-
-    /// Handles a store that belongs to another cluster, without writing to it. During start-up, the listing is passed
-    /// through unchanged, so that the caller detects the mismatch.
-    fn reject(&self, known: StoreCopy, listing: Listing) -> Checked {
-        if self.is_starting() {
-            return Checked::Current(listing);
-        }
-        self.enter(Rollback::other_cluster(&self.keys, known))
-    }
-
-    /// Records that the copy has changed in a key that processes act on.
-    fn note_change(&self, memory: &mut Memory) {
-        memory.is_unsaved = true;
-        memory.sum = None;
-        self.changed.notify_one();
-        self.unsaved.notify_one();
-    }
-
-    /// Replaces this process's copy by a later state of the store. Ignores an older state.
-    pub(super) fn install(&self, memory: &mut Memory, copy: StoreCopy) {
-        let (found, known) = (copy.version(&self.keys), memory.copy.version(&self.keys));
-        if found < known {
-            return;
-        }
-        let is_important = |entry: &&KeyValue| self.keys.is_important(&entry.key);
-        let previous = memory.copy.entries().filter(is_important);
-        if copy.entries().filter(is_important).ne(previous) {
-            self.note_change(memory);
-        }
-        if found.0 > known.0
-            && let Some((node, _)) = &self.node
-        {
-            // Reload the witness counter from the store, because the repair may have restored an older value.
-            memory.witness = count(copy.get(&self.keys.witness(*node)));
-            self.note_change(memory);
-            self.must_register.store(true, Ordering::Relaxed);
-        }
-        memory.copy = copy;
-    }
-
-    fn accept(&self, listing: Listing) -> Checked {
-        let copy = StoreCopy::of(&self.keys, &listing);
-        self.install(&mut self.memory.lock(), copy);
-        let before = std::mem::replace(&mut *self.mode.lock(), Mode::Current);
-        if let Mode::RolledBack(_) = before {
-            tracing::info!("the metadata store was repaired");
-            let mut claim = self.claim.lock();
-            if let Some(found) = find(&listing, claim.key()) {
-                claim.moved(found);
-            }
-        }
-        Checked::Current(listing)
-    }
-
-    /// Replaces this process's copy with `current`: the copy saved in the rolled-back store, plus later changes. The
-    /// process needs these changes if the store is restored a second time.
-    fn adopt(&self, current: StoreCopy) {
-        let mut claim = self.claim.lock();
-        if let Some(found) = current.get(claim.key()) {
-            claim.moved(found);
-        }
-        drop(claim);
-        let mut memory = self.memory.lock();
-        if memory.copy != current {
-            memory.copy = current;
-            self.note_change(&mut memory);
-        }
-    }
-
-    /// Adds a value that was written during a rollback to this process's copy of the metadata.
-    fn learn_change(&self, found: &KeyValue) {
-        let mut memory = self.memory.lock();
-        if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) {
-            self.note_change(&mut memory);
-        }
-    }
-
-    fn enter(&self, found: Rollback) -> Checked {
-        let mut mode = self.mode.lock();
-        let is_known = matches!(&*mode, Mode::RolledBack(known) if known.reason == found.reason);
-        if !is_known {
-            tracing::error!(reason = %found.explain(), "metadata store rolled back");
-        }
-        let rollback = Arc::new(found);
-        *mode = Mode::RolledBack(rollback.clone());
-        Checked::RolledBack(rollback)
-    }
-
-    /// Records in the store that the saved metadata copy includes everything this node knows. A repair waits for this
-    /// report from every node.
-    async fn report(&self, saved: &Saved, listing: &Listing) -> Result<(), MetadataError> {
-        let Some((node, _)) = &self.node else { return Ok(()) };
-        let node = node.0.to_string();
-        if !saved.mark.has_report(&self.keys, listing, &node) {
-            let unchanged = Compare::new(self.keys.mark(), saved.at);
-            let put = Op::put(format!("{}{node}", self.keys.reports()), "{}");
-            self.store.txn(vec![unchanged], vec![put]).await?;
-        }
-        Ok(())
     }
 
     fn known_revision(&self) -> Revision {
@@ -364,60 +184,72 @@ impl GuardState {
 
     /// Returns a placeholder watch that ends with an error after 1 s. The error makes the caller read again, and that
     /// read retries writing the rollback mark.
-    fn look_again(rollback: Arc<Rollback>) -> WatchStream {
+    fn watch_until_retry(rollback: Arc<Rollback>) -> WatchStream {
         let end = async move {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(MARK_RETRY).await;
             rollback.expire();
             Err(WatchError::Unavailable("the rollback is not yet recorded in the metadata store".into()))
         };
         stream::once(end).boxed()
     }
 
+    /// Reads a key, and checks the store if the value is older than the known one.
     async fn read(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
         if let Some(rollback) = self.rollback().await? {
             let found = rollback.get(&*self.store, &self.keys, key).await?;
-            return self.confirm(&rollback).await.map(|()| found);
+            self.check_mark_unchanged(&rollback).await?;
+            return Ok(found);
         }
+
         let known = revision_of(self.memory.lock().copy.get(key));
         let found = self.store.get(key).await?;
         if revision_of(found.as_ref()) >= known {
             return Ok(found);
         }
+
+        // Either the key was deleted, or the store was rolled back.
         match self.check().await? {
-            Checked::Current(listing) => Ok(find(&listing, key).cloned()),
-            Checked::RolledBack(rollback) => rollback.get(&*self.store, &self.keys, key).await,
+            Verdict::Current(listing) => Ok(find(&listing, key).cloned()),
+            Verdict::RolledBack(rollback) => rollback.get(&*self.store, &self.keys, key).await,
         }
     }
 
+    /// Applies a transaction, and checks the store if the outcome suggests a rollback.
     async fn apply(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         if let Some(rollback) = self.rollback().await? {
             let outcome = rollback.txn(&*self.store, &self.keys, compare, ops).await?;
             if let TxnOutcome::Failed { .. } = outcome {
-                self.confirm(&rollback).await?;
+                self.check_mark_unchanged(&rollback).await?;
             }
             return Ok(outcome);
         }
+
         let known = self.known_revision();
         compare.push(self.unmarked());
         let outcome = self.store.txn(compare, ops).await?;
+
         let is_suspect = match outcome {
             TxnOutcome::Succeeded { revision } => revision < known,
             TxnOutcome::Failed { revision } => {
                 revision < known || mark_revision(&*self.store, &self.keys).await? != Revision::ABSENT
             }
         };
-        if is_suspect
-            && let Ok(Checked::RolledBack(rollback)) = self.check().await
-            && let TxnOutcome::Failed { .. } = outcome
-        {
-            return Err(MetadataError::RolledBack(rollback.explain()));
+        if !is_suspect {
+            return Ok(outcome);
         }
-        Ok(outcome)
+
+        // A transaction that has succeeded must not be reported as not applied, whatever the check finds.
+        match (self.check().await, outcome) {
+            (Ok(Verdict::RolledBack(rollback)), TxnOutcome::Failed { .. }) => {
+                Err(MetadataError::RolledBack(rollback.explain()))
+            }
+            _ => Ok(outcome),
+        }
     }
 
     /// Fails if the rollback mark has changed, because the values that the caller just read could then be a mix of old
     /// and new state.
-    async fn confirm(&self, rollback: &Rollback) -> Result<(), MetadataError> {
+    async fn check_mark_unchanged(&self, rollback: &Rollback) -> Result<(), MetadataError> {
         let marked_at = rollback.marked_at();
         if marked_at == Revision::ABSENT || mark_revision(&*self.store, &self.keys).await? == marked_at {
             return Ok(());
@@ -428,15 +260,19 @@ impl GuardState {
 
     /// Applies a watch event to this process's copy. Returns the event for the caller, or `None` if the key is internal
     /// to this module.
-    fn learn(&self, event: WatchEvent) -> Option<Result<WatchEvent, WatchError>> {
+    fn learn_event(&self, event: WatchEvent) -> Option<Result<WatchEvent, WatchError>> {
         if event.key() == self.keys.mark() {
             return Some(Err(WatchError::Unavailable("the metadata store is rolled back".into())));
         }
+
         let mut memory = self.memory.lock();
         if memory.copy.apply(&self.keys, &event) {
             self.note_change(&mut memory);
         }
-        (!self.keys.is_internal(event.key())).then_some(Ok(event))
+        if self.keys.is_internal(event.key()) {
+            return None;
+        }
+        Some(Ok(event))
     }
 }
 
@@ -451,10 +287,14 @@ impl Metadata for GuardedMetadata {
         let shared = &self.shared;
         if let Some(rollback) = shared.rollback().await? {
             let listing = rollback.list(&*shared.store, &shared.keys, prefix).await?;
-            shared.confirm(&rollback).await?;
-            listing.entries.iter().for_each(|found| shared.learn_change(found));
+            shared.check_mark_unchanged(&rollback).await?;
+            for entry in &listing.entries {
+                shared.learn_change(entry);
+            }
             return Ok(listing);
         }
+
+        // A partial listing needs the full check only if its revision is too old.
         if prefix != shared.keys.root {
             let known = shared.known_revision();
             let listing = shared.store.list(prefix).await?;
@@ -462,14 +302,15 @@ impl Metadata for GuardedMetadata {
                 return Ok(listing);
             }
         }
+
         match shared.check().await? {
-            Checked::Current(mut listing) => {
+            Verdict::Current(mut listing) => {
                 let is_wanted =
                     |entry: &KeyValue| entry.key.starts_with(prefix) && !shared.keys.is_internal(&entry.key);
                 listing.entries.retain(is_wanted);
                 Ok(listing)
             }
-            Checked::RolledBack(rollback) => rollback.list(&*shared.store, &shared.keys, prefix).await,
+            Verdict::RolledBack(rollback) => rollback.list(&*shared.store, &shared.keys, prefix).await,
         }
     }
 
@@ -477,12 +318,13 @@ impl Metadata for GuardedMetadata {
         let shared = &self.shared;
         let (compare, claimed) = {
             let claim = shared.claim.lock();
-            let compare = compare.into_iter().map(|one| claim.compare(one)).collect();
-            (compare, claim.written(&ops))
+            let compare = compare.into_iter().map(|comparison| claim.compare(comparison)).collect();
+            (compare, claim.value_written_by(&ops))
         };
+
         let outcome = shared.apply(compare, ops).await?;
         if let TxnOutcome::Succeeded { revision } = outcome {
-            shared.claim.lock().wrote(claimed, revision);
+            shared.claim.lock().record_write(claimed, revision);
         }
         Ok(outcome)
     }
@@ -503,8 +345,9 @@ impl Metadata for GuardedMetadata {
         let shared = self.shared.clone();
         if let Some(rollback) = shared.rollback().await? {
             if rollback.marked_at() == Revision::ABSENT {
-                return Ok(GuardState::look_again(rollback));
+                return Ok(GuardState::watch_until_retry(rollback));
             }
+
             let changes = rollback.watch(&*shared.store, shared.keys.clone(), from).await?;
             let keeper = Keeper::start(&shared);
             let learned = changes.inspect(move |change| {
@@ -515,15 +358,19 @@ impl Metadata for GuardedMetadata {
             });
             return Ok(learned.boxed());
         }
+
+        // Only a watch of all keys can keep the copy current.
         let changes = shared.store.watch(prefix, from).await?;
         if prefix != shared.keys.root {
             return Ok(changes);
         }
+
+        // The stream owns the keeper, so the copy is written to disk for as long as the watch lasts.
         let keeper = Keeper::start(&shared);
         let learned = changes.filter_map(move |change| {
             let _kept = &keeper;
             std::future::ready(match change {
-                Ok(event) => shared.learn(event),
+                Ok(event) => shared.learn_event(event),
                 Err(error) => Some(Err(error)),
             })
         });
@@ -570,16 +417,17 @@ impl Metadata for GuardedMetadata {
     async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {
         // Check the store first, because this process may not have detected the rollback yet.
         match self.shared.check().await? {
-            Checked::RolledBack(other) if other.is_other_cluster => {
+            Verdict::RolledBack(other) if other.is_other_cluster => {
                 return Err(MetadataError::RolledBack(other.explain()));
             }
-            Checked::RolledBack(unmarked) if unmarked.marked_at() == Revision::ABSENT => {
+            Verdict::RolledBack(unmarked) if unmarked.marked_at() == Revision::ABSENT => {
                 let reason =
                     "the store was restored from an older state and accepts no writes; make it writable, then retry";
                 return Err(MetadataError::Unavailable(reason.to_owned()));
             }
-            Checked::RolledBack(_) | Checked::Current(_) => {}
+            Verdict::RolledBack(_) | Verdict::Current(_) => {}
         }
+
         let repaired = repair(&*self.shared.store, &self.shared.keys, force).await?;
         self.shared.check().await?;
         Ok(repaired)

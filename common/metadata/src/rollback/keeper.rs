@@ -1,9 +1,9 @@
 //! Writes a shard-node's copy of the metadata to its disk, and increments the node's witness counter in the store.
 
-use super::super::{Compare, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::guard::GuardState;
 use super::saved::mark_revision;
 use super::{count, file, revision_of};
+use crate::{Compare, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use fulcrum_api::entropy::random_u64;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,9 @@ pub(super) struct Keeper {
 
 impl Keeper {
     pub(super) fn start(shared: &Arc<GuardState>) -> Option<Self> {
+        // Only shard-nodes have a disk and a witness.
         shared.node.as_ref()?;
+
         let state = shared.clone();
         // The loops are independent, because a store that hangs must not delay the copy.
         let task = async move {
@@ -58,6 +60,7 @@ async fn keep_copy(shared: &Arc<GuardState>) {
     }
 }
 
+/// Increments the witness after each change, unless enough other nodes have incremented theirs.
 async fn keep_witness(shared: &GuardState) {
     let mut pause = WITNESS_PAUSE;
     let mut incremented: Option<Instant> = None;
@@ -139,12 +142,14 @@ fn write_copy(shared: &GuardState) {
     if !shared.memory.lock().is_unsaved {
         return;
     }
-    let _one = shared.writing.lock();
+
+    let _exclusive = shared.writing.lock();
     let memory = {
         let mut memory = shared.memory.lock();
         memory.is_unsaved = false;
         memory.clone()
     };
+
     if let Err(error) = file::write(data_dir, memory.witness, &memory.copy) {
         shared.memory.lock().is_unsaved = true;
         let path = data_dir.display();

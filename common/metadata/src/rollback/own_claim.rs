@@ -5,22 +5,23 @@
 //! a rollback. The node must not mistake such a change for a claim by another process. The node therefore keeps seeing
 //! the revision that it read first, until the value changes.
 
-use super::super::{Compare, KeyValue, Op, Revision};
+use crate::{Compare, KeyValue, Op, Revision};
 use bytes::Bytes;
 
+/// Translates between the revision of the claim in the store and the one that the node sees.
 #[derive(Debug)]
 pub(super) struct OwnClaim {
     key: String,
-    seen: Option<Seen>,
+    seen: Option<ClaimVersion>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct ClaimVersion {
     value: Bytes,
     /// The revision that the node sees: the one at which it first read or wrote this value.
-    first: Revision,
+    visible: Revision,
     /// The claim's actual current revision in the store.
-    now: Revision,
+    stored: Revision,
 }
 
 impl OwnClaim {
@@ -28,8 +29,8 @@ impl OwnClaim {
         Self { key, seen: None }
     }
 
-    fn learn(&mut self, value: Bytes, at: Revision) {
-        self.seen = Some(Seen { value, first: at, now: at });
+    fn learn(&mut self, value: Bytes, revision: Revision) {
+        self.seen = Some(ClaimVersion { value, visible: revision, stored: revision });
     }
 
     /// If `found` is this node's data directory claim, replaces its revision with the one at which the node first saw
@@ -40,8 +41,8 @@ impl OwnClaim {
         }
         match &mut self.seen {
             Some(seen) if seen.value == found.value => {
-                seen.now = found.mod_revision;
-                found.mod_revision = seen.first;
+                seen.stored = found.mod_revision;
+                found.mod_revision = seen.visible;
             }
             _ => self.learn(found.value.clone(), found.mod_revision),
         }
@@ -53,24 +54,25 @@ impl OwnClaim {
     pub(super) fn compare(&self, mut compare: Compare) -> Compare {
         if let Some(seen) = &self.seen
             && compare.key == self.key
-            && compare.mod_revision == seen.first
+            && compare.mod_revision == seen.visible
         {
-            compare.mod_revision = seen.now;
+            compare.mod_revision = seen.stored;
         }
         compare
     }
 
     /// Returns the new value of the claim if the operations write it.
-    pub(super) fn written(&self, ops: &[Op]) -> Option<Bytes> {
+    pub(super) fn value_written_by(&self, ops: &[Op]) -> Option<Bytes> {
         ops.iter().find_map(|op| match op {
             Op::Put { key, value, .. } if *key == self.key => Some(value.clone()),
             _ => None,
         })
     }
 
-    pub(super) fn wrote(&mut self, value: Option<Bytes>, at: Revision) {
+    /// Records a successful transaction. `value` is the claim that it has written, if any.
+    pub(super) fn record_write(&mut self, value: Option<Bytes>, revision: Revision) {
         if let Some(value) = value {
-            self.learn(value, at);
+            self.learn(value, revision);
         }
     }
 
@@ -79,9 +81,9 @@ impl OwnClaim {
     }
 
     /// Records the claim's new revision in the store, after a repair or after a process has saved a newer copy.
-    pub(super) fn moved(&mut self, found: &KeyValue) {
+    pub(super) fn record_revision(&mut self, found: &KeyValue) {
         if let Some(seen) = self.seen.as_mut().filter(|seen| seen.value == found.value) {
-            seen.now = found.mod_revision;
+            seen.stored = found.mod_revision;
         }
     }
 }

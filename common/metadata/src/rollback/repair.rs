@@ -8,10 +8,10 @@
 //! During the repair, a leased key ([`Keys::repairing`]) blocks all changes by other processes. An interrupted repair
 //! has no effect. When its lease expires, other processes can make changes again, and the repair can be repeated.
 
-use super::super::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::copy::StoreCopy;
-use super::saved::{OPS_IN_A_TRANSACTION, Saved, find_saved, remove_leftovers};
+use super::saved::{OPS_IN_A_TRANSACTION, SavedCopy, find_saved, remove_leftovers};
 use super::{Keys, REMOVED, count, find, key_of};
+use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use futures::future::try_join_all;
 use std::time::Duration;
 
@@ -39,12 +39,14 @@ pub struct Repair {
     pub removed: u64,
 }
 
+/// Repairs the store if it is marked as rolled back. `force` skips the wait for the reports of all nodes.
 pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Result<Repair, MetadataError> {
     let listing = store.list(&keys.root).await?;
     let Some(saved) = find_saved(keys, &listing)? else {
         remove_leftovers(store, keys).await?;
         return Ok(Repair::default());
     };
+
     let missing = missing_reports(keys, &listing, &saved);
     if !missing.is_empty() && !force {
         return Err(MetadataError::Invalid(format!(
@@ -53,11 +55,12 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
             missing.join(", ")
         )));
     }
-    check_distance(listing.revision, target(&saved, &saved.current(keys, &listing)))?;
+    check_distance(listing.revision, target_revision(&saved, &saved.current(keys, &listing)))?;
+
     let lease = store.grant_lease(LEASE).await?;
     let repaired = tokio::select! {
         repaired = write_back(store, keys, &saved, lease) => repaired,
-        () = keep(store, lease) => Err(interrupted()),
+        () = keep_lease_alive(store, lease) => Err(interrupted()),
     };
     // If revoking fails, the lease expires by itself.
     let _ = store.revoke_lease(lease).await;
@@ -65,33 +68,45 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
 }
 
 /// Renews the lease. Returns only when the lease has ended.
-async fn keep(store: &dyn Metadata, lease: LeaseId) {
+async fn keep_lease_alive(store: &dyn Metadata, lease: LeaseId) {
     while !matches!(store.keep_alive(lease).await, Err(MetadataError::NoSuchLease { .. })) {
         tokio::time::sleep(LEASE / 5).await;
     }
 }
 
-async fn write_back(store: &dyn Metadata, keys: &Keys, saved: &Saved, lease: LeaseId) -> Result<Repair, MetadataError> {
-    let compare = |key: String, mod_revision| Compare { key, mod_revision };
-    let marked = compare(keys.mark(), saved.at);
-    let free = compare(keys.repairing(), Revision::ABSENT);
+/// Replaces the store's keys with the saved state, and removes the mark.
+async fn write_back(
+    store: &dyn Metadata,
+    keys: &Keys,
+    saved: &SavedCopy,
+    lease: LeaseId,
+) -> Result<Repair, MetadataError> {
+    // Block all other changes first, so that the listing below stays complete.
+    let marked = Compare::new(keys.mark(), saved.at);
+    let free = Compare::new(keys.repairing(), Revision::ABSENT);
     let stop_changes = Op::Put { key: keys.repairing(), value: "{}".into(), lease: Some(lease) };
     let TxnOutcome::Succeeded { revision } = store.txn(vec![marked.clone(), free], vec![stop_changes]).await? else {
         return Err(interrupted());
     };
-    let unchanged = [marked, compare(keys.repairing(), revision)];
+    let unchanged = [marked, Compare::new(keys.repairing(), revision)];
+
     let listing = store.list(&keys.root).await?;
     let current = saved.current(keys, &listing);
-    raise_revision(store, keys, listing.revision, target(saved, &current)).await?;
+
+    raise_revision(store, keys, listing.revision, target_revision(saved, &current)).await?;
+
     let ops = differences(keys, &listing, &current);
     let removed = ops.iter().filter(|op| matches!(op, Op::Delete { .. })).count() as u64;
     let written = ops.len() as u64 - removed;
     for ops in batches(ops) {
         apply(store, &unchanged, ops).await?;
     }
+
+    // This transaction makes the repaired state visible to all processes at once.
     let repairs = count(find(&listing, &keys.repairs())).max(count(current.get(&keys.repairs())));
     let finish = vec![Op::Delete { key: keys.mark() }, Op::put(keys.repairs(), (repairs + 1).to_string())];
     apply(store, &unchanged, finish).await?;
+
     if let Err(error) = remove_leftovers(store, keys).await {
         tracing::warn!(%error, "the metadata store is repaired, but the repair's temporary keys could not be removed; they are harmless");
     }
@@ -100,18 +115,21 @@ async fn write_back(store: &dyn Metadata, keys: &Keys, saved: &Saved, lease: Lea
 
 /// Returns the nodes that a repair must still wait for. These are all nodes with a witness counter that have not
 /// reported since the copy was saved, except nodes removed from the cluster.
-fn missing_reports(keys: &Keys, listing: &Listing, saved: &Saved) -> Vec<String> {
+fn missing_reports(keys: &Keys, listing: &Listing, saved: &SavedCopy) -> Vec<String> {
     let prefix = keys.witnesses();
-    let witnesses = saved.copy.with_prefix(&prefix);
-    let nodes = witnesses.filter(|entry| !entry.value.ends_with(REMOVED.as_bytes()));
-    let nodes = nodes.filter_map(|entry| entry.key.strip_prefix(&prefix));
-    let missing = nodes.filter(|node| !saved.mark.has_report(keys, listing, node));
-    missing.map(|node| format!("n{node}")).collect()
+    saved
+        .copy
+        .with_prefix(&prefix)
+        .filter(|witness| !witness.value.ends_with(REMOVED.as_bytes()))
+        .filter_map(|witness| witness.key.strip_prefix(&prefix))
+        .filter(|node| !saved.mark.has_report(keys, listing, node))
+        .map(|node| format!("n{node}"))
+        .collect()
 }
 
 /// Returns the revision that the store must reach before the repair writes the saved state back. It exceeds all
 /// revisions that callers have seen.
-fn target(saved: &Saved, current: &StoreCopy) -> Revision {
+fn target_revision(saved: &SavedCopy, current: &StoreCopy) -> Revision {
     Revision(current.newest().0.max(saved.mark.shown) + MARGIN)
 }
 
@@ -151,19 +169,24 @@ async fn raise_revision(
 /// Returns the puts and deletes that update the store to `current`. Deletes keys that `current` lacks, except leased
 /// keys, internal keys and data directory claims. Nodes that joined after the restore still need their claims.
 fn differences(keys: &Keys, listing: &Listing, current: &StoreCopy) -> Vec<Op> {
-    let is_missing = |entry: &&KeyValue| find(listing, &entry.key) != Some(entry);
-    let put = current.entries().filter(is_missing);
-    let put = put.map(|entry| Op::put(entry.key.clone(), entry.value.clone()));
-    let is_kept = |key: &str| {
-        let is_claim = key.starts_with(&format!("{}directories/", keys.root));
-        is_claim || keys.is_internal(key) || current.get(key).is_some()
-    };
-    let lasting = listing.entries.iter().filter(|entry| entry.lease.is_none());
-    let extra = lasting.filter(|entry| !is_kept(&entry.key));
-    let delete = extra.map(|entry| Op::Delete { key: entry.key.clone() });
-    put.chain(delete).collect()
+    let mut ops = Vec::new();
+    for entry in current.entries() {
+        if find(listing, &entry.key) != Some(entry) {
+            ops.push(Op::put(entry.key.clone(), entry.value.clone()));
+        }
+    }
+
+    let claims = format!("{}directories/", keys.root);
+    for KeyValue { key, lease, .. } in &listing.entries {
+        let is_exempt = lease.is_some() || key.starts_with(&claims) || keys.is_internal(key);
+        if !is_exempt && current.get(key).is_none() {
+            ops.push(Op::Delete { key: key.clone() });
+        }
+    }
+    ops
 }
 
+/// Splits operations into transactions that the store accepts.
 fn batches(ops: Vec<Op>) -> Vec<Vec<Op>> {
     let mut batches: Vec<Vec<Op>> = Vec::new();
     let mut bytes = 0;

@@ -6,9 +6,9 @@
 //! Changes and reports are valid only if they are newer than [`Mark::base`]. Leftovers from an earlier rollback
 //! therefore have no effect, even if they were never deleted.
 
-use super::super::{Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::copy::StoreCopy;
 use super::{Keys, find, revision_of};
+use crate::{Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use bytes::Bytes;
 use fulcrum_api::entropy::random_u64;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,9 @@ pub(super) const OPS_IN_A_TRANSACTION: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mark {
     format: u32,
+    /// Random id in the keys of the copy's parts.
     id: u64,
+    /// Number of parts of the copy.
     parts: usize,
     /// The store's revision when the copy was saved.
     pub(super) base: u64,
@@ -49,11 +51,10 @@ impl Mark {
     /// Converts an entry under `rollback/changes/` to its original key and to the revision that callers see. Returns
     /// `None` for other keys and for changes that the saved copy already includes.
     pub(super) fn change(&self, keys: &Keys, found: &KeyValue) -> Option<KeyValue> {
-        Some(KeyValue {
-            key: keys.changed(&found.key).filter(|_| self.covers(found))?,
-            mod_revision: self.shown(found.mod_revision),
-            ..found.clone()
-        })
+        if !self.covers(found) {
+            return None;
+        }
+        Some(KeyValue { key: keys.changed(&found.key)?, mod_revision: self.shown(found.mod_revision), ..found.clone() })
     }
 
     /// Whether `node` has confirmed that the current saved copy includes everything it knows. Reports written before
@@ -64,13 +65,14 @@ impl Mark {
 }
 
 /// The rollback state that was read from the store: the rollback mark, its revision, and the saved metadata copy.
-pub(super) struct Saved {
+pub(super) struct SavedCopy {
     pub(super) mark: Mark,
+    /// Revision of the mark.
     pub(super) at: Revision,
     pub(super) copy: StoreCopy,
 }
 
-impl Saved {
+impl SavedCopy {
     /// Returns the current state: the saved copy with all later changes.
     pub(super) fn current(&self, keys: &Keys, listing: &Listing) -> StoreCopy {
         let mut copy = self.copy.clone();
@@ -84,23 +86,25 @@ impl Saved {
 }
 
 /// Finds the saved copy in a listing of all keys. Returns `None` if the store is not marked.
-pub(super) fn find_saved(keys: &Keys, listing: &Listing) -> Result<Option<Saved>, MetadataError> {
+pub(super) fn find_saved(keys: &Keys, listing: &Listing) -> Result<Option<SavedCopy>, MetadataError> {
     let Some(found) = find(listing, &keys.mark()) else {
         return Ok(None);
     };
-    let cannot = |reason: &str| MetadataError::Unavailable(format!("{}: {reason}", found.key));
-    let mark: Mark = serde_json::from_slice(&found.value).map_err(|error| cannot(&error.to_string()))?;
+    let unreadable = |reason: &str| MetadataError::Unavailable(format!("{}: {reason}", found.key));
+    let mark: Mark = serde_json::from_slice(&found.value).map_err(|error| unreadable(&error.to_string()))?;
     if mark.format > FORMAT {
-        return Err(cannot("a newer release wrote it; use that release"));
+        return Err(unreadable("a newer release wrote it; use that release"));
     }
+
     let prefix = keys.saved(mark.id);
     let parts = listing.entries.iter().filter(|entry| entry.key.starts_with(&prefix));
     let parts: Vec<&[u8]> = parts.map(|entry| &entry.value[..]).collect();
     if parts.len() != mark.parts {
-        return Err(cannot("parts of the saved copy are missing"));
+        return Err(unreadable("parts of the saved copy are missing"));
     }
-    let copy = StoreCopy::decode(&parts.concat()).ok_or_else(|| cannot("the saved copy cannot be decoded"))?;
-    Ok(Some(Saved { mark, at: found.mod_revision, copy }))
+
+    let copy = StoreCopy::decode(&parts.concat()).ok_or_else(|| unreadable("the saved copy cannot be decoded"))?;
+    Ok(Some(SavedCopy { mark, at: found.mod_revision, copy }))
 }
 
 /// Saves a copy in the store and marks the store as rolled back. Has no effect if another process has changed the mark.
@@ -111,11 +115,13 @@ pub(super) async fn save(
     copy: &StoreCopy,
     reason: &str,
     now: Revision,
-    replaced: Option<&Saved>,
+    replaced: Option<&SavedCopy>,
 ) -> Result<(), MetadataError> {
-    let (id, encoded) = (random_u64(), copy.encode());
+    let id = random_u64();
+    let encoded = copy.encode();
     let prefix = keys.saved(id);
     let parts = encoded.chunks(PART_BYTES);
+
     // Compute the highest revision that callers may have seen. A process that has not detected the rollback reads the
     // store directly, so it may have seen revisions up to `now`.
     let seen = replaced.map_or(now, |saved| saved.mark.shown(now));
@@ -127,21 +133,25 @@ pub(super) async fn save(
         shown: copy.newest().max(seen).0,
         reason: reason.to_owned(),
     };
+
     let mut unchanged = vec![Compare::new(keys.mark(), replaced.map_or(Revision::ABSENT, |saved| saved.at))];
-    for (at, part) in parts.enumerate() {
-        let key = format!("{prefix}{at:06}");
+    for (index, part) in parts.enumerate() {
+        let key = format!("{prefix}{index:06}");
         let put = Op::put(key.clone(), Bytes::copy_from_slice(part));
-        if let TxnOutcome::Succeeded { revision } = store.txn(Vec::new(), vec![put]).await?
-            && at == 0
+        let outcome = store.txn(Vec::new(), vec![put]).await?;
+        if index == 0
+            && let TxnOutcome::Succeeded { revision } = outcome
         {
             // Write the mark only if the first part still exists, so that the mark never points to deleted parts.
             // Checking one part is enough, because `remove_leftovers` deletes the first part before the others.
-            let mod_revision = revision;
-            unchanged.push(Compare { key, mod_revision });
+            unchanged.push(Compare::new(key, revision));
         }
     }
+
     let value = serde_json::to_vec(&mark).map_err(|error| MetadataError::Invalid(error.to_string()))?;
     let outcome = store.txn(unchanged, vec![Op::put(keys.mark(), value)]).await?;
+
+    // Delete the copy to which the mark does not point.
     let unused = match outcome {
         TxnOutcome::Succeeded { .. } => replaced.map(|saved| keys.saved(saved.mark.id)),
         TxnOutcome::Failed { .. } => Some(prefix),

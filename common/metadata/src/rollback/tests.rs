@@ -458,7 +458,7 @@ async fn a_few_nodes_witness_a_change_and_all_detect_its_loss() {
     for (id, data_dir) in (1..).zip(&data_dirs) {
         let guarded = GuardedMetadata::of_node(Arc::new(metadata.clone()), &cluster(), NodeId(id), data_dir.path());
         let known = guarded.shared.memory.lock().clone();
-        assert!(guarded.shared.proof(&known, &restored).is_some(), "n{id}");
+        assert!(guarded.shared.rollback_evidence(&known, &restored).is_some(), "n{id}");
     }
 }
 

@@ -22,7 +22,7 @@ const MAX_REJECTIONS: usize = 32;
 /// Permissions of a new file. Its group can read it.
 const MODE: u32 = 0o640;
 /// Time limit for a write. A slower write counts as failed.
-const WITHIN: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Job {
     line: String,
@@ -43,7 +43,8 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn start(path: &Path) -> Result<Self, StartError> {
         let cannot = |error| StartError::file("write the audit log", path, error);
-        let mut file = Appended::open(path).map_err(cannot)?;
+        let mut file = AuditFile::open(path).map_err(cannot)?;
+
         let (jobs, waiting) = sync_channel::<Job>(QUEUE);
         std::thread::Builder::new()
             .name("fulcrum-audit".into())
@@ -70,7 +71,7 @@ impl Writer {
 
     /// Writes a line and waits until it is on disk.
     pub(super) async fn write(&self, line: String) -> Result<(), String> {
-        self.write_at(line, None).await
+        self.write_and_wait(line, None).await
     }
 
     /// Like [`Writer::write`], but for a line about a rejected action. Fails if `MAX_REJECTIONS` such lines are already
@@ -79,16 +80,16 @@ impl Writer {
         let place = self.rejections.clone().try_acquire_owned();
         let place =
             place.map_err(|_| "too many audit entries for rejected actions are queued for writing".to_owned())?;
-        self.write_at(line, Some(place)).await
+        self.write_and_wait(line, Some(place)).await
     }
 
-    async fn write_at(&self, line: String, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
+    async fn write_and_wait(&self, line: String, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
         let (written, answer) = oneshot::channel();
         self.send(Job { line, written: Some(written), _place: place })?;
-        match tokio::time::timeout(WITHIN, answer).await {
+        match tokio::time::timeout(WRITE_TIMEOUT, answer).await {
             Ok(Ok(result)) => result.map_err(|error| error.to_string()),
             Ok(Err(_)) => Err("the audit thread has stopped".to_owned()),
-            Err(_) => Err(format!("the disk did not respond within {} s", WITHIN.as_secs())),
+            Err(_) => Err(format!("the disk did not respond within {} s", WRITE_TIMEOUT.as_secs())),
         }
     }
 
@@ -109,7 +110,7 @@ impl Writer {
 }
 
 /// A file in append mode.
-struct Appended {
+struct AuditFile {
     path: PathBuf,
     file: File,
     /// Device and inode of the open file. The writer compares them with those of `path` to detect that the file was
@@ -119,25 +120,26 @@ struct Appended {
     torn: bool,
 }
 
-impl Appended {
+impl AuditFile {
     fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).mode(MODE).open(path)?;
-        let about = file.metadata()?;
+        let metadata = file.metadata()?;
         Ok(Self {
             path: path.to_owned(),
             file,
-            identity: (about.dev(), about.ino()),
+            identity: (metadata.dev(), metadata.ino()),
             // A previous process may have crashed in the middle of a line. If `torn` is set needlessly, the file only
             // gets an extra empty line.
-            torn: about.len() > 0 && !ends_with_line(path),
+            torn: metadata.len() > 0 && !ends_with_line(path),
         })
     }
 
     fn append(&mut self, line: &str) -> io::Result<()> {
-        let there = std::fs::metadata(&self.path).map(|about| (about.dev(), about.ino()));
-        if there.ok() != Some(self.identity) {
+        let identity_at_path = std::fs::metadata(&self.path).map(|metadata| (metadata.dev(), metadata.ino()));
+        if identity_at_path.ok() != Some(self.identity) {
             *self = Self::open(&self.path)?;
         }
+
         let begin = if self.torn { "\n" } else { "" };
         self.torn = true;
         self.file.write_all(format!("{begin}{line}\n").as_bytes())?;

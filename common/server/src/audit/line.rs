@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Maximum number of characters of a text argument.
-const LONGEST: usize = 256;
+const TEXT_CHARS_MAX: usize = 256;
 /// Maximum number of items of a list argument.
-const MOST: usize = 64;
+const LIST_ITEMS_MAX: usize = 64;
 
 /// Kind of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,14 +87,14 @@ pub(super) fn left_out(time_ms: u64, refused: u64) -> Value {
 /// Truncates arguments and messages, because clients can choose their length.
 fn bounded(value: Value) -> Value {
     match value {
-        Value::String(text) if text.len() > LONGEST => {
-            let begin: String = text.chars().take(LONGEST).collect();
+        Value::String(text) if text.len() > TEXT_CHARS_MAX => {
+            let begin: String = text.chars().take(TEXT_CHARS_MAX).collect();
             Value::String(format!("{begin}... ({} bytes)", text.len()))
         }
         Value::Array(items) => {
             let all = items.len();
-            let left_out = (all > MOST).then(|| Value::String(format!("... ({all} items)")));
-            items.into_iter().take(MOST).map(bounded).chain(left_out).collect()
+            let left_out = (all > LIST_ITEMS_MAX).then(|| Value::String(format!("... ({all} items)")));
+            items.into_iter().take(LIST_ITEMS_MAX).map(bounded).chain(left_out).collect()
         }
         Value::Object(fields) => fields.into_iter().map(|(name, value)| (name, bounded(value))).collect(),
         other => other,
@@ -110,7 +110,7 @@ mod tests {
     fn long_arguments_are_truncated() {
         let long = "x".repeat(5_000);
         let shown = bounded(json!({"name": long, "rights": [long, "orders:read"], "group": 7}));
-        assert!(shown.to_string().len() < 3 * LONGEST, "{shown}");
+        assert!(shown.to_string().len() < 3 * TEXT_CHARS_MAX, "{shown}");
         assert_eq!((&shown["rights"][1], &shown["group"]), (&json!("orders:read"), &json!(7)));
     }
 
@@ -124,6 +124,6 @@ mod tests {
         let shown = Line::new(&call, 1).to_json(0, AuditPhase::End, Some(outcome), None);
         assert!(shown.to_string().len() < 4_096, "{}", shown.to_string().len());
         let shown = &shown["arguments"]["rights"];
-        assert_eq!((&shown[0], &shown[MOST]), (&json!("orders:read"), &json!("... (100000 items)")));
+        assert_eq!((&shown[0], &shown[LIST_ITEMS_MAX]), (&json!("orders:read"), &json!("... (100000 items)")));
     }
 }

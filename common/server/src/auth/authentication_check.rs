@@ -5,7 +5,7 @@
 //! unauthenticated: only health checks and reflection.
 
 use super::caller::Caller;
-use super::guard::{Guard, Shown};
+use super::guard::{Credentials, Guard};
 use crate::tls::ConnectionInfo;
 use bytes::Bytes;
 use fulcrum_api::wire::status::error_to_status;
@@ -42,25 +42,23 @@ enum AcceptedCallers {
 impl<S> AuthenticationCheck<S> {
     /// Accepts clients with a valid token.
     pub fn for_clients(guard: &Arc<Guard>, inner: S) -> Self {
-        let (guard, accepts) = (guard.clone(), AcceptedCallers::Clients);
-        Self { inner, guard, accepts }
+        Self { inner, guard: guard.clone(), accepts: AcceptedCallers::Clients }
     }
 
     /// Accepts only other services of the cluster.
     pub fn for_services(guard: &Arc<Guard>, inner: S) -> Self {
-        let (guard, accepts) = (guard.clone(), AcceptedCallers::Services);
-        Self { inner, guard, accepts }
+        Self { inner, guard: guard.clone(), accepts: AcceptedCallers::Services }
     }
 
     fn authenticate(&self, request: &http::Request<Body>) -> Result<Caller, RequestError> {
-        let shown = Shown {
+        let credentials = Credentials {
             authorization: request.headers().get(AUTHORIZATION).map(|value| value.as_bytes()),
             peer: peer(request.extensions()),
             path: request.uri().path(),
         };
         match self.accepts {
-            AcceptedCallers::Clients => self.guard.client(&shown),
-            AcceptedCallers::Services => self.guard.service(&shown).map(|()| Caller::anyone()),
+            AcceptedCallers::Clients => self.guard.client(&credentials),
+            AcceptedCallers::Services => self.guard.service(&credentials).map(|()| Caller::anyone()),
         }
     }
 }
@@ -81,7 +79,7 @@ where
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Passing<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(context)
@@ -90,28 +88,30 @@ where
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let caller = match self.authenticate(&request) {
             Ok(caller) => caller,
-            Err(error) => return Passing::Rejected(Some(error_to_status(&error).into_http())),
+            Err(error) => return ResponseFuture::Rejected(Some(error_to_status(&error).into_http())),
         };
+
         // The inner service does not need the token.
         request.headers_mut().remove(AUTHORIZATION);
         request.extensions_mut().insert(caller.clone());
+
         if let Some(ends) = caller.ends() {
-            let (ends, caller) = (ends.clone(), caller.clone());
-            request = request.map(|body| Body::new(AuthorizedBody::new(body, Side::Request, caller, ends)));
+            request =
+                request.map(|body| Body::new(AuthorizedBody::new(body, Side::Request, caller.clone(), ends.clone())));
         }
-        Passing::Served(self.inner.call(request), caller)
+        ResponseFuture::Served(self.inner.call(request), caller)
     }
 }
 
 /// The response future of a call that went through the authentication check.
-pub enum Passing<F> {
+pub enum ResponseFuture<F> {
     /// The call was rejected. Holds the error response until the future returns it.
     Rejected(Option<http::Response<Body>>),
     /// Accepted and passed to the inner service.
     Served(F, Caller),
 }
 
-impl<F> Future for Passing<F>
+impl<F> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<http::Response<Body>, Infallible>> + Unpin,
 {
@@ -119,8 +119,8 @@ where
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         match &mut *self {
-            Passing::Rejected(response) => Poll::Ready(Ok(response.take().unwrap_or_default())),
-            Passing::Served(serving, caller) => {
+            ResponseFuture::Rejected(response) => Poll::Ready(Ok(response.take().unwrap_or_default())),
+            ResponseFuture::Served(serving, caller) => {
                 let served = ready!(Pin::new(serving).poll(context));
                 let Some(ends) = caller.ends().cloned() else {
                     return Poll::Ready(served);
@@ -158,7 +158,8 @@ impl AuthorizedBody {
         Self { inner: Some(inner), side, caller, ends, waiting: None }
     }
 
-    fn last(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    /// Ends the body with the token's error. A response carries it in its trailers.
+    fn end_with_error(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.inner = None;
         let status = error_to_status(&self.caller.end_error());
         if self.side == Side::Request {
@@ -179,15 +180,17 @@ impl HttpBody for AuthorizedBody {
             return Poll::Ready(None);
         };
         if this.ends.is_cancelled() {
-            return this.last();
+            return this.end_with_error();
         }
+
         if let Poll::Ready(frame) = Pin::new(inner).poll_frame(context) {
             return Poll::Ready(frame);
         }
+
         let ends = &this.ends;
         let waiting = this.waiting.get_or_insert_with(|| Box::pin(ends.clone().cancelled_owned()));
         ready!(waiting.as_mut().poll(context));
-        this.last()
+        this.end_with_error()
     }
 
     fn is_end_stream(&self) -> bool {

@@ -12,33 +12,33 @@ use tonic::{Request, Status};
 
 /// A valid token. All calls that use the token share this value.
 #[derive(Debug)]
-pub(super) struct InForce {
+pub(super) struct ActiveToken {
     pub(super) id: TokenId,
     pub(super) record: TokenRecord,
     rejections: Arc<RejectionLog>,
     /// Why the calls that use this token were cancelled. Unset while the token is valid and unchanged.
-    why: OnceLock<Over>,
-    over: CancellationToken,
+    end_reason: OnceLock<EndReason>,
+    cancellation: CancellationToken,
 }
 
 /// Why the calls and streams of a token are ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Over {
+pub(super) enum EndReason {
     /// The token was revoked or has expired.
     Gone,
     /// The token is valid, but its rights have changed. The client must open its streams again.
     Changed,
 }
 
-impl InForce {
+impl ActiveToken {
     pub(super) fn new(id: TokenId, record: TokenRecord, rejections: Arc<RejectionLog>) -> Self {
-        Self { id, record, rejections, why: OnceLock::new(), over: CancellationToken::new() }
+        Self { id, record, rejections, end_reason: OnceLock::new(), cancellation: CancellationToken::new() }
     }
 
     /// Ends all calls and streams of the token. If called more than once, the first reason is kept.
-    pub(super) fn end(&self, why: Over) {
-        let _ = self.why.set(why);
-        self.over.cancel();
+    pub(super) fn end(&self, end_reason: EndReason) {
+        let _ = self.end_reason.set(end_reason);
+        self.cancellation.cancel();
     }
 }
 
@@ -51,7 +51,7 @@ enum CallerKind {
     /// An unauthenticated caller of a service that does not require tokens.
     Anyone,
     Root,
-    Token(Arc<InForce>),
+    Token(Arc<ActiveToken>),
 }
 
 const EVERYTHING: &[Grant] = &[Grant::of_root()];
@@ -67,7 +67,7 @@ impl Caller {
         Self(CallerKind::Root)
     }
 
-    pub(super) fn with(token: Arc<InForce>) -> Self {
+    pub(super) fn with(token: Arc<ActiveToken>) -> Self {
         Self(CallerKind::Token(token))
     }
 
@@ -103,7 +103,10 @@ impl Caller {
     /// # Errors
     /// If the right is missing.
     pub fn may_use(&self, verb: Verb, keyspace: Option<&str>) -> Result<(), RequestError> {
-        let scope = keyspace.filter(|_| verb.is_of_one_keyspace()).unwrap_or(Scope::ALL);
+        let scope = match keyspace {
+            Some(keyspace) if verb.is_of_one_keyspace() => keyspace,
+            _ => Scope::ALL,
+        };
         self.may(Right::Admin, scope)
     }
 
@@ -165,7 +168,7 @@ impl Caller {
     pub(super) fn ends(&self) -> Option<&CancellationToken> {
         match &self.0 {
             CallerKind::Anyone | CallerKind::Root => None,
-            CallerKind::Token(token) => Some(&token.over),
+            CallerKind::Token(token) => Some(&token.cancellation),
         }
     }
 
@@ -181,7 +184,7 @@ impl Caller {
     /// The error for calls and streams that end because their token was revoked, has expired or has new rights.
     pub(super) fn end_error(&self) -> RequestError {
         match &self.0 {
-            CallerKind::Token(token) if token.why.get() == Some(&Over::Changed) => {
+            CallerKind::Token(token) if token.end_reason.get() == Some(&EndReason::Changed) => {
                 RequestError::Unknown { reason: "the rights of the caller's token have changed".to_owned() }
             }
             _ => RequestError::Unauthenticated,

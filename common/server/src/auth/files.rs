@@ -14,6 +14,7 @@ pub(super) fn hash_in_file(key: &str, path: &std::path::Path, id: &str) -> Resul
     if let Some(hash) = text.strip_prefix(HASHED).and_then(SecretHash::from_hex) {
         return Ok(hash);
     }
+
     warn_if_open(key, path);
     secret_in(&text, id).map(|secret| secret.hash()).ok_or_else(|| {
         StartError::Config(format!(

@@ -1,7 +1,7 @@
 //! Authenticates callers against the service's in-memory token table. Authenticating a call never reads the metadata
 //! store.
 
-use super::caller::{Caller, InForce, Over};
+use super::caller::{ActiveToken, Caller, EndReason};
 use super::config::AuthConfig;
 use super::rejection_log::{Reason, RejectionLog};
 use crate::metrics::Metrics;
@@ -32,7 +32,7 @@ pub struct Guard {
     required: bool,
     root: Option<SecretHash>,
     internal: Option<InternalSecret>,
-    known: RwLock<Known>,
+    known: RwLock<KnownTokens>,
     clock: Arc<dyn Clock>,
     rejections: Arc<RejectionLog>,
     /// Gauge that is 1 while this process cannot read the token table in the metadata store.
@@ -41,40 +41,41 @@ pub struct Guard {
 
 /// The valid tokens. Until the first table arrives, no token is accepted.
 #[derive(Debug, Default)]
-struct Known {
+struct KnownTokens {
     revision: Option<Revision>,
     /// When a direct call to the metadata store last returned a newer token table. `None` if all tables so far came
     /// from the metadata watch.
     answered: Option<Instant>,
-    tokens: HashMap<TokenId, Arc<InForce>>,
+    tokens: HashMap<TokenId, Arc<ActiveToken>>,
     /// The error, if the latest token table in the metadata store could not be read.
     unreadable: Option<String>,
 }
 
 /// How a received token table compares with the known table.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum News {
+enum TableChange {
     None,
     Newer,
     /// The table is older, because the metadata store was restored to an earlier state.
     RolledBack,
 }
 
-impl Known {
-    fn news(&self, revision: Revision, asked: Option<Instant>) -> News {
+impl KnownTokens {
+    /// Compares a received table with the known one. See [`Guard::hear`] for `asked`.
+    fn compare(&self, revision: Revision, asked: Option<Instant>) -> TableChange {
         let is_older = self.revision.is_some_and(|known| known > revision);
         let answered_since = asked.is_some_and(|asked| self.answered.is_some_and(|answered| answered > asked));
         match asked {
-            None if is_older || self.revision == Some(revision) => News::None,
-            Some(_) if is_older && answered_since => News::None,
-            Some(_) if is_older => News::RolledBack,
-            _ => News::Newer,
+            None if is_older || self.revision == Some(revision) => TableChange::None,
+            Some(_) if is_older && answered_since => TableChange::None,
+            Some(_) if is_older => TableChange::RolledBack,
+            _ => TableChange::Newer,
         }
     }
 }
 
 /// Authentication data of a call.
-pub(super) struct Shown<'a> {
+pub(super) struct Credentials<'a> {
     pub(super) authorization: Option<&'a [u8]>,
     pub(super) peer: Option<SocketAddr>,
     pub(super) path: &'a str,
@@ -88,10 +89,12 @@ impl Guard {
     pub fn open(config: &AuthConfig, clock: Arc<dyn Clock>, metrics: &Metrics) -> Result<Arc<Self>, StartError> {
         use fulcrum_api::config::Validate;
         config.validate()?;
+
         let root = config.root_token_file.as_deref();
         let root = root.map(|path| super::files::hash_in_file("auth.root_token_file", path, ROOT));
         let internal = config.internal_secret_file.as_deref();
         let internal = internal.map(|path| super::files::secret_in_file("auth.internal_secret_file", path, INTERNAL));
+
         let rejections = RejectionLog::new(metrics, clock.clone());
         let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens.";
         Ok(Arc::new(Self {
@@ -139,8 +142,8 @@ impl Guard {
     /// revision back. The exception is a newer table that a direct call returned after `asked`.
     pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
         let mut known = self.known.write();
-        let news = known.news(table.revision, asked);
-        if news == News::RolledBack {
+        let change = known.compare(table.revision, asked);
+        if change == TableChange::RolledBack {
             tracing::warn!(
                 known = ?known.revision,
                 found = %table.revision,
@@ -148,7 +151,7 @@ impl Guard {
                  check `fulcrum token list` and revoke them again (see docs/guides/security.md)"
             );
         }
-        if news != News::None {
+        if change != TableChange::None {
             self.replace(&mut known, table);
         }
     }
@@ -161,7 +164,7 @@ impl Guard {
         // Store the revision of the unreadable table, so that the table counts as newer once it is repaired. The
         // revision of the last readable table is not a safe reference: a restore of the metadata store can roll the
         // revision back.
-        if known.news(revision, asked) != News::None {
+        if known.compare(revision, asked) != TableChange::None {
             known.revision = Some(revision);
         }
         known.unreadable = Some(error.to_string());
@@ -169,22 +172,26 @@ impl Guard {
         log_unreadable(&known);
     }
 
-    fn replace(&self, known: &mut Known, table: &TokenTable) {
+    /// Installs a table. Only the calls of unchanged tokens continue.
+    fn replace(&self, known: &mut KnownTokens, table: &TokenTable) {
         known.unreadable = None;
         self.unreadable.set(0);
+
         let mut before = std::mem::take(&mut known.tokens);
         for (id, record) in &table.tokens {
-            let kept = before.remove(id).filter(|old| {
-                let same = old.record == *record;
-                if !same {
-                    old.end(Over::Changed);
+            if let Some(old) = before.remove(id) {
+                if old.record == *record {
+                    known.tokens.insert(*id, old);
+                    continue;
                 }
-                same
-            });
-            let token = kept.unwrap_or_else(|| Arc::new(InForce::new(*id, record.clone(), self.rejections.clone())));
-            known.tokens.insert(*id, token);
+                old.end(EndReason::Changed);
+            }
+            known.tokens.insert(*id, Arc::new(ActiveToken::new(*id, record.clone(), self.rejections.clone())));
         }
-        before.values().for_each(|gone| gone.end(Over::Gone));
+
+        for revoked in before.values() {
+            revoked.end(EndReason::Gone);
+        }
         known.revision = Some(table.revision);
     }
 
@@ -205,10 +212,12 @@ impl Guard {
     /// wall clock that ran ahead is corrected.
     fn end_those_expired_by(&self, wall_ms: u64) {
         let mut known = self.known.write();
-        let expired = |token: &&mut Arc<InForce>| token.record.is_expired(wall_ms) && Arc::strong_count(token) > 1;
-        for token in known.tokens.values_mut().filter(expired) {
-            let fresh = InForce::new(token.id, token.record.clone(), self.rejections.clone());
-            std::mem::replace(token, Arc::new(fresh)).end(Over::Gone);
+        for token in known.tokens.values_mut() {
+            let is_in_use = Arc::strong_count(token) > 1;
+            if is_in_use && token.record.is_expired(wall_ms) {
+                let fresh = ActiveToken::new(token.id, token.record.clone(), self.rejections.clone());
+                std::mem::replace(token, Arc::new(fresh)).end(EndReason::Gone);
+            }
         }
     }
 
@@ -219,7 +228,7 @@ impl Guard {
     /// If tokens are required and the request has no valid one. The error is counted and logged.
     pub fn http_client<B>(&self, request: &http::Request<B>, peer: SocketAddr) -> Result<Caller, RequestError> {
         let authorization = request.headers().get(http::header::AUTHORIZATION);
-        self.client(&Shown {
+        self.client(&Credentials {
             authorization: authorization.map(http::HeaderValue::as_bytes),
             peer: Some(peer),
             path: request.uri().path(),
@@ -227,33 +236,36 @@ impl Guard {
     }
 
     /// Authenticates the caller of a client request.
-    pub(super) fn client(&self, shown: &Shown<'_>) -> Result<Caller, RequestError> {
+    pub(super) fn client(&self, credentials: &Credentials<'_>) -> Result<Caller, RequestError> {
         if !self.required {
             return Ok(Caller::anyone());
         }
-        let (id, secret) = self.read(shown)?;
-        self.recognise(id, &secret).map_err(|reason| self.refuse(reason, Some(id), shown))
+        let (id, secret) = self.read(credentials)?;
+        self.recognise(id, &secret).map_err(|reason| self.refuse(reason, Some(id), credentials))
     }
 
     /// Checks that the caller is another service of the cluster.
-    pub(super) fn service(&self, shown: &Shown<'_>) -> Result<(), RequestError> {
-        let Some(internal) = self.internal.as_ref().filter(|_| self.required) else {
+    pub(super) fn service(&self, credentials: &Credentials<'_>) -> Result<(), RequestError> {
+        if !self.required {
             return Ok(());
-        };
-        let (id, secret) = self.read(shown)?;
+        }
+        let Some(internal) = &self.internal else { return Ok(()) };
+
+        let (id, secret) = self.read(credentials)?;
         if internal.is(&secret) && id == INTERNAL {
             Ok(())
         } else {
-            Err(self.refuse(Reason::NotInternal, Some(id), shown))
+            Err(self.refuse(Reason::NotInternal, Some(id), credentials))
         }
     }
 
-    fn read<'a>(&self, shown: &Shown<'a>) -> Result<(&'a str, Secret), RequestError> {
-        let header = shown.authorization.ok_or_else(|| self.refuse(Reason::Missing, None, shown))?;
+    /// Parses the authorization header into the id and the secret of a token.
+    fn read<'a>(&self, credentials: &Credentials<'a>) -> Result<(&'a str, Secret), RequestError> {
+        let header = credentials.authorization.ok_or_else(|| self.refuse(Reason::Missing, None, credentials))?;
         std::str::from_utf8(header)
             .ok()
             .and_then(|header| secret::parse(header.strip_prefix(SCHEME)?))
-            .ok_or_else(|| self.refuse(Reason::Malformed, None, shown))
+            .ok_or_else(|| self.refuse(Reason::Malformed, None, credentials))
     }
 
     /// Authenticates a token. Always computes one hash, so that the response time does not reveal whether the token
@@ -261,20 +273,22 @@ impl Guard {
     fn recognise(&self, id: &str, secret: &Secret) -> Result<Caller, Reason> {
         if id == ROOT {
             let hash = self.root.unwrap_or(SecretHash::PLACEHOLDER);
-            let is_root = hash.is_of(secret) && self.root.is_some();
-            return is_root.then(Caller::root).ok_or(match self.root {
-                Some(_) => Reason::WrongSecret,
-                None => Reason::Unknown,
-            });
+            let is_correct = hash.is_of(secret);
+            return match self.root {
+                None => Err(Reason::Unknown),
+                Some(_) if !is_correct => Err(Reason::WrongSecret),
+                Some(_) => Ok(Caller::root()),
+            };
         }
+
         let known = self.known.read();
         let token = secret::id_of(id).and_then(|id| known.tokens.get(&id));
         let hash = token.map_or(SecretHash::PLACEHOLDER, |token| token.record.hash);
-        let right = hash.is_of(secret);
+        let is_correct = hash.is_of(secret);
         match token {
             None if known.revision.is_none() => Err(Reason::NoTokensKnown),
             None => Err(Reason::Unknown),
-            Some(_) if !right => Err(Reason::WrongSecret),
+            Some(_) if !is_correct => Err(Reason::WrongSecret),
             Some(token) if token.record.is_expired(self.clock.now().wall_ms) => Err(Reason::Expired),
             Some(token) => Ok(Caller::with(token.clone())),
         }
@@ -282,9 +296,9 @@ impl Guard {
 
     /// Counts and logs a rejected call. Omits a malformed token id from the log, because the client could put any text
     /// there.
-    fn refuse(&self, reason: Reason, id: Option<&str>, shown: &Shown<'_>) -> RequestError {
+    fn refuse(&self, reason: Reason, id: Option<&str>, credentials: &Credentials<'_>) -> RequestError {
         let id = id.filter(|id| [ROOT, INTERNAL].contains(id) || secret::id_of(id).is_some());
-        self.rejections.note(reason, id, shown.peer, shown.path);
+        self.rejections.note(reason, id, credentials.peer, credentials.path);
         match reason {
             // The token may be valid, so the client must retry.
             Reason::NoTokensKnown => RequestError::NotReady,
@@ -293,7 +307,7 @@ impl Guard {
     }
 }
 
-fn log_unreadable(known: &Known) {
+fn log_unreadable(known: &KnownTokens) {
     if let Some(error) = &known.unreadable {
         tracing::error!(
             %error,

@@ -27,11 +27,12 @@ pub trait Needs {
 pub fn permitted<T: Needs>(request: Request<T>) -> Result<T, Status> {
     let caller = Caller::of(&request)?;
     let request = request.into_inner();
-    let checked = request.check(&caller);
-    checked.map(|()| request).map_err(|error| error_to_status(&error))
+    request.check(&caller).map_err(|error| error_to_status(&error))?;
+    Ok(request)
 }
 
-fn with_context(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), RequestError> {
+/// Requires the admin right if the context marks the write as part of a restore.
+fn check_restore(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), RequestError> {
     match WriteOp::restore_floor(context) {
         Some(_) => caller.may(Right::Admin, keyspace),
         None => Ok(()),
@@ -59,7 +60,7 @@ impl Needs for v1::ScanRequest {
 impl Needs for v1::DeleteRangeRequest {
     /// The counts and the resume tokens reveal keys.
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        write(caller, &self.keyspace, true)
+        check_read_and_write(caller, &self.keyspace)
     }
 }
 
@@ -71,34 +72,36 @@ impl Needs for v1::WatchRequest {
 
 impl Needs for v1::AwaitLockRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        write(caller, &self.keyspace, true)
+        check_read_and_write(caller, &self.keyspace)
     }
 }
 
 impl Needs for v1::PutRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        with_context(caller, &self.keyspace, &self.context)?;
-        write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
+        check_restore(caller, &self.keyspace, &self.context)?;
+        check_write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
     }
 }
 
 impl Needs for v1::DeleteRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        with_context(caller, &self.keyspace, &self.context)?;
-        write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
+        check_restore(caller, &self.keyspace, &self.context)?;
+        check_write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
     }
 }
 
 impl Needs for v1::IncrementRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        write(caller, &self.keyspace, true)
+        check_read_and_write(caller, &self.keyspace)
     }
 }
 
 impl Needs for v1::BatchWriteRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        (self.writes.iter()).try_for_each(|one| with_context(caller, &self.keyspace, &one.context))?;
-        write(caller, &self.keyspace, self.writes.iter().any(reveals_data))
+        for entry in &self.writes {
+            check_restore(caller, &self.keyspace, &entry.context)?;
+        }
+        check_write(caller, &self.keyspace, self.writes.iter().any(reveals_data))
     }
 }
 
@@ -131,12 +134,20 @@ impl Needs for v1::TransactionReadRequest {
 
 impl Needs for v1::CommitRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        let reads = self.reads.iter().map(|read| &read.keyspace).chain(self.ranges.iter().map(|range| &range.keyspace));
-        let conditions = self.conditions.iter().map(|condition| &condition.keyspace);
-        reads.chain(conditions).try_for_each(|keyspace| caller.may(Right::Read, keyspace))?;
-        self.writes
-            .iter()
-            .try_for_each(|one| write(caller, &one.keyspace, one.write.as_ref().is_some_and(reveals_data)))
+        for read in &self.reads {
+            caller.may(Right::Read, &read.keyspace)?;
+        }
+        for range in &self.ranges {
+            caller.may(Right::Read, &range.keyspace)?;
+        }
+        for condition in &self.conditions {
+            caller.may(Right::Read, &condition.keyspace)?;
+        }
+
+        for entry in &self.writes {
+            check_write(caller, &entry.keyspace, entry.write.as_ref().is_some_and(reveals_data))?;
+        }
+        Ok(())
     }
 }
 
@@ -168,7 +179,11 @@ fn is_conditional(condition: Option<&v1::Condition>) -> bool {
     condition.is_some_and(|condition| condition.must.is_some())
 }
 
-fn write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), RequestError> {
+fn check_write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), RequestError> {
+    if reveals_data { check_read_and_write(caller, keyspace) } else { caller.may(Right::Write, keyspace) }
+}
+
+fn check_read_and_write(caller: &Caller, keyspace: &str) -> Result<(), RequestError> {
     caller.may(Right::Write, keyspace)?;
-    if reveals_data { caller.may(Right::Read, keyspace) } else { Ok(()) }
+    caller.may(Right::Read, keyspace)
 }

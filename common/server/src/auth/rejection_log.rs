@@ -95,7 +95,7 @@ impl RejectionLog {
     /// Records a rejected call. `id` is the id of the call's token, if that id is well-formed. The secret is never
     /// logged.
     pub(super) fn note(&self, reason: Reason, id: Option<&str>, peer: Option<SocketAddr>, path: &str) {
-        if self.counts(reason) {
+        if self.count_and_admit(reason) {
             let peer = peer.map_or_else(|| "unknown".to_owned(), |peer| peer.to_string());
             let path: String = path.chars().take(PATH_SHOWN).collect();
             tracing::warn!(%reason, token = id.unwrap_or("-"), %peer, %path, "rejected a call: authentication failed");
@@ -104,13 +104,13 @@ impl RejectionLog {
 
     /// Records a call that lacked a right. The log line also names the token.
     pub(super) fn denied(&self, id: TokenId, name: &str, error: &RequestError) {
-        if self.counts(Reason::Denied) {
+        if self.count_and_admit(Reason::Denied) {
             tracing::warn!(token = %id, name, %error, "rejected a call: the token lacks a right");
         }
     }
 
     /// Increments the rejection metric. Returns whether the rate limit allows a log line for this call.
-    fn counts(&self, reason: Reason) -> bool {
+    fn count_and_admit(&self, reason: Reason) -> bool {
         self.count.with_label_values(&[reason.label()]).inc();
         let now = self.clock.now().mono;
         let mut recent = self.recent.lock();

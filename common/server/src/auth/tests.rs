@@ -192,7 +192,7 @@ fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
     let world = World::new(true);
     world.learn(1, &["orders:admin"], None);
     let app = world.bearer();
-    let shown = guard::Shown { authorization: Some(app.as_bytes()), peer: None, path: "/" };
+    let shown = guard::Credentials { authorization: Some(app.as_bytes()), peer: None, path: "/" };
     let caller = world.guard.client(&shown).unwrap();
     for verb in Verb::ALL {
         assert_eq!(caller.may_use(verb, Some("orders")).is_ok(), verb.is_of_one_keyspace(), "{verb:?}");

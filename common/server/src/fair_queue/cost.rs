@@ -15,6 +15,7 @@ const WRITE: u64 = 5;
 const SCAN: u64 = 64;
 /// A page without rows has usually skipped as many records as a replica allows.
 const EMPTY_PAGE: u64 = 512;
+/// This many bytes of a response count 1.
 const READ_BYTES: usize = 2048;
 /// The work of a write above this amount is bulk work.
 const BULK_ABOVE: u64 = 32;
@@ -52,39 +53,49 @@ pub(super) struct Work {
 }
 
 impl Work {
+    /// Adds the work of any request to `cost`.
+    fn new(class: Class, path: Path, cost: u64) -> Self {
+        Self { class, path, cost: REQUEST + cost, needs_window: true }
+    }
+
     /// Estimates the work of a request without its response. Returns `None` for [`Class::Control`].
     pub(super) fn of(operation: &Operation) -> Option<Self> {
-        let (class, path, cost) = match operation {
+        match operation {
             Operation::Read(read) => {
                 let path = if read.level == Level::Eventual { Path::LocalRead } else { Path::Read };
-                match &read.query {
-                    Query::Get { keys, .. } => (Class::Requests, path, keys.len() as u64),
-                    Query::Scan(_) | Query::Current(_) => (Class::Scans, path, SCAN),
-                    Query::Changes(_) => return None,
-                }
+                Self::of_query(&read.query, path)
             }
             Operation::Write(requests) => {
-                let ops = requests.iter().flat_map(|request| &request.ops);
-                (Class::Requests, Path::Write, ops.map(bytes_of).map(write_cost).sum())
+                let cost = requests.iter().flat_map(|request| &request.ops).map(bytes_of).map(write_cost).sum();
+                Some(Self::new(Class::Requests, Path::Write, cost))
             }
-            Operation::Outcome { .. } => (Class::Requests, Path::Read, 1),
-            Operation::Transaction(step) => return Self::of_transaction(step),
+            Operation::Outcome { .. } => Some(Self::new(Class::Requests, Path::Read, 1)),
+            Operation::Transaction(step) => Self::of_transaction(step),
+
             Operation::Cut(CutOperation::Read { max_bytes, .. }) => {
-                (Class::Background, Path::LocalRead, page_cost(*max_bytes as usize))
+                Some(Self::new(Class::Background, Path::LocalRead, page_cost(*max_bytes as usize)))
             }
-            Operation::Cut(_) => return None,
-            Operation::Move(operation) => match &operation.request {
-                // Sealed slots wait for the pages that follow the copy.
-                MoveRequest::Step(MoveStep::Import { page, copy_start: Some(_), .. }) => {
-                    (Class::Background, Path::Write, page_cost(page.records.len()))
-                }
-                MoveRequest::Step(MoveStep::Purge { budget }) => {
-                    (Class::Background, Path::Write, page_cost(*budget as usize))
-                }
-                _ => return None,
-            },
+            Operation::Cut(_) => None,
+            Operation::Move(operation) => Self::of_move(&operation.request),
+        }
+    }
+
+    fn of_query(query: &Query, path: Path) -> Option<Self> {
+        match query {
+            Query::Get { keys, .. } => Some(Self::new(Class::Requests, path, keys.len() as u64)),
+            Query::Scan(_) | Query::Current(_) => Some(Self::new(Class::Scans, path, SCAN)),
+            Query::Changes(_) => None,
+        }
+    }
+
+    fn of_move(request: &MoveRequest) -> Option<Self> {
+        let bytes = match request {
+            // Sealed slots wait for the pages that follow the copy.
+            MoveRequest::Step(MoveStep::Import { page, copy_start: Some(_), .. }) => page.records.len(),
+            MoveRequest::Step(MoveStep::Purge { budget }) => *budget as usize,
+            _ => return None,
         };
-        Some(Self { class, path, cost: REQUEST + cost, needs_window: true })
+        Some(Self::new(Class::Background, Path::Write, page_cost(bytes)))
     }
 
     fn of_transaction(step: &TransactionOperation) -> Option<Self> {
@@ -102,6 +113,7 @@ impl Work {
         Some(Self { class: Class::Requests, path, cost: REQUEST + cost, needs_window: cost > WINDOW_MIN / 2 })
     }
 
+    /// The part of the work that counts towards the limit on bulk writes.
     pub(super) fn bulk(&self) -> u64 {
         if self.path == Path::Write { self.cost.saturating_sub(BULK_ABOVE) } else { 0 }
     }
@@ -125,6 +137,7 @@ pub fn answer_cost(answer: &Answer) -> u64 {
         (0, Some(_)) => EMPTY_PAGE,
         _ => rows as u64 / 2,
     };
+
     let (rows, bytes): (u64, usize) = match answer {
         Answer::Values(values) => (0, values.iter().flatten().map(|found| found.value.len()).sum()),
         Answer::Objects(objects) => (0, objects.iter().map(size).sum()),

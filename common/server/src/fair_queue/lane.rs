@@ -20,7 +20,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Bulk writes wait while a lane has started this much bulk work. It equals 20,000 writes, or 50 MiB.
 const BULK_MAX: u64 = 100_000;
 
-struct Queued<T> {
+struct QueuedRequest<T> {
     item: T,
     ticket: Ticket,
     /// The request starts at this time at the latest.
@@ -38,15 +38,16 @@ struct BaselineKey {
 
 pub(super) struct Lane<T> {
     class: Class,
-    queue: VecDeque<Queued<T>>,
+    queue: VecDeque<QueuedRequest<T>>,
     /// The work that is left of the current turn.
     deficit: i64,
     /// The work of the unanswered requests, including the queued ones.
     unanswered: u64,
     /// The bulk work of the requests in flight.
     bulk: u64,
-    /// The highest `unanswered` in the current and in the previous period.
-    peaks: [u64; 2],
+    /// The highest `unanswered` in the current period.
+    peak: u64,
+    previous_peak: u64,
     last_arrival: Option<Mono>,
     in_use_until: Mono,
     /// Moving average of the work that the response adds to a read.
@@ -65,7 +66,8 @@ impl<T> Lane<T> {
             deficit: 0,
             unanswered: 0,
             bulk: 0,
-            peaks: [0; 2],
+            peak: 0,
+            previous_peak: 0,
             last_arrival: None,
             in_use_until: Mono(0),
             response_cost: 0,
@@ -88,7 +90,7 @@ impl<T> Lane<T> {
     }
 
     fn load(&self) -> u64 {
-        self.peaks[0].max(self.peaks[1]).max(REQUEST)
+        self.peak.max(self.previous_peak).max(REQUEST)
     }
 
     /// The load of the lane, if clients use it.
@@ -109,7 +111,9 @@ impl<T> Lane<T> {
 
     /// Begins the next period of the load. Returns whether the queue still needs the lane.
     pub(super) fn begin_period(&mut self, now: Mono, has_skipped_period: bool) -> bool {
-        self.peaks = [self.unanswered, if has_skipped_period { 0 } else { self.peaks[0] }];
+        self.previous_peak = if has_skipped_period { 0 } else { self.peak };
+        self.peak = self.unanswered;
+
         let is_recent = self.last_arrival.is_some_and(|last| now.since(last) < FORGET_AFTER);
         is_recent || self.unanswered > 0 || !self.queue.is_empty()
     }
@@ -120,9 +124,12 @@ impl<T> Lane<T> {
         if ticket.work.path != Path::Write {
             ticket.work.cost += self.response_cost;
         }
+
         self.unanswered += ticket.cost();
-        self.peaks[0] = self.peaks[0].max(self.unanswered);
-        if self.last_arrival.replace(now).is_some_and(|last| now.since(last) <= IN_USE_FOR) {
+        self.peak = self.peak.max(self.unanswered);
+
+        let previous_arrival = self.last_arrival.replace(now);
+        if previous_arrival.is_some_and(|last| now.since(last) <= IN_USE_FOR) {
             self.in_use_until = now + IN_USE_FOR;
         }
     }
@@ -150,7 +157,7 @@ impl<T> Lane<T> {
         if self.queue.is_empty() {
             self.deficit = QUANTUM;
         }
-        self.queue.push_back(Queued { item, ticket, due });
+        self.queue.push_back(QueuedRequest { item, ticket, due });
     }
 
     /// Starts the first queued request. Returns `None` if the turn of the lane is over.
@@ -159,7 +166,7 @@ impl<T> Lane<T> {
             self.deficit += QUANTUM;
             return None;
         }
-        let Queued { item, mut ticket, .. } = self.queue.pop_front()?;
+        let QueuedRequest { item, mut ticket, .. } = self.queue.pop_front()?;
         self.deficit -= ticket.cost().max(REQUEST) as i64;
         self.start(now, &mut ticket);
         Some((ticket, item))
@@ -182,13 +189,16 @@ impl<T> Lane<T> {
         if ticket.work.path != Path::Write {
             self.response_cost = (3 * self.response_cost + response.cost) / 4;
         }
+
         let is_light = self.load() <= WINDOW_MIN;
         let size = (1 + ticket.cost() / WINDOW_MIN).ilog2();
         let key = BaselineKey { path: ticket.work.path, node: response.node, size };
         let baseline = self.baselines.entry(key).or_default();
+
         if self.is_limited {
             if ticket.work.needs_window
-                && let Some((admitted, target)) = ticket.admitted.zip(target)
+                && let Some(admitted) = ticket.admitted
+                && let Some(target) = target
             {
                 let wanted = if self.class == Class::Background { TARGET_DELAY } else { target.delay() };
                 let delay = self.window.adapt(now, admitted, baseline, wanted);

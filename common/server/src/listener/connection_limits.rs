@@ -114,9 +114,12 @@ impl ConnectionLimits {
         let refused = metrics.add("fulcrum_connections_refused_total", help, &[]);
         let help = "Connections closed because they held memory that other clients were waiting for.";
         let evicted = metrics.add("fulcrum_connections_evicted_total", help, &[]);
+
         let pools = Pools::new(memory.bytes());
-        let (help, measured) = ("Memory that the calls of clients hold or have reserved.", pools.clone());
+        let measured = pools.clone();
+        let help = "Memory that the calls of clients hold or have reserved.";
         metrics.gauge_read_by("fulcrum_request_memory_bytes", help, move || gauge(measured.used()));
+
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);
         Self { max, places: Arc::new(Semaphore::new(max)), refused, pools, evicted, log_limiters: Arc::default() }
@@ -124,23 +127,25 @@ impl ConnectionLimits {
 
     /// Takes a permit for a connection. Returns `None` if the port or the process has no room for it.
     pub(crate) fn place(&self, connection: &TcpStream, peer: SocketAddr) -> Option<Place> {
-        let place = self.places.clone().try_acquire_owned().ok();
-        let place = place.filter(|_| open_files::leaves_reserve(connection));
-        if place.is_none() {
-            self.refused.inc();
-            if let Some(suppressed) = self.log_limiters.admits("connections") {
-                tracing::warn!(
-                    %peer,
-                    max = self.max,
-                    open_files_limit = open_files::limit(),
-                    suppressed,
-                    "closed a new connection: the port is at its connection limit, or the process is low on file \
-                     descriptors; close unused connections, or raise connections.max and the open file limit \
-                     (ulimit -n)"
-                );
-            }
+        if let Ok(permit) = self.places.clone().try_acquire_owned()
+            && open_files::leaves_reserve(connection)
+        {
+            return Some(Place { _permit: permit, client: self.pools.connection(peer) });
         }
-        place.map(|_permit| Place { _permit, client: self.pools.connection(peer) })
+
+        self.refused.inc();
+        if let Some(suppressed) = self.log_limiters.admits("connections") {
+            tracing::warn!(
+                %peer,
+                max = self.max,
+                open_files_limit = open_files::limit(),
+                suppressed,
+                "closed a new connection: the port is at its connection limit, or the process is low on file \
+                 descriptors; close unused connections, or raise connections.max and the open file limit \
+                 (ulimit -n)"
+            );
+        }
+        None
     }
 
     /// Advances the time of the memory budget, and reports the connections that it evicts.

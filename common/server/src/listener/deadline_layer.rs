@@ -71,7 +71,7 @@ where
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Answering<S::Future>;
+    type Future = DeadlineFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(context)
@@ -79,8 +79,8 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let time = timeout::in_headers(request.headers());
-        Answering {
-            until: time.and_then(|time| Instant::now().checked_add(time)),
+        DeadlineFuture {
+            deadline: time.and_then(|time| Instant::now().checked_add(time)),
             late: too_late(request.uri().path()),
             // The call has not started yet: the inner future does nothing until it is first polled.
             begun: false,
@@ -98,16 +98,18 @@ fn too_late(path: &str) -> fn() -> RequestError {
 }
 
 /// The response future of `DeadlineLayer`. It returns a typed error if it is polled after the call's deadline.
-pub struct Answering<F> {
+pub struct DeadlineFuture<F> {
     inner: F,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
+    /// Creates the error for a call that has begun and misses its deadline.
     late: fn() -> RequestError,
+    /// Whether the service has seen the call. Until then, the call was certainly not applied.
     begun: bool,
 }
 
-impl<F> Answering<F> {
+impl<F> DeadlineFuture<F> {
     fn is_late(&self) -> bool {
-        self.until.is_some_and(|until| Instant::now() >= until)
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 }
 
@@ -115,7 +117,7 @@ fn refused(error: &RequestError) -> Poll<Result<http::Response<Body>, Infallible
     Poll::Ready(Ok(error_to_status(error).into_http()))
 }
 
-impl<F> Future for Answering<F>
+impl<F> Future for DeadlineFuture<F>
 where
     F: Future<Output = Result<http::Response<Body>, Infallible>> + Unpin,
 {
@@ -125,6 +127,7 @@ where
         if !self.begun && self.is_late() {
             return refused(&RequestError::DeadlineExceeded);
         }
+
         self.begun = true;
         if let Poll::Ready(answered) = Pin::new(&mut self.inner).poll(context) {
             return Poll::Ready(answered);

@@ -74,6 +74,8 @@ where
             Some(client) if !request.uri().path().starts_with("/fulcrum.internal.") => Account::open(client),
             _ => return self.inner.call(request).boxed(),
         };
+
+        // An open call takes memory before it has any message.
         let (mut head, body) = request.into_parts();
         let headers = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
         let admitted = match head.uri.path() {
@@ -84,12 +86,15 @@ where
             Ok(charge) => Arc::new(charge),
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
         };
+
         let method = Method::at(head.uri.path());
         let has_stream = method.is_some_and(|method| method.is_pipeline || method.is_long_lived);
         let messages = StreamMessages::new(account.clone(), has_stream);
         if has_stream {
             head.extensions.insert(messages.clone());
         }
+
+        // The service reads the request through the intake, which reserves memory for each message.
         let time = timeout::in_headers(&head.headers).map(timeout::in_time);
         let intake = Intake {
             body,
@@ -106,6 +111,7 @@ where
             Ok::<_, Status>(message.map(|message| (Frame::data(message), intake)))
         });
         let request = http::Request::from_parts(head, Body::new(StreamBody::new(frames)));
+
         let response = account.scope(self.inner.call(request));
         let charge =
             |response: http::Response<Body>| response.map(|body| Body::new(ChargedBody { body, messages, call }));
@@ -146,20 +152,29 @@ impl Intake {
     /// Returns the next message with its prefix.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.unread_window = None;
-        if (std::mem::replace(&mut self.has_message, true) && !self.is_stream()) || !self.refill().await? {
+        let is_complete = self.has_message && !self.is_stream();
+        self.has_message = true;
+        if is_complete {
             return Ok(None);
         }
+        let has_more = self.refill().await?;
+        if !has_more {
+            return Ok(None);
+        }
+
         let (framed, mut encoded) = self.receive().await?;
         // tonic waits for the end of the request, so the client must send that in time too.
         if !self.is_stream() && self.refill().await? {
             return Err(invalid("this method takes one request; none was applied".into()));
         }
+
         let Some(method) = self.method else {
             self.leave_unread();
             return Ok(Some(framed));
         };
         let measured = method.measure(framed.slice(PREFIX_BYTES..));
         let (message, decoded_bytes) = measured.map_err(|malformed| error_to_status(&malformed.into()))?;
+
         if method.is_long_lived {
             // A watch can stay forever, so other requests must not wait for its memory.
             let account = &self.messages.account;
@@ -167,6 +182,8 @@ impl Intake {
             account.keep(charge.map_err(|error| error_to_status(&error))?);
             return Ok(Some(framed));
         }
+
+        // A message that grows much when it is decoded must wait for that memory. Others take it at once.
         let account =
             if method.is_pipeline { self.messages.account.for_message() } else { self.messages.account.clone() };
         let is_large = decoded_bytes > message.len().max(FIRST_BYTES);
@@ -176,6 +193,7 @@ impl Intake {
         if is_large {
             account.keep(self.reserve(decoded_bytes, true).await?);
         }
+
         if !method.is_pipeline {
             return Ok(Some(framed));
         }
@@ -192,6 +210,7 @@ impl Intake {
         // A small message usually arrives as one frame, and then needs one allocation.
         let mut framed = BytesMut::with_capacity(framed_length(&self.rest).min(self.rest.len()).min(FIRST_BYTES));
         self.fill(&mut framed, PREFIX_BYTES).await?;
+
         let length = framed_length(&framed) - PREFIX_BYTES;
         let limit = self.method.map_or(OPEN_MESSAGE_BYTES, |_| MAX_MESSAGE_BYTES);
         if length > limit {
@@ -201,11 +220,14 @@ impl Intake {
         if framed[0] != 0 {
             return Err(invalid("the message is compressed; it was not applied; turn compression off".into()));
         }
+
         self.fill(&mut framed, PREFIX_BYTES + length.min(FIRST_BYTES)).await?;
         let class = self.method.map_or(0, |method| method.class(&framed[PREFIX_BYTES..]));
         self.messages.account.set_class(class);
         let mut charge = self.reserve(2 * length, false).await?;
         framed.reserve(PREFIX_BYTES + length - framed.len());
+
+        // Renew the charge after each part, so that a slow but steady sender is not evicted.
         let step = PART_BYTES_MIN.max(length / 8);
         for part in (step..length).step_by(step) {
             self.fill(&mut framed, PREFIX_BYTES + part).await?;
@@ -217,18 +239,22 @@ impl Intake {
 
     /// Reserves memory for a message. If it must wait, it charges the window that the client fills meanwhile.
     async fn reserve(&mut self, bytes: usize, is_received: bool) -> Result<Charge, Status> {
-        let (is_stream, until, window_bytes) = (self.is_stream(), self.until, self.window_bytes);
+        let is_stream = self.is_stream();
+        let Self { until, window_bytes, .. } = *self;
         let account = &self.messages.account;
         let mut reserved = pin!(account.reserve_request(bytes, is_received));
+
         let charge = async {
             if let Some(at_once) = reserved.as_mut().now_or_never() {
                 return at_once;
             }
+
             // An error would end a pipeline with all its operations.
             if is_stream {
                 let _window = account.take(Pool::Calls, window_bytes);
                 return reserved.await;
             }
+
             let _window = account.admit(window_bytes)?;
             let in_time = tokio::time::timeout_at(until, reserved).await;
             in_time.unwrap_or(Err(RequestError::Overloaded))
@@ -279,6 +305,7 @@ impl HttpBody for ChargedBody {
         if let Some(message) = self.messages.next_response() {
             return Poll::Ready(Some(Ok(Frame::data(message))));
         }
+
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         let charged = |data| match self.messages.next_response() {
             // The data consists of placeholders.

@@ -20,10 +20,10 @@ const PREFACE_BYTES: usize = 24;
 pub struct PrefaceTimeout<C> {
     pub(crate) connection: C,
     /// The number of preface bytes still missing, and the timer. `None` once the preface is complete.
-    awaited: Option<Awaited>,
+    awaited: Option<PendingPreface>,
 }
 
-struct Awaited {
+struct PendingPreface {
     bytes: usize,
     timeout: Pin<Box<Sleep>>,
 }
@@ -31,7 +31,7 @@ struct Awaited {
 impl<C> PrefaceTimeout<C> {
     /// Starts the timeout. Must be called within a runtime.
     pub(crate) fn new(connection: C) -> Self {
-        let awaited = Awaited { bytes: PREFACE_BYTES, timeout: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)) };
+        let awaited = PendingPreface { bytes: PREFACE_BYTES, timeout: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)) };
         Self { connection, awaited: Some(awaited) }
     }
 }
@@ -44,11 +44,13 @@ impl<C: AsyncRead + Unpin> AsyncRead for PrefaceTimeout<C> {
         let Some(awaited) = &mut this.awaited else {
             return read;
         };
+
         if read.is_pending() {
             let late =
                 |()| Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no complete HTTP/2 preface in time"));
             return awaited.timeout.as_mut().poll(cx).map(late);
         }
+
         awaited.bytes = awaited.bytes.saturating_sub(buffer.filled().len() - before);
         if awaited.bytes == 0 {
             this.awaited = None;

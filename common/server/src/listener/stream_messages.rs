@@ -26,11 +26,11 @@ pub type Batches<M> = BoxStream<'static, Result<(Batch<M>, Account), Status>>;
 #[derive(Clone, Debug, Default)]
 pub struct StreamMessages {
     pub(super) account: Account,
-    diverted: Option<Arc<Mutex<Diverted>>>,
+    diverted: Option<Arc<Mutex<DivertedMessages>>>,
 }
 
 #[derive(Debug, Default)]
-struct Diverted {
+struct DivertedMessages {
     /// tonic asks for the next message only after it has returned the previous one, so one place is enough.
     request: Option<(Bytes, Account)>,
     /// Encoded responses with their prefixes.
@@ -50,7 +50,7 @@ impl StreamMessages {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
-    fn diverted(&self) -> Option<MutexGuard<'_, Diverted>> {
+    fn diverted(&self) -> Option<MutexGuard<'_, DivertedMessages>> {
         Some(self.diverted.as_ref()?.lock())
     }
 
@@ -89,6 +89,7 @@ impl StreamMessages {
             let Some(mut diverted) = self.diverted() else {
                 return message;
             };
+
             let length = message.encoded_len();
             let charge = self.account.take(Pool::Responses, PREFIX_BYTES + length);
             let mut framed = Vec::with_capacity(PREFIX_BYTES + length);

@@ -77,12 +77,14 @@ impl Cause {
             RequestError::Locked { .. } => Self::Locked,
             RequestError::DiskFull { .. } => Self::DiskFull,
             RequestError::PausedForBackup => Self::PausedForBackup,
+
             RequestError::Aborted { cause: AbortCause::OutOfTime, .. } => Self::Deadline,
             RequestError::Aborted { cause: AbortCause::NotPrepared { .. } | AbortCause::Abandoned, .. } => {
                 Self::NotPrepared
             }
             RequestError::Aborted { .. } => Self::Aborted,
             RequestError::Compacted { .. } => Self::Compacted,
+
             RequestError::IllegalLevel { .. }
             | RequestError::NotInMode { .. }
             | RequestError::TooManySiblings

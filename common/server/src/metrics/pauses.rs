@@ -21,6 +21,7 @@ pub(super) struct LongestPause {
     failing: BTreeMap<GroupId, Failures>,
 }
 
+/// A series of failed requests to one group.
 struct Failures {
     pause: Duration,
     last: Instant,
@@ -41,8 +42,12 @@ impl LongestPause {
     }
 
     fn pause_of(&mut self, group: GroupId, took: Duration, has_failed: bool) -> Duration {
-        let earlier = self.failing.remove(&group).filter(|earlier| earlier.last.elapsed() <= took + GAP_MAX);
-        let pause = earlier.map_or(took, |earlier| took.max(earlier.pause + earlier.last.elapsed()));
+        let pause = match self.failing.remove(&group) {
+            Some(earlier) if earlier.last.elapsed() <= took + GAP_MAX => {
+                took.max(earlier.pause + earlier.last.elapsed())
+            }
+            _ => took,
+        };
         if has_failed {
             self.failing.insert(group, Failures { pause, last: Instant::now() });
         }

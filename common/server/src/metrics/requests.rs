@@ -22,8 +22,14 @@ const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0
 /// The gauge of the longest pause covers one to two such periods, so a scrape at this interval sees every pause.
 const PAUSE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Keyspace, mode, level and operation of a request.
-type RequestKey = (KeyspaceId, &'static str, &'static str, &'static str);
+/// Identifies one kind of request.
+#[derive(PartialEq, Eq, Hash)]
+struct RequestKey {
+    keyspace: KeyspaceId,
+    mode: &'static str,
+    level: &'static str,
+    operation: &'static str,
+}
 
 crate::declare_metrics! {
     /// The metrics of the client requests at one router or coordinator.
@@ -102,7 +108,7 @@ impl RequestMetrics {
     /// Removes the series of keyspaces that no longer exist, from all metrics of the registry.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         self.registry.keep_keyspaces(map.keyspaces().values().map(|keyspace| keyspace.name.as_str()));
-        self.known.lock().retain(|(keyspace, ..), _| map.keyspaces().contains_key(keyspace));
+        self.known.lock().retain(|key, _| map.keyspaces().contains_key(&key.keyspace));
     }
 
     /// Counts each request of a sample, but observes duration and staleness only once. Returns whether this is the
@@ -113,7 +119,8 @@ impl RequestMetrics {
         let mode = keyspace.options.mode.name();
         let mut known = self.known.lock();
         let kinds_before = known.len();
-        let series = known.entry((keyspace.id, mode, level, operation)).or_insert_with(|| self.series(sample));
+        let key = RequestKey { keyspace: keyspace.id, mode, level, operation };
+        let series = known.entry(key).or_insert_with(|| self.series(sample));
 
         let has_failed = sample.error.is_some_and(|error| FAILED_OUTCOMES.contains(&outcome(error)));
         series.latency.observe(took.as_secs_f64());

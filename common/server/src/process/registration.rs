@@ -37,6 +37,7 @@ impl Registration {
             {
                 self.lease = None;
             }
+
             if self.lease.is_none() {
                 match timeout(CALL_WITHIN, self.store.register_process(&self.name, LEASE)).await {
                     Ok(Ok(lease)) => self.lease = Some(lease),

@@ -58,7 +58,9 @@ macro_rules! declare_settings {
         impl $name {
             /// Returns the program's own section, with the shared sections `tls`, `auth` and `audit` copied into it.
             pub fn $section(&self) -> $config {
-                let (tls, auth, audit) = (self.tls.clone(), self.auth.clone(), self.audit.clone());
+                let tls = self.tls.clone();
+                let auth = self.auth.clone();
+                let audit = self.audit.clone();
                 $config { tls, auth, audit, ..self.$section.clone() }
             }
 

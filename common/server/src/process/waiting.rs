@@ -10,6 +10,7 @@ use crate::metrics::Metrics;
 use crate::metrics_server::{MetricsServer, Readiness};
 use crate::process::{ExitReason, arguments};
 use crate::tls::{Dialer, Tls, TlsConfig};
+use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_api::SystemClock;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
@@ -48,50 +49,72 @@ pub struct Sources {
 pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> {
     let Sources { cluster_id, etcd, nodes, tls, auth, probed } = sources;
     let cluster = arguments::cluster(&cluster_id)?;
+
     // Load the certificates before the wait, so that an invalid certificate is reported immediately.
     let metrics = Metrics::new();
     let tls = Tls::open(&tls, &metrics)?;
-    let file = NodesFile::of(&cluster, &etcd).filter(|_| nodes.is_empty());
+
+    let file = if nodes.is_empty() { NodesFile::of(&cluster, &etcd) } else { None };
     let peers = Peers {
         dial: Dialer::of(tls.as_ref()).to_function(),
         secret: Guard::open(&auth, Arc::new(SystemClock), &metrics)?.to_show(),
         seeds: file.as_ref().map_or(nodes, NodesFile::read),
     };
-    let shown = etcd.shown();
-    tracing::info!(%cluster, etcd = %shown, "using etcd as the metadata store");
+
+    let endpoints = etcd.shown();
+    tracing::info!(%cluster, etcd = %endpoints, "using etcd as the metadata store");
     let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
     let guarded = GuardedMetadata::new(etcd, &cluster);
-    let remember = move |addresses: &[String]| file.iter().for_each(|file| file.write(addresses));
-    tokio::spawn(guarded.clone().follow_peers(peers, remember));
-    let metadata: Arc<dyn Metadata> = Arc::new(guarded.clone());
-    let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {shown}")));
-    let (scraped, ready) = (metrics.registry().clone(), not_ready(reason.clone()));
-    let server = MetricsServer::start_if(probed, tls.as_ref(), scraped, ready).await?;
-    let mut pause = FIRST_PAUSE;
-    let store = loop {
-        match ClusterStore::open(metadata.clone(), cluster.clone()).await {
-            Ok(store) => break store,
-            Err(StoreError::Unsupported(error)) => return Err(ExitReason::Service(error.to_string())),
-            Err(_) if guarded.serves_from_copy() && !guarded.node_addresses().1.is_empty() => {
-                tracing::warn!(etcd = %shown, "cannot reach etcd; starting from a shard-node's copy of the metadata");
-                break ClusterStore::new(metadata, cluster);
-            }
-            // `RolledBack`: a node has marked the store during this attempt. The next attempt reads the saved copy.
-            Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_) | StoreError::RolledBack(_))) => {
-                tracing::warn!(etcd = %shown, %error, "waiting for the cluster's metadata");
-                *reason.lock() = format!(
-                    "waiting for the cluster's metadata in etcd at {shown}, or for a majority of the nodes: {error}"
-                );
-            }
-            Err(error) => return Err(ExitReason::Service(error.to_string())),
+    let remember = move |addresses: &[String]| {
+        if let Some(file) = &file {
+            file.write(addresses);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
     };
+    tokio::spawn(guarded.clone().follow_peers(peers, remember));
+
+    let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {endpoints}")));
+    let readiness = not_ready(reason.clone());
+    let server = MetricsServer::start_if(probed, tls.as_ref(), metrics.registry().clone(), readiness).await?;
+    let store = open_store(&guarded, cluster, &endpoints, &reason).await?;
     if let Some(server) = server {
         server.stop().await;
     }
     Ok(store)
+}
+
+/// Retries until etcd answers or the shard-nodes have supplied a copy. Keeps the reason for the wait in `reason`.
+async fn open_store(
+    guarded: &GuardedMetadata,
+    cluster: ClusterId,
+    endpoints: &str,
+    reason: &Mutex<String>,
+) -> Result<ClusterStore, ExitReason> {
+    let metadata: Arc<dyn Metadata> = Arc::new(guarded.clone());
+    let mut pauses =
+        ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(LONGEST_PAUSE).without_max_times().build();
+
+    loop {
+        match ClusterStore::open(metadata.clone(), cluster.clone()).await {
+            Ok(store) => return Ok(store),
+            Err(StoreError::Unsupported(error)) => return Err(ExitReason::Service(error.to_string())),
+            Err(_) if guarded.serves_from_copy() && !guarded.node_addresses().1.is_empty() => {
+                tracing::warn!(
+                    etcd = %endpoints,
+                    "cannot reach etcd; starting from a shard-node's copy of the metadata"
+                );
+                return Ok(ClusterStore::new(metadata, cluster));
+            }
+            // `RolledBack`: a node has marked the store during this attempt. The next attempt reads the saved copy.
+            Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_) | StoreError::RolledBack(_))) => {
+                tracing::warn!(etcd = %endpoints, %error, "waiting for the cluster's metadata");
+                *reason.lock() = format!(
+                    "waiting for the cluster's metadata in etcd at {endpoints}, or for a majority of the nodes: {error}"
+                );
+            }
+            Err(error) => return Err(ExitReason::Service(error.to_string())),
+        }
+        tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
+    }
 }
 
 /// The file in which a process keeps the addresses of the shard-nodes for its next start.
@@ -112,6 +135,7 @@ impl NodesFile {
         let directory = under("STATE_DIRECTORY", "")
             .or_else(|| under("XDG_STATE_HOME", "fulcrum"))
             .or_else(|| under("HOME", ".local/state/fulcrum"))?;
+
         // Clusters in different stores can have the same name.
         let store = format!("{} {}", etcd.endpoints.join(","), etcd.prefix);
         let hash = store.bytes().fold(0u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
@@ -126,7 +150,9 @@ impl NodesFile {
 
     /// Replaces the file on another thread.
     fn write(&self, addresses: &[String]) {
-        let (Self { directory, name }, text) = (self.clone(), addresses.join("\n") + "\n");
+        let Self { directory, name } = self.clone();
+        let text = addresses.join("\n") + "\n";
+
         tokio::task::spawn_blocking(move || {
             let created = std::fs::create_dir_all(&directory);
             let written = created.and_then(|()| durable_file::replace(&directory, &name, &[text.as_bytes()]));

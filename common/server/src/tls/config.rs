@@ -82,15 +82,18 @@ impl Validate for TlsConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         let files = [("tls.cert", &self.cert), ("tls.key", &self.key), ("tls.ca", &self.ca)];
         let given = files.iter().any(|(_, file)| file.is_some());
-        if let Some((missing, _)) = files.iter().find(|(_, file)| given && file.is_none()) {
+        if given && let Some((missing, _)) = files.iter().find(|(_, file)| file.is_none()) {
             let reason = "TLS needs tls.cert, tls.key and tls.ca; set this one too, or remove all three to disable TLS";
             return Err(invalid(*missing, reason));
         }
-        if !given && (self.direct_clients || self.metrics || self.client_certificates != ClientCertificates::default())
-        {
+
+        let has_options =
+            self.direct_clients || self.metrics || self.client_certificates != ClientCertificates::default();
+        if has_options && !given {
             let reason = "TLS options are set, but TLS is disabled; set tls.cert, tls.key and tls.ca to enable it";
             return Err(invalid("tls", reason));
         }
+
         if self.reload_every.is_zero() {
             return Err(invalid(
                 "tls.reload_every",

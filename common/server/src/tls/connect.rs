@@ -80,12 +80,13 @@ impl Dialer {
             };
             return connected.map_err(describe);
         };
-        let (heard, word) = oneshot::channel();
+
+        let (heard, outcome) = oneshot::channel();
         let connector = Connector { tls: tls.clone(), heard: Some(heard) };
         let channel = endpoint.connect_with_connector(connector).await.map_err(describe)?;
         // This wait ends even if the server stays silent, because HTTP/2 keepalive closes such a connection.
-        match word.await {
-            Ok(word) => word.map(|()| channel),
+        match outcome.await {
+            Ok(outcome) => outcome.map(|()| channel),
             Err(_) => Err("the server closed the connection before it sent anything".to_owned()),
         }
     }
@@ -126,29 +127,35 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, address: Uri) -> Self::Future {
-        let (tls, waits) = (self.tls.clone(), self.heard.take());
-        Box::pin(async move { dial(&tls, &address, waits).await.map(TokioIo::new) })
+        let tls = self.tls.clone();
+        let waiter = self.heard.take();
+        Box::pin(async move { dial(&tls, &address, waiter).await.map(TokioIo::new) })
     }
 }
 
 async fn dial(
     tls: &Arc<Tls>,
     address: &Uri,
-    waits: Option<oneshot::Sender<Result<(), String>>>,
+    waiter: Option<oneshot::Sender<Result<(), String>>>,
 ) -> io::Result<EncryptedStream> {
     let host = address.host().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = tls.server_name(host).map_err(io::Error::other)?;
     let stream = TcpStream::connect((host, address.port_u16().unwrap_or(443))).await?;
     stream.set_nodelay(true)?;
+
+    // In TLS 1.3, a client learns only from its first read that the server has rejected its certificate.
     let at = address.authority().map(ToString::to_string).unwrap_or_default();
-    let (of_word, to) = (tls.clone(), at.clone());
-    let heard = move |word: Result<(), String>| {
-        if let Err(reason) = &word {
-            of_word.log_failure(&to, reason);
+    let logger = tls.clone();
+    let logged_address = at.clone();
+    let heard = move |outcome: Result<(), String>| {
+        if let Err(reason) = &outcome {
+            logger.log_failure(&logged_address, reason);
         }
         // Only `Dialer::now` waits for this outcome, so there is usually no receiver.
-        let _ = waits.map(|waits| waits.send(word));
+        if let Some(waiter) = waiter {
+            let _ = waiter.send(outcome);
+        }
     };
     handshake(tls.client(), name, stream, heard).await.map_err(|reason| {
         tls.log_failure(&at, &reason);

@@ -23,10 +23,12 @@ impl HandshakeFailures {
 
     pub(super) fn record(&self, peer: SocketAddr, failure: HandshakeFailure, error: &dyn std::fmt::Display) {
         self.refused_total.with_label_values(&[failure.reason]).inc();
+
         // Port probes always hang up before the handshake, so log this only at debug level.
         if failure == HUNG_UP {
             return tracing::debug!(%peer, %error, "a connection ended before the TLS handshake was complete");
         }
+
         let Some(suppressed) = self.log_limiters.admits(failure.reason) else {
             return;
         };

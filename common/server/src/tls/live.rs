@@ -31,6 +31,7 @@ pub struct Tls {
     pub(super) config: TlsConfig,
     role: RoleName,
     material: RwLock<Arc<Material>>,
+    /// When this process last warned that its certificate expires.
     warned: Mutex<Option<Instant>>,
     pub(super) handshake_failures: HandshakeFailures,
     /// Rate limit for log lines about failed connection attempts.
@@ -49,12 +50,14 @@ impl Tls {
         if !config.is_on() {
             return Ok(None);
         }
+
         let contents = read(config)?;
         if let Some(key) = &config.key {
             warn_if_open("tls.key", key);
         }
         let role = RoleName::new(&config.service_name)?;
         let material = Material::of(config, &role, &contents)?;
+
         let tls = Arc::new(Self {
             role,
             config: config.clone(),
@@ -63,6 +66,7 @@ impl Tls {
             handshake_failures: HandshakeFailures::new(metrics),
             dialling: LogRateLimiters::default(),
         });
+
         tls.report_expiry();
         tokio::spawn(reload_files(Arc::downgrade(&tls), contents.fingerprint()));
         Ok(Some(tls))
@@ -99,12 +103,14 @@ impl Tls {
         if left > self.config.warn_before.as_secs() {
             return;
         }
+
         let mut warned = self.warned.lock();
         let now = Instant::now();
         if warned.is_some_and(|before| now.saturating_duration_since(before) < WARN_EVERY) {
             return;
         }
         *warned = Some(now);
+
         match left {
             0 => {
                 tracing::error!(
@@ -129,38 +135,42 @@ impl Tls {
 }
 
 fn read(config: &TlsConfig) -> Result<Contents, ConfigError> {
-    let (Some(cert), Some(key), Some(ca)) = (&config.cert, &config.key, &config.ca) else {
-        return Err(invalid("tls", "TLS needs tls.cert, tls.key and tls.ca"));
-    };
-    Contents::read(ca, Some((cert, key)))
+    match config {
+        TlsConfig { cert: Some(cert), key: Some(key), ca: Some(ca), .. } => Contents::read(ca, Some((cert, key))),
+        _ => Err(invalid("tls", "TLS needs tls.cert, tls.key and tls.ca")),
+    }
 }
 
 /// Tracks, by fingerprint, which file contents are in use and which invalid contents were already logged.
 #[derive(Debug, Default)]
-struct Found {
+struct Fingerprints {
     in_force: u128,
     /// Fingerprint of the invalid contents that the last check found.
     refused: Option<u128>,
     reported: Option<u128>,
 }
 
-impl Found {
+impl Fingerprints {
     /// Returns whether to log an error for the invalid file contents with this fingerprint. Returns `true` only once
     /// per fingerprint: on the second consecutive check that finds these contents.
     fn must_report(&mut self, fingerprint: u128) -> bool {
-        let again = self.refused.replace(fingerprint) == Some(fingerprint);
-        again && self.reported.replace(fingerprint) != Some(fingerprint)
+        let previous = self.refused.replace(fingerprint);
+        if previous != Some(fingerprint) || self.reported == Some(fingerprint) {
+            return false;
+        }
+        self.reported = Some(fingerprint);
+        true
     }
 
-    fn takes(&mut self, fingerprint: u128) {
+    fn accept(&mut self, fingerprint: u128) {
         *self = Self { in_force: fingerprint, ..Self::default() };
     }
 }
 
 /// Checks the files periodically until the [`Tls`] is dropped.
 async fn reload_files(tls: Weak<Tls>, fingerprint: u128) {
-    let mut found = Found::default();
-    found.takes(fingerprint);
+    let mut fingerprints = Fingerprints::default();
+    fingerprints.accept(fingerprint);
     loop {
         let Some(config) = tls.upgrade().map(|tls| tls.config.clone()) else {
             return;
@@ -170,24 +180,28 @@ async fn reload_files(tls: Weak<Tls>, fingerprint: u128) {
             // The runtime is shutting down.
             return;
         };
+
         let Some(tls) = tls.upgrade() else { return };
-        check_files(&tls, &mut found, contents);
+        check_files(&tls, &mut fingerprints, contents);
         tls.report_expiry();
     }
 }
 
-fn check_files(tls: &Tls, found: &mut Found, contents: Result<Contents, ConfigError>) {
-    let (fingerprint, made) = match &contents {
-        Ok(contents) if contents.fingerprint() == found.in_force => return found.takes(found.in_force),
+fn check_files(tls: &Tls, fingerprints: &mut Fingerprints, contents: Result<Contents, ConfigError>) {
+    let (fingerprint, material) = match &contents {
+        Ok(contents) if contents.fingerprint() == fingerprints.in_force => {
+            return fingerprints.accept(fingerprints.in_force);
+        }
         Ok(contents) => (contents.fingerprint(), Material::of(&tls.config, &tls.role, contents)),
         Err(error) => (xxh3_128(error.to_string().as_bytes()), Err(error.clone())),
     };
-    match made {
+
+    match material {
         Ok(material) => {
-            found.takes(fingerprint);
+            fingerprints.accept(fingerprint);
             tls.replace(material);
         }
-        Err(error) if found.must_report(fingerprint) => {
+        Err(error) if fingerprints.must_report(fingerprint) => {
             tracing::error!(
                 %error,
                 "cannot use the new certificate files; the previous ones stay in use; correct the new ones"
@@ -203,15 +217,15 @@ mod tests {
 
     #[test]
     fn invalid_files_are_reported_once_when_found_for_the_second_time() {
-        let mut found = Found::default();
-        found.takes(1);
-        assert!(!found.must_report(2), "the file may be incomplete, so the first check must not report it");
-        assert!(found.must_report(2));
-        assert!(!found.must_report(2));
-        assert!(!found.must_report(3));
-        assert!(found.must_report(3), "other invalid contents must be reported");
-        found.takes(4);
-        assert!(!found.must_report(3));
-        assert!(found.must_report(3), "the same invalid file must be reported again after a valid one");
+        let mut fingerprints = Fingerprints::default();
+        fingerprints.accept(1);
+        assert!(!fingerprints.must_report(2), "the file may be incomplete, so the first check must not report it");
+        assert!(fingerprints.must_report(2));
+        assert!(!fingerprints.must_report(2));
+        assert!(!fingerprints.must_report(3));
+        assert!(fingerprints.must_report(3), "other invalid contents must be reported");
+        fingerprints.accept(4);
+        assert!(!fingerprints.must_report(3));
+        assert!(fingerprints.must_report(3), "the same invalid file must be reported again after a valid one");
     }
 }

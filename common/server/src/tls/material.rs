@@ -56,15 +56,17 @@ impl Material {
         };
         let identity = CertificateAndKey::of(cert, key)?;
         check(&roots, &identity, role)?;
+
+        // Each port has its own rule for the certificates of those who connect.
         let by_authority =
             || WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).clear_root_hint_subjects();
-        let impossible = |error: rustls::server::VerifierBuilderError| invalid("tls.ca", error.to_string());
-        let required = by_authority().build().map_err(impossible)?;
+        let invalid_ca = |error: rustls::server::VerifierBuilderError| invalid("tls.ca", error.to_string());
+        let required = by_authority().build().map_err(invalid_ca)?;
         let clients = match config.client_certificates {
             ClientCertificates::Required => Some(required.clone()),
             ClientCertificates::Optional => {
                 let optional = by_authority().allow_unauthenticated();
-                Some(optional.build().map_err(impossible)?)
+                Some(optional.build().map_err(invalid_ca)?)
             }
             ClientCertificates::None => None,
         };
@@ -73,8 +75,11 @@ impl Material {
         } else {
             Arc::new(ServicesOnly { by_authority: required, role: role.clone() })
         };
+
+        // Outgoing connections accept only the cluster's own processes.
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build();
-        let servers = ServersWithRole { by_authority: servers.map_err(impossible)?, role: role.clone() };
+        let servers = ServersWithRole { by_authority: servers.map_err(invalid_ca)?, role: role.clone() };
+
         Ok(Self {
             console: server_config(&identity, clients.clone(), HTTP_1)?,
             clients: server_config(&identity, clients, HTTP_2)?,
@@ -96,11 +101,11 @@ impl Material {
 }
 
 fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
-    let (own, behind) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    let (own, intermediates) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
     rustls::client::verify_server_cert_signed_by_trust_anchor(
         &ParsedCertificate::try_from(own)?,
         roots,
-        behind,
+        intermediates,
         wall(),
         provider().signature_verification_algorithms.all,
     )
@@ -136,6 +141,7 @@ fn server_config(
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
+
     let mut config = builder.with_single_cert(chain, key).map_err(|error| mismatch(&error))?;
     config.alpn_protocols = vec![protocol.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});

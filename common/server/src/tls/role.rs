@@ -92,6 +92,7 @@ impl RoleName {
             );
             return Err(invalid("tls.service_name", reason));
         }
+
         match ServerName::try_from(name.to_owned()) {
             Ok(name @ ServerName::DnsName(_)) => Ok(Self(name)),
             _ => Err(invalid("tls.service_name", format!("'{name}' is not a DNS name"))),
@@ -138,10 +139,10 @@ impl ClientCertVerifier for ServicesOnly {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        behind: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.by_authority.verify_client_cert(certificate, behind, now)?;
+        let verified = self.by_authority.verify_client_cert(certificate, intermediates, now)?;
         self.role.require_in(certificate, verified)
     }
 
@@ -180,12 +181,12 @@ impl ServerCertVerifier for ServersWithRole {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        behind: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.by_authority.verify_server_cert(certificate, behind, name, ocsp, now)?;
+        let verified = self.by_authority.verify_server_cert(certificate, intermediates, name, ocsp, now)?;
         self.role.require_in(certificate, verified)
     }
 

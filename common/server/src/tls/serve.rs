@@ -108,14 +108,14 @@ struct Handshake {
 }
 
 /// A connection within the limit of its port. No runtime has registered its socket, so any thread can serve it.
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedSocket {
     stream: std::net::TcpStream,
     peer: SocketAddr,
     place: Place,
 }
 
 /// Returns a stream of accepted connections, up to the connection limit. The stream also drives the memory budget.
-pub(crate) fn accepted(listener: TcpListener, limits: ConnectionLimits) -> impl Stream<Item = Accepted> {
+pub(crate) fn accepted(listener: TcpListener, limits: ConnectionLimits) -> impl Stream<Item = AcceptedSocket> {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     futures::stream::unfold((listener, limits, ticks), |(listener, limits, mut ticks)| async {
@@ -124,7 +124,7 @@ pub(crate) fn accepted(listener: TcpListener, limits: ConnectionLimits) -> impl 
     })
 }
 
-async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut Interval) -> Accepted {
+async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut Interval) -> AcceptedSocket {
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -132,7 +132,7 @@ async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut I
                     let Some(place) = limits.place(&stream, peer) else { continue };
                     sockets::without_delay(&stream);
                     let Ok(stream) = stream.into_std() else { continue };
-                    return Accepted { stream, peer, place };
+                    return AcceptedSocket { stream, peer, place };
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection; retrying");
@@ -144,8 +144,9 @@ async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut I
     }
 }
 
-struct Accepting {
-    accepted: BoxStream<'static, Accepted>,
+/// Turns the accepted sockets of one thread into connections.
+struct Handshaker {
+    accepted: BoxStream<'static, AcceptedSocket>,
     acceptor: Option<Acceptor>,
     handshakes: JoinSet<Option<Connection>>,
     handshakes_max: usize,
@@ -156,30 +157,30 @@ struct Accepting {
 /// Returns the connections of one of `threads` threads, encrypted if `acceptor` is set. A connection fails if its client
 /// does not send the HTTP/2 preface in time. The end of either stream cancels the TLS handshakes in flight.
 pub(crate) fn connections(
-    accepted: impl Stream<Item = Accepted> + Send + 'static,
+    accepted: impl Stream<Item = AcceptedSocket> + Send + 'static,
     acceptor: Option<Acceptor>,
     threads: usize,
 ) -> impl Stream<Item = io::Result<Connection>> {
     let handshakes_max = HANDSHAKES_MAX.div_ceil(threads);
-    let accepting = Accepting {
+    let handshaker = Handshaker {
         accepted: accepted.boxed(),
         acceptor,
         handshakes: JoinSet::new(),
         handshakes_max,
         order: VecDeque::new(),
     };
-    futures::stream::unfold(accepting, |mut accepting| async {
-        let connection = accepting.next().await?;
-        Some((Ok(connection), accepting))
+    futures::stream::unfold(handshaker, |mut handshaker| async {
+        let connection = handshaker.next().await?;
+        Some((Ok(connection), handshaker))
     })
 }
 
-impl Accepting {
+impl Handshaker {
     async fn next(&mut self) -> Option<Connection> {
         loop {
             tokio::select! {
                 accepted = self.accepted.next() => {
-                    let Accepted { stream, peer, place } = accepted?;
+                    let AcceptedSocket { stream, peer, place } = accepted?;
                     let Ok(stream) = TcpStream::from_std(stream) else { continue };
                     match self.acceptor.clone() {
                         None => return Some(Connection::new(Either::Left(stream), PeerRole::Unencrypted, place)),
@@ -204,23 +205,18 @@ impl Accepting {
         self.order.push_back(Handshake { peer, task });
     }
 
+    /// Forgets the completed handshakes at the front. At the limit, drops the oldest one in flight.
     fn make_room(&mut self, acceptor: &Acceptor) {
-        while let Some(oldest) = self.order.front() {
-            if !oldest.task.is_finished() {
-                if self.handshakes.len() < self.handshakes_max {
-                    return;
-                }
-                oldest.task.abort();
-                let handshake_failures = &acceptor.tls.handshake_failures;
-                handshake_failures.record(
-                    oldest.peer,
-                    CROWDED_OUT,
-                    &format_args!("dropped in favour of a newer handshake"),
-                );
-                self.order.pop_front();
-                return;
-            }
+        while self.order.front().is_some_and(|oldest| oldest.task.is_finished()) {
             self.order.pop_front();
+        }
+        if self.handshakes.len() < self.handshakes_max {
+            return;
+        }
+
+        if let Some(oldest) = self.order.pop_front() {
+            oldest.task.abort();
+            acceptor.tls.handshake_failures.record(oldest.peer, CROWDED_OUT, &"dropped in favour of a newer handshake");
         }
     }
 }
