@@ -2,7 +2,6 @@
 
 pub mod apply;
 pub mod bench;
-pub mod budget;
 pub mod cert;
 pub mod completions;
 pub mod demo;

@@ -9,7 +9,7 @@ mod batches;
 
 pub use batches::BatchSender;
 
-use crate::outage::{RetryTimer, is_temporary};
+use crate::outage::{RETRY_PAUSE, RetryTimer, is_temporary};
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
@@ -303,7 +303,8 @@ pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, op
     while !batch.is_empty() {
         let mut attempted = attempt(keyspace, std::mem::take(&mut batch), options, &mut result).await;
         let keys = keys_to_repeat(&attempted, options.values);
-        if !keys.is_empty() && timer.pause().await {
+        if !keys.is_empty() && timer.has_time_left() {
+            tokio::time::sleep(RETRY_PAUSE).await;
             batch.extend(attempted.extract_if(.., |(one, _)| keys.contains(&one.record.key)).map(|(one, _)| one));
         }
         for (NumberedRecord { line, .. }, outcome) in attempted {

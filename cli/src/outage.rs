@@ -3,6 +3,7 @@
 //! The client library fails a request within seconds if its group lacks replicas. That suits an application, but it
 //! would end an import, a backup or a restore.
 
+use backon::{ConstantBuilder, Retryable};
 use fulcrum_client::Error;
 use fulcrum_types::ErrorAction;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use tokio::time::Instant;
 
 /// A long command retries a request for this time.
 pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
+/// Pause between two attempts.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The time that is left for the attempts of one request.
 pub(crate) struct RetryTimer {
@@ -22,13 +24,9 @@ impl RetryTimer {
         Self { until: Instant::now() + limit }
     }
 
-    /// Waits for the next attempt. Returns false at once if the time is over.
-    pub(crate) async fn pause(&self) -> bool {
-        if Instant::now() >= self.until {
-            return false;
-        }
-        tokio::time::sleep(PAUSE).await;
-        true
+    /// Whether another attempt may start.
+    pub(crate) fn has_time_left(&self) -> bool {
+        Instant::now() < self.until
     }
 }
 
@@ -40,10 +38,6 @@ pub(crate) fn is_temporary(error: &Error) -> bool {
 /// Retries an idempotent operation for [`OUTAGE`].
 pub(crate) async fn retry<T, F: IntoFuture<Output = Result<T, Error>>>(attempt: impl Fn() -> F) -> Result<T, Error> {
     let timer = RetryTimer::start(OUTAGE);
-    loop {
-        match attempt().await {
-            Err(error) if is_temporary(&error) && timer.pause().await => {}
-            result => return result,
-        }
-    }
+    let pauses = ConstantBuilder::new().with_delay(RETRY_PAUSE).without_max_times();
+    (|| attempt().into_future()).retry(pauses).when(|error| is_temporary(error) && timer.has_time_left()).await
 }

@@ -42,7 +42,6 @@ const JSON: &[&str] = &[
     "DrainNodeRequest",
     "DropKeyspaceRequest",
     "Failover",
-    "FailoverPauses",
     "FailoverReportResponse.Certificate",
     "FinalizeUpgradeRequest",
     "FinalizeUpgradeResponse",

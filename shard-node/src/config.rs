@@ -326,7 +326,7 @@ mod tests {
         );
         rejects(|c| c.metrics_listen = Some("10.0.0.1:1".parse().unwrap()), &["metrics_listen"]);
         rejects(|c| c.limits.queued_requests = 0, &["limits.queued_requests"]);
-        rejects(|c| c.memory = Some(ByteSize(1 << 20)), &["memory", "32MiB"]);
+        rejects(|c| c.memory = Some(ByteSize(1 << 20)), &["memory", "32.0 MiB"]);
         rejects(|c| c.times.node_lease = Duration::ZERO, &["times.node_lease"]);
         rejects(|c| c.times.failover_pause_max = Duration::ZERO, &["times.failover_pause_max"]);
     }

@@ -267,14 +267,16 @@ class Faults(WithCluster):
     def test_wrong_settings_are_explained(self):
         plain = f"http://127.0.0.1:{self.storage.ports['s3.port']}"
         for env, words in [({"AWS_SECRET_ACCESS_KEY": "wrong"}, "403"),
-                           ({"SSL_CERT_FILE": os.devnull}, "SSL_CERT_FILE"),
+                           ({"SSL_CERT_FILE": str(self.storage.folder / "client.pem")}, "SSL_CERT_FILE"),
                            ({"AWS_ENDPOINT": plain}, "AWS_ALLOW_HTTP")]:
             self.assertIn(words, self.cluster.run(f"backup create {self.series}", 1, **env).stderr)
+        no_authorities = {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": ""}
+        self.assertIn("SSL_CERT_FILE", self.cluster.run(f"backup create {self.series}", 2, **no_authorities).stderr)
         without_scheme = self.cluster.run(f"backup list {self.series}", 2, AWS_ENDPOINT="localhost:1")
         self.assertIn("AWS_ENDPOINT", without_scheme.stderr)
         self.assertIn("slash", self.cluster.run(f"backup create {self.series}name --keep 1", 2).stderr)
         self.assertIn("NoSuchBucket", self.cluster.run("backup list s3://missing/", 1).stderr)
-        self.cluster.run(f"backup create {self.series}", AWS_ENDPOINT=plain, AWS_ALLOW_HTTP="true")
+        self.cluster.run(f"backup create {self.series}", AWS_ENDPOINT=plain, AWS_ALLOW_HTTP="true", **no_authorities)
 
 
 class Rates(WithCluster):

@@ -257,12 +257,6 @@ pub enum FailoverCommand {
         #[arg(long)]
         entries: bool,
     },
-    /// Show the timers that determine how long a failover takes, with the settings of each keyspace
-    #[command(after_help = "Example:\n  fulcrum failover budget orders")]
-    Budget {
-        /// Only this keyspace
-        keyspace: Option<String>,
-    },
     /// Restore the writes that a failover lost, for keys that have not been written since. Without --yes, the command
     /// only shows what it would do
     #[command(after_help = "Example:\n  fulcrum failover replay g3 --yes")]

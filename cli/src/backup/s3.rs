@@ -3,16 +3,14 @@
 //! Each file is one object, which one request writes. An interrupted backup therefore leaves no multipart upload. The
 //! server needs no conditional writes, but its listings must include all completed writes.
 
-mod http;
-mod signing;
-
 use super::storage::{CLAIM, Directory, Entry, Listing, Storage, taken};
 use bytes::Bytes;
 use fulcrum_api::entropy::random_u64;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
-use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
+use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,12 +18,13 @@ use std::time::Duration;
 use std::{fmt, future, thread};
 use tokio::runtime::{Builder, Handle};
 
-/// The client repeats a failed request for this long, so that a backup survives a restart of the server.
+/// The client repeats a failed request for this long, so that a backup survives a restart of the server. Each
+/// attempt has the library's time limit of 30 s, so a data file needs about 300 kB/s.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// Shortest and longest pause between two attempts.
 const PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(4);
 /// Maximum number of concurrent deletes.
-const DELETES: usize = 16;
+const CONCURRENT_DELETES: usize = 16;
 
 /// A prefix in a bucket.
 #[derive(Clone)]
@@ -43,21 +42,55 @@ pub(super) fn open(location: &str) -> Result<Directory, String> {
         return Err(format!("'{bucket}' is not the name of a bucket; use s3://BUCKET/PREFIX"));
     }
     let path = Path::parse(path).map_err(|error| error.to_string())?;
-    let backoff = BackoffConfig { init_backoff: PAUSES.start, max_backoff: PAUSES.end, base: 2.0 };
-    let builder = AmazonS3Builder::from_env();
-    let is_url = |endpoint: &String| endpoint.starts_with("https://") || endpoint.starts_with("http://");
-    if let Some(endpoint) = builder.get_config_value(&AmazonS3ConfigKey::Endpoint).filter(|one| !is_url(one)) {
-        return Err(format!("AWS_ENDPOINT is '{endpoint}', but must start with https:// or http://"));
-    }
-    let store = builder
-        .with_bucket_name(bucket)
-        .with_retry(RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_FOR })
-        .with_http_connector(http::Connector)
-        .with_crypto_provider(Arc::new(signing::Ring))
-        .build()
-        .map_err(|error| format!("{error}; check the AWS_* variables"))?;
+
+    let store = build_client(bucket)?;
     let runtime = start_runtime().map_err(|error| format!("cannot start the S3 client: {error}"))?;
     Ok(Arc::new(Prefix { store, runtime, bucket: bucket.to_owned(), path }))
+}
+
+/// Creates a client that trusts the certificate authorities of the system, or those in `SSL_CERT_FILE`.
+fn build_client(bucket: &str) -> Result<AmazonS3, String> {
+    // The HTTP client uses the default provider of the process. The call fails only if one is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+
+    let backoff = BackoffConfig { init_backoff: PAUSES.start, max_backoff: PAUSES.end, base: 2.0 };
+    let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_FOR };
+    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+    let is_plain_http = match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
+        None => false,
+        Some(endpoint) if endpoint.starts_with("https://") => false,
+        Some(endpoint) if endpoint.starts_with("http://") => true,
+        Some(endpoint) => return Err(format!("AWS_ENDPOINT is '{endpoint}', but must start with https:// or http://")),
+    };
+
+    // The builder fails on a system without certificate authorities, although plain HTTP needs none.
+    let mut client = builder.clone().build();
+    if client.is_err() && is_plain_http {
+        client = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true").build();
+    }
+    client.map_err(|error| format!("{}; check the AWS_* variables", describe(&error)))
+}
+
+/// Describes an error with its root cause, which the HTTP client omits. Adds the remedy for a wrong TLS setting.
+fn describe(error: &object_store::Error) -> String {
+    let mut root: &dyn Error = error;
+    while let Some(source) = root.source() {
+        root = source;
+    }
+    let cause = root.to_string();
+
+    let mut text = error.to_string();
+    if !text.contains(&cause) {
+        text += &format!(": {cause}");
+    }
+
+    // The HTTP client has no error kinds for these causes.
+    if cause.contains("invalid peer certificate") || cause.contains("No CA certificates") {
+        text += "; install the package ca-certificates, or set SSL_CERT_FILE to the file of the server's authority";
+    } else if cause.contains("URL scheme is not allowed") {
+        text += "; use an https:// endpoint, or an http:// endpoint with AWS_ALLOW_HTTP=true";
+    }
+    text
 }
 
 /// Starts a runtime that runs until the process ends. A request can outlive the runtime of an interrupted command.
@@ -78,14 +111,16 @@ impl Prefix {
         self.runtime.block_on(requests).map_err(|error| {
             let is_missing = matches!(error, object_store::Error::NotFound { .. });
             let kind = if is_missing { ErrorKind::NotFound } else { ErrorKind::Other };
-            io::Error::new(kind, format!("{self}/{name}: {error}"))
+            io::Error::new(kind, format!("{self}/{name}: {}", describe(&error)))
         })
     }
 
+    /// Lists the objects and prefixes directly below this prefix.
     fn entries(&self) -> io::Result<Listing> {
         let found = self.wait("", self.store.list_with_delimiter(Some(&self.path)))?;
         let objects = found.objects.into_iter().map(|object| (object.location, Entry::File(object.size)));
         let prefixes = found.common_prefixes.into_iter().map(|prefix| (prefix, Entry::Directory));
+
         // Some tools create an object with the name of the prefix itself, to represent a directory.
         let entries = prefixes.chain(objects).filter(|(path, _)| *path != self.path);
         Ok(entries.filter_map(|(path, entry)| Some((path.filename()?.to_owned(), entry))).collect())
@@ -112,8 +147,11 @@ impl Storage for Prefix {
     }
 
     fn list(&self) -> io::Result<Listing> {
-        let entries = Some(self.entries()?).filter(|entries| !entries.is_empty());
-        entries.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no object has this prefix"))
+        let entries = self.entries()?;
+        if entries.is_empty() {
+            return Err(io::Error::new(ErrorKind::NotFound, "no object has this prefix"));
+        }
+        Ok(entries)
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> io::Result<Bytes> {
@@ -133,7 +171,7 @@ impl Storage for Prefix {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             deleted => deleted,
         };
-        self.wait("", stream::iter(names).map(delete).buffer_unordered(DELETES).try_collect())
+        self.wait("", stream::iter(names).map(delete).buffer_unordered(CONCURRENT_DELETES).try_collect())
     }
 
     fn remove_all(&self) -> io::Result<()> {
@@ -146,6 +184,7 @@ impl Storage for Prefix {
         if !self.entries()?.is_empty() {
             return Err(taken(self));
         }
+
         let claim = format!("{CLAIM}{:016x}", random_u64());
         self.write(&claim, Bytes::new())?;
         if self.entries()?.keys().any(|name| *name != claim) {

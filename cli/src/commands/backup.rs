@@ -19,7 +19,7 @@ use crate::backup::storage::{self, Directory};
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context};
 use crate::exit::{CliError, Exit};
-use crate::outage::{OUTAGE, RetryTimer, is_temporary};
+use crate::outage::{OUTAGE, RETRY_PAUSE, RetryTimer, is_temporary};
 use fulcrum_client::{Error, Keyspace, Range, Row};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
@@ -64,7 +64,10 @@ fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Erro
         let timer = RetryTimer::start(OUTAGE);
         let page = loop {
             match pages.try_next().await {
-                Err(error) if is_temporary(&error) && timer.pause().await => pages = scan.clone().pages().boxed(),
+                Err(error) if is_temporary(&error) && timer.has_time_left() => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    pages = scan.clone().pages().boxed();
+                }
                 page => break page?,
             }
         };

@@ -1,4 +1,4 @@
-//! `fulcrum failover`: shows how long failovers take and what they lost, and changes primaries by hand.
+//! `fulcrum failover`: shows what failovers have lost, and changes primaries by hand.
 
 use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note, show_plan};
@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult {
     match command {
         FailoverCommand::Report { group, entries } => report(context, group.as_deref(), *entries).await,
-        FailoverCommand::Budget { keyspace } => super::budget::run(context, keyspace.as_deref()).await,
         FailoverCommand::Replay(args) => super::replay::run(context, args).await,
         FailoverCommand::Dismiss { groups, epoch } => super::replay::dismiss(context, groups, *epoch).await,
         FailoverCommand::Promote { group, node } => promote(context, group, node.as_deref()).await,

@@ -180,7 +180,7 @@ pub(super) fn summary(report: &ScaleReport) -> String {
 fn progress(report: &ScaleReport) -> String {
     let mut line = format!("{} % done", (report.done * 100.0).floor());
     if let Some(left_ms) = report.time_left_ms {
-        line += &format!(", about {} left", whole_time(left_ms / 1000 + 1));
+        line += &format!(", about {} left", span(Duration::from_secs(left_ms / 1000 + 1)));
     }
     if let Some(current) = report.moves.first() {
         line += &format!("; {} to {}: {}", GroupId(current.from), GroupId(current.to), state(current));
@@ -188,16 +188,9 @@ fn progress(report: &ScaleReport) -> String {
     line
 }
 
-fn whole_time(seconds: u64) -> String {
-    match seconds {
-        ..120 => format!("{seconds} s"),
-        _ => format!("{} min", seconds / 60),
-    }
-}
-
 fn state(one: &MoveInfo) -> String {
     match (&one.waiting, one.waiting_ms) {
-        (Some(reason), Some(ms)) => format!("waiting for {}: {reason}", whole_time(ms / 1000)),
+        (Some(reason), Some(ms)) => format!("waiting for {}: {reason}", span(Duration::from_secs(ms / 1000))),
         (Some(reason), None) => format!("waiting: {reason}"),
         (None, _) => one.phase.clone(),
     }
@@ -238,7 +231,7 @@ mod tests {
         };
         let shown = render(&[report], Paint::plain());
         let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(shown.contains("a move-4 g1 g3 32/256 n2 waiting for 12 s: locks a - g1 g3 0/256 - queued"), "{shown}");
-        assert!(shown.contains("25 % done, about 3 min left; g1 to g3"), "{shown}");
+        assert!(shown.contains("a move-4 g1 g3 32/256 n2 waiting for 12s: locks a - g1 g3 0/256 - queued"), "{shown}");
+        assert!(shown.contains("25 % done, about 3m 21s left; g1 to g3"), "{shown}");
     }
 }

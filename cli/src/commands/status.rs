@@ -379,7 +379,7 @@ cluster c, map m5
 
 node  address         zone  primaries  replicas  data  free disk  state
 ───────────────────────────────────────────────────────────
-n1    127.0.0.1:7401  -  1         2  3.0 MiB  40 GiB (40.00 %)  up
+n1    127.0.0.1:7401  -  1         2  3.0 MiB  40.0 GiB (40.00 %)  up
 n3    127.0.0.1:7403  -  ?         ?  ?  ?  unreachable: refused
 
 keyspace  groups  keys  data
@@ -388,7 +388,7 @@ users  1  1,200  3.0 MiB
 
 group  keyspace  mode  slots  keys  data  epoch  primary  in sync  commit  worst lag             state
 ──────────────────────────────────────────────────────────────────────────────────────────────────
-g1     users     sync   1024      1,200  3.0 MiB  2  n1       n1 n2        40  n2: 3 entries, 30.0 ms  n3 unreachable
+g1     users     sync   1024      1,200  3.0 MiB  2  n1       n1 n2        40  n2: 3 entries, 30ms  n3 unreachable
 
 under-replicated: g1
 g1 is being rebuilt on n4

@@ -50,21 +50,15 @@ pub mod duration {
     use serde::{Deserialize, Deserializer, Serializer, de};
     use std::time::Duration;
 
-    /// Units in milliseconds, the largest first.
-    const UNITS: [(u64, &str); 5] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
-
-    /// Writes a duration in the largest unit that divides it.
+    /// Writes a duration as text.
     pub fn serialize<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&format(*time))
     }
 
-    /// Formats a duration in the largest unit that divides it. Also used for output to users.
+    /// Formats a duration without rounding, as in `1m 30s`. Also used for output to users.
     #[must_use]
     pub fn format(time: Duration) -> String {
-        let ms = time.as_millis();
-        let unit = UNITS.iter().find(|(size, _)| ms > 0 && ms.is_multiple_of((*size).into()));
-        let (size, name) = unit.unwrap_or(&(1, "ms"));
-        format!("{}{name}", ms / u128::from(*size))
+        humantime::format_duration(time).to_string()
     }
 
     /// Reads a duration.
@@ -73,22 +67,18 @@ pub mod duration {
         parse(&text).map_err(de::Error::custom)
     }
 
-    /// Parses a duration. It consists of numbers with units, the largest unit first, as in `7d` and `1m30s`. Also used
-    /// for flags.
+    /// Parses a duration in the syntax of `humantime`, as in `7d` and `1m30s`. Also used for flags.
     pub fn parse(text: &str) -> Result<Duration, String> {
-        read(text).ok_or_else(|| format!("'{text}' is not a duration; use for example 250ms, 2s, 1m30s, 12h or 7d"))
-    }
+        let Ok(time) = humantime::parse_duration(text) else {
+            return Err(format!("'{text}' is not a duration; use for example 250ms, 2s, 1m30s, 12h or 7d"));
+        };
 
-    fn read(text: &str) -> Option<Duration> {
-        let (mut total, mut rest, mut units) = (0_u64, text, UNITS.iter());
-        while !rest.is_empty() || text.is_empty() {
-            let (number, behind) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-            let (unit, behind) = behind.split_at(behind.find(|c: char| c.is_ascii_digit()).unwrap_or(behind.len()));
-            let (size, _) = units.find(|(_, name)| *name == unit)?;
-            total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(*size)?)?;
-            rest = behind;
+        // The API carries milliseconds. A time to live of 500us would become 0, which means "never expires".
+        match u64::try_from(time.as_millis()) {
+            Ok(millis) if Duration::from_millis(millis) == time => Ok(time),
+            Ok(_) => Err(format!("'{text}' is too precise; use whole milliseconds")),
+            Err(_) => Err(format!("'{text}' is too long; use a shorter duration")),
         }
-        Some(Duration::from_millis(total))
     }
 }
 

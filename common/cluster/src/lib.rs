@@ -5,9 +5,7 @@
 //! - [`keyspace`] and [`map`]: the keyspaces and the cluster map.
 //! - [`lock_queue`]: the keys with which routers wait for locks.
 //! - [`rights`]: what a token may do in a keyspace.
-//! - [`failover_budget`]: the timers that add up to a failover.
 
-pub mod failover_budget;
 pub mod key;
 pub mod keyspace;
 pub mod limits;

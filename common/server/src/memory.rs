@@ -95,7 +95,7 @@ fn limits(root: &Path, line: &str) -> Vec<u64> {
     limits
 }
 
-/// A number of bytes, written for example as `512MiB`.
+/// A number of bytes, written for example as `512MiB`. Unlike [`bytesize::ByteSize`], it is printed without rounding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ByteSize(pub u64);
@@ -108,13 +108,10 @@ impl ByteSize {
     }
 }
 
-const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fits = |(_, size): &(&str, u64)| self.0 > 0 && self.0.is_multiple_of(*size);
-        let (unit, size) = UNITS.into_iter().find(fits).unwrap_or(("B", 1));
-        write!(f, "{}{unit}", self.0 / size)
+        let rounded = bytesize::ByteSize(self.0).to_string();
+        if rounded.parse() == Ok(*self) { f.write_str(&rounded) } else { write!(f, "{} B", self.0) }
     }
 }
 
@@ -136,13 +133,11 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let refused = || format!("'{text}' is not a size; use for example 512MiB or 4GiB");
-        let digits = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(refused)?;
-        let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| refused())?;
-        let known = UNITS.into_iter().find(|(name, _)| *name == unit.trim_start());
-        let (_, size) = known.ok_or_else(refused)?;
-        number.checked_mul(size).map(ByteSize).ok_or_else(refused)
+        match text.parse() {
+            // The parser saturates if the size overflows.
+            Ok(bytesize::ByteSize(bytes)) if bytes < u64::MAX => Ok(ByteSize(bytes)),
+            _ => Err(format!("'{text}' is not a size; use for example 512MiB or 4GiB")),
+        }
     }
 }
 
@@ -200,10 +195,12 @@ mod tests {
     fn sizes_survive_a_round_trip() {
         for (text, bytes) in [("512MiB", 512 << 20), ("4GiB", 4 << 30), ("64KiB", 65_536), ("7B", 7), ("0B", 0)] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)));
-            assert_eq!(ByteSize(bytes).to_string(), text);
+            for size in [ByteSize(bytes), ByteSize(bytes + 1)] {
+                assert_eq!(size.to_string().parse(), Ok(size));
+            }
         }
         assert_eq!("512 MiB".parse(), Ok(ByteSize(512 << 20)));
-        for wrong in ["", "5", "MiB", "-1GiB", "1.5GiB", "5GB", "99999999999999GiB"] {
+        for wrong in ["", "MiB", "-1GiB", "5 apples", "99999999999999GiB"] {
             assert!(wrong.parse::<ByteSize>().is_err(), "{wrong}");
         }
     }

@@ -1,68 +1,57 @@
-//! Text tables. Each column is as wide as its widest cell, and numbers are right-aligned.
+//! Text tables in the style of all commands: no borders, a line below the headings, and one line per row.
 //!
-//! On a terminal, a table is not wider than the screen. If necessary, the widest text columns are shortened.
+//! `comfy_table` computes the layout. On a terminal, it shortens text columns until the table fits the screen.
 
 use super::paint::Paint;
-use super::text::{shorten, width};
+use super::text::shorten;
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, LineStyle, Row, TableStyle, Width};
 
+const STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().fill('─'));
 /// Minimum width to which a text column is shortened when the table does not fit the terminal.
-const NARROW: usize = 8;
+const TEXT_WIDTH_MIN: u16 = 8;
 /// Number of spaces between two columns.
-const GAP: usize = 2;
+const GAP: u16 = 2;
+/// A longer cell at the end of a row bypasses the layout. Its widths have 16 bits, but a pipe must get whole values.
+const LAST_CELL_BYTES_MAX: usize = 4096;
+/// Stands for omitted text.
+const ELLIPSIS: &str = "…";
 
-/// Alignment of a column.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Align {
-    Left,
-    Right,
-}
-
-/// A table.
+/// A table. Add all columns first, and then the rows.
 #[derive(Clone, Debug)]
 pub struct Table {
-    columns: Vec<(String, Align)>,
-    rows: Vec<Row>,
-}
-
-#[derive(Clone, Debug)]
-enum Row {
-    Cells(Vec<String>),
-    Rule,
+    headings: Vec<String>,
+    alignments: Vec<CellAlignment>,
+    rows: Vec<Vec<String>>,
 }
 
 impl Table {
     /// Creates a table that begins with these left-aligned columns.
     #[must_use]
     pub fn new(headings: &[&str]) -> Self {
-        Table { columns: Vec::new(), rows: Vec::new() }.left(headings)
+        Table { headings: Vec::new(), alignments: Vec::new(), rows: Vec::new() }.left(headings)
     }
 
     /// Adds left-aligned columns, for text.
     #[must_use]
     pub fn left(self, headings: &[&str]) -> Self {
-        self.with_columns(headings, Align::Left)
+        self.with_columns(headings, CellAlignment::Left)
     }
 
-    /// Adds right-aligned columns, for numbers.
+    /// Adds right-aligned columns, for numbers. They are never shortened.
     #[must_use]
     pub fn right(self, headings: &[&str]) -> Self {
-        self.with_columns(headings, Align::Right)
+        self.with_columns(headings, CellAlignment::Right)
     }
 
-    fn with_columns(mut self, headings: &[&str], align: Align) -> Self {
-        self.columns.extend(headings.iter().map(|heading| (heading.to_string(), align)));
+    fn with_columns(mut self, headings: &[&str], alignment: CellAlignment) -> Self {
+        self.headings.extend(headings.iter().map(ToString::to_string));
+        self.alignments.resize(self.headings.len(), alignment);
         self
     }
 
     /// Adds a row. Missing cells stay empty. The caller must escape user-supplied text with [`super::visible`].
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let cells = cells.into_iter().map(|cell| cell.replace(['\n', '\r', '\t'], " "));
-        self.rows.push(Row::Cells(cells.collect()));
-    }
-
-    /// Adds a horizontal line.
-    pub fn rule(&mut self) {
-        self.rows.push(Row::Rule);
+        self.rows.push(cells.into_iter().map(|cell| cell.replace(['\n', '\r', '\t'], " ")).collect());
     }
 
     /// Returns whether the table has no rows.
@@ -74,67 +63,80 @@ impl Table {
     /// Formats the table. The text ends with a line break.
     #[must_use]
     pub fn render(&self, paint: Paint) -> String {
-        let mut widths: Vec<usize> = self.columns.iter().map(|(name, _)| width(name)).collect();
-        for row in &self.rows {
-            let Row::Cells(cells) = row else { continue };
-            for (column, cell) in widths.iter_mut().zip(cells) {
-                *column = (*column).max(width(cell));
-            }
-        }
-        if let Some(columns) = paint.columns() {
-            self.fit(&mut widths, columns);
-        }
-        let names: Vec<String> = self.columns.iter().map(|(name, _)| name.clone()).collect();
-        let rule: String = widths.iter().map(|width| "─".repeat(*width)).collect::<Vec<_>>().join("──");
-        let mut text = format!("{}\n{}\n", paint.bold(&self.line(&names, &widths)), paint.dim(&rule));
-        for row in &self.rows {
-            match row {
-                Row::Cells(cells) => text.push_str(&self.line(cells, &widths)),
-                Row::Rule => text.push_str(&paint.dim(&rule)),
+        let layout = self.layout(paint).trim_fmt();
+        let mut lines = layout.split('\n');
+        let headings = lines.next().unwrap_or_default();
+        let separator = lines.next().unwrap_or_default();
+        let mut text = format!("{}\n{}\n", paint.bold(headings), paint.dim(separator));
+
+        for (line, cells) in lines.zip(&self.rows) {
+            match oversized_last_cell(cells, paint) {
+                Some(cell) => text.extend([line.trim_end_matches(ELLIPSIS), cell]),
+                None => text.push_str(line),
             }
             text.push('\n');
         }
         text
     }
 
-    /// Narrows the widest text columns until the table fits. Number columns are never shortened.
-    fn fit(&self, widths: &mut [usize], columns: usize) {
-        let gaps = GAP * widths.len().saturating_sub(1);
-        widths.iter_mut().for_each(|width| *width = (*width).min(columns));
-        while widths.iter().sum::<usize>() + gaps > columns {
-            let words = self.columns.iter().zip(&mut *widths).filter(|((_, align), _)| *align == Align::Left);
-            match words.map(|(_, width)| width).max() {
-                Some(widest) if *widest > NARROW => *widest -= 1,
-                _ => return,
+    fn layout(&self, paint: Paint) -> comfy_table::Table {
+        // No cell contains the delimiter, so a shortened cell fills its column instead of ending with a word.
+        let mut table = comfy_table::Table::new();
+        table.load_style(STYLE).set_truncation_indicator(ELLIPSIS).set_delimiter('\n');
+        table.set_header(layout_row(&self.headings, paint));
+        table.add_rows(self.rows.iter().map(|cells| layout_row(cells, paint)));
+        if let Some(columns) = paint.columns() {
+            table.set_content_arrangement(ContentArrangement::Dynamic);
+            table.set_width(u16::try_from(columns).unwrap_or(u16::MAX));
+        }
+
+        let content_widths = table.column_max_content_widths();
+        for (column, &alignment) in table.column_iter_mut().zip(&self.alignments) {
+            let gap = if column.index == 0 { 0 } else { GAP };
+            column.set_padding((gap, 0)).set_cell_alignment(alignment);
+
+            let may_shrink = alignment == CellAlignment::Left && content_widths[column.index] > TEXT_WIDTH_MIN;
+            if may_shrink {
+                column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(TEXT_WIDTH_MIN + gap)));
+            } else {
+                column.set_constraint(ColumnConstraint::ContentWidth);
             }
         }
+        table
+    }
+}
+
+/// Returns a row of one line, without the long texts that the layout cannot handle.
+fn layout_row(cells: &[String], paint: Paint) -> Row {
+    let mut cells: Vec<String> = match paint.columns() {
+        // The layout needs quadratic time to shorten a cell.
+        Some(columns) => cells.iter().map(|cell| shorten(cell, columns)).collect(),
+        None => cells.to_vec(),
+    };
+    if oversized_last_cell(&cells, paint).is_some() {
+        cells.pop();
+        cells.push(ELLIPSIS.to_owned());
     }
 
-    fn line(&self, cells: &[String], widths: &[usize]) -> String {
-        let mut line = String::new();
-        for (at, ((_, align), column)) in self.columns.iter().zip(widths).enumerate() {
-            let cell = shorten(cells.get(at).map_or("", String::as_str), *column);
-            let padding = " ".repeat(column - width(&cell));
-            let gap = " ".repeat(if at == 0 { 0 } else { GAP });
-            line.push_str(&gap);
-            match align {
-                Align::Left => line.extend([cell, padding]),
-                Align::Right => line.extend([padding, cell]),
-            }
-        }
-        line.truncate(line.trim_end().len());
-        line
-    }
+    let mut row = Row::from(cells);
+    row.max_height(1);
+    row
+}
+
+/// Returns the last cell of a row if it bypasses the layout. See [`LAST_CELL_BYTES_MAX`].
+fn oversized_last_cell(cells: &[String], paint: Paint) -> Option<&str> {
+    let last = cells.last()?;
+    if paint.columns().is_none() && last.len() > LAST_CELL_BYTES_MAX { Some(last) } else { None }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::width;
 
     fn sample() -> Table {
         let mut table = Table::new(&["group"]).right(&["lag"]).left(&["note"]);
         table.row(["g1".into(), "7".into(), "half\nway".into()]);
-        table.rule();
         table.row(["g12345".into(), "12".into()]);
         table
     }
@@ -145,7 +147,6 @@ mod tests {
 group   lag  note
 ─────────────────────
 g1        7  half way
-─────────────────────
 g12345   12
 ";
         assert_eq!(sample().render(Paint::plain()), golden);
@@ -169,6 +170,7 @@ g12345   12
         let columns: Vec<usize> = text.lines().map(width).collect();
         assert_eq!(columns, [19, 40, 40]);
         assert!(text.contains("1234567") && text.ends_with("x…\n"), "{text}");
-        assert!(table.render(Paint::plain()).len() > 1_000_000, "output to a pipe is not shortened");
+        let whole_row = format!("\nk    1234567  {}\n", "x".repeat(1_000_000));
+        assert!(table.render(Paint::plain()).ends_with(&whole_row), "output to a pipe is not shortened");
     }
 }

@@ -1,6 +1,10 @@
 //! Formats numbers with few digits and a suitable unit.
 
+use bytesize::ByteSize;
 use std::time::Duration;
+
+/// Latencies below this limit are shown with microseconds.
+const PRECISE_BELOW: Duration = Duration::from_millis(100);
 
 /// Formats an integer with thousands separators.
 #[must_use]
@@ -16,60 +20,44 @@ pub fn count(number: u64) -> String {
     text
 }
 
-/// Formats a number of bytes with about three digits.
+/// Formats a number of bytes with one decimal: `1.5 KiB`.
 #[must_use]
 pub fn bytes(number: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut scaled = number as f64;
-    let mut unit = 0;
-    while scaled >= 1000.0 && unit + 1 < UNITS.len() {
-        scaled /= 1024.0;
-        unit += 1;
-    }
-    match unit {
-        0 => format!("{number} B"),
-        _ if scaled < 10.0 => format!("{scaled:.1} {}", UNITS[unit]),
-        _ => format!("{scaled:.0} {}", UNITS[unit]),
-    }
+    ByteSize(number).to_string()
 }
 
 /// Formats a number with its noun: "1 row", "2 rows".
 #[must_use]
-pub fn number_of(number: u64, one: &str) -> String {
+pub fn number_of(number: u64, noun: &str) -> String {
     let ending = if number == 1 { "" } else { "s" };
-    format!("{} {one}{ending}", count(number))
+    format!("{} {noun}{ending}", count(number))
 }
 
 /// Formats the number of events per second.
 #[must_use]
-pub fn rate(events: u64, over: Duration) -> String {
-    if over.is_zero() {
+pub fn rate(events: u64, elapsed: Duration) -> String {
+    if elapsed.is_zero() {
         return "-".to_owned();
     }
-    let rate = events as f64 / over.as_secs_f64();
+    let rate = events as f64 / elapsed.as_secs_f64();
     if rate < 10.0 { format!("{rate:.1}") } else { count(rate.round() as u64) }
 }
 
-/// Formats a latency with about three digits.
+/// Formats a short duration: `47us`, `2ms 740us` or `456ms`.
 #[must_use]
 pub fn latency(time: Duration) -> String {
-    let us = time.as_micros();
-    match us {
-        0..1_000 => format!("{us} us"),
-        1_000..10_000 => format!("{:.2} ms", us as f64 / 1e3),
-        10_000..100_000 => format!("{:.1} ms", us as f64 / 1e3),
-        100_000..10_000_000 => format!("{} ms", us / 1_000),
-        _ => format!("{:.1} s", us as f64 / 1e6),
+    if time >= PRECISE_BELOW {
+        return span(time);
     }
+    humantime::format_duration(Duration::from_micros(time.subsec_micros().into())).to_string()
 }
 
-/// Formats a longer duration: in milliseconds below one second, else in seconds with two decimals.
+/// Formats a duration with its two largest units, down to milliseconds: `1s 812ms` or `3h 20m`.
 #[must_use]
 pub fn span(time: Duration) -> String {
-    match time.as_millis() {
-        ms @ 0..1_000 => format!("{ms} ms"),
-        ms => format!("{:.2} s", ms as f64 / 1e3),
-    }
+    let whole_millis = Duration::from_secs(time.as_secs()) + Duration::from_millis(time.subsec_millis().into());
+    let all_units = humantime::format_duration(whole_millis).to_string();
+    words(all_units.split(' ').take(2))
 }
 
 /// Formats a fraction as a percentage. The result is rounded down, so only a fraction of 1 or more shows as 100 %.
@@ -102,13 +90,13 @@ mod tests {
         assert_eq!([0, 12, 999, 1_000, 34_888, 1_234_567].map(count).join(" "), "0 12 999 1,000 34,888 1,234,567");
         assert_eq!(
             [0, 999, 1_000, 1_536, 20 << 20, 3 << 39, 5 << 50].map(bytes).join("; "),
-            "0 B; 999 B; 1.0 KiB; 1.5 KiB; 20 MiB; 1.5 TiB; 5120 TiB"
+            "0 B; 999 B; 1000 B; 1.5 KiB; 20.0 MiB; 1.5 TiB; 5.0 PiB"
         );
         let us = [0, 999, 1_000, 1_234, 45_678, 456_789, 1_500_000, 12_345_678];
         let shown = us.map(|us| latency(Duration::from_micros(us))).join("; ");
-        assert_eq!(shown, "0 us; 999 us; 1.00 ms; 1.23 ms; 45.7 ms; 456 ms; 1500 ms; 12.3 s");
-        assert_eq!(span(Duration::from_millis(812)), "812 ms");
-        assert_eq!(span(Duration::from_millis(1_812)), "1.81 s");
+        assert_eq!(shown, "0s; 999us; 1ms; 1ms 234us; 45ms 678us; 456ms; 1s 500ms; 12s 345ms");
+        assert_eq!(span(Duration::from_millis(812)), "812ms");
+        assert_eq!(span(Duration::from_millis(61_812)), "1m 1s");
         assert_eq!(rate(50_000, Duration::from_secs(20)), "2,500");
         assert_eq!(rate(5, Duration::from_secs(2)), "2.5");
         assert_eq!(rate(5, Duration::ZERO), "-");

@@ -113,7 +113,7 @@ impl fmt::Display for Level {
 impl FromStr for Level {
     type Err = String;
 
-    /// Parses the output of `Display`. The unit of a bound is `ms` or `s`.
+    /// Parses the output of `Display`. A bound can also have another unit, as in `bounded:2s`.
     fn from_str(s: &str) -> Result<Self, String> {
         match s {
             "linearizable" => return Ok(Level::Linearizable),
@@ -131,11 +131,10 @@ impl FromStr for Level {
     }
 }
 
+/// Parses a staleness bound. It must be whole milliseconds, because the API and `Display` have no smaller unit.
 fn bound(text: &str) -> Option<Duration> {
-    if let Some(ms) = text.strip_suffix("ms") {
-        return ms.parse().ok().map(Duration::from_millis);
-    }
-    text.strip_suffix('s')?.parse().ok().map(Duration::from_secs)
+    let time = humantime::parse_duration(text).ok()?;
+    time.subsec_nanos().is_multiple_of(1_000_000).then_some(time)
 }
 
 impl Mode {
@@ -261,7 +260,7 @@ mod tests {
         }
         assert_eq!(bounded.to_string(), "bounded:250ms");
         assert_eq!("bounded:2s".parse(), Ok(Level::Bounded(Duration::from_secs(2))));
-        for bad in ["", "strong", "bounded", "bounded:", "bounded(5ms)", "bounded:-1ms"] {
+        for bad in ["", "strong", "bounded", "bounded:", "bounded(5ms)", "bounded:-1ms", "bounded:500us"] {
             assert!(bad.parse::<Level>().is_err(), "{bad}");
         }
         assert!("bounded:5".parse::<Level>().unwrap_err().starts_with("the unit is missing"));

@@ -4,13 +4,9 @@ use fulcrum_client::{Error, GetResult, Receipt};
 use std::fmt::Display;
 use std::time::Duration;
 
-/// Formats a duration with two or three digits.
+/// Formats a duration. Only one below 10 ms has microseconds.
 pub(super) fn span(time: Duration) -> String {
-    match time.as_millis() {
-        0..10 => format!("{:.1} ms", time.as_secs_f64() * 1e3),
-        ms @ 10..1_000 => format!("{ms} ms"),
-        _ => format!("{:.2} s", time.as_secs_f64()),
-    }
+    if time < Duration::from_millis(10) { fulcrum_terminal::latency(time) } else { fulcrum_terminal::span(time) }
 }
 
 /// Joins items with commas.

@@ -16,7 +16,6 @@ pub(super) fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &N
         primaries: groups.iter().filter(|group| group.core.role == Role::Primary).count() as u32,
         replicas: (groups.len() + node.stopped.len()) as u32,
         map_version: node.map_version.0,
-        failover_pauses: Some(node.failover_pauses.into()),
         disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
         disk_healthy: Some(health.disk_healthy),
         invalid_aborts: health.invalid_aborts,

@@ -3,7 +3,6 @@
 use super::leaderless::{clock_from_wire, clock_to_wire};
 use super::{Malformed, v1};
 use bytes::Bytes;
-use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
     ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, Level, LogPosition, LoweredBy, MapVersion, Mode,
@@ -32,18 +31,6 @@ pub fn ttl_to_wire(ttl: Option<Duration>) -> u64 {
 /// Converts the field `ttl_ms`, in which 0 means none.
 pub(super) fn ttl(ttl_ms: u64) -> Option<Duration> {
     if ttl_ms == 0 { None } else { Some(Duration::from_millis(ttl_ms)) }
-}
-
-impl From<FailoverPauses> for v1::FailoverPauses {
-    fn from(pauses: FailoverPauses) -> Self {
-        Self { first_ms: millis(pauses.first), longest_ms: millis(pauses.longest) }
-    }
-}
-
-impl From<v1::FailoverPauses> for FailoverPauses {
-    fn from(wire: v1::FailoverPauses) -> Self {
-        Self { first: Duration::from_millis(wire.first_ms), longest: Duration::from_millis(wire.longest_ms) }
-    }
 }
 
 impl From<Level> for v1::Consistency {

@@ -6,7 +6,6 @@ use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
 use crate::leaderless::LeaderlessService;
 use bytes::Bytes;
-use fulcrum_cluster::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
 use fulcrum_storage::{Certificate, DiskSpace, Fullness, Space, StorageCounts, StorageError, certificates};
@@ -48,8 +47,6 @@ pub struct NodeStatus {
     pub storage: StorageCounts,
     /// Why the node must stop, if it must.
     pub fatal: Option<String>,
-    /// The configured initial and maximum pause between two failovers of one group.
-    pub failover_pauses: FailoverPauses,
 }
 
 /// The unfinished transactions in a replica's state. Available on backups and learners as well as on the primary.
@@ -87,7 +84,6 @@ impl Node {
             is_disk_full: self.context.io.store.fullness() != Fullness::Normal,
             storage: self.context.io.store.counts(),
             fatal: self.fatal.clone(),
-            failover_pauses: FailoverPauses { first: settings.failover_pause, longest: settings.failover_pause_max },
         }
     }
 
