@@ -41,6 +41,7 @@ use std::time::Duration;
 /// Display order of rarely used options. `--help` shows them after the other options of a command.
 const LAST: usize = 100;
 
+/// Parses a duration that must be longer than 0.
 pub(crate) fn positive(text: &str) -> Result<Duration, String> {
     match duration::parse(text)? {
         Duration::ZERO => Err("must be longer than 0".to_owned()),

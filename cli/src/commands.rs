@@ -1,5 +1,6 @@
 //! The commands of `fulcrum`, one module for each.
 
+// Running and operating a cluster.
 pub mod apply;
 pub mod bench;
 pub mod cert;
@@ -7,6 +8,7 @@ pub mod completions;
 pub mod demo;
 pub mod dev;
 pub mod failover;
+mod hot_slots;
 pub mod keyspace;
 pub mod lab;
 pub mod metadata;
@@ -17,19 +19,19 @@ pub mod scale;
 pub mod status;
 pub mod token;
 pub mod tradeoff;
+pub mod upgrade;
 
+// Keys and transactions.
 pub mod delete_range;
 pub mod get;
 pub mod lock;
 pub mod outcome;
 pub mod scan;
 pub mod txn;
-pub mod upgrade;
 pub mod watch;
+pub mod write;
 
+// Copying data to and from files.
 pub mod backup;
 pub mod export;
 pub mod import;
-
-mod hot_slots;
-pub mod write;

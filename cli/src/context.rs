@@ -3,7 +3,7 @@
 use crate::args::{CausalArgs, Global, KeyArgs, Output, ReadArgs};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file;
-use crate::render::{Paint, json_text, read_receipt_line, write_receipt_line};
+use crate::render::{Paint, indented_json, read_receipt_line, write_receipt_line};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{Admin, Client, Config, Get, Keyspace, Scan, Session, Tls, Token, Write};
@@ -48,12 +48,18 @@ impl Context {
     pub async fn client(&self) -> Result<Client, CliError> {
         let mut addresses = self.global.router.iter();
         let first = addresses.next().cloned().unwrap_or_default();
-        let config = addresses.fold(Config::new(first), |config, next| config.or(next));
-        let config = self
-            .encrypted(config.deadline(self.global.deadline))?
+        let mut config = Config::new(first);
+        for address in addresses {
+            config = config.or(address);
+        }
+
+        config = self
+            .with_encryption(config.deadline(self.global.deadline))?
             .trace_parent(|| COMMAND_TRACE.get().copied())
             .token_in_clear(self.global.token_in_clear);
-        let config = self.token()?.into_iter().fold(config, Config::token);
+        if let Some(token) = self.token()? {
+            config = config.token(token);
+        }
         Client::connect(config).await.or_fail("cannot connect")
     }
 
@@ -64,25 +70,24 @@ impl Context {
 
     /// Returns the authentication token from the token file, if one is configured, else from the environment.
     fn token(&self) -> Result<Option<Token>, CliError> {
-        let token = match self.global.token_file.as_deref().filter(|path| !path.as_os_str().is_empty()) {
-            Some(path) => Token::from_file(path).map(Some),
-            None => Token::from_env(),
+        let token = match self.global.token_file.as_deref() {
+            Some(path) if !path.as_os_str().is_empty() => Token::from_file(path).map(Some),
+            _ => Token::from_env(),
         };
         token.or_fail("cannot use the token")
     }
 
     /// Applies the encryption options.
-    fn encrypted(&self, config: Config) -> Result<Config, CliError> {
+    fn with_encryption(&self, config: Config) -> Result<Config, CliError> {
         let global = &self.global;
         let Some(authority) = &global.tls_ca else {
-            let others = global.tls_cert.is_some() || global.tls_key.is_some() || global.tls_server_name.is_some();
-            return if others {
-                Err(CliError::usage("invalid encryption options", "the other --tls options require --tls-ca")
-                    .remedy("add --tls-ca FILE"))
-            } else {
-                Ok(config)
-            };
+            if global.tls_cert.is_some() || global.tls_key.is_some() || global.tls_server_name.is_some() {
+                let why = "the other --tls options require --tls-ca";
+                return Err(CliError::usage("invalid encryption options", why).remedy("add --tls-ca FILE"));
+            }
+            return Ok(config);
         };
+
         let mut tls = Tls::by(authority);
         match (&global.tls_cert, &global.tls_key) {
             (Some(certificate), Some(key)) => tls = tls.certificate(certificate, key),
@@ -102,7 +107,7 @@ impl Context {
     /// handle uses the session stored in that file.
     pub async fn keyspace(&self, name: &str) -> Result<(Keyspace, SessionFile), CliError> {
         let (client, file) = self.client_in_session().await?;
-        let keyspace = file.session.iter().fold(client.keyspace(name), Keyspace::in_session);
+        let keyspace = file.attach(client.keyspace(name));
         Ok((keyspace, file))
     }
 
@@ -112,9 +117,9 @@ impl Context {
         Ok((self.client().await?, file))
     }
 
-    /// Writes a JSON document to standard output. See [`json_text`].
+    /// Writes a JSON document to standard output. See [`indented_json`].
     pub fn print_json(&self, value: &Value) -> Result<(), CliError> {
-        print(format!("{}\n", json_text(value, true)))
+        print(format!("{}\n", indented_json(value)))
     }
 
     /// Prints the result of a command that has succeeded: `result` with `-o json`, and otherwise `text`.
@@ -139,10 +144,10 @@ impl Context {
     }
 
     fn show_detail(&self, line: &str) {
-        if self.json() || !(self.global.verbose > 0 || io::stderr().is_terminal()) {
-            return;
+        let wants_details = self.global.verbose > 0 || io::stderr().is_terminal();
+        if wants_details && !self.json() {
+            note(Paint::for_stderr().dim(line));
         }
-        note(Paint::for_stderr().dim(line));
     }
 }
 
@@ -179,25 +184,45 @@ pub fn confirm(question: &str) -> Result<bool, CliError> {
 }
 
 /// Applies the consistency levels from the command line to a read.
-pub fn at_levels<'a>(get: Get<'a>, read: &ReadArgs) -> Get<'a> {
-    let get = read.level.into_iter().fold(get, Get::at);
-    let get = read.read_quorum.into_iter().fold(get, Get::quorum);
-    let get = read.within.into_iter().fold(get, Get::latency_target);
-    read.accept.iter().fold(get, |get, level| get.or_at(*level))
+pub fn at_levels<'a>(mut get: Get<'a>, read: &ReadArgs) -> Get<'a> {
+    if let Some(level) = read.level {
+        get = get.at(level);
+    }
+    if let Some(quorum) = read.read_quorum {
+        get = get.quorum(quorum);
+    }
+    if let Some(target) = read.within {
+        get = get.latency_target(target);
+    }
+    for level in &read.accept {
+        get = get.or_at(*level);
+    }
+    get
 }
 
 /// Applies the consistency levels from the command line to a scan.
-pub fn scan_at_levels(scan: Scan, read: &ReadArgs) -> Scan {
-    let scan = read.level.into_iter().fold(scan, Scan::at);
-    let scan = read.read_quorum.into_iter().fold(scan, Scan::quorum);
-    let scan = read.within.into_iter().fold(scan, Scan::latency_target);
-    read.accept.iter().copied().fold(scan, Scan::or_at)
+pub fn scan_at_levels(mut scan: Scan, read: &ReadArgs) -> Scan {
+    if let Some(level) = read.level {
+        scan = scan.at(level);
+    }
+    if let Some(quorum) = read.read_quorum {
+        scan = scan.quorum(quorum);
+    }
+    if let Some(target) = read.within {
+        scan = scan.latency_target(target);
+    }
+    for level in &read.accept {
+        scan = scan.or_at(*level);
+    }
+    scan
 }
 
 impl CausalArgs {
     /// Applies these options to a put or delete.
-    pub fn apply<'a>(&self, write: Write<'a>) -> Write<'a> {
-        let write = self.write_quorum.into_iter().fold(write, Write::quorum);
+    pub fn apply<'a>(&self, mut write: Write<'a>) -> Write<'a> {
+        if let Some(quorum) = self.write_quorum {
+            write = write.quorum(quorum);
+        }
         match &self.context {
             Some(context) => write.context(context.clone()),
             None if self.blind => write.blind(),
@@ -214,7 +239,7 @@ impl KeyArgs {
 
     /// Describes the key and its keyspace, for messages.
     #[must_use]
-    pub fn named(&self) -> String {
+    pub fn describe(&self) -> String {
         format!("'{}' in '{}'", self.key, self.keyspace)
     }
 }
@@ -231,12 +256,15 @@ pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
         let value = encoding.decode(text);
         return value.map(Bytes::from).map_err(|why| CliError::usage("invalid value", why));
     }
+
+    // The limit leaves room for the encoding of the largest value.
     let mut read = Vec::new();
     let limit = 4 * fulcrum_cluster::limits::MAX_VALUE_BYTES as u64;
     io::stdin().lock().take(limit).read_to_end(&mut read).or_fail("cannot read standard input")?;
     if encoding == Encoding::Text {
         return Ok(read.into());
     }
+
     let text = String::from_utf8_lossy(&read);
     let value = encoding.decode(text.trim());
     value.map(Bytes::from).map_err(|why| CliError::usage("invalid value on standard input", why))
@@ -254,6 +282,7 @@ impl SessionFile {
         let Some(path) = path else {
             return Ok(SessionFile { path: None, session: None });
         };
+
         let session = match std::fs::read_to_string(path) {
             // An empty file starts a new session, so that a file created by `mktemp` works.
             Ok(text) if text.is_empty() => Session::new(),
@@ -273,11 +302,18 @@ impl SessionFile {
         self.session.as_ref()
     }
 
+    /// Returns a handle that uses the session, if a file is configured.
+    pub fn attach(&self, keyspace: Keyspace) -> Keyspace {
+        match &self.session {
+            Some(session) => keyspace.in_session(session),
+            None => keyspace,
+        }
+    }
+
     /// Writes the current session token to the session file. The file is replaced atomically.
     pub fn save(&self) -> Result<(), CliError> {
-        let (Some(path), Some(session)) = (&self.path, &self.session) else {
-            return Ok(());
-        };
+        let Some(path) = &self.path else { return Ok(()) };
+        let Some(session) = &self.session else { return Ok(()) };
         output_file::write(path, (session.export() + "\n").as_bytes(), None)
             .or_fail(format!("cannot write the session file {}", path.display()))
     }

@@ -138,14 +138,12 @@ impl CliError {
     #[must_use]
     pub fn change(what: impl Into<String>, error: &Error, shown_by: &str) -> Self {
         let failure = Self::client(what, error);
-        match failure.exit {
-            _ if matches!(error, Error::Request(RequestError::Unfinished { .. })) => {
-                failure.remedy(format!("run `{shown_by}` to see when the change is complete"))
-            }
-            Exit::Unknown => {
-                failure.remedy(format!("run `{shown_by}` to see whether the change was applied; if not, repeat it"))
-            }
-            _ => failure,
+        if matches!(error, Error::Request(RequestError::Unfinished { .. })) {
+            failure.remedy(format!("run `{shown_by}` to see when the change is complete"))
+        } else if failure.exit == Exit::Unknown {
+            failure.remedy(format!("run `{shown_by}` to see whether the change was applied; if not, repeat it"))
+        } else {
+            failure
         }
     }
 
@@ -235,6 +233,7 @@ fn exit_of(error: &Error) -> Exit {
     }
 }
 
+/// Returns what to do about an error. For an unknown outcome, that is the command that looks it up.
 fn remedy_of(error: &Error) -> Option<String> {
     match error {
         Error::Unknown { write, .. } if !write.can_be_looked_up() => {
@@ -252,45 +251,45 @@ fn remedy_of(error: &Error) -> Option<String> {
             ))
         }
         Error::UnknownTransaction { transaction, .. } => {
-            let show = format!("fulcrum txn show {}", transaction.id());
-            let first = transaction.first_written();
-            Some(first.map_or(show.clone(), |first| {
-                format!("{show} --keyspace {} --key {}", first.keyspace, shell_word(&first.what))
-            }))
+            let mut command = format!("fulcrum txn show {}", transaction.id());
+            if let Some(first) = transaction.first_written() {
+                command += &format!(" --keyspace {} --key {}", first.keyspace, shell_word(&first.what));
+            }
+            Some(command)
         }
+
         Error::GaveUp { last, .. } => remedy_of_abort(last),
-        Error::Request(RequestError::DeadlineExceeded) => {
-            Some("use a longer --deadline, or check `fulcrum status`".to_owned())
-        }
-        Error::Request(
-            RequestError::NotEnoughReplicas { .. }
-            | RequestError::NoMajority { .. }
-            | RequestError::NoQuorum { .. }
-            | RequestError::Fenced
-            | RequestError::NotReady,
-        ) => Some("run `fulcrum status` to see which replicas are missing".to_owned()),
-        Error::Request(RequestError::Unauthenticated) => Some(
-            "set a valid token with --token-file, FULCRUM_TOKEN_FILE or FULCRUM_TOKEN; the server logs why it \
-             rejected the request"
-                .to_owned(),
-        ),
-        Error::Request(RequestError::Denied { .. }) => {
-            Some("use another token, or ask an administrator to run `fulcrum token rights`".to_owned())
-        }
-        Error::Request(RequestError::HistoryLost { .. }) => {
-            Some("start a new session (remove the --session file) or a new watch (without --from)".to_owned())
-        }
-        Error::Request(RequestError::Compacted { .. }) => {
-            Some("run `fulcrum watch` with --include-current instead of --from".to_owned())
-        }
+        Error::Request(error) => remedy_of_request(error),
         _ => None,
     }
+}
+
+fn remedy_of_request(error: &RequestError) -> Option<String> {
+    let remedy = match error {
+        RequestError::DeadlineExceeded => "use a longer --deadline, or check `fulcrum status`",
+        RequestError::NotEnoughReplicas { .. }
+        | RequestError::NoMajority { .. }
+        | RequestError::NoQuorum { .. }
+        | RequestError::Fenced
+        | RequestError::NotReady => "run `fulcrum status` to see which replicas are missing",
+        RequestError::Unauthenticated => {
+            "set a valid token with --token-file, FULCRUM_TOKEN_FILE or FULCRUM_TOKEN; the server logs why it \
+             rejected the request"
+        }
+        RequestError::Denied { .. } => "use another token, or ask an administrator to run `fulcrum token rights`",
+        RequestError::HistoryLost { .. } => {
+            "start a new session (remove the --session file) or a new watch (without --from)"
+        }
+        RequestError::Compacted { .. } => "run `fulcrum watch` with --include-current instead of --from",
+        _ => return None,
+    };
+    Some(remedy.to_owned())
 }
 
 /// Returns the remedy for the abort cause of a transaction's last attempt.
 fn remedy_of_abort(last: &RequestError) -> Option<String> {
     let RequestError::Aborted { cause, .. } = last else {
-        return remedy_of(&Error::Request(last.clone()));
+        return remedy_of_request(last);
     };
     Some(match cause {
         AbortCause::Conflict { .. } | AbortCause::LockTimeout { .. } | AbortCause::ReadInvalidated { .. } => {

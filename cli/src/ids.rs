@@ -6,7 +6,7 @@ use fulcrum_types::{GroupId, NodeId};
 
 /// Parses a group, with or without its letter: `g3` or `3`. The router finds the id that belongs to a number.
 pub(crate) fn group_id(text: &str) -> Result<GroupId, CliError> {
-    number(text, 'g', "group").map(GroupId)
+    parse_id(text, 'g', "group").map(GroupId)
 }
 
 /// Returns the names of groups, separated by spaces.
@@ -16,12 +16,14 @@ pub(crate) fn group_names(ids: &[u64]) -> String {
 
 /// Parses a node, with or without its letter: `n3` or `3`.
 pub(crate) fn node_id(text: &str) -> Result<NodeId, CliError> {
-    number(text, 'n', "node").map(NodeId)
+    parse_id(text, 'n', "node").map(NodeId)
 }
 
-fn number(text: &str, letter: char, what: &str) -> Result<u64, CliError> {
-    let number = text.strip_prefix(letter).unwrap_or(text).parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| CliError::usage(format!("invalid {what} '{text}'"), format!("use a form such as {letter}3")))
+fn parse_id(text: &str, letter: char, kind: &str) -> Result<u64, CliError> {
+    match text.strip_prefix(letter).unwrap_or(text).parse::<u64>() {
+        Ok(id) if id > 0 => Ok(id),
+        _ => Err(CliError::usage(format!("invalid {kind} '{text}'"), format!("use a form such as {letter}3"))),
+    }
 }
 
 #[cfg(test)]
@@ -31,10 +33,10 @@ mod tests {
 
     #[test]
     fn the_letter_of_groups_and_nodes_is_optional() {
-        assert_eq!(number("g12", 'g', "group"), Ok(12));
-        assert_eq!(number("12", 'g', "group"), Ok(12));
+        assert_eq!(parse_id("g12", 'g', "group"), Ok(12));
+        assert_eq!(parse_id("12", 'g', "group"), Ok(12));
         for bad in ["", "g", "g0", "n1", "-1", "g1x"] {
-            assert_eq!(number(bad, 'g', "group").unwrap_err().exit, Exit::Usage, "{bad}");
+            assert_eq!(parse_id(bad, 'g', "group").unwrap_err().exit, Exit::Usage, "{bad}");
         }
     }
 }

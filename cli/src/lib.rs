@@ -17,9 +17,9 @@
 //! Exit codes keep their meaning between releases.
 
 pub mod args;
+mod command_span;
 pub mod context;
 pub mod exit;
-mod follow;
 mod ids;
 mod outage;
 mod stop_signals;
@@ -55,6 +55,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() });
         }
     };
+
     let global = cli.global.clone();
     let exit = match run(cli) {
         Ok(exit) => exit,
@@ -77,31 +78,34 @@ fn report(global: &Global, failure: &CliError) {
 /// requests never move between threads. The services of `dev` and `demo` have their own threads.
 fn run(cli: Cli) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().or_fail("cannot start")?;
-    let ending = runtime.block_on(dispatch(cli));
+    let result = runtime.block_on(run_with_telemetry(cli));
     // Do not wait for a thread that is blocked on standard input.
     runtime.shutdown_background();
-    ending
+    result
+}
+
+async fn run_with_telemetry(cli: Cli) -> CommandResult {
+    let telemetry = telemetry::init("fulcrum", &telemetry_config(&cli))
+        .map_err(|error| CliError::start("cannot set up logging", &error))?;
+
+    let span = if cli.global.trace.is_some() { Some(command_span::begin()) } else { None };
+    let result = dispatch(cli).await;
+    if let Some(span) = span {
+        span.end(&result);
+    }
+
+    telemetry.shutdown().await;
+    result
 }
 
 async fn dispatch(cli: Cli) -> CommandResult {
-    let telemetry = telemetry::init("fulcrum", &telemetry_config(&cli))
-        .map_err(|error| CliError::start("cannot set up logging", &error))?;
-    let followed = cli.global.trace.as_ref().map(|_| follow::begin());
-    let ending = carry_out(cli).await;
-    if let Some(followed) = followed {
-        followed.end(&ending);
-    }
-    telemetry.shutdown().await;
-    ending
-}
-
-async fn carry_out(cli: Cli) -> CommandResult {
     let context = Context::new(cli.global);
     match cli.command {
         Command::Demo(args) => commands::demo::run(&context, &args).await,
         Command::Dev(args) => commands::dev::run(&context, &args).await,
         Command::Lab(args) => commands::lab::run(&context, &args).await,
         Command::Tradeoff(args) => commands::tradeoff::run(&context, &args).await,
+
         Command::Get(args) => commands::get::run(&context, &args).await,
         Command::Put(args) => commands::write::put(&context, &args).await,
         Command::Delete(args) => commands::write::delete(&context, &args).await,
@@ -112,9 +116,11 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Watch(args) => commands::watch::run(&context, &args).await,
         Command::Lock(args) => commands::lock::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,
+
         Command::Import(args) => commands::import::run(&context, &args).await,
         Command::Export(args) => commands::export::run(&context, &args).await,
         Command::Backup(command) => commands::backup::run(&context, &command).await,
+
         Command::Keyspace(command) => commands::keyspace::run(&context, &command).await,
         Command::Apply(args) => commands::apply::run(&context, &args).await,
         Command::Move(command) => commands::scale::moves(&context, &command).await,
@@ -125,6 +131,7 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Placement(command) => commands::placement::run(&context, &command).await,
         Command::Token(command) => commands::token::run(&context, &command).await,
         Command::Failover(command) => commands::failover::run(&context, &command).await,
+
         Command::Bench(args) => commands::bench::run(&context, &args).await,
         Command::Outcome(args) => commands::outcome::run(&context, &args).await,
         Command::Cert(command) => commands::cert::run(&context, &command),

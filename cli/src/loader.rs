@@ -131,6 +131,7 @@ pub async fn load(
     let retry_for = &Cell::new(options.retry_for);
     let send = |batch| async move {
         let result = write_batch(keyspace, batch, LoadOptions { retry_for: retry_for.get(), ..options }).await;
+
         // With `keep_going`, each further batch would wait for the same group again.
         if result.refused.iter().any(|refused| options.values.may_repeat(&refused.error)) {
             retry_for.set(Duration::ZERO);
@@ -142,6 +143,31 @@ pub async fn load(
     run_batches(source, options, send, report).await
 }
 
+/// A batch that has not started yet.
+struct PendingBatch {
+    records: Vec<NumberedRecord>,
+    /// The hash of each key. A collision only delays a batch.
+    keys: Vec<u64>,
+}
+
+impl PendingBatch {
+    fn new(records: Vec<NumberedRecord>) -> Self {
+        let keys = records.iter().map(|numbered| xxh3_64(&numbered.record.key)).collect();
+        Self { records, keys }
+    }
+
+    fn overlaps(&self, keys: &HashSet<u64>) -> bool {
+        self.keys.iter().any(|key| keys.contains(key))
+    }
+}
+
+struct FinishedBatch {
+    keys: Vec<u64>,
+    last_line: u64,
+    result: LoadResult,
+}
+
+/// Starts the batches with `send`, and collects their results. Both happen in the order of `source`.
 async fn run_batches<F: Future<Output = LoadResult>>(
     mut source: mpsc::Receiver<Vec<NumberedRecord>>,
     options: LoadOptions,
@@ -151,29 +177,33 @@ async fn run_batches<F: Future<Output = LoadResult>>(
     let mut loaded = LoadResult::default();
     let mut done_line = 0;
     let mut in_flight = FuturesOrdered::new();
-    // The hashes of the keys in flight. A collision only delays a batch.
-    let mut busy = HashSet::new();
-    let mut next: Option<(Vec<u64>, Vec<NumberedRecord>)> = None;
+    let mut keys_in_flight = HashSet::new();
+    let mut next: Option<PendingBatch> = None;
+
     loop {
-        let may_start = in_flight.len() < options.parallel && (options.keep_going || loaded.refused.is_empty());
-        if may_start && let Some((keys, batch)) = next.take_if(|(keys, _)| !keys.iter().any(|key| busy.contains(key))) {
-            busy.extend(keys.iter().copied());
-            let last_line = batch.last().map_or(0, |last| last.line);
-            let sending = send(batch);
-            in_flight.push_back(async move { (keys, last_line, sending.await) });
+        // The next batch waits while an earlier one writes any of its keys.
+        let has_stopped = !options.keep_going && !loaded.refused.is_empty();
+        let may_start = !has_stopped && in_flight.len() < options.parallel;
+        let ready = next.take_if(|batch| may_start && !batch.overlaps(&keys_in_flight));
+        if let Some(PendingBatch { records, keys }) = ready {
+            keys_in_flight.extend(keys.iter().copied());
+            let last_line = records.last().map_or(0, |last| last.line);
+            let sending = send(records);
+            in_flight.push_back(async move { FinishedBatch { keys, last_line, result: sending.await } });
             continue;
         }
+
         tokio::select! {
-            Some(batch) = source.recv(), if may_start && next.is_none() => {
-                next = Some((batch.iter().map(|one| xxh3_64(&one.record.key)).collect(), batch));
-            }
-            Some((keys, last_line, result)) = in_flight.next() => {
+            Some(records) = source.recv(), if may_start && next.is_none() => next = Some(PendingBatch::new(records)),
+            Some(FinishedBatch { keys, last_line, result }) = in_flight.next() => {
                 for key in keys {
-                    busy.remove(&key);
+                    keys_in_flight.remove(&key);
                 }
                 loaded.written += result.written;
                 loaded.kept += result.kept;
                 loaded.refused.extend(result.refused);
+
+                // A continued load starts after this line, so it must not pass a failed record.
                 if loaded.refused.is_empty() {
                     done_line = last_line;
                 }
@@ -182,6 +212,7 @@ async fn run_batches<F: Future<Output = LoadResult>>(
             else => break,
         }
     }
+
     loaded.refused.sort_by_key(|refused| refused.line);
     loaded
 }
@@ -189,18 +220,20 @@ async fn run_batches<F: Future<Output = LoadResult>>(
 /// Removes the records of the keys to which another client has written since `time_ms`. A value from the batch itself
 /// does not count, because an earlier attempt may have written only some siblings of its key.
 async fn drop_superseded(keyspace: &Keyspace, batch: &mut Vec<NumberedRecord>, time_ms: u64) -> Result<(), Error> {
-    let own: HashSet<_> = batch.iter().map(|one| (&one.record.key, &one.record.value)).collect();
-    let mut keys: Vec<&Bytes> = batch.iter().map(|one| &one.record.key).collect();
+    let own_values: HashSet<_> = batch.iter().map(|numbered| (&numbered.record.key, &numbered.record.value)).collect();
+    let mut keys: Vec<&Bytes> = batch.iter().map(|numbered| &numbered.record.key).collect();
     keys.dedup();
     let found = keyspace.batch_get(keys.iter().copied()).at(Level::Session).siblings().await?;
+
     let mut superseded = HashSet::new();
     for (key, found) in keys.into_iter().zip(found.items) {
         let values = found.map_err(Error::Request)?.values;
-        if values.iter().any(|one| one.written_at_ms >= time_ms && !own.contains(&(key, &one.value))) {
+        if values.iter().any(|sibling| sibling.written_at_ms >= time_ms && !own_values.contains(&(key, &sibling.value)))
+        {
             superseded.insert(key.clone());
         }
     }
-    batch.retain(|one| !superseded.contains(&one.record.key));
+    batch.retain(|numbered| !superseded.contains(&numbered.record.key));
     Ok(())
 }
 
@@ -215,43 +248,51 @@ enum WriteKind {
 /// Divides a batch into requests, which must be sent in this order. Adds invalid counters to `refused`.
 ///
 /// The siblings of a key need separate requests, because a group stores one sibling per idempotency key.
-fn requests(
+fn split_into_requests(
     batch: Vec<NumberedRecord>,
     values: LoadedValues,
     refused: &mut Vec<RejectedRecord>,
 ) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
     match values {
         LoadedValues::Single | LoadedValues::Unrepeated => vec![(WriteKind::Replace, batch)],
-        LoadedValues::Siblings => {
-            let mut requests = vec![(WriteKind::Replace, Vec::new())];
-            let mut earlier: HashMap<Bytes, usize> = HashMap::new();
-            for numbered in batch {
-                let place = earlier.entry(numbered.record.key.clone()).or_default();
-                if *place == requests.len() {
-                    requests.push((WriteKind::AddSiblings, Vec::new()));
-                }
-                requests[*place].1.push(numbered);
-                *place += 1;
-            }
-            requests
-        }
-        LoadedValues::Counters => {
-            let is_counter =
-                |one: &NumberedRecord| number(&one.record.value).is_some() && one.record.expires_at_ms == 0;
-            let (counters, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(is_counter);
-            let reason =
-                "a counter must be a decimal 64-bit integer without an expiry time; the record was not written";
-            let rejected = others.iter().map(|numbered| RejectedRecord {
-                line: numbered.line,
-                error: Error::Request(RequestError::Invalid { reason: reason.into() }),
-            });
-            refused.extend(rejected);
-            vec![(WriteKind::SetCounters, counters)]
-        }
+        LoadedValues::Siblings => sibling_requests(batch),
+        LoadedValues::Counters => vec![(WriteKind::SetCounters, valid_counters(batch, refused))],
     }
 }
 
-fn number(value: &[u8]) -> Option<i64> {
+/// Puts the first record of each key into the first request, the second one into the second request, and so on.
+fn sibling_requests(batch: Vec<NumberedRecord>) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
+    let mut requests = vec![(WriteKind::Replace, Vec::new())];
+    let mut next_request: HashMap<Bytes, usize> = HashMap::new();
+    for numbered in batch {
+        let index = next_request.entry(numbered.record.key.clone()).or_default();
+        if *index == requests.len() {
+            requests.push((WriteKind::AddSiblings, Vec::new()));
+        }
+
+        let (_, records) = &mut requests[*index];
+        records.push(numbered);
+        *index += 1;
+    }
+    requests
+}
+
+/// Returns the records that are valid counters, and adds the others to `refused`.
+fn valid_counters(batch: Vec<NumberedRecord>, refused: &mut Vec<RejectedRecord>) -> Vec<NumberedRecord> {
+    let reason = "a counter must be a decimal 64-bit integer without an expiry time; the record was not written";
+    let mut counters = Vec::new();
+    for numbered in batch {
+        if parse_counter(&numbered.record.value).is_some() && numbered.record.expires_at_ms == 0 {
+            counters.push(numbered);
+        } else {
+            let error = Error::Request(RequestError::Invalid { reason: reason.into() });
+            refused.push(RejectedRecord { line: numbered.line, error });
+        }
+    }
+    counters
+}
+
+fn parse_counter(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
@@ -259,12 +300,15 @@ fn number(value: &[u8]) -> Option<i64> {
 async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
     let keys = batch.iter().map(|numbered| &numbered.record.key);
     let found = keyspace.batch_get(keys).at(Level::Session).await?;
+
+    // A second record of a key starts from the value of the first one.
     let mut current: HashMap<&Bytes, i64> = HashMap::new();
     let mut increments = Vec::new();
     for (NumberedRecord { record, .. }, found) in batch.iter().zip(found.items) {
-        let found = found.map_err(Error::Request)?.and_then(|found| number(&found.value));
-        let wanted = number(&record.value).unwrap_or(0);
-        let before = current.insert(&record.key, wanted).or(found).unwrap_or(0);
+        let found = found.map_err(Error::Request)?.and_then(|found| parse_counter(&found.value));
+        let wanted = parse_counter(&record.value).unwrap_or(0);
+        let earlier_record = current.insert(&record.key, wanted);
+        let before = earlier_record.or(found).unwrap_or(0);
         let by = wanted.wrapping_sub(before);
         increments.push(WriteOp::new(record.key.clone(), Mutation::increment(by)));
     }
@@ -274,18 +318,19 @@ async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
 /// Adds each record as a sibling. The merge of a partition can exceed the sibling limits, so the records beyond them
 /// are sent again with a restore context.
 async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
-    let mut written = keyspace.batch_write(batch.iter().map(put)).blind().await?;
-    let all = batch.iter().zip(&mut written.items);
-    let beyond: Vec<_> = all.filter(|(_, item)| **item == Err(RequestError::TooManySiblings)).collect();
-    if beyond.is_empty() {
+    let mut written = keyspace.batch_write(batch.iter().map(put_of)).blind().await?;
+    let over_limit: Vec<_> =
+        batch.iter().zip(&mut written.items).filter(|(_, item)| **item == Err(RequestError::TooManySiblings)).collect();
+    if over_limit.is_empty() {
         return Ok(written);
     }
+
     let context = WriteOp::restore_context(Version(0));
-    let puts = beyond.iter().map(|(record, _)| put(record).with_context(context.clone()));
-    let again = keyspace.batch_write(puts).await;
-    for (place, (_, item)) in beyond.into_iter().enumerate() {
-        *item = match &again {
-            Ok(again) => again.items[place].clone(),
+    let puts = over_limit.iter().map(|(record, _)| put_of(record).with_context(context.clone()));
+    let retried = keyspace.batch_write(puts).await;
+    for (index, (_, item)) in over_limit.into_iter().enumerate() {
+        *item = match &retried {
+            Ok(retried) => retried.items[index].clone(),
             Err(Error::Request(error)) => Err(error.clone()),
             Err(other) => Err(RequestError::Unknown { reason: other.to_string() }),
         };
@@ -305,8 +350,14 @@ pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, op
         let keys = keys_to_repeat(&attempted, options.values);
         if !keys.is_empty() && timer.has_time_left() {
             tokio::time::sleep(RETRY_PAUSE).await;
-            batch.extend(attempted.extract_if(.., |(one, _)| keys.contains(&one.record.key)).map(|(one, _)| one));
+            batch.extend(
+                attempted
+                    .extract_if(.., |(numbered, _)| keys.contains(&numbered.record.key))
+                    .map(|(numbered, _)| numbered),
+            );
         }
+
+        // The remaining outcomes are final.
         for (NumberedRecord { line, .. }, outcome) in attempted {
             match outcome {
                 Ok(WriteOutcome::ConditionFailed { .. }) => result.kept += 1,
@@ -322,7 +373,7 @@ pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, op
 /// record of its key replaces the stored siblings.
 fn keys_to_repeat(attempted: &[AttemptedRecord], values: LoadedValues) -> HashSet<Bytes> {
     let failed = attempted.iter().filter(|(_, outcome)| outcome.as_ref().is_err_and(|error| values.may_repeat(error)));
-    failed.map(|(one, _)| one.record.key.clone()).collect()
+    failed.map(|(numbered, _)| numbered.record.key.clone()).collect()
 }
 
 /// Sends the requests of a batch once. Counts superseded and invalid records in `result`, and returns the others.
@@ -336,34 +387,34 @@ async fn attempt(
     if let Overwrite::BeforeTime(time_ms) = options.overwrite
         && let Err(error) = drop_superseded(keyspace, &mut batch, time_ms).await
     {
-        return batch.into_iter().map(|one| (one, Err(error.clone()))).collect();
+        return batch.into_iter().map(|numbered| (numbered, Err(error.clone()))).collect();
     }
     result.kept += (records - batch.len()) as u64;
 
     let replace = |record: &NumberedRecord| match options.overwrite {
-        Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put(record) },
-        Overwrite::All | Overwrite::BeforeTime(_) => put(record),
+        Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put_of(record) },
+        Overwrite::All | Overwrite::BeforeTime(_) => put_of(record),
     };
     let mut attempted = Vec::with_capacity(batch.len());
-    for (kind, records) in requests(batch, options.values, &mut result.refused) {
+    for (kind, records) in split_into_requests(batch, options.values, &mut result.refused) {
         let answer = match kind {
             _ if records.is_empty() => continue,
             WriteKind::Replace => keyspace.batch_write(records.iter().map(replace)).await,
             WriteKind::AddSiblings => add_siblings(keyspace, &records).await,
             WriteKind::SetCounters => set_counters(keyspace, &records).await,
         };
+
         let records = records.into_iter();
         match answer {
-            Ok(answer) => {
-                attempted.extend(records.zip(answer.items).map(|(one, item)| (one, item.map_err(Error::Request))))
-            }
-            Err(error) => attempted.extend(records.map(|one| (one, Err(error.clone())))),
+            Ok(answer) => attempted
+                .extend(records.zip(answer.items).map(|(numbered, item)| (numbered, item.map_err(Error::Request)))),
+            Err(error) => attempted.extend(records.map(|numbered| (numbered, Err(error.clone())))),
         }
     }
     attempted
 }
 
-fn put(numbered: &NumberedRecord) -> WriteOp {
+fn put_of(numbered: &NumberedRecord) -> WriteOp {
     let value = numbered.record.value.clone();
     let mutation = match numbered.record.expires_at_ms {
         0 => Mutation::Put { value, ttl: None },
@@ -434,7 +485,7 @@ mod tests {
     #[test]
     fn siblings_stay_in_one_batch_and_are_sent_in_separate_requests() {
         let batches = batches_of([1, 2, 2, 2, 3].map(|line| numbered(line, 1)).into(), 2, LoadedValues::Siblings);
-        let sent = requests(batches[0].clone(), LoadedValues::Siblings, &mut Vec::new());
+        let sent = split_into_requests(batches[0].clone(), LoadedValues::Siblings, &mut Vec::new());
         let sizes: Vec<_> = sent.iter().map(|(kind, records)| (*kind, records.len())).collect();
         let added = (WriteKind::AddSiblings, 1);
         assert_eq!(sizes, [(WriteKind::Replace, 2), added, added]);

@@ -11,14 +11,22 @@ use std::path::{Path, PathBuf};
 
 /// Maximum number of symbolic links to follow, as in Linux.
 const LINKS_MAX: u32 = 40;
+/// Permissions of a new file, before the umask applies.
+const DEFAULT_MODE: u32 = 0o666;
 
 /// A file that is being written. Dropping it without [`OutputFile::finish`] removes an unfinished regular file.
 #[derive(Debug)]
 pub struct OutputFile {
     file: File,
-    /// The path of the temporary file and the path that `finish` renames it to. `None` if the target is written
-    /// directly.
-    unfinished: Option<(PathBuf, PathBuf)>,
+    /// `None` if the target is written directly.
+    unfinished: Option<PendingRename>,
+}
+
+/// The rename that completes a regular file.
+#[derive(Debug)]
+struct PendingRename {
+    temporary: PathBuf,
+    target: PathBuf,
 }
 
 impl OutputFile {
@@ -28,29 +36,32 @@ impl OutputFile {
     /// The file cannot be opened or created.
     pub fn create(path: &Path, mode: Option<u32>) -> io::Result<Self> {
         let path = target_of(path)?;
-        let present = match fs::metadata(&path) {
+        let existing = match fs::metadata(&path) {
             Ok(metadata) => Some(metadata),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if is_open_file(&path) || present.as_ref().is_some_and(|present| !present.is_file()) {
+        if is_open_file(&path) || existing.as_ref().is_some_and(|existing| !existing.is_file()) {
             let file = File::options().append(true).open(&path)?;
             return Ok(Self { file, unfinished: None });
         }
-        let mut unfinished = path.clone().into_os_string();
-        unfinished.push(format!(".{}.part", std::process::id()));
-        let unfinished = PathBuf::from(unfinished);
-        match fs::remove_file(&unfinished) {
+
+        // A killed process with the same id may have left its temporary file.
+        let mut temporary = path.clone().into_os_string();
+        temporary.push(format!(".{}.part", std::process::id()));
+        match fs::remove_file(&temporary) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut options = File::options();
-        options.write(true).create_new(true).mode(mode.unwrap_or(0o666));
-        let file = Self { file: options.open(&unfinished)?, unfinished: Some((unfinished, path)) };
-        if let (None, Some(present)) = (mode, present) {
-            file.file.set_permissions(present.permissions())?;
+
+        let file = File::options().write(true).create_new(true).mode(mode.unwrap_or(DEFAULT_MODE)).open(&temporary)?;
+        let output = Self { file, unfinished: Some(PendingRename { temporary: temporary.into(), target: path }) };
+        if mode.is_none()
+            && let Some(existing) = existing
+        {
+            output.file.set_permissions(existing.permissions())?;
         }
-        Ok(file)
+        Ok(output)
     }
 
     /// Returns whether the data goes to a temporary `.part` file, which dropping this value removes. If a signal kills
@@ -73,9 +84,9 @@ impl OutputFile {
     /// # Errors
     /// Syncing or renaming failed. An existing file with the final name is unchanged.
     pub fn finish(mut self) -> io::Result<()> {
-        if let Some((unfinished, path)) = &self.unfinished {
+        if let Some(rename) = &self.unfinished {
             self.file.sync_all()?;
-            fs::rename(unfinished, path)?;
+            fs::rename(&rename.temporary, &rename.target)?;
         }
         self.unfinished = None;
         Ok(())
@@ -84,9 +95,9 @@ impl OutputFile {
 
 impl Drop for OutputFile {
     fn drop(&mut self) {
-        if let Some((unfinished, _)) = &self.unfinished {
+        if let Some(rename) = &self.unfinished {
             // If removing fails, the remaining file is recognizable by its `.part` extension.
-            let _ = fs::remove_file(unfinished);
+            let _ = fs::remove_file(&rename.temporary);
         }
     }
 }

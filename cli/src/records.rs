@@ -43,10 +43,11 @@ impl KeyValueRecord {
 
     /// Returns whether the record has expired at this time.
     #[must_use]
-    pub fn is_over(&self, now_ms: u64) -> bool {
+    pub fn has_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
     }
 
+    /// Creates a record if its key and value are within the limits of the store.
     fn checked(key: Vec<u8>, value: Vec<u8>, expires_at_ms: u64) -> Result<Self, String> {
         if key.is_empty() {
             return Err("the key is empty".to_owned());

@@ -3,4 +3,6 @@
 mod json;
 
 pub use fulcrum_terminal::*;
-pub use json::{bytes_field, json_text, keyspace_json, read_receipt_line, receipt_json, write_receipt_line};
+pub use json::{
+    bytes_field, indented_json, json_line, keyspace_json, read_receipt_line, receipt_json, write_receipt_line,
+};

@@ -48,8 +48,9 @@ pub struct LostKey {
 /// The entries after such a gap may depend on the missing ones.
 #[must_use]
 pub fn replay_start(certificate: &Certificate) -> Option<LogPosition> {
-    let first = certificate.entries.iter().map(|entry| entry.position.index).min();
-    certificate.common.filter(|common| first == Some(common.index.next()))
+    let common = certificate.common?;
+    let first = certificate.entries.iter().map(|entry| entry.position.index).min()?;
+    if first == common.index.next() { Some(common) } else { None }
 }
 
 /// Returns the keys with lost writes in a certificate. The list is empty without a [`replay_start`].
@@ -60,22 +61,25 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
     let Some(common) = replay_start(certificate) else {
         return Vec::new();
     };
+
     // A base that is too low is safe: more keys then count as written since the failover.
     let version = |at: LogPosition| Version(at.index.0.saturating_add(certificate.version_base));
     let mut entries: Vec<&LostEntry> = certificate.entries.iter().collect();
     entries.sort_by_key(|entry| (entry.position.index, entry.position.epoch));
     let since_ms = entries.first().map_or(0, |entry| entry.time_ms);
-    let mut seen = BTreeSet::new();
+
+    // Group the writes by key, without the retries of earlier entries.
+    let mut earlier_requests = BTreeSet::new();
     let mut keys: BTreeMap<&Bytes, Vec<LostWrite>> = BTreeMap::new();
     for entry in entries.into_iter().filter(|entry| entry.acknowledged || unacknowledged) {
-        let known = entry.idempotency.iter().chain(std::iter::repeat(&None));
-        let mut own = Vec::new();
-        for (op, idempotency) in entry.writes.iter().zip(known) {
+        let idempotency_keys = entry.idempotency.iter().chain(std::iter::repeat(&None));
+        let mut entry_requests = Vec::new();
+        for (op, idempotency) in entry.writes.iter().zip(idempotency_keys) {
             let request = idempotency.map(|key| (key.client, key.sequence));
-            if request.is_some_and(|request| seen.contains(&request)) {
+            if request.is_some_and(|request| earlier_requests.contains(&request)) {
                 continue;
             }
-            own.extend(request);
+            entry_requests.extend(request);
             keys.entry(&op.key).or_default().push(LostWrite {
                 version: version(entry.position),
                 time_ms: entry.time_ms,
@@ -83,17 +87,14 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
                 op: op.clone(),
             });
         }
-        // Add this entry's idempotency keys to `seen` only after all its writes are processed. The writes of a batch
+
+        // Add this entry's idempotency keys only after all its writes are processed. The writes of a batch
         // share one idempotency key, so adding the key earlier would make them look like retries of each other.
-        seen.extend(own);
+        earlier_requests.extend(entry_requests);
     }
-    let lost = |(key, writes): (&Bytes, Vec<LostWrite>)| LostKey {
-        key: key.clone(),
-        common: version(common),
-        since_ms,
-        writes,
-    };
-    keys.into_iter().map(lost).collect()
+
+    let common = version(common);
+    keys.into_iter().map(|(key, writes)| LostKey { key: key.clone(), common, since_ms, writes }).collect()
 }
 
 /// What a replay must do with a key.
@@ -126,8 +127,10 @@ impl LostKey {
         if present.is_some_and(|value| value.version > self.common) {
             return ReplayAction::WrittenSince;
         }
+
         let before = present.cloned();
-        let after = self.writes.iter().fold(before.clone(), done);
+        let after = self.writes.iter().fold(before.clone(), apply_write);
+
         // Lost renewals alone are not replayed. A put would change the version, which the lease's holder relies on.
         let version = |value: &Option<Versioned>| value.as_ref().map(|value| value.version);
         let action = match after {
@@ -135,6 +138,7 @@ impl LostKey {
             None => ReplayAction::Delete,
             Some(value) => ReplayAction::Put { expires_at_ms: value.expires_at_ms, value: value.value },
         };
+
         let tombstones_gone =
             now_ms.saturating_sub(self.since_ms) > tombstones.as_millis().try_into().unwrap_or(u64::MAX);
         match before {
@@ -144,16 +148,17 @@ impl LostKey {
     }
 }
 
-fn visible(value: Option<Versioned>, at_ms: u64) -> Option<Versioned> {
+fn unexpired(value: Option<Versioned>, at_ms: u64) -> Option<Versioned> {
     value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > at_ms)
 }
 
 /// Returns the value after a write, as a group's state machine would compute it.
-fn done(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned> {
-    let current = visible(value.clone(), write.time_ms);
+fn apply_write(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned> {
+    let current = unexpired(value.clone(), write.time_ms);
     if !holds(&write.op.condition, current.as_ref()) {
         return value;
     }
+
     let mutation = &write.op.mutation;
     let expires_at_ms = mutation.expires_at_ms(write.time_ms, current.as_ref().map(|current| current.expires_at_ms));
     let written = |value| Versioned { value, version: write.version, expires_at_ms };

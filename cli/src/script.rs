@@ -107,12 +107,12 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
     let mut line = 0;
     for bytes in source.split(|byte| *byte == b'\n') {
         line += 1;
-        let read = text(bytes).and_then(words).and_then(|words| command(words, encodings));
-        match read {
+        match parse_line(bytes, encodings) {
             Ok(command) => commands.extend(command),
             Err(SyntaxError { column, reason }) => return Err(ScriptError { line, column, reason }),
         }
     }
+
     if commands.is_empty() {
         return Err(ScriptError {
             line,
@@ -123,7 +123,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
     Ok(commands)
 }
 
-fn text(line: &[u8]) -> Result<&str, SyntaxError> {
+fn decode_utf8(line: &[u8]) -> Result<&str, SyntaxError> {
     std::str::from_utf8(line).map_err(|error| {
         let valid = line.get(..error.valid_up_to()).unwrap_or_default();
         let column = String::from_utf8_lossy(valid).chars().count() + 1;
@@ -134,24 +134,27 @@ fn text(line: &[u8]) -> Result<&str, SyntaxError> {
     })
 }
 
-fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<ScriptCommand>, SyntaxError> {
-    let mut words = words;
+/// Parses a line. Returns `None` if it is empty or a comment.
+fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCommand>, SyntaxError> {
+    let mut words = words(decode_utf8(line)?)?;
     let Some(verb) = words.next() else { return Ok(None) };
     const VERBS: &str = "use get, scan, put, delete, increment or if";
     if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
-        return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", shown(&verb.text))));
+        return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
-    let keyspace = words.need("the keyspace")?.text;
-    let key = key(&words.need("the key")?, encodings)?;
+
+    let keyspace = words.require("the keyspace")?.text;
+    let key = key(&words.require("the key")?, encodings)?;
     let verb = match verb.text.as_str() {
         "get" => Verb::Get,
         "scan" => Verb::Scan(scan(&mut words, encodings)?),
-        "put" => Verb::Put(value(&words.need("the value")?, encodings)?),
+        "put" => Verb::Put(value(&words.require("the value")?, encodings)?),
         "delete" => Verb::Delete,
         "increment" => increment(&mut words)?,
         _ => Verb::If(condition(&mut words, encodings)?),
     };
-    words.end()?;
+
+    words.require_end()?;
     Ok(Some(ScriptCommand { keyspace, key, verb }))
 }
 
@@ -160,20 +163,16 @@ fn scan(words: &mut LineWords, encodings: ScriptEncodings) -> Result<ScanOptions
     let mut options = ScanOptions::default();
     while let Some(option) = words.next() {
         match option.text.as_str() {
-            "start" if options.start.is_empty() => options.start = key(&words.need("the first key")?, encodings)?,
-            "end" if options.end.is_empty() => options.end = key(&words.need("the end of the range")?, encodings)?,
+            "start" if options.start.is_empty() => options.start = key(&words.require("the first key")?, encodings)?,
+            "end" if options.end.is_empty() => options.end = key(&words.require("the end of the range")?, encodings)?,
             "limit" if options.limit.is_none() => {
-                let rows = words.need("the number of rows")?;
-                let limit =
-                    rows.text.parse::<u32>().ok().filter(|limit| (1..=MAX_RANGE_ROWS).contains(&(*limit as usize)));
-                let reason = format!("invalid limit '{}': use 1 to {MAX_RANGE_ROWS}", shown(&rows.text));
-                options.limit = Some(limit.ok_or_else(|| SyntaxError::at(rows.column, reason))?);
+                options.limit = Some(row_limit(&words.require("the number of rows")?)?)
             }
             "reverse" if !options.reverse => options.reverse = true,
             other => {
                 let reason = format!(
                     "unexpected '{}': use `start KEY`, `end KEY`, `limit N` and `reverse`, each once",
-                    shown(other)
+                    excerpt(other)
                 );
                 return Err(SyntaxError::at(option.column, reason));
             }
@@ -182,19 +181,31 @@ fn scan(words: &mut LineWords, encodings: ScriptEncodings) -> Result<ScanOptions
     Ok(options)
 }
 
+fn row_limit(word: &Word) -> Result<u32, SyntaxError> {
+    match word.text.parse::<u32>() {
+        Ok(limit) if (1..=MAX_RANGE_ROWS).contains(&(limit as usize)) => Ok(limit),
+        _ => {
+            let reason = format!("invalid limit '{}': use 1 to {MAX_RANGE_ROWS}", excerpt(&word.text));
+            Err(SyntaxError::at(word.column, reason))
+        }
+    }
+}
+
 /// Parses `N [at-least N] [ttl TIME]`.
 fn increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
-    let by = integer(&words.need("the number to add")?)?;
-    let (mut ttl, mut at_least) = (None, None);
+    let by = integer(&words.require("the number to add")?)?;
+
+    let mut ttl = None;
+    let mut at_least = None;
     while let Some(option) = words.next() {
         match option.text.as_str() {
-            "at-least" if at_least.is_none() => at_least = Some(integer(&words.need("the lower bound")?)?),
+            "at-least" if at_least.is_none() => at_least = Some(integer(&words.require("the lower bound")?)?),
             "ttl" if ttl.is_none() => {
-                let time = words.need("the time to live")?;
+                let time = words.require("the time to live")?;
                 ttl = Some(positive(&time.text).map_err(|why| SyntaxError::at(time.column, format!("ttl: {why}")))?);
             }
             other => {
-                let reason = format!("unexpected '{}': use `at-least N` and `ttl TIME`, each once", shown(other));
+                let reason = format!("unexpected '{}': use `at-least N` and `ttl TIME`, each once", excerpt(other));
                 return Err(SyntaxError::at(option.column, reason));
             }
         }
@@ -204,36 +215,39 @@ fn increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
 
 fn integer(word: &Word) -> Result<i64, SyntaxError> {
     word.text.parse().map_err(|_| {
-        SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", shown(&word.text)))
+        SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", excerpt(&word.text)))
     })
 }
 
 const CONDITIONS: &str = "`exists`, `absent`, `= VALUE` or `version = N`";
 
 fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condition, SyntaxError> {
-    let word = words.need(CONDITIONS)?;
+    let word = words.require(CONDITIONS)?;
     match word.text.as_str() {
         "exists" => Ok(Condition::Exists),
         "absent" => Ok(Condition::Absent),
-        "=" => Ok(Condition::ValueIs(value(&words.need("the value")?, encodings)?)),
-        "version" => {
-            let sign = words.need("= and the version")?;
-            if sign.text != "=" {
-                return Err(SyntaxError::at(sign.column, "expected =, as in version = 7"));
-            }
-            let number = words.need("the version")?;
-            let version = number.text.parse().map_err(|_| {
-                let reason = format!("invalid version '{}': a version is a number", shown(&number.text));
-                SyntaxError::at(number.column, reason)
-            })?;
-            Ok(Condition::VersionIs(Version(version)))
-        }
+        "=" => Ok(Condition::ValueIs(value(&words.require("the value")?, encodings)?)),
+        "version" => Ok(Condition::VersionIs(expected_version(words)?)),
         other => {
             let reason =
-                format!("unknown condition '{}': use {CONDITIONS}; put a space before and after `=`", shown(other));
+                format!("unknown condition '{}': use {CONDITIONS}; put a space before and after `=`", excerpt(other));
             Err(SyntaxError::at(word.column, reason))
         }
     }
+}
+
+/// Parses `= N`.
+fn expected_version(words: &mut LineWords) -> Result<Version, SyntaxError> {
+    let sign = words.require("= and the version")?;
+    if sign.text != "=" {
+        return Err(SyntaxError::at(sign.column, "expected =, as in version = 7"));
+    }
+
+    let number = words.require("the version")?;
+    number.text.parse().map(Version).map_err(|_| {
+        let reason = format!("invalid version '{}': a version is a number", excerpt(&number.text));
+        SyntaxError::at(number.column, reason)
+    })
 }
 
 fn key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
@@ -260,7 +274,7 @@ fn value(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> 
 }
 
 /// Returns the start of a word, escaped for use in an error message.
-fn shown(word: &str) -> String {
+fn excerpt(word: &str) -> String {
     const LONGEST: usize = 24;
     let dots = if word.chars().nth(LONGEST).is_some() { "..." } else { "" };
     let begin: String = word.chars().take(LONGEST).collect();
@@ -279,16 +293,16 @@ impl LineWords {
         self.words.next()
     }
 
-    fn need(&mut self, what: &str) -> Result<Word, SyntaxError> {
+    fn require(&mut self, what: &str) -> Result<Word, SyntaxError> {
         let end = self.end;
         self.words.next().ok_or_else(|| SyntaxError::at(end, format!("unexpected end of line: expected {what}")))
     }
 
-    fn end(&mut self) -> Result<(), SyntaxError> {
+    fn require_end(&mut self) -> Result<(), SyntaxError> {
         match self.words.next() {
             None => Ok(()),
             Some(word) => {
-                let reason = format!("unexpected '{}': quote any text that contains spaces", shown(&word.text));
+                let reason = format!("unexpected '{}': quote any text that contains spaces", excerpt(&word.text));
                 Err(SyntaxError::at(word.column, reason))
             }
         }

@@ -10,12 +10,14 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
+    /// Installs the handlers. From then on, these signals no longer end the process.
     pub(crate) fn listen() -> Result<Self, CliError> {
         let listen = |kind| signal(kind).or_fail("cannot handle signals");
         Ok(StopSignals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
-    pub(crate) async fn asked(&mut self) {
+    /// Waits for the next signal. It is safe to cancel.
+    pub(crate) async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

@@ -60,6 +60,7 @@ fn from_hex(text: &str) -> Result<Vec<u8>, String> {
     if !digits.len().is_multiple_of(2) {
         return Err(format!("not hexadecimal: {} digits, but each byte needs two", digits.len()));
     }
+
     let bytes = digits.chunks_exact(2).map(|pair| (pair[0] * 16 + pair[1]) as u8);
     Ok(bytes.collect())
 }

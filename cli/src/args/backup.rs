@@ -86,7 +86,7 @@ pub struct BackupRestoreArgs {
     #[arg(long, value_name = "NAME")]
     pub keyspace: Vec<String>,
     /// Restore only this keyspace, under another name (may be repeated)
-    #[arg(long = "as", value_name = "OLD=NEW", value_parser = renaming)]
+    #[arg(long = "as", value_name = "OLD=NEW", value_parser = parse_renaming)]
     pub renamed: Vec<(String, String)>,
     /// Number of shard groups for keyspaces that the command creates [default: as in the backup]
     #[arg(long, value_name = "N")]
@@ -112,7 +112,8 @@ pub struct BackupRestoreArgs {
     pub parallel: u64,
 }
 
-fn renaming(text: &str) -> Result<(String, String), String> {
+/// Parses `OLD=NEW` into the old and the new name.
+fn parse_renaming(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
         _ => Err("expected both names, for example orders=orders-restored".to_owned()),

@@ -167,8 +167,9 @@ pub struct KeyspaceOptionArgs {
     pub primary_zone: Option<String>,
 }
 
-fn positive_time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-    positive(&String::deserialize(from)?).map(Some).map_err(de::Error::custom)
+/// Reads a duration of the file by the rules of its flag.
+fn positive_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    positive(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
 }
 
 /// Arguments of `fulcrum apply`.

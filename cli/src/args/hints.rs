@@ -17,42 +17,77 @@ const SYNONYMS: [&str; 8] = [
     "verify check",
 ];
 
-/// Known mistakes: the commands in which they occur, the wrong words, and the hint. `*` stands for every command. The
-/// first match counts.
-const MISTAKES: &[(&str, &str, &str)] = &[
-    ("fulcrum", "set write insert update add", "`fulcrum put KEYSPACE KEY VALUE` writes a key"),
-    ("fulcrum", "read cat fetch exists", "`fulcrum get KEYSPACE KEY` reads a key"),
-    ("fulcrum", "del rm remove unset", "`fulcrum delete KEYSPACE KEY` deletes a key"),
-    ("fulcrum", "ls list keys range", "`fulcrum scan KEYSPACE` lists keys; `fulcrum keyspace list` lists keyspaces"),
-    ("fulcrum", "keyspaces tables databases namespaces buckets", "`fulcrum keyspace list` lists the keyspaces"),
-    ("fulcrum", "count dbsize", "`fulcrum scan KEYSPACE --count` counts keys"),
-    ("fulcrum", "inc incr incrby decr decrby decrement", "`fulcrum increment KEYSPACE KEY -1` changes a counter"),
-    ("fulcrum", "expire ttl setex lease", "`fulcrum put KEYSPACE KEY VALUE --ttl 30s` writes a value that expires"),
-    ("fulcrum", "clear truncate flush flushdb flushall", "`fulcrum delete-range KEYSPACE --all` deletes every key"),
-    ("fulcrum", "subscribe tail follow", "`fulcrum watch KEYSPACE` prints changes"),
-    ("fulcrum", "transaction tx begin multi batch mget mset", "`fulcrum txn run FILE` runs a transaction"),
-    ("fulcrum", "start serve server run up init", "`fulcrum dev` runs a cluster on this machine"),
-    ("fulcrum", "info health ping stats cluster endpoint member members nodes group groups shards", STATUS),
-    ("fulcrum", "snapshot save", "`fulcrum backup create DIRECTORY` creates a backup"),
-    ("fulcrum", "dump load", "`fulcrum export KEYSPACE FILE` and `fulcrum import KEYSPACE FILE` copy records"),
-    ("fulcrum", "auth login user role", "clients authenticate with tokens; see `fulcrum token --help`"),
-    ("fulcrum", "version", "`fulcrum --version` prints the version"),
-    ("node", "list ls show status info", STATUS),
-    ("node", "add join start", "start the program fulcrum-shard-node; it joins the cluster by itself"),
-    ("failover", "list ls", "`fulcrum failover report` lists the failovers"),
-    ("delete", "--prefix --start --end --all --recursive -r", DELETE_RANGE),
-    ("get", "--prefix --start --end --all --limit --keys-only", "`fulcrum scan KEYSPACE --prefix TEXT` reads a range"),
-    ("get scan", "--watch --follow -f", "`fulcrum watch KEYSPACE` prints changes"),
-    ("get scan export", "--consistency --stale", "`--level eventual` selects a consistency level"),
-    ("scan delete-range", "--from --to --from-key", "`--start KEY` and `--end KEY` select a range"),
-    ("put", "--if-version --if-absent --if-not-exists --nx --expect --expect-version --expect-absent", CAS),
-    ("put cas increment", "--expire --expires --ex --lease", "`--ttl 30s` lets the value expire"),
-    ("create scale", "--shards --partitions", "`--groups N` sets the number of shard groups"),
-    ("alter", "--groups --shards", "`fulcrum keyspace scale KEYSPACE --groups 4` changes the number of groups"),
-    ("dev lab", "--port -p --host --address", "`--listen HOST:PORT` sets the address of the router"),
-    ("*", "--endpoint --endpoints --host --port --server --address --url", "`--router HOST:PORT` selects the cluster"),
-    ("*", "--json --format --write-out", "`-o json` prints JSON"),
-    ("*", "--timeout", "`--deadline 10s` limits the time of a request"),
+/// A known mistake. Its lists are separated by spaces.
+struct Mistake {
+    /// The commands in which it occurs. `*` stands for every command.
+    commands: &'static str,
+    wrong_words: &'static str,
+    hint: &'static str,
+}
+
+const fn mistake(commands: &'static str, wrong_words: &'static str, hint: &'static str) -> Mistake {
+    Mistake { commands, wrong_words, hint }
+}
+
+/// The first match counts.
+const MISTAKES: &[Mistake] = &[
+    mistake("fulcrum", "set write insert update add", "`fulcrum put KEYSPACE KEY VALUE` writes a key"),
+    mistake("fulcrum", "read cat fetch exists", "`fulcrum get KEYSPACE KEY` reads a key"),
+    mistake("fulcrum", "del rm remove unset", "`fulcrum delete KEYSPACE KEY` deletes a key"),
+    mistake(
+        "fulcrum",
+        "ls list keys range",
+        "`fulcrum scan KEYSPACE` lists keys; `fulcrum keyspace list` lists keyspaces",
+    ),
+    mistake("fulcrum", "keyspaces tables databases namespaces buckets", "`fulcrum keyspace list` lists the keyspaces"),
+    mistake("fulcrum", "count dbsize", "`fulcrum scan KEYSPACE --count` counts keys"),
+    mistake(
+        "fulcrum",
+        "inc incr incrby decr decrby decrement",
+        "`fulcrum increment KEYSPACE KEY -1` changes a counter",
+    ),
+    mistake(
+        "fulcrum",
+        "expire ttl setex lease",
+        "`fulcrum put KEYSPACE KEY VALUE --ttl 30s` writes a value that expires",
+    ),
+    mistake(
+        "fulcrum",
+        "clear truncate flush flushdb flushall",
+        "`fulcrum delete-range KEYSPACE --all` deletes every key",
+    ),
+    mistake("fulcrum", "subscribe tail follow", "`fulcrum watch KEYSPACE` prints changes"),
+    mistake("fulcrum", "transaction tx begin multi batch mget mset", "`fulcrum txn run FILE` runs a transaction"),
+    mistake("fulcrum", "start serve server run up init", "`fulcrum dev` runs a cluster on this machine"),
+    mistake("fulcrum", "info health ping stats cluster endpoint member members nodes group groups shards", STATUS),
+    mistake("fulcrum", "snapshot save", "`fulcrum backup create DIRECTORY` creates a backup"),
+    mistake("fulcrum", "dump load", "`fulcrum export KEYSPACE FILE` and `fulcrum import KEYSPACE FILE` copy records"),
+    mistake("fulcrum", "auth login user role", "clients authenticate with tokens; see `fulcrum token --help`"),
+    mistake("fulcrum", "version", "`fulcrum --version` prints the version"),
+    mistake("node", "list ls show status info", STATUS),
+    mistake("node", "add join start", "start the program fulcrum-shard-node; it joins the cluster by itself"),
+    mistake("failover", "list ls", "`fulcrum failover report` lists the failovers"),
+    mistake("delete", "--prefix --start --end --all --recursive -r", DELETE_RANGE),
+    mistake(
+        "get",
+        "--prefix --start --end --all --limit --keys-only",
+        "`fulcrum scan KEYSPACE --prefix TEXT` reads a range",
+    ),
+    mistake("get scan", "--watch --follow -f", "`fulcrum watch KEYSPACE` prints changes"),
+    mistake("get scan export", "--consistency --stale", "`--level eventual` selects a consistency level"),
+    mistake("scan delete-range", "--from --to --from-key", "`--start KEY` and `--end KEY` select a range"),
+    mistake("put", "--if-version --if-absent --if-not-exists --nx --expect --expect-version --expect-absent", CAS),
+    mistake("put cas increment", "--expire --expires --ex --lease", "`--ttl 30s` lets the value expire"),
+    mistake("create scale", "--shards --partitions", "`--groups N` sets the number of shard groups"),
+    mistake("alter", "--groups --shards", "`fulcrum keyspace scale KEYSPACE --groups 4` changes the number of groups"),
+    mistake("dev lab", "--port -p --host --address", "`--listen HOST:PORT` sets the address of the router"),
+    mistake(
+        "*",
+        "--endpoint --endpoints --host --port --server --address --url",
+        "`--router HOST:PORT` selects the cluster",
+    ),
+    mistake("*", "--json --format --write-out", "`-o json` prints JSON"),
+    mistake("*", "--timeout", "`--deadline 10s` limits the time of a request"),
 ];
 
 const STATUS: &str = "`fulcrum status` shows the nodes and groups";
@@ -79,6 +114,7 @@ pub(super) fn explain(mut error: Error, words: &[OsString]) -> Error {
         _ => return error,
     };
 
+    // A specific hint replaces the suggestions of clap. Without one, clap explains a typo better than the overview.
     let similar_names = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg];
     let is_typo = similar_names.iter().filter_map(|kind| error.get(*kind)).any(|names| !names.to_string().is_empty());
     let hints = match (hint, error.get(ContextKind::Suggested)) {
@@ -87,6 +123,7 @@ pub(super) fn explain(mut error: Error, words: &[OsString]) -> Error {
         (None, Some(ContextValue::StyledStrs(own))) => own.iter().cloned().chain([overview(command).into()]).collect(),
         (None, _) => vec![overview(command).into()],
     };
+
     for kind in similar_names {
         error.remove(kind);
     }
@@ -113,22 +150,36 @@ fn has_word(list: &str, word: &str) -> bool {
 }
 
 fn known_mistake(command: &Command, wrong: &str) -> Option<String> {
-    let applies = |commands: &str| commands == "*" || has_word(commands, command.get_name());
-    let (_, _, hint) = MISTAKES.iter().find(|(commands, words, _)| applies(commands) && has_word(words, wrong))?;
-    Some((*hint).to_owned())
+    for mistake in MISTAKES {
+        let applies = mistake.commands == "*" || has_word(mistake.commands, command.get_name());
+        if applies && has_word(mistake.wrong_words, wrong) {
+            return Some(mistake.hint.to_owned());
+        }
+    }
+    None
 }
 
 /// Names the commands that differ from `wrong` only by case, lie one level deeper, or have the same meaning.
 fn other_command(command: &Command, wrong: &str) -> Option<String> {
-    let children = || command.get_subcommands().filter(|child| child.get_name() != "help");
-    let named = |names: &str| -> Vec<String> {
-        let all = children().chain(children().flat_map(Command::get_subcommands));
-        let found = all.filter(|other| has_word(names, other.get_name()));
-        found.filter_map(Command::get_bin_name).map(|name| format!("`{name}`")).collect()
-    };
     let synonyms = SYNONYMS.into_iter().filter(|verbs| has_word(verbs, wrong));
-    let found = [wrong].into_iter().chain(synonyms).map(named).find(|found| !found.is_empty())?;
-    Some(format!("use {}", found.join(" or ")))
+    for names in [wrong].into_iter().chain(synonyms) {
+        let commands = commands_named(command, names);
+        if !commands.is_empty() {
+            return Some(format!("use {}", commands.join(" or ")));
+        }
+    }
+    None
+}
+
+/// Returns the quoted command line of each child and grandchild of `parent` that has one of these names.
+fn commands_named(parent: &Command, names: &str) -> Vec<String> {
+    let children = || parent.get_subcommands().filter(|child| child.get_name() != "help");
+    children()
+        .chain(children().flat_map(Command::get_subcommands))
+        .filter(|command| has_word(names, command.get_name()))
+        .filter_map(Command::get_bin_name)
+        .map(|name| format!("`{name}`"))
+        .collect()
 }
 
 /// Explains a word after the last argument of a command.
@@ -151,6 +202,7 @@ fn overview(command: &Command) -> String {
         let names: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
         return format!("the commands are {}", names.join(", "));
     }
+
     let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let example = help.lines().map(str::trim).find(|line| line.starts_with("fulcrum "));
     format!("an example is `{}`", example.unwrap_or("fulcrum help put"))
@@ -195,7 +247,7 @@ mod tests {
 
     #[test]
     fn the_commands_in_hints_are_valid() {
-        let quoted = MISTAKES.iter().flat_map(|(_, _, hint)| hint.split('`'));
+        let quoted = MISTAKES.iter().flat_map(|mistake| mistake.hint.split('`'));
         for line in quoted.filter(|part| part.starts_with("fulcrum ")) {
             assert!(!parse(line).is_err_and(|error| error.use_stderr()), "{line}");
         }

@@ -49,7 +49,7 @@ pub struct PutArgs {
 pub struct CausalArgs {
     /// Leaderless keyspaces: replace only the values that `fulcrum get` printed with this context [default: read the
     /// key first, and replace all values found]
-    #[arg(long, value_name = "CONTEXT", value_parser = context)]
+    #[arg(long, value_name = "CONTEXT", value_parser = parse_context)]
     pub context: Option<Bytes>,
     /// Leaderless keyspaces: do not read the key first, and replace no value. A put then adds a sibling. With
     /// conflicts = siblings, a delete then removes nothing
@@ -60,7 +60,7 @@ pub struct CausalArgs {
     pub write_quorum: Option<u32>,
 }
 
-fn context(text: &str) -> Result<Bytes, String> {
+fn parse_context(text: &str) -> Result<Bytes, String> {
     let context = Encoding::Hex.decode(text).map(Bytes::from);
     context.map_err(|why| format!("{why}; use the context that `fulcrum get` printed"))
 }
@@ -147,8 +147,9 @@ impl RangeArgs {
     /// Returns the selected range.
     #[must_use]
     pub fn range(&self) -> Range {
-        let [prefix, start, end] = [&self.prefix, &self.start, &self.end].map(|key| key.as_deref().unwrap_or_default());
-        Range::prefix(prefix).starting_at(start).ending_before(end)
+        Range::prefix(self.prefix.as_deref().unwrap_or_default())
+            .starting_at(self.start.as_deref().unwrap_or_default())
+            .ending_before(self.end.as_deref().unwrap_or_default())
     }
 }
 

@@ -34,7 +34,7 @@ pub enum TokenCommand {
     Generate {
         /// Secret to create. Use `root` for auth.root_token_file and `internal` for auth.internal_secret_file
         #[arg(value_name = "SECRET", hide_possible_values = true)]
-        what: Generated,
+        what: SecretKind,
     },
 }
 
@@ -53,7 +53,7 @@ pub struct TokenCreateArgs {
 
 /// A secret that services read from a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Generated {
+pub enum SecretKind {
     /// The root token, for auth.root_token_file
     Root,
     /// The secret with which services authenticate to each other, for auth.internal_secret_file

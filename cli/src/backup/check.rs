@@ -1,5 +1,6 @@
 //! Checks a backup without a cluster. All files must match the manifest, and the directory must contain no other files.
 
+use super::KeyValueRecord;
 use super::file::{self, Damage};
 use super::local::PARTIAL;
 use super::manifest::{FORMAT, FileEntry, GroupEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
@@ -76,66 +77,89 @@ impl Backup {
             ErrorKind::NotFound => Problem { kind: ProblemKind::Absent, ..problem(MANIFEST, error, ANOTHER_BACKUP) },
             _ => unreadable(MANIFEST, error),
         })?;
+
         if !listing.contains_key(MANIFEST_SUM) || directory.to_string().ends_with(PARTIAL) {
             let reason = "the directory is no backup, or the backup was never finished";
             return Err(Problem { kind: ProblemKind::Unfinished, ..problem(MANIFEST_SUM, reason, ANOTHER_BACKUP) });
         }
-        let read = |name: &str| {
-            let (size, mut content) = (size_in(&listing, name)?.min(MANIFEST_BYTES_MAX), Vec::new());
-            let read = FileReader::new(directory, name, size).read_to_end(&mut content);
-            read.map(|_| content).map_err(|error| damaged(name, error.into()))
-        };
-        let manifest = decode(&read(MANIFEST)?, &read(MANIFEST_SUM)?)?;
+
+        let text = read_manifest_file(directory, &listing, MANIFEST)?;
+        let sum = read_manifest_file(directory, &listing, MANIFEST_SUM)?;
+        let manifest = decode_manifest(&text, &sum)?;
         Ok(Self { directory: directory.clone(), listing, manifest })
     }
 
     /// Compares the names and sizes of the files with the manifest, without reading the files.
     #[must_use]
     pub fn first_problem_of_listing(&self) -> Option<Problem> {
-        let mut wrong = self.manifest.files().filter_map(|(_, _, file)| match size_in(&self.listing, &file.name) {
-            Ok(size) if size == file.size => None,
-            Ok(size) => Some(problem(&file.name, format!("{size} bytes instead of {}", file.size), ANOTHER_COPY)),
-            Err(problem) => Some(problem),
-        });
-        wrong.next().or_else(|| self.unlisted_files().into_iter().next())
+        for file in self.manifest.files() {
+            let size = match size_in(&self.listing, &file.name) {
+                Ok(size) => size,
+                Err(problem) => return Some(problem),
+            };
+            if size != file.size {
+                return Some(problem(&file.name, format!("{size} bytes instead of {}", file.size), ANOTHER_COPY));
+            }
+        }
+
+        self.unlisted_files().into_iter().next()
     }
 
-    /// Checks all data files against the manifest, and returns all problems. Stops when the storage fails. Calls `seen`
-    /// with the number of keys in each block.
-    pub fn check(&self, mut seen: impl FnMut(u64)) -> Vec<Problem> {
-        let mut problems = sums(&self.manifest);
-        if self.manifest.files().any(|(group, number, entry)| entry.name != file::name(group.id, number)) {
+    /// Checks all data files against the manifest, and returns all problems. Stops when the storage fails. Calls
+    /// `on_block` with the number of keys in each block.
+    pub fn check(&self, mut on_block: impl FnMut(u64)) -> Vec<Problem> {
+        let mut problems = check_totals(&self.manifest);
+        if !self.manifest.groups().all(has_valid_file_names) {
             // Stop before opening any file, because an invalid name can point outside the backup.
             problems.push(problem(MANIFEST, "the manifest contains an invalid file name", ANOTHER_COPY));
             return problems;
         }
+
         for keyspace in &self.manifest.keyspaces {
             for group in &keyspace.groups {
-                problems.extend(check_group(self, group, keyspace.is_leaderless(), &mut seen));
-                if problems.last().is_some_and(|last| last.kind == ProblemKind::Unreadable) {
+                problems.extend(check_group(self, group, keyspace.is_leaderless(), &mut on_block));
+                if storage_has_failed(&problems) {
                     return problems;
                 }
             }
         }
+
         problems.extend(self.unlisted_files());
         problems
     }
 
     /// Reports files that the manifest does not list.
     fn unlisted_files(&self) -> Vec<Problem> {
-        let files = self.manifest.files().map(|(_, _, file)| file.name.as_str());
+        let files = self.manifest.files().map(|file| file.name.as_str());
         let listed: BTreeSet<&str> = files.chain([MANIFEST, MANIFEST_SUM]).collect();
         let unlisted = self.listing.keys().filter(|name| !listed.contains(name.as_str()) && !name.starts_with(CLAIM));
         unlisted.map(|name| problem(name, "the manifest does not list it", REMOVE)).collect()
     }
 }
 
-fn decode(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
+fn storage_has_failed(problems: &[Problem]) -> bool {
+    problems.last().is_some_and(|last| last.kind == ProblemKind::Unreadable)
+}
+
+fn has_valid_file_names(group: &GroupEntry) -> bool {
+    (1..).zip(&group.files).all(|(number, entry)| entry.name == file::name(group.id, number))
+}
+
+/// Reads the manifest or its checksum.
+fn read_manifest_file(directory: &Directory, listing: &Listing, name: &str) -> Result<Vec<u8>, Problem> {
+    let size = size_in(listing, name)?.min(MANIFEST_BYTES_MAX);
+    let mut content = Vec::new();
+    FileReader::new(directory, name, size).read_to_end(&mut content).map_err(|error| damaged(name, error.into()))?;
+    Ok(content)
+}
+
+fn decode_manifest(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
     if sum != format!("{}\n", checksum(text)).as_bytes() {
         let reason =
             format!("the manifest does not match its checksum in {MANIFEST_SUM}; one of the two files was changed");
         return Err(problem(MANIFEST, reason, ANOTHER_COPY));
     }
+
     let remedy = "use the release of fulcrum that wrote it";
     let manifest: Manifest = serde_json::from_slice(text)
         .map_err(|error| problem(MANIFEST, format!("cannot decode the manifest: {error}"), remedy))?;
@@ -159,37 +183,47 @@ fn size_in(listing: &Listing, name: &str) -> Result<u64, Problem> {
 }
 
 /// Checks that the manifest's totals add up and that it lists no file twice.
-fn sums(manifest: &Manifest) -> Vec<Problem> {
+fn check_totals(manifest: &Manifest) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut wrong = |what: String| problems.push(problem(MANIFEST, what, ANOTHER_COPY));
+    let mut report = |reason: String| problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
+
     for keyspace in &manifest.keyspaces {
         let keys: u64 = keyspace.groups.iter().map(|group| group.keys).sum();
         let bytes: u64 = keyspace.groups.iter().map(|group| group.bytes).sum();
-        if (keys, bytes) != (keyspace.keys, keyspace.bytes) {
-            wrong(format!("the totals of keyspace '{}' do not match its groups", keyspace.name));
+        if keys != keyspace.keys || bytes != keyspace.bytes {
+            report(format!("the totals of keyspace '{}' do not match its groups", keyspace.name));
         }
         for group in &keyspace.groups {
             if group.files.iter().map(|file| file.keys).sum::<u64>() != group.keys {
-                wrong(format!("the key count of group {} does not match its files", group.id));
+                report(format!("the key count of group {} does not match its files", group.id));
             }
         }
     }
-    let names: Vec<&str> = manifest.files().map(|(_, _, file)| file.name.as_str()).collect();
+
+    let names: Vec<&str> = manifest.files().map(|file| file.name.as_str()).collect();
     if names.iter().collect::<BTreeSet<_>>().len() < names.len() {
-        wrong("the manifest lists a file twice".to_owned());
+        report("the manifest lists a file twice".to_owned());
     }
     problems
 }
 
-fn check_group(backup: &Backup, group: &GroupEntry, has_siblings: bool, seen: &mut impl FnMut(u64)) -> Vec<Problem> {
+fn check_group(
+    backup: &Backup,
+    group: &GroupEntry,
+    has_siblings: bool,
+    on_block: &mut impl FnMut(u64),
+) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut state = GroupCheckState { last: None, bytes: 0, has_siblings };
+    let mut state = GroupCheckState { last_key: None, bytes: 0, has_siblings };
     for (number, entry) in (1..).zip(&group.files) {
-        problems.extend(check_file(backup, group.id, number, entry, &mut state, seen).err());
-        if problems.last().is_some_and(|last: &Problem| last.kind == ProblemKind::Unreadable) {
+        if let Err(problem) = check_file(backup, group.id, number, entry, &mut state, on_block) {
+            problems.push(problem);
+        }
+        if storage_has_failed(&problems) {
             break;
         }
     }
+
     let bytes = state.bytes;
     if problems.is_empty() && bytes != group.bytes {
         let reason =
@@ -201,44 +235,59 @@ fn check_group(backup: &Backup, group: &GroupEntry, has_siblings: bool, seen: &m
 
 /// State that carries over from one file of a group to the next: the last key and the total size.
 struct GroupCheckState {
-    last: Option<Bytes>,
+    last_key: Option<Bytes>,
     bytes: u64,
     /// Whether a key may have several records.
     has_siblings: bool,
 }
 
+impl GroupCheckState {
+    /// Counts the next record. Fails if its key is out of order.
+    fn add(&mut self, record: &KeyValueRecord) -> Result<(), String> {
+        if let Some(last_key) = &self.last_key {
+            let is_sibling = self.has_siblings && record.key == *last_key;
+            if record.key <= *last_key && !is_sibling {
+                return Err(format!("the keys are out of order at '{}'", record.key.escape_ascii()));
+            }
+        }
+
+        self.last_key = Some(record.key.clone());
+        self.bytes += record.bytes();
+        Ok(())
+    }
+}
+
+/// Reads a whole data file, and compares it with its entry in the manifest.
 fn check_file(
     backup: &Backup,
     group: u64,
     number: u32,
     entry: &FileEntry,
     state: &mut GroupCheckState,
-    seen: &mut impl FnMut(u64),
+    on_block: &mut impl FnMut(u64),
 ) -> Result<(), Problem> {
     let size = size_in(&backup.listing, &entry.name)?;
-    let wrong = |reason: String| problem(&entry.name, reason, ANOTHER_COPY);
+    let mismatch = |reason: String| problem(&entry.name, reason, ANOTHER_COPY);
     let damaged = |damage: Damage| match size.cmp(&entry.size) {
         std::cmp::Ordering::Equal => damaged(&entry.name, damage),
-        _ => wrong(format!("{damage} ({size} bytes instead of {})", entry.size)),
+        _ => mismatch(format!("{damage} ({size} bytes instead of {})", entry.size)),
     };
+
     let input = FileReader::new(&backup.directory, &entry.name, size);
     let mut file = DataFile::open(input, group, number).map_err(damaged)?;
     while let Some(records) = file.next_block().map_err(damaged)? {
         for record in &records {
-            let is_misplaced = |last: &Bytes| *last > record.key || (*last == record.key && !state.has_siblings);
-            if state.last.as_ref().is_some_and(is_misplaced) {
-                return Err(wrong(format!("the keys are out of order at '{}'", record.key.escape_ascii())));
-            }
-            state.last = Some(record.key.clone());
-            state.bytes += record.bytes();
+            state.add(record).map_err(mismatch)?;
         }
-        seen(records.len() as u64);
+        on_block(records.len() as u64);
     }
+
+    // The file is intact in itself, but it could be from another backup.
     if file.keys() != entry.keys {
-        return Err(wrong(format!("the file has {} keys, not {}", file.keys(), entry.keys)));
+        return Err(mismatch(format!("the file has {} keys, not {}", file.keys(), entry.keys)));
     }
     if size != entry.size || file.checksum() != entry.checksum {
-        return Err(wrong("the file does not match its checksum in the manifest".to_owned()));
+        return Err(mismatch("the file does not match its checksum in the manifest".to_owned()));
     }
     Ok(())
 }

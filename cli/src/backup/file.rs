@@ -23,15 +23,17 @@ use std::io::{self, Read, Write};
 /// First bytes of every data file.
 pub const MAGIC: &[u8; 8] = b"FULCBAK1";
 /// Length of the file header in bytes.
-pub const HEAD: usize = 8 + 8 + 4;
+pub const HEADER_BYTES: usize = 8 + 8 + 4;
 /// Length of a block header in bytes.
-pub const BLOCK_HEAD: usize = 1 + 4 + 4 + 4 + 4;
+pub const BLOCK_HEADER_BYTES: usize = 1 + 4 + 4 + 4 + 4;
 /// The writer closes a block when its uncompressed records reach this many bytes.
 pub const BLOCK_BYTES: usize = 256 * 1024;
 /// Maximum uncompressed size of a block's records. A block can exceed `BLOCK_BYTES` by its last record.
-const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + RECORD_HEAD + MAX_KEY_BYTES + MAX_VALUE_BYTES;
-const RECORD_HEAD: usize = 4 + 4 + 8;
+const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + RECORD_HEADER_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES;
+/// Length of a record's header: the lengths of key and value, and the expiry time.
+const RECORD_HEADER_BYTES: usize = 4 + 4 + 8;
 
+// The kinds of blocks.
 const RECORDS: u8 = 1;
 const END: u8 = 2;
 
@@ -40,13 +42,13 @@ const END: u8 = 2;
 pub enum Damage {
     /// The file ends too early, or a length in it is wrong.
     #[error("the file is truncated")]
-    Short,
+    Truncated,
     /// Data follows the end block.
     #[error("the file contains data after its end block")]
-    Long,
+    TrailingData,
     /// The file does not start with [`MAGIC`].
     #[error("the file does not start with the header of a backup data file")]
-    Head,
+    Header,
     /// The file header names a different group or file number than the file name does.
     #[error("this is file {number} of group {group}, stored under another file's name")]
     Misplaced {
@@ -78,33 +80,39 @@ pub fn name(group: u64, number: u32) -> String {
 /// Whether [`name`] can return this text.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
-    let numbers = text.strip_prefix("group-").and_then(|rest| rest.strip_suffix(".data"));
-    let Some((group, number)) = numbers.and_then(|both| both.split_once('-')) else { return false };
-    matches!((group.parse::<u64>(), number.parse::<u32>()), (Ok(group), Ok(number)) if name(group, number) == text)
+    parse_name(text).is_some_and(|(group, number)| name(group, number) == text)
+}
+
+/// Returns the group and the file number in a name.
+fn parse_name(text: &str) -> Option<(u64, u32)> {
+    let (group, number) = text.strip_prefix("group-")?.strip_suffix(".data")?.split_once('-')?;
+    Some((group.parse().ok()?, number.parse().ok()?))
 }
 
 /// Encodes a file header.
 #[must_use]
-pub fn head(group: u64, number: u32) -> Bytes {
-    let mut head = BytesMut::with_capacity(HEAD);
-    head.put_slice(MAGIC);
-    head.put_u64_le(group);
-    head.put_u32_le(number);
-    head.freeze()
+pub fn encode_header(group: u64, number: u32) -> Bytes {
+    let mut header = BytesMut::with_capacity(HEADER_BYTES);
+    header.put_slice(MAGIC);
+    header.put_u64_le(group);
+    header.put_u32_le(number);
+    header.freeze()
 }
 
 /// Checks that a file header belongs to this group and file number.
-pub fn check_head(mut head: &[u8], group: u64, number: u32) -> Result<(), Damage> {
-    if head.len() < HEAD {
-        return Err(Damage::Short);
+pub fn check_header(mut header: &[u8], group: u64, number: u32) -> Result<(), Damage> {
+    if header.len() < HEADER_BYTES {
+        return Err(Damage::Truncated);
     }
-    if !head.starts_with(MAGIC) {
-        return Err(Damage::Head);
+    if !header.starts_with(MAGIC) {
+        return Err(Damage::Header);
     }
-    head.advance(MAGIC.len());
-    let found = (head.get_u64_le(), head.get_u32_le());
-    if found != (group, number) {
-        return Err(Damage::Misplaced { group: found.0, number: found.1 });
+
+    header.advance(MAGIC.len());
+    let found_group = header.get_u64_le();
+    let found_number = header.get_u32_le();
+    if found_group != group || found_number != number {
+        return Err(Damage::Misplaced { group: found_group, number: found_number });
     }
     Ok(())
 }
@@ -118,36 +126,37 @@ pub fn put_record(content: &mut BytesMut, record: &KeyValueRecord) {
     content.put_slice(&record.value);
 }
 
-fn block(kind: u8, content: &[u8], records_bytes: usize, count: u32) -> Bytes {
-    let mut block = BytesMut::with_capacity(BLOCK_HEAD + content.len());
+fn encode_block(kind: u8, content: &[u8], records_bytes: usize, count: u32) -> Bytes {
+    let mut block = BytesMut::with_capacity(BLOCK_HEADER_BYTES + content.len());
     block.put_u8(kind);
     block.put_u32_le(u32::try_from(content.len()).unwrap_or(u32::MAX));
     block.put_u32_le(u32::try_from(records_bytes).unwrap_or(u32::MAX));
     block.put_u32_le(count);
+
     let checksum = checksum(&block, content);
     block.put_u32_le(checksum);
     block.put_slice(content);
     block.freeze()
 }
 
-fn checksum(head: &[u8], content: &[u8]) -> u32 {
+fn checksum(header: &[u8], content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(head);
+    hasher.update(header);
     hasher.update(content);
     hasher.finalize()
 }
 
 /// Compresses records and encodes them as a block.
-pub fn records(content: &[u8], count: u32) -> io::Result<Bytes> {
+pub fn encode_records(content: &[u8], count: u32) -> io::Result<Bytes> {
     let mut encoder = DeflateEncoder::new(Vec::with_capacity(content.len() / 2), Compression::fast());
     encoder.write_all(content)?;
-    Ok(block(RECORDS, &encoder.finish()?, content.len(), count))
+    Ok(encode_block(RECORDS, &encoder.finish()?, content.len(), count))
 }
 
 /// Encodes the end block with the total number of records.
 #[must_use]
-pub fn end(total: u64) -> Bytes {
-    block(END, &total.to_le_bytes(), 0, 0)
+pub fn encode_end(total: u64) -> Bytes {
+    encode_block(END, &total.to_le_bytes(), 0, 0)
 }
 
 /// A decoded block.
@@ -160,26 +169,30 @@ pub enum Block {
 }
 
 /// Reads a block. `number` counts from 1 and is used in errors.
-pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
-    let mut head = [0; BLOCK_HEAD];
-    input.read_exact(&mut head)?;
-    let mut fields = &head[..];
+pub fn read_block(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
+    let mut header = [0; BLOCK_HEADER_BYTES];
+    input.read_exact(&mut header)?;
+    let mut fields = &header[..];
     let kind = fields.get_u8();
     let length = fields.get_u32_le() as usize;
     let records_bytes = fields.get_u32_le() as usize;
     let count = fields.get_u32_le();
-    let stored = fields.get_u32_le();
+    let stored_checksum = fields.get_u32_le();
+
+    // A damaged length must not cause a huge allocation.
     // Deflate can spend 9 bits on each byte of incompressible content.
     if length > BLOCK_BYTES_MAX + BLOCK_BYTES_MAX / 4 || records_bytes > BLOCK_BYTES_MAX {
         return Err(Damage::Block(number));
     }
+
     let mut content = vec![0; length];
     input.read_exact(&mut content)?;
-    if checksum(&head[..BLOCK_HEAD - 4], &content) != stored {
+    if checksum(&header[..BLOCK_HEADER_BYTES - size_of_val(&stored_checksum)], &content) != stored_checksum {
         return Err(Damage::Block(number));
     }
+
     match kind {
-        RECORDS => unpack(&content, records_bytes, count).map(Block::Records).ok_or(Damage::Content(number)),
+        RECORDS => decode_records(&content, records_bytes, count).map(Block::Records).ok_or(Damage::Content(number)),
         END => match <[u8; 8]>::try_from(&content[..]) {
             Ok(total) => Ok(Block::End(u64::from_le_bytes(total))),
             Err(_) => Err(Damage::Content(number)),
@@ -191,32 +204,39 @@ pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
 impl From<io::Error> for Damage {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => Damage::Short,
+            io::ErrorKind::UnexpectedEof => Damage::Truncated,
             io::ErrorKind::NotFound => Damage::Missing,
             _ => Damage::Io(error.to_string()),
         }
     }
 }
 
-fn unpack(content: &[u8], records_bytes: usize, count: u32) -> Option<Vec<KeyValueRecord>> {
+/// Decompresses and decodes the content of a block. Returns `None` if it contradicts the block's header.
+fn decode_records(content: &[u8], records_bytes: usize, count: u32) -> Option<Vec<KeyValueRecord>> {
     let mut plain = Vec::with_capacity(records_bytes);
     let mut decoder = DeflateDecoder::new(content).take(records_bytes as u64 + 1);
     decoder.read_to_end(&mut plain).ok()?;
     if plain.len() != records_bytes {
         return None;
     }
+
     let mut plain = Bytes::from(plain);
     let mut records = Vec::new();
     while plain.has_remaining() {
-        if plain.remaining() < RECORD_HEAD {
+        if plain.remaining() < RECORD_HEADER_BYTES {
             return None;
         }
-        let (key, value) = (plain.get_u32_le() as usize, plain.get_u32_le() as usize);
+        let key_length = plain.get_u32_le() as usize;
+        let value_length = plain.get_u32_le() as usize;
         let expires_at_ms = plain.get_u64_le();
-        if key.checked_add(value)? > plain.remaining() {
+        if key_length.checked_add(value_length)? > plain.remaining() {
             return None;
         }
-        records.push(KeyValueRecord { key: plain.split_to(key), value: plain.split_to(value), expires_at_ms });
+
+        let key = plain.split_to(key_length);
+        let value = plain.split_to(value_length);
+        records.push(KeyValueRecord { key, value, expires_at_ms });
     }
-    (records.len() == count as usize).then_some(records)
+
+    if records.len() == count as usize { Some(records) } else { None }
 }

@@ -1,6 +1,6 @@
 //! Backups on a disk. A backup is written to `NAME.partial`, and renamed after everything is synced.
 
-use super::storage::{Directory, Entry, Listing, Storage, taken};
+use super::storage::{Directory, Entry, Listing, Storage, already_exists};
 use bytes::Bytes;
 use std::fmt;
 use std::fs::{self, File};
@@ -14,19 +14,24 @@ pub const PARTIAL: &str = ".partial";
 
 /// A directory on a disk.
 #[derive(Debug)]
-pub struct LocalDirectory(PathBuf);
+pub struct LocalDirectory {
+    path: PathBuf,
+}
 
 /// Returns a closure that adds `path` to an I/O error.
-fn of(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-fn unless_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(of(path))
+    File::open(path).and_then(|directory| directory.sync_all()).map_err(with_path(path))
 }
 
 impl LocalDirectory {
@@ -34,17 +39,17 @@ impl LocalDirectory {
     #[must_use]
     pub fn at(path: &Path) -> Directory {
         // Rebuilding the path drops a trailing slash.
-        Arc::new(Self(path.components().collect()))
+        Arc::new(Self { path: path.components().collect() })
     }
 
-    fn partial(&self) -> PathBuf {
-        let mut partial = self.0.clone().into_os_string();
+    fn partial_path(&self) -> PathBuf {
+        let mut partial = self.path.clone().into_os_string();
         partial.push(PARTIAL);
         partial.into()
     }
 
-    fn missing(&self) -> io::Error {
-        let partial = self.partial();
+    fn missing_error(&self) -> io::Error {
+        let partial = self.partial_path();
         let mut reason = "no such directory".to_owned();
         if partial.exists() {
             reason += &format!(", but {} exists: the backup was never finished", partial.display());
@@ -55,30 +60,31 @@ impl LocalDirectory {
 
 impl fmt::Display for LocalDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.display().fmt(f)
+        self.path.display().fmt(f)
     }
 }
 
 impl Storage for LocalDirectory {
     fn child(&self, name: &str) -> Directory {
-        Self::at(&self.0.join(name))
+        Self::at(&self.path.join(name))
     }
 
     fn list(&self) -> io::Result<Listing> {
-        let entries = match fs::read_dir(&self.0) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(self.missing()),
-            entries => entries.map_err(of(&self.0))?,
+        let entries = match fs::read_dir(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(self.missing_error()),
+            entries => entries.map_err(with_path(&self.path))?,
         };
+
         let mut listing = Listing::new();
         for entry in entries {
-            let entry = entry.map_err(of(&self.0))?;
+            let entry = entry.map_err(with_path(&self.path))?;
             let kind = match entry.metadata() {
-                Ok(found) if found.is_file() => Entry::File(found.len()),
-                Ok(found) if found.is_dir() => Entry::Directory,
-                Ok(found) if found.is_symlink() => Entry::Link,
+                Ok(metadata) if metadata.is_file() => Entry::File(metadata.len()),
+                Ok(metadata) if metadata.is_dir() => Entry::Directory,
+                Ok(metadata) if metadata.is_symlink() => Entry::Link,
                 Ok(_) => Entry::Special,
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                Err(error) => return Err(of(&entry.path())(error)),
+                Err(error) => return Err(with_path(&entry.path())(error)),
             };
             listing.insert(entry.file_name().to_string_lossy().into_owned(), kind);
         }
@@ -86,50 +92,59 @@ impl Storage for LocalDirectory {
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> io::Result<Bytes> {
-        let (path, mut content) = (self.0.join(name), Vec::new());
-        let mut file = File::open(&path).map_err(of(&path))?;
-        file.seek(SeekFrom::Start(range.start)).map_err(of(&path))?;
-        file.take(range.end - range.start).read_to_end(&mut content).map_err(of(&path))?;
+        let path = self.path.join(name);
+        let mut file = File::open(&path).map_err(with_path(&path))?;
+        file.seek(SeekFrom::Start(range.start)).map_err(with_path(&path))?;
+
+        let mut content = Vec::new();
+        file.take(range.end - range.start).read_to_end(&mut content).map_err(with_path(&path))?;
         Ok(content.into())
     }
 
     fn write(&self, name: &str, content: Bytes) -> io::Result<()> {
-        let path = self.0.join(name);
-        let mut file = File::create_new(&path).map_err(of(&path))?;
-        file.write_all(&content).and_then(|()| file.sync_all()).map_err(of(&path))
+        let path = self.path.join(name);
+        let mut file = File::create_new(&path).map_err(with_path(&path))?;
+        file.write_all(&content).map_err(with_path(&path))?;
+        file.sync_all().map_err(with_path(&path))
     }
 
     fn remove(&self, names: Vec<String>) -> io::Result<()> {
-        let mut paths = names.iter().map(|name| self.0.join(name));
-        paths.try_for_each(|path| unless_missing(fs::remove_file(&path)).map_err(of(&path)))
+        for name in names {
+            let path = self.path.join(name);
+            ignore_missing(fs::remove_file(&path)).map_err(with_path(&path))?;
+        }
+        Ok(())
     }
 
     fn remove_all(&self) -> io::Result<()> {
-        unless_missing(fs::remove_dir_all(&self.0)).map_err(of(&self.0))
+        ignore_missing(fs::remove_dir_all(&self.path)).map_err(with_path(&self.path))
     }
 
     fn reserve(&self) -> io::Result<Directory> {
         let unusable = |why: &str| io::Error::new(ErrorKind::InvalidInput, format!("{self} {why}"));
-        if self.0.file_name().is_none() {
+        if self.path.file_name().is_none() {
             return Err(unusable("has no directory name: choose a new directory"));
         }
         if self.to_string().ends_with(PARTIAL) {
             return Err(unusable("has the extension of an unfinished backup: choose another name"));
         }
-        let partial = self.partial();
-        for path in [&self.0, &partial] {
+
+        let partial = self.partial_path();
+        for path in [&self.path, &partial] {
             // `try_exists` follows symbolic links, and returns false for a dangling link.
-            if path.is_symlink() || path.try_exists().map_err(of(path))? {
-                return Err(taken(path.display()));
+            if path.is_symlink() || path.try_exists().map_err(with_path(path))? {
+                return Err(already_exists(path.display()));
             }
         }
-        fs::create_dir(&partial).map_err(of(&partial))?;
+
+        // Of two concurrent commands, only one can create the directory.
+        fs::create_dir(&partial).map_err(with_path(&partial))?;
         Ok(Self::at(&partial))
     }
 
     fn publish(&self) -> io::Result<()> {
-        let partial = self.partial();
-        sync_directory(&partial).and_then(|()| fs::rename(&partial, &self.0)).map_err(|error| {
+        let partial = self.partial_path();
+        sync_directory(&partial).and_then(|()| fs::rename(&partial, &self.path)).map_err(|error| {
             let reason = format!(
                 "{error}; the backup in {} is complete, but its directory could not be renamed; \
                  before you use it, rename the directory so that its name does not end in {PARTIAL}",
@@ -137,7 +152,9 @@ impl Storage for LocalDirectory {
             );
             io::Error::new(error.kind(), reason)
         })?;
-        let parent = self.0.parent().filter(|parent| !parent.as_os_str().is_empty());
+
+        // The rename is durable only after a sync of the parent directory.
+        let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
         sync_directory(parent.unwrap_or(Path::new("."))).map_err(|error| {
             let reason = format!(
                 "{error}; the backup in {self} is complete, but a power failure can undo its rename: run `sync`"

@@ -107,6 +107,7 @@ impl KeyspaceEntry {
     pub fn spec(&self, groups: Option<u32>, replication_factor: Option<u32>) -> KeyspaceSpec {
         let mut spec = KeyspaceSpec::from(self.settings.clone());
         spec.groups = groups.or(spec.groups);
+
         // The saved `min_in_sync` and quorums are valid only for the saved replication factor. With another factor, the
         // defaults apply.
         if replication_factor.is_some() && replication_factor != spec.replication_factor {
@@ -123,27 +124,36 @@ impl KeyspaceEntry {
 }
 
 impl Manifest {
-    /// Returns all data files, each with its group and its number within the group. Numbers start at 1.
-    pub fn files(&self) -> impl Iterator<Item = (&GroupEntry, u32, &FileEntry)> {
-        let groups = self.keyspaces.iter().flat_map(|keyspace| &keyspace.groups);
-        groups.flat_map(|group| (1..).zip(&group.files).map(move |(number, file)| (group, number, file)))
+    /// Returns the groups of all keyspaces.
+    pub fn groups(&self) -> impl Iterator<Item = &GroupEntry> {
+        self.keyspaces.iter().flat_map(|keyspace| &keyspace.groups)
+    }
+
+    /// Returns all data files.
+    pub fn files(&self) -> impl Iterator<Item = &FileEntry> {
+        self.groups().flat_map(|group| &group.files)
     }
 
     /// Whether both backups are from the same cluster instance, and either of all keyspaces or of the same selection.
     #[must_use]
     pub fn has_source_of(&self, other: &Self) -> bool {
-        self.source() == other.source()
+        self.cluster_id == other.cluster_id
+            && self.metadata.instance == other.metadata.instance
+            && self.selection() == other.selection()
     }
 
-    fn source(&self) -> (&str, &str, Option<Vec<&str>>) {
-        let names = || self.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect();
-        (&self.cluster_id, &self.metadata.instance, (!self.all_keyspaces).then(names))
+    /// Returns the keyspaces that `--keyspace` has selected, or `None` for a backup of all keyspaces.
+    fn selection(&self) -> Option<Vec<&str>> {
+        if self.all_keyspaces {
+            return None;
+        }
+        Some(self.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect())
     }
 
     /// Total size of the data files in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.files().map(|(_, _, file)| file.size).sum()
+        self.files().map(|file| file.size).sum()
     }
 
     /// Total number of keys.

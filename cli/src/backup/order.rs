@@ -25,18 +25,28 @@ pub fn read(
     let mut position = 0;
     for groups in groups.chunks(GROUPS_AT_ONCE) {
         let mut readers = GroupRecords::of_groups(directory, groups);
-        let mut skipped = [0; GROUPS_AT_ONCE];
-        for (group, records) in turns(groups) {
-            let known = records.min(done.saturating_sub(position));
-            skipped[group] += known;
-            position += known;
-            if known < records && skipped[group] > 0 {
-                readers[group].skip_first(std::mem::take(&mut skipped[group]))?;
+        let mut to_skip = [0; GROUPS_AT_ONCE];
+        for Turn { group, records } in turns(groups) {
+            // Only count the restored records at first, so that the reader can later skip whole files.
+            let restored = records.min(done.saturating_sub(position));
+            to_skip[group] += restored;
+            position += restored;
+            if restored == records {
+                continue;
             }
-            for _ in known..records {
-                let short = || format!("group {} has fewer records than the manifest lists", groups[group].id);
+
+            let reader = &mut readers[group];
+            if to_skip[group] > 0 {
+                reader.skip_first(to_skip[group])?;
+                to_skip[group] = 0;
+            }
+
+            for _ in restored..records {
+                let Some(record) = reader.next_record()? else {
+                    return Err(format!("group {} has fewer records than the manifest lists", groups[group].id));
+                };
                 position += 1;
-                if !visit(position, readers[group].next_record()?.ok_or_else(short)?) {
+                if !visit(position, record) {
                     return Ok(());
                 }
             }
@@ -45,15 +55,22 @@ pub fn read(
     Ok(())
 }
 
-/// Returns each turn as an index into `groups` and a number of records.
-fn turns(groups: &[GroupEntry]) -> impl Iterator<Item = (usize, u64)> {
+/// Consecutive records of one group.
+struct Turn {
+    /// Index among the groups that take turns.
+    group: usize,
+    records: u64,
+}
+
+/// Returns the turns in order. Each group has one turn per round, so all groups end at about the same time.
+fn turns(groups: &[GroupEntry]) -> impl Iterator<Item = Turn> {
     let rounds = groups.iter().map(|group| group.bytes / TURN_BYTES).max().unwrap_or(0) + 1;
     (0..rounds).flat_map(move |round| {
-        let records = move |group: &GroupEntry| {
-            let turn = group.keys.div_ceil(rounds);
-            turn.min(group.keys.saturating_sub(round.saturating_mul(turn)))
-        };
-        groups.iter().map(records).enumerate()
+        groups.iter().enumerate().map(move |(group, entry)| {
+            let per_turn = entry.keys.div_ceil(rounds);
+            let remaining = entry.keys.saturating_sub(round.saturating_mul(per_turn));
+            Turn { group, records: per_turn.min(remaining) }
+        })
     })
 }
 

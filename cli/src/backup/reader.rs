@@ -1,7 +1,10 @@
-//! Reads a data file block by block.
+//! Reads the data files of a backup, in three layers.
+//!
+//! [`FileReader`] fetches the bytes of a file, [`DataFile`] decodes its blocks, and [`GroupRecords`] returns
+//! the records of all files of a group.
 
 use super::KeyValueRecord;
-use super::file::{self, Block, Damage, HEAD};
+use super::file::{self, Block, Damage, HEADER_BYTES};
 use super::manifest::{FileEntry, GroupEntry, KeyspaceEntry};
 use super::storage::Directory;
 use bytes::Bytes;
@@ -16,6 +19,7 @@ const KEYSPACE_BYTES: u64 = 64 * 1024 * 1024;
 /// A data file that is being read.
 pub struct DataFile {
     input: FileReader,
+    /// Number of the last block that was read, starting at 1.
     block: u64,
     keys: u64,
     ended: bool,
@@ -27,8 +31,9 @@ pub struct FileReader {
     name: String,
     size: u64,
     chunk_bytes: u64,
-    /// The unread rest of the last chunk, and the position of its end in the file.
+    /// The unread rest of the last chunk.
     chunk: Bytes,
+    /// Offset of the next chunk in the file.
     fetched: u64,
     hasher: Xxh3,
 }
@@ -37,19 +42,27 @@ impl FileReader {
     /// Creates a reader for the first `size` bytes of a file.
     #[must_use]
     pub fn new(directory: &Directory, name: &str, size: u64) -> Self {
-        let (directory, name) = (directory.clone(), name.to_owned());
-        Self { directory, name, size, chunk_bytes: CHUNK_BYTES, chunk: Bytes::new(), fetched: 0, hasher: Xxh3::new() }
+        Self {
+            directory: directory.clone(),
+            name: name.to_owned(),
+            size,
+            chunk_bytes: CHUNK_BYTES,
+            chunk: Bytes::new(),
+            fetched: 0,
+            hasher: Xxh3::new(),
+        }
     }
 }
 
 impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.is_empty() && self.fetched < self.size {
-            self.chunk =
-                self.directory.read(&self.name, self.fetched..self.size.min(self.fetched + self.chunk_bytes))?;
+            let end = self.size.min(self.fetched + self.chunk_bytes);
+            self.chunk = self.directory.read(&self.name, self.fetched..end)?;
             self.hasher.update(&self.chunk);
             self.fetched += self.chunk.len() as u64;
         }
+
         let read = self.chunk.split_to(buffer.len().min(self.chunk.len()));
         buffer[..read.len()].copy_from_slice(&read);
         Ok(read.len())
@@ -59,9 +72,9 @@ impl Read for FileReader {
 impl DataFile {
     /// Opens a data file and checks that its header names this group and file number.
     pub fn open(mut input: FileReader, group: u64, number: u32) -> Result<Self, Damage> {
-        let mut head = [0; HEAD];
+        let mut head = [0; HEADER_BYTES];
         input.read_exact(&mut head)?;
-        file::check_head(&head, group, number)?;
+        file::check_header(&head, group, number)?;
         Ok(DataFile { input, block: 0, keys: 0, ended: false })
     }
 
@@ -70,15 +83,17 @@ impl DataFile {
         if self.ended {
             return Ok(None);
         }
+
         self.block += 1;
-        match file::read(&mut self.input, self.block)? {
+        match file::read_block(&mut self.input, self.block)? {
             Block::Records(records) => {
                 self.keys += records.len() as u64;
                 Ok(Some(records))
             }
             Block::End(total) if total == self.keys => {
                 self.ended = true;
-                if self.input.read(&mut [0])? == 0 { Ok(None) } else { Err(Damage::Long) }
+                let trailing_bytes = self.input.read(&mut [0])?;
+                if trailing_bytes == 0 { Ok(None) } else { Err(Damage::TrailingData) }
             }
             Block::End(_) => Err(Damage::Content(self.block)),
         }
@@ -104,21 +119,21 @@ pub struct GroupRecords {
     chunk_bytes: u64,
     /// The remaining files, each with its number.
     files: std::vec::IntoIter<(u32, FileEntry)>,
-    open: Option<DataFile>,
+    open_file: Option<DataFile>,
+    /// The unread records of the open file's current block.
     block: std::vec::IntoIter<KeyValueRecord>,
 }
 
 impl GroupRecords {
     /// Returns a reader for each group of a keyspace.
     #[must_use]
-    pub fn of(directory: &Directory, keyspace: &KeyspaceEntry) -> Vec<Self> {
+    pub fn of_keyspace(directory: &Directory, keyspace: &KeyspaceEntry) -> Vec<Self> {
         Self::of_groups(directory, &keyspace.groups)
     }
 
     pub(super) fn of_groups(directory: &Directory, groups: &[GroupEntry]) -> Vec<Self> {
         let chunk_bytes = (KEYSPACE_BYTES / groups.len().max(1) as u64).clamp(1, CHUNK_BYTES);
-        let groups = groups.iter();
-        groups.map(|group| Self { chunk_bytes, ..Self::new(directory, group.id, &group.files) }).collect()
+        groups.iter().map(|group| Self { chunk_bytes, ..Self::new(directory, group.id, &group.files) }).collect()
     }
 
     pub(crate) fn new(directory: &Directory, group: u64, files: &[FileEntry]) -> Self {
@@ -128,7 +143,7 @@ impl GroupRecords {
             group,
             chunk_bytes: CHUNK_BYTES,
             files,
-            open: None,
+            open_file: None,
             block: Default::default(),
         }
     }
@@ -141,7 +156,11 @@ impl GroupRecords {
             records -= file.keys;
             self.files.next();
         }
-        (0..records).try_for_each(|_| self.next_record().map(drop))
+
+        for _ in 0..records {
+            self.next_record()?;
+        }
+        Ok(())
     }
 
     /// Returns the next record, or `None` after the last one. An error names the damaged file.
@@ -151,19 +170,20 @@ impl GroupRecords {
             if let Some(record) = self.block.next() {
                 return Ok(Some(record));
             }
-            if let Some(file) = &mut self.open {
+
+            if let Some(file) = &mut self.open_file {
                 match file.next_block().map_err(|damage| damaged(&file.input.name, damage))? {
                     Some(records) => self.block = records.into_iter(),
-                    None => self.open = None,
+                    None => self.open_file = None,
                 }
-            } else if let Some((number, file)) = self.files.next() {
-                let input = FileReader::new(&self.directory, &file.name, file.size);
-                let input = FileReader { chunk_bytes: self.chunk_bytes, ..input };
-                self.open =
-                    Some(DataFile::open(input, self.group, number).map_err(|damage| damaged(&file.name, damage))?);
-            } else {
-                return Ok(None);
+                continue;
             }
+
+            let Some((number, entry)) = self.files.next() else { return Ok(None) };
+            let mut input = FileReader::new(&self.directory, &entry.name, entry.size);
+            input.chunk_bytes = self.chunk_bytes;
+            let file = DataFile::open(input, self.group, number).map_err(|damage| damaged(&entry.name, damage))?;
+            self.open_file = Some(file);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Each file is one object, which one request writes. An interrupted backup therefore leaves no multipart upload. The
 //! server needs no conditional writes, but its listings must include all completed writes.
 
-use super::storage::{CLAIM, Directory, Entry, Listing, Storage, taken};
+use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
 use bytes::Bytes;
 use fulcrum_api::entropy::random_u64;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -182,14 +182,14 @@ impl Storage for Prefix {
     /// claim of the other.
     fn reserve(&self) -> io::Result<Directory> {
         if !self.entries()?.is_empty() {
-            return Err(taken(self));
+            return Err(already_exists(self));
         }
 
         let claim = format!("{CLAIM}{:016x}", random_u64());
         self.write(&claim, Bytes::new())?;
         if self.entries()?.keys().any(|name| *name != claim) {
             self.remove(vec![claim])?;
-            return Err(taken(self));
+            return Err(already_exists(self));
         }
         Ok(Arc::new(self.clone()))
     }

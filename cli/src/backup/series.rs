@@ -17,10 +17,10 @@ const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Returns the name of a backup that starts at this time, such as `20261228T031500.250Z`.
 #[must_use]
 pub fn name_at(wall_ms: u64) -> String {
-    let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(wall_ms) * 1_000_000);
-    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day) = at.to_calendar_date();
-    let (hour, minute, second, millis) = at.to_hms_milli();
+    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(wall_ms) * 1_000_000);
+    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let (year, month, day) = time.to_calendar_date();
+    let (hour, minute, second, millis) = time.to_hms_milli();
     format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}.{millis:03}Z", u8::from(month))
 }
 
@@ -32,7 +32,7 @@ fn is_named_after_time(name: &str) -> bool {
 /// Returns the names of the subdirectories, in ascending order.
 pub fn names(series: &Directory) -> io::Result<Vec<String>> {
     let entries = series.list()?.into_iter();
-    Ok(entries.filter_map(|(name, entry)| (entry == Entry::Directory).then_some(name)).collect())
+    Ok(entries.filter(|(_, entry)| *entry == Entry::Directory).map(|(name, _)| name).collect())
 }
 
 /// Fails if the directory of a series is itself a backup. A subdirectory would make that backup count as damaged.
@@ -48,14 +48,17 @@ pub fn check_is_no_backup(series: &Directory) -> io::Result<()> {
 }
 
 /// Returns the manifest of a backup if exactly its files exist, with their sizes. Reads no data file.
-pub fn complete(directory: &Directory) -> Result<Manifest, Problem> {
+pub fn manifest_if_complete(directory: &Directory) -> Result<Manifest, Problem> {
     let backup = Backup::open(directory)?;
-    backup.first_problem_of_listing().map_or(Ok(backup.manifest), Err)
+    match backup.first_problem_of_listing() {
+        Some(problem) => Err(problem),
+        None => Ok(backup.manifest),
+    }
 }
 
 /// What [`prune`] has done.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
+pub struct PruneReport {
     /// Names of the removed backups.
     pub removed: Vec<String>,
     /// Names of the older backups that neither count nor are removed, each with the reason.
@@ -71,38 +74,43 @@ pub struct Pruned {
 ///
 /// # Errors
 /// The storage fails. Some old backups may be removed.
-pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn(&str)) -> io::Result<Pruned> {
-    let own = name_at(newest.begun_at_ms);
-    let abandoned = name_at(newest.begun_at_ms.saturating_sub(ABANDONED_AFTER_MS));
-    let (mut kept, mut pruned) = (1, Pruned::default());
-    for name in names(series)?.into_iter().rev().filter(|name| is_named_after_time(name) && *name < own) {
+pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn(&str)) -> io::Result<PruneReport> {
+    let newest_name = name_at(newest.begun_at_ms);
+    let abandoned_before = name_at(newest.begun_at_ms.saturating_sub(ABANDONED_AFTER_MS));
+    let mut older = names(series)?;
+    older.retain(|name| is_named_after_time(name) && *name < newest_name);
+
+    // Decide about every backup before removing any, from the newest to the oldest.
+    let mut kept = 1;
+    let mut report = PruneReport::default();
+    for name in older.into_iter().rev() {
         let directory = series.child(&name);
-        let is_removed = match complete(&directory) {
-            Ok(manifest) if manifest.has_source_of(newest) => {
-                kept += 1;
-                kept > keep
+        match manifest_if_complete(&directory) {
+            Ok(manifest) if !manifest.has_source_of(newest) => {
+                report.ignored.push((name, "it is from another cluster, or has other keyspaces".to_owned()));
             }
-            Ok(_) => {
-                pruned.ignored.push((name, "it is from another cluster, or has other keyspaces".to_owned()));
-                continue;
-            }
+            Ok(_) if kept < keep => kept += 1,
+            Ok(_) => report.removed.push(name),
             Err(problem) => match problem.kind {
-                ProblemKind::Absent => false,
-                ProblemKind::Unfinished => name < abandoned && has_only_backup_files(&directory)?,
-                ProblemKind::Unreadable => return Err(io::Error::other(problem.reason)),
-                ProblemKind::Damaged => {
-                    pruned.ignored.push((name, format!("{}: {}", problem.file, problem.reason)));
-                    continue;
+                ProblemKind::Absent => {}
+                ProblemKind::Unfinished => {
+                    if name < abandoned_before && has_only_backup_files(&directory)? {
+                        report.removed.push(name);
+                    }
                 }
+                ProblemKind::Unreadable => return Err(io::Error::other(problem.reason)),
+                ProblemKind::Damaged => report.ignored.push((name, format!("{}: {}", problem.file, problem.reason))),
             },
-        };
-        if is_removed {
-            pruned.removed.push(name);
         }
     }
-    pruned.removed.iter().for_each(|name| announce(name));
-    pruned.removed.iter().try_for_each(|name| writer::remove(&series.child(name)))?;
-    Ok(pruned)
+
+    for name in &report.removed {
+        announce(name);
+    }
+    for name in &report.removed {
+        writer::remove(&series.child(name))?;
+    }
+    Ok(report)
 }
 
 fn has_only_backup_files(directory: &Directory) -> io::Result<bool> {

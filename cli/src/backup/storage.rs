@@ -75,7 +75,7 @@ pub fn open(location: &Path) -> Result<Directory, String> {
 }
 
 /// Returns the error for a directory that a new backup cannot use.
-pub(super) fn taken(directory: impl Display) -> io::Error {
+pub(super) fn already_exists(directory: impl Display) -> io::Error {
     let reason = format!("{directory} already exists: choose another directory, or remove it");
     io::Error::new(io::ErrorKind::AlreadyExists, reason)
 }

@@ -51,7 +51,7 @@ fn group(folder: &Directory, id: u64, keys: std::ops::Range<u64>) -> GroupEntry 
     for number in keys {
         writer.add(&record(number)).unwrap();
     }
-    (entry.keys, entry.bytes) = (writer.keys, writer.bytes);
+    (entry.keys, entry.bytes) = (writer.keys(), writer.bytes());
     entry.files = writer.finish().unwrap();
     entry
 }
@@ -130,8 +130,8 @@ fn the_largest_block_is_readable_if_it_does_not_compress() {
     let records =
         sizes.map(|(key, value)| KeyValueRecord { key: noise(key), value: noise(value), expires_at_ms: u64::MAX });
     (records.iter()).for_each(|record| file::put_record(&mut content, record));
-    let block = file::records(&content, 2).unwrap();
-    assert!(file::read(&mut &block[..], 1) == Ok(file::Block::Records(records.into())));
+    let block = file::encode_records(&content, 2).unwrap();
+    assert!(file::read_block(&mut &block[..], 1) == Ok(file::Block::Records(records.into())));
 }
 
 /// Omits compressed blocks, because their bytes depend on the version of the compressor.
@@ -142,9 +142,9 @@ fn the_format_matches_the_golden_file() {
     let files = vec![FileEntry { name: file::name(4, 1), size: 2, keys: 1, checksum: checksum(b"content") }];
     let group = GroupEntry { id: 4, epoch: 1, index: 7, time_ms: 9, highest_version: 5, keys: 1, bytes: 6, files };
     Encodings::default()
-        .with_bytes("head", &file::head(4, 1))
+        .with_bytes("head", &file::encode_header(4, 1))
         .with_bytes("record", &content)
-        .with_bytes("end", &file::end(1))
+        .with_bytes("end", &file::encode_end(1))
         .with_text("manifest", &serde_json::to_string(&manifest(vec![group])).unwrap())
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "backup");
 }
@@ -159,7 +159,7 @@ fn a_backup_reads_back_and_passes_the_check() {
     let files: Vec<_> = manifest.files().collect();
     assert!(files.len() >= 4, "{} files", files.len());
     let mut read = Vec::new();
-    for mut group in GroupRecords::of(&LocalDirectory::at(&folder), &manifest.keyspaces[0]) {
+    for mut group in GroupRecords::of_keyspace(&LocalDirectory::at(&folder), &manifest.keyspaces[0]) {
         read.extend(std::iter::from_fn(|| group.next_record().unwrap()));
     }
     assert_eq!(read, (0..20).map(record).collect::<Vec<_>>());
@@ -330,12 +330,12 @@ fn missing_extra_and_swapped_files_are_detected() {
         fs::rename(&aside, &path).unwrap();
     }
     let extra = folder.join("group-9-00001.data");
-    fs::write(&extra, file::head(9, 1)).unwrap();
+    fs::write(&extra, file::encode_header(9, 1)).unwrap();
     let found = problems(&folder);
     assert_eq!((found.len(), found[0].file.as_str()), (1, "group-9-00001.data"));
     fs::remove_file(&extra).unwrap();
 
-    let files: Vec<String> = manifest.files().map(|(_, _, file)| file.name.clone()).collect();
+    let files: Vec<String> = manifest.files().map(|file| file.name.clone()).collect();
     for (number, one) in files.iter().enumerate() {
         for other in &files[number + 1..] {
             let (one, other) = (folder.join(one), folder.join(other));
@@ -399,7 +399,7 @@ fn keys_out_of_order_are_detected() {
     for number in [1, 3, 2] {
         writer.add(&record(number)).unwrap();
     }
-    let (keys, bytes) = (writer.keys, writer.bytes);
+    let (keys, bytes) = (writer.keys(), writer.bytes());
     let group = GroupEntry {
         id: 4,
         epoch: 1,
@@ -416,15 +416,18 @@ fn keys_out_of_order_are_detected() {
 
 #[test]
 fn changed_blocks_are_rejected_without_a_panic() {
-    let whole = file::records(&[0; 64], 3).unwrap();
+    let whole = file::encode_records(&[0; 64], 3).unwrap();
     for at in 0..whole.len() {
         for bit in 0..8 {
             let mut changed = whole.to_vec();
             changed[at] ^= 1 << bit;
-            assert!(file::read(&mut &changed[..], 1).is_err(), "byte {at}");
+            assert!(file::read_block(&mut &changed[..], 1).is_err(), "byte {at}");
         }
     }
-    assert_eq!(file::read(&mut &b""[..], 1), Err(Damage::Short));
+    assert_eq!(file::read_block(&mut &b""[..], 1), Err(Damage::Truncated));
     let empty = KeyValueRecord { key: Bytes::new(), value: Bytes::new(), expires_at_ms: 0 };
-    assert_eq!(file::read(&mut &file::records(&[0; 16], 1).unwrap()[..], 1), Ok(file::Block::Records(vec![empty])));
+    assert_eq!(
+        file::read_block(&mut &file::encode_records(&[0; 16], 1).unwrap()[..], 1),
+        Ok(file::Block::Records(vec![empty]))
+    );
 }

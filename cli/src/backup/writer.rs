@@ -20,16 +20,20 @@ pub fn remove(directory: &Directory) -> io::Result<()> {
 /// Removes the data files of these groups from an unfinished backup.
 pub fn remove_groups(directory: &Directory, groups: &[GroupId]) -> io::Result<()> {
     let listing = directory.list()?;
-    let files = |group: GroupId| (1..).map(move |number| file::name(group.0, number));
-    let written = groups.iter().flat_map(|group| files(*group).take_while(|name| listing.contains_key(name)));
-    directory.remove(written.collect())
+    let mut written = Vec::new();
+    for group in groups {
+        let names = (1..).map(|number| file::name(group.0, number));
+        written.extend(names.take_while(|name| listing.contains_key(name)));
+    }
+    directory.remove(written)
 }
 
 /// A backup that is being written.
 #[derive(Clone, Debug)]
 pub struct BackupWriter {
+    /// Receives the files. In object storage, it is the destination itself.
     partial: Directory,
-    whole: Directory,
+    destination: Directory,
 }
 
 impl BackupWriter {
@@ -37,8 +41,8 @@ impl BackupWriter {
     ///
     /// # Errors
     /// The name is unusable, something with this name exists already, or the storage fails.
-    pub fn create(whole: &Directory) -> io::Result<Self> {
-        Ok(BackupWriter { partial: whole.reserve()?, whole: whole.clone() })
+    pub fn create(destination: &Directory) -> io::Result<Self> {
+        Ok(BackupWriter { partial: destination.reserve()?, destination: destination.clone() })
     }
 
     /// The directory that receives the data files.
@@ -56,11 +60,13 @@ impl BackupWriter {
     /// Writes the manifest, which completes the backup. If that fails, the caller abandons the backup.
     pub fn complete(&self, manifest: &Manifest) -> io::Result<()> {
         let listing = self.partial.list()?;
-        let mut files = manifest.files().map(|(_, _, file)| file);
-        if let Some(file) = files.find(|file| listing.get(&file.name) != Some(&Entry::File(file.size))) {
-            let path = format!("{}/{}", self.partial, file.name);
-            return Err(io::Error::other(format!("{path}: the file was changed or removed during the backup")));
+        for file in manifest.files() {
+            if listing.get(&file.name) != Some(&Entry::File(file.size)) {
+                let path = format!("{}/{}", self.partial, file.name);
+                return Err(io::Error::other(format!("{path}: the file was changed or removed during the backup")));
+            }
         }
+
         let text = serde_json::to_vec_pretty(manifest).map_err(io::Error::other)?;
         let sum = format!("{}\n", checksum(&text));
         self.partial.write(MANIFEST, text.into())?;
@@ -69,7 +75,7 @@ impl BackupWriter {
 
     /// Gives the complete backup its final name.
     pub fn publish(&self) -> io::Result<()> {
-        self.whole.publish()
+        self.destination.publish()
     }
 
     /// Removes the unfinished backup.
@@ -92,11 +98,9 @@ pub struct GroupWriter {
     /// The uncompressed records of the open block, and their number.
     block: BytesMut,
     block_keys: u32,
-    done: Vec<FileEntry>,
-    /// Number of keys written so far.
-    pub keys: u64,
-    /// Total size of keys and values written so far, in bytes.
-    pub bytes: u64,
+    closed_files: Vec<FileEntry>,
+    keys: u64,
+    bytes: u64,
 }
 
 impl GroupWriter {
@@ -116,22 +120,36 @@ impl GroupWriter {
             file_keys: 0,
             block: BytesMut::new(),
             block_keys: 0,
-            done: Vec::new(),
+            closed_files: Vec::new(),
             keys: 0,
             bytes: 0,
         }
     }
 
+    /// Number of keys written so far.
+    #[must_use]
+    pub fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    /// Total size of keys and values written so far, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Appends a record. Records must arrive in key order.
     pub fn add(&mut self, record: &KeyValueRecord) -> io::Result<()> {
         if self.file.is_empty() {
-            self.file.extend_from_slice(&file::head(self.group, self.file_number()?));
+            self.file.extend_from_slice(&file::encode_header(self.group, self.file_number()?));
         }
+
         file::put_record(&mut self.block, record);
         self.block_keys += 1;
         self.file_keys += 1;
         self.keys += 1;
         self.bytes += record.bytes();
+
         if self.block.len() >= self.block_bytes {
             self.close_block()?;
         }
@@ -146,16 +164,16 @@ impl GroupWriter {
         if self.file_keys > 0 {
             self.close_file()?;
         }
-        Ok(self.done)
+        Ok(self.closed_files)
     }
 
     fn file_number(&self) -> io::Result<u32> {
-        u32::try_from(self.done.len() + 1).map_err(io::Error::other)
+        u32::try_from(self.closed_files.len() + 1).map_err(io::Error::other)
     }
 
     fn close_block(&mut self) -> io::Result<()> {
         if self.block_keys > 0 {
-            self.file.extend_from_slice(&file::records(&self.block, self.block_keys)?);
+            self.file.extend_from_slice(&file::encode_records(&self.block, self.block_keys)?);
             self.block.clear();
             self.block_keys = 0;
         }
@@ -164,12 +182,14 @@ impl GroupWriter {
 
     fn close_file(&mut self) -> io::Result<()> {
         self.close_block()?;
-        let (mut content, keys) = (std::mem::take(&mut self.file), std::mem::take(&mut self.file_keys));
-        content.extend_from_slice(&file::end(keys));
+        let mut content = std::mem::take(&mut self.file);
+        let keys = std::mem::take(&mut self.file_keys);
+        content.extend_from_slice(&file::encode_end(keys));
+
         let name = file::name(self.group, self.file_number()?);
         let entry = FileEntry { name, size: content.len() as u64, keys, checksum: checksum(&content) };
         self.directory.write(&entry.name, content.into())?;
-        self.done.push(entry);
+        self.closed_files.push(entry);
         Ok(())
     }
 }

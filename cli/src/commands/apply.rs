@@ -33,41 +33,45 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
     let plan = Plan::new(&declarations, &keyspaces, &status).map_err(|reasons| {
         CliError::new(Exit::Failed, "REFUSED", "nothing was applied", format!("\n  {}", reasons.join("\n  ")))
     })?;
+
     if !context.json() {
         print(plan.to_string())?;
     }
-    let show = |applied: bool, text: &str| {
-        context.show(json!({"keyspaces": plan.steps, "not_in_file": plan.not_in_file, "applied": applied}), text)
-    };
+    let mut result = json!({"keyspaces": plan.steps, "not_in_file": plan.not_in_file, "applied": false});
     if plan.steps.iter().all(|step| step.action == Action::Keep) {
-        return show(false, "the keyspaces match the file; nothing was changed\n");
+        return context.show(result, "the keyspaces match the file; nothing was changed\n");
     }
     if args.dry_run {
-        return show(false, "dry run; nothing was changed\n");
+        return context.show(result, "dry run; nothing was changed\n");
     }
+
     if !args.yes && plan.steps.iter().any(|step| matches!(step.action, Action::Create | Action::Change)) {
-        ask(context, &plan)?;
+        ask_for_confirmation(context, &plan)?;
     }
-    let mut stopping = StopSignals::listen()?;
+
+    let mut signals = StopSignals::listen()?;
     tokio::select! {
         applied = apply(context, &admin, &plan, args.no_wait) => applied?,
         () = tokio::time::sleep(args.wait) => return Err(unfinished(args)),
-        () = stopping.asked() => {
+        () = signals.received() => {
             let why = "the cluster continues the changes that have begun";
             return Err(CliError::interrupted("stopped applying the file", why).remedy(REPEAT));
         }
     }
+
+    result["applied"] = true.into();
     if args.no_wait {
-        return show(true, &format!("all changes have begun; see `{LIST}`\n"));
+        return context.show(result, format!("all changes have begun; see `{LIST}`\n"));
     }
-    show(true, "the keyspaces match the file\n")
+    context.show(result, "the keyspaces match the file\n")
 }
 
-fn ask(context: &Context, plan: &Plan) -> Result<(), CliError> {
+fn ask_for_confirmation(context: &Context, plan: &Plan) -> Result<(), CliError> {
     let unconfirmed = || CliError::usage("nothing was applied", "the changes were not confirmed");
     if !io::stdin().is_terminal() {
         return Err(unconfirmed().remedy("confirm with --yes"));
     }
+
     if context.json() {
         note(plan);
     }
@@ -93,28 +97,38 @@ async fn apply(context: &Context, admin: &Admin, plan: &Plan<'_>, no_wait: bool)
 /// Brings one keyspace to its declared options. The cluster allows either an alter or a scale at a time, so each waits
 /// for the change before it. The alter comes first, so that new groups start with the new options.
 async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bool) -> Result<(), Error> {
-    let (name, declaration) = (step.name, step.declaration);
+    let name = step.name;
+    let declaration = step.declaration;
     let mut keyspace = match step.action {
         Action::Create => admin.ensure_keyspace(name, declaration.spec.clone()).await?,
         _ => admin.show_keyspace(name).await?,
     };
+
     // Another client may have created or changed the keyspace since the plan was made.
     if compare(declaration, &keyspace)?.needs_alter() {
         if keyspace.scaling.is_some() {
-            compare(declaration, &settle(context, admin, keyspace).await?)?;
+            keyspace = wait_for_changes(context, admin, keyspace).await?;
+            // Fails if the change has become impossible during the wait.
+            compare(declaration, &keyspace)?;
         }
         keyspace = admin.alter_keyspace(name, declaration.alteration()).await?;
     }
-    if let Some(groups) = declaration.spec.groups.filter(|groups| plan::target_groups(&keyspace) != Some(*groups)) {
-        keyspace = settle(context, admin, keyspace).await?;
+
+    if let Some(groups) = declaration.spec.groups
+        && plan::target_groups(&keyspace) != Some(groups)
+    {
+        keyspace = wait_for_changes(context, admin, keyspace).await?;
         if keyspace.options.groups != groups {
             keyspace = admin.scale_keyspace(name, groups).await?;
         }
     }
+
+    // Wait for the last change, and check that no other command has replaced it.
     if no_wait || compare(declaration, &keyspace)?.action == Action::Keep {
         return Ok(());
     }
-    match compare(declaration, &settle(context, admin, keyspace).await?)?.action {
+    keyspace = wait_for_changes(context, admin, keyspace).await?;
+    match compare(declaration, &keyspace)?.action {
         Action::Create | Action::Change => Err(invalid(format!("another command has changed the keyspace; {REPEAT}"))),
         Action::Wait | Action::Keep => Ok(()),
     }
@@ -129,15 +143,16 @@ fn invalid(reason: String) -> Error {
 }
 
 /// Waits until no scale and no alter is in progress. Ignores outages, because both continue without this client.
-async fn settle(context: &Context, admin: &Admin, mut keyspace: KeyspaceInfo) -> Result<KeyspaceInfo, Error> {
+async fn wait_for_changes(context: &Context, admin: &Admin, mut keyspace: KeyspaceInfo) -> Result<KeyspaceInfo, Error> {
     loop {
         if let Some(scale) = keyspace.scaling {
-            keyspace = scale::wait_for_end(context, admin, &keyspace.name, scale.id).await?.0;
+            keyspace = scale::wait_for_end(context, admin, &keyspace.name, scale.id).await?.keyspace;
             continue;
         }
         if keyspace.becoming.is_none() {
             return Ok(keyspace);
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         match admin.show_keyspace(&keyspace.name).await {
             Ok(newer) => keyspace = newer,

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Maximum number of defects that are listed individually. The others are only counted.
-const NAMED: usize = 20;
+const LISTED_MAX: usize = 20;
 /// The error code for a backup that cannot be restored.
 const DAMAGED: &str = "DAMAGED";
 
@@ -60,6 +60,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
     let scan = keyspace.scan(Range::all());
     let pages = scan.clone().pages().boxed();
+
+    // `scan` always starts after the last page that was returned, so that it can replace `pages` after an error.
     stream::try_unfold((scan, pages), |(scan, mut pages)| async move {
         let timer = RetryTimer::start(OUTAGE);
         let page = loop {
@@ -71,29 +73,40 @@ fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Erro
                 page => break page?,
             }
         };
+
         let Some(mut page) = page else { return Ok(None) };
-        page.rows.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
+        page.rows.sort_by(|left, right| sort_key(left).cmp(&sort_key(right)));
         if page.resume.is_none() {
             // An error after the last page would start the scan again.
             pages = stream::empty().boxed();
         }
-        Ok(Some((page.rows, (scan.after(page.resume.unwrap_or_default()), pages))))
+        let rest = scan.after(page.resume.unwrap_or_default());
+        Ok(Some((page.rows, (rest, pages))))
     })
 }
 
-fn place_of(row: &Row) -> (&[u8], &[u8], u64) {
-    (&row.key, &row.value.value, row.value.expires_at_ms)
+/// The place of a record in the order of a backup.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey<'a> {
+    key: &'a [u8],
+    value: &'a [u8],
+    expires_at_ms: u64,
+}
+
+fn sort_key(row: &Row) -> SortKey<'_> {
+    SortKey { key: &row.key, value: &row.value.value, expires_at_ms: row.value.expires_at_ms }
 }
 
 /// Builds the error for a backup that has failed its check.
-fn rejected(directory: &Directory, problems: &[Problem]) -> CliError {
+fn rejection(directory: &Directory, problems: &[Problem]) -> CliError {
     if let [only @ Problem { kind: ProblemKind::Unreadable, .. }] = problems {
         return CliError::file(format!("cannot read the backup {directory}"), &only.reason).remedy(only.remedy);
     }
+
     let line = |problem: &Problem| format!("\n  {}: {}\n    try: {}", problem.file, problem.reason, problem.remedy);
-    let mut why: String = problems.iter().take(NAMED).map(line).collect();
-    if problems.len() > NAMED {
-        why.push_str(&format!("\n  and {} more", problems.len() - NAMED));
+    let mut why: String = problems.iter().take(LISTED_MAX).map(line).collect();
+    if problems.len() > LISTED_MAX {
+        why.push_str(&format!("\n  and {} more", problems.len() - LISTED_MAX));
     }
     CliError::new(Exit::Failed, DAMAGED, format!("{directory} is damaged or not a backup"), why)
 }

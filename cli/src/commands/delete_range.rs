@@ -25,26 +25,30 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
         let keys = keyspace.scan(args.range.range()).count().await.or_fail("cannot count the keys")?;
         return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
     }
+
     let delete = if args.all { keyspace.delete_all() } else { keyspace.delete_range(args.range.range()) };
     let display = ProgressDisplay::start("deleting", count_for_bar(&keyspace, args).await);
-    let mut done = DeleteProgress { resume: resume.clone(), ..DeleteProgress::default() };
-    let mut stopping = StopSignals::listen()?;
+    let mut progress = DeleteProgress { resume: resume.clone(), ..DeleteProgress::default() };
+    let mut signals = StopSignals::listen()?;
     let ended = tokio::select! {
-        ended = follow(delete.after(resume.unwrap_or_default()), &mut done, &display) => Some(ended),
-        () = stopping.asked() => None,
+        ended = run_delete(delete.after(resume.unwrap_or_default()), &mut progress, &display) => Some(ended),
+        () = signals.received() => None,
     };
     display.finish();
     session.save()?;
-    let what = match done.deleted {
+
+    let what = match progress.deleted {
         0 => format!("cannot delete the range of '{}'", args.keyspace),
         keys => format!("deleted {} of '{}', but not the rest of the range", number_of(keys, "key"), args.keyspace),
     };
     let failure = match ended {
-        Some(Ok(())) => return show(context, &done),
+        Some(Ok(())) => return show(context, &progress),
         Some(Err(error)) => CliError::client(what, &error),
         None => CliError::interrupted(what, "stopped by a signal; the router may have deleted further keys"),
     };
-    Err(match &done.resume {
+
+    // The token continues after the last progress that the router has reported.
+    Err(match &progress.resume {
         Some(token) => failure.remedy(format!("repeat the command with --resume {}", Encoding::Hex.encode(token))),
         None if failure.exit == Exit::Interrupted => failure.remedy("repeat the command"),
         None => failure,
@@ -59,6 +63,7 @@ fn plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
         ("--start", "from", &range.start),
         ("--end", "before", &range.end),
     ];
+
     let mut plan = format!("delete all keys of '{}'", args.keyspace);
     for (option, words, bound) in bounds {
         let Some(bound) = bound else { continue };
@@ -79,27 +84,36 @@ async fn count_for_bar(keyspace: &Keyspace, args: &DeleteRangeArgs) -> Option<u6
     tokio::time::timeout(COUNT_WITHIN, keyspace.scan(args.range.range()).count()).await.ok()?.ok()
 }
 
-async fn follow(delete: DeleteRange, done: &mut DeleteProgress, display: &ProgressDisplay) -> Result<(), Error> {
+/// Runs the delete. `progress` stays valid if this fails or is cancelled.
+async fn run_delete(
+    delete: DeleteRange,
+    progress: &mut DeleteProgress,
+    display: &ProgressDisplay,
+) -> Result<(), Error> {
     let mut totals = std::pin::pin!(delete.progress());
     while let Some(total) = totals.try_next().await? {
-        display.add(total.deleted - done.deleted);
-        *done = total;
+        display.add(total.deleted - progress.deleted);
+        *progress = total;
     }
     Ok(())
 }
 
-fn show(context: &Context, done: &DeleteProgress) -> CommandResult {
+fn show(context: &Context, progress: &DeleteProgress) -> CommandResult {
     if context.global.verbose > 0 {
-        done.receipts.values().for_each(|receipt| context.show_write_receipt(receipt));
+        for receipt in progress.receipts.values() {
+            context.show_write_receipt(receipt);
+        }
     }
-    let receipts: Vec<_> = done.receipts.values().map(receipt_json).collect();
-    let at_least = if done.is_lower_bound { "at least " } else { "" };
-    let deleted = format!("{at_least}{}", number_of(done.deleted, "key"));
-    let text = match done.skipped {
+    let receipts: Vec<_> = progress.receipts.values().map(receipt_json).collect();
+
+    let at_least = if progress.is_lower_bound { "at least " } else { "" };
+    let deleted = format!("{at_least}{}", number_of(progress.deleted, "key"));
+    let text = match progress.skipped {
         0 => format!("deleted {deleted}\n"),
         skipped => format!("deleted {deleted}, and kept {} that changed meanwhile\n", number_of(skipped, "key")),
     };
-    let DeleteProgress { deleted, skipped, is_lower_bound, .. } = done;
+
+    let DeleteProgress { deleted, skipped, is_lower_bound, .. } = progress;
     context.show(
         json!({"deleted": deleted, "skipped": skipped, "is_lower_bound": is_lower_bound, "receipts": receipts}),
         text,

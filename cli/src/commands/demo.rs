@@ -9,32 +9,36 @@ use fulcrum_lab::demo::{self, DemoOptions, Story, keyspace_of};
 use fulcrum_lab::{Lab, tradeoff};
 use fulcrum_types::Mode;
 
+/// A random seed is below this number, so that it is easy to type again.
+const RANDOM_SEEDS: u64 = 1_000_000;
+
 /// Runs the demo.
 pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
-    let mut stopping = StopSignals::listen()?;
+    let mut signals = StopSignals::listen()?;
     let lab = tradeoff::start_lab(args.nodes).await.map_err(cannot_start)?;
-    let result = show(context, args, &lab, &mut stopping).await;
+    let result = play(context, args, &lab, &mut signals).await;
     lab.stop().await;
     result
 }
 
-async fn show(context: &Context, args: &DemoArgs, lab: &Lab, stopping: &mut StopSignals) -> CommandResult {
+async fn play(context: &Context, args: &DemoArgs, lab: &Lab, signals: &mut StopSignals) -> CommandResult {
     let json = args.json || context.json();
     let story = Story::new(json, context.global.verbose > 0);
-    let seed = args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
+    let seed = args.seed.unwrap_or_else(|| fastrand::u64(..RANDOM_SEEDS));
     let options = DemoOptions { duration: args.duration, clients: args.clients, seed };
+
     let results = tokio::select! {
-        results = demo::run(lab, options, story) => Some(results),
-        () = stopping.asked() => None,
-    };
-    let Some(results) = results else {
-        note("stopped before the demo was complete");
-        return Ok(Exit::Failed);
+        results = demo::run(lab, options, story) => results,
+        () = signals.received() => {
+            note("stopped before the demo was complete");
+            return Ok(Exit::Failed);
+        }
     };
     let results = results.map_err(|error| match error.downcast_ref() {
         Some(cause) => CliError::client(error.to_string(), cause),
         None => CliError::new(Exit::Failed, "DEMO", "cannot complete the demo", format!("{error:#}")),
     })?;
+
     let report = results.report(story);
     if json {
         note(format!("\n{report}"));
@@ -42,6 +46,7 @@ async fn show(context: &Context, args: &DemoArgs, lab: &Lab, stopping: &mut Stop
     } else {
         print(format!("\n{report}\n"))?;
     }
+
     if args.keep {
         story.say(&format!(
             "\nThe cluster keeps running. In another terminal:\n  export FULCRUM_ROUTER={}\n  \
@@ -50,7 +55,7 @@ async fn show(context: &Context, args: &DemoArgs, lab: &Lab, stopping: &mut Stop
             lab.router_address(),
             keyspace_of(Mode::Sync)
         ));
-        stopping.asked().await;
+        signals.received().await;
     }
     Ok(if results.holds() { Exit::Ok } else { Exit::Violation })
 }

@@ -20,21 +20,11 @@ const CONSOLE_PORT: u16 = 7480;
 
 /// Runs a cluster.
 pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
-    // Metrics are never encrypted here, even with `--tls`.
-    let ports = [
-        ("listen", Some(args.listen), args.tls.is_some()),
-        ("console-listen", args.console_listen, args.tls.is_some()),
-        ("metrics-listen", args.metrics_listen, false),
-    ];
-    for (flag, address, encrypted) in ports {
-        let Some(address) = address else { continue };
-        check_listen(flag, address, encrypted || args.insecure_listen).map_err(|_| {
-            let why = format!("other machines can reach {address}, and connections to it are not encrypted");
-            CliError::usage(format!("--{flag}"), why)
-                .remedy("use a loopback address, or allow it with --insecure-listen")
-        })?;
+    if !args.insecure_listen {
+        check_addresses(args)?;
     }
-    let mut stopping = StopSignals::listen()?;
+
+    let mut signals = StopSignals::listen()?;
     let options = LocalClusterOptions {
         nodes: args.nodes,
         data_dir: args.data_dir.clone(),
@@ -49,18 +39,39 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     let console = start_console(&cluster, args.console_listen)
         .await
         .map_err(|error| CliError::start("cannot start the web console", &error))?;
+
     if context.json() {
         print(format!("{}\n", as_json(&cluster, &console)))?
     } else {
         print(welcome(context, &cluster, &console, args))?
     }
-    let result = serve(&mut cluster, &mut stopping, args.interactive).await;
+    let result = serve(&mut cluster, &mut signals, args.interactive).await;
+
     note("stopping the cluster");
     drop(console);
     for (node, why) in cluster.stop().await {
         note(format!("{node} did not shut down cleanly: {why}"));
     }
     result
+}
+
+/// Fails if other machines can reach a port without encryption.
+fn check_addresses(args: &DevArgs) -> Result<(), CliError> {
+    if args.tls.is_none() {
+        check_unencrypted("listen", Some(args.listen))?;
+        check_unencrypted("console-listen", args.console_listen)?;
+    }
+    // Metrics are never encrypted here, even with `--tls`.
+    check_unencrypted("metrics-listen", args.metrics_listen)
+}
+
+fn check_unencrypted(flag: &str, address: Option<SocketAddr>) -> Result<(), CliError> {
+    let Some(address) = address else { return Ok(()) };
+    let may_be_public = false;
+    check_listen(flag, address, may_be_public).map_err(|_| {
+        let why = format!("other machines can reach {address}, and connections to it are not encrypted");
+        CliError::usage(format!("--{flag}"), why).remedy("use a loopback address, or allow it with --insecure-listen")
+    })
 }
 
 /// Starts the web console at `listen`. Without that address, uses the default port, or a free port if another process
@@ -75,7 +86,7 @@ async fn start_console(cluster: &LocalCluster, listen: Option<SocketAddr>) -> Re
 }
 
 /// Runs until a signal arrives or the last node fails. If `is_interactive`, executes the commands on standard input.
-async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals, is_interactive: bool) -> CommandResult {
+async fn serve(cluster: &mut LocalCluster, signals: &mut StopSignals, is_interactive: bool) -> CommandResult {
     let (sender, mut lines) = mpsc::channel(1);
     if is_interactive {
         // Tokio's reader of standard input would delay the exit until the next line.
@@ -83,22 +94,24 @@ async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals, is_intera
             std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
         });
     }
+
     loop {
         let (node, why) = tokio::select! {
-            () = stopping.asked() => return Ok(Exit::Ok),
+            () = signals.received() => return Ok(Exit::Ok),
             Some(line) = lines.recv() => {
                 note(execute(cluster, &line).await);
                 continue;
             }
             ended = cluster.node_ended() => ended,
         };
+
         cluster.forget_node(node);
         note(format!("{node} has stopped unexpectedly: {why}"));
-        let up = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();
-        if up == 0 {
+        let running = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();
+        if running == 0 {
             return Err(CliError::new(Exit::Failed, "STOPPED", "the cluster has stopped", "no node is running"));
         }
-        note(format!("nodes still running: {up}; groups with enough in-sync replicas continue to serve"));
+        note(format!("nodes still running: {running}; groups with enough in-sync replicas continue to serve"));
     }
 }
 
@@ -106,6 +119,7 @@ async fn serve(cluster: &mut LocalCluster, stopping: &mut StopSignals, is_intera
 async fn execute(cluster: &mut LocalCluster, line: &str) -> String {
     let (verb, name) = line.trim().split_once(' ').unwrap_or_default();
     let node = node_id(name.trim()).ok().filter(|node| cluster.nodes().any(|known| known == *node));
+
     match (verb, node) {
         ("kill", Some(node)) => {
             cluster.crash_node(node).await;
@@ -119,18 +133,20 @@ async fn execute(cluster: &mut LocalCluster, line: &str) -> String {
     }
 }
 
+/// Returns the addresses of the cluster, and the first commands to try.
 fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, args: &DevArgs) -> String {
     let paint = context.paint;
     let router = cluster.router_address();
-    let kept = match &args.data_dir {
+    let data_note = match &args.data_dir {
         Some(path) => format!("data is kept in {}", path.display()),
         None => "data is deleted on exit (keep it with --data-dir)".to_owned(),
     };
     let mut text = format!(
-        "{}: 1 router and {} shard-nodes in this process; {kept}\n\n",
+        "{}: 1 router and {} shard-nodes in this process; {data_note}\n\n",
         paint.bold(&format!("cluster {}", cluster.store().cluster_id())),
         args.nodes
     );
+
     let mut line = |name: &str, what: String| text.push_str(&format!("  {name:<9}{what}\n"));
     line("router", paint.cyan(&router.to_string()));
     line("console", paint.cyan(&console.url()));
@@ -140,15 +156,18 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
     if let Some(metrics) = cluster.router_metrics_address() {
         line("metrics", format!("http://{metrics}/metrics (for node N, add N to the port)"));
     }
-    let mut flag = match router.to_string().as_str() {
+
+    // Other commands need these variables to reach the cluster.
+    let mut variables = match router.to_string().as_str() {
         "127.0.0.1:7400" => String::new(),
         other => format!("  export FULCRUM_ROUTER={other}\n"),
     };
     if let Some(dir) = &args.tls {
-        flag.push_str(&format!("  {}\n", exports(dir)));
+        variables.push_str(&format!("  {}\n", exports(dir)));
     }
     text.push_str(&format!(
-        "\n{}\n{flag}  fulcrum keyspace create test\n  fulcrum put test hello world\n  fulcrum get test hello\n  fulcrum status\n\nPress Ctrl-C to stop the cluster.\n",
+        "\n{}\n{variables}  fulcrum keyspace create test\n  fulcrum put test hello world\n  \
+         fulcrum get test hello\n  fulcrum status\n\nPress Ctrl-C to stop the cluster.\n",
         paint.dim("In another terminal:")
     ));
     if args.interactive {

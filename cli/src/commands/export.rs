@@ -23,6 +23,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let scan = scan_at_levels(keyspace.scan(range), &args.read);
     let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
+
     let interrupted = interrupted(&writer)?;
     let progress = ProgressDisplay::start(&format!("export '{}'", args.keyspace), None);
     let written = tokio::select! {
@@ -33,9 +34,10 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         )),
     };
     let took = progress.finish();
-    let (records, siblings) = written?;
+    let ExportCounts { records, siblings } = written?;
     writer.finish()?;
     session.save()?;
+
     let to_file = args.file != Path::new("-");
     if context.json() && to_file {
         context.print_json(&json!({"exported": records, "seconds": took.as_secs_f64()}))?;
@@ -58,37 +60,49 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
 /// blocked on a full pipe.
 fn interrupted(writer: &ExportWriter) -> Result<impl Future<Output = ()> + use<>, CliError> {
     let has_unfinished = writer.file.as_ref().is_some_and(OutputFile::is_unfinished);
-    let stopping = has_unfinished.then(StopSignals::listen).transpose()?;
+    let signals = if has_unfinished { Some(StopSignals::listen()?) } else { None };
     Ok(async move {
-        match stopping {
-            Some(mut stopping) => stopping.asked().await,
+        match signals {
+            Some(mut signals) => signals.received().await,
             None => std::future::pending().await,
         }
     })
 }
 
-/// Writes all rows. Returns the number of records, and how many of them belong to keys with siblings.
+/// What an export has written.
+#[derive(Default)]
+struct ExportCounts {
+    records: u64,
+    /// Number of the records that belong to keys with siblings.
+    siblings: u64,
+}
+
+/// Writes all rows of the scan.
 async fn copy(
     scan: Scan,
     writer: &mut ExportWriter,
     keyspace: &str,
     progress: &ProgressDisplay,
-) -> Result<(u64, u64), CliError> {
-    let (mut records, mut siblings) = (0, 0);
-    let mut pages = std::pin::pin!(scan.pages());
+) -> Result<ExportCounts, CliError> {
     let what = format!("cannot export '{keyspace}'");
+    let mut counts = ExportCounts::default();
+    let mut pages = std::pin::pin!(scan.pages());
+
     while let Some(page) = pages.try_next().await.or_fail(&what)? {
         let rows = page.rows.len() as u64;
         for row in page.rows {
-            siblings += u64::from(row.siblings > 1);
+            if row.siblings > 1 {
+                counts.siblings += 1;
+            }
             writer.write(row)?;
         }
-        records += rows;
+        counts.records += rows;
         progress.add(rows);
     }
-    Ok((records, siblings))
+    Ok(counts)
 }
 
+/// The output of an export. Its errors name the file.
 struct ExportWriter {
     writer: RecordWriter,
     name: String,
@@ -98,17 +112,19 @@ struct ExportWriter {
 
 impl ExportWriter {
     fn open(path: &Path, format: Format) -> Result<Self, CliError> {
+        let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         if path == Path::new("-") {
             return Ok(ExportWriter {
-                writer: RecordWriter::new(Box::new(std::io::stdout()), format, false),
+                writer: RecordWriter::new(Box::new(std::io::stdout()), format, gzip),
                 name: "standard output".to_owned(),
                 file: None,
             });
         }
-        let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
+
         let name = path.display().to_string();
-        let opened = OutputFile::create(path, None).and_then(|file| Ok((file.writer()?, file)));
-        let (output, file) = opened.or_fail(format!("cannot write {name}"))?;
+        let what = format!("cannot write {name}");
+        let file = OutputFile::create(path, None).or_fail(&what)?;
+        let output = file.writer().or_fail(what)?;
         if file.is_unfinished() && path.exists() {
             show_plan(format!("replace the file {name} when the export is complete"));
         }
@@ -121,7 +137,11 @@ impl ExportWriter {
     }
 
     fn finish(self) -> Result<(), CliError> {
-        let finished = self.writer.finish().and_then(|()| self.file.map_or(Ok(()), OutputFile::finish));
-        finished.map_err(|error| CliError::file(format!("cannot complete {}", self.name), error))
+        let what = format!("cannot complete {}", self.name);
+        self.writer.finish().or_fail(&what)?;
+        if let Some(file) = self.file {
+            file.finish().or_fail(what)?;
+        }
+        Ok(())
     }
 }

@@ -7,7 +7,7 @@ use crate::ids::{group_id, node_id};
 use crate::render::{Table, bytes_field, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
-use fulcrum_types::Mutation;
+use fulcrum_types::{Mutation, WriteOp};
 use serde_json::{Value, json};
 
 /// Runs a `fulcrum failover` subcommand.
@@ -25,6 +25,7 @@ async fn report(context: &Context, group: Option<&str>, entries: bool) -> Comman
     let group = group.map(group_id).transpose()?;
     let admin = context.admin().await?;
     let report = admin.failover_report(group, entries).await.or_fail("cannot report failovers")?;
+
     context.show(as_json(&report), render(context, &report, entries))?;
     if !report.unreachable.is_empty() && !context.json() {
         note(format!("these nodes did not respond, so the report can be incomplete: {}", words(&report.unreachable)));
@@ -36,6 +37,7 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
     if report.certificates.is_empty() {
         return "no loss certificates: no failover has put an acknowledged write at risk\n".to_owned();
     }
+
     let mut table = Table::new(&["group", "keyspace", "epochs", "promoted at"])
         .right(&["acknowledged lost", "never acknowledged"])
         .left(&["loss", "extent"]);
@@ -44,15 +46,19 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
             certificate.group.to_string(),
             certificate.keyspace.clone(),
             format!("{} -> {}", certificate.old_epoch.0, certificate.new_epoch.0),
-            certificate.promotion.map_or("unknown".to_owned(), |at| at.to_string()),
+            certificate.promotion.map_or("unknown".to_owned(), |position| position.to_string()),
             certificate.acknowledged_lost.to_string(),
             certificate.never_acknowledged.to_string(),
-            state(certificate).to_owned(),
+            loss_state(certificate).to_owned(),
             extent(certificate),
         ]);
     }
+
     let mut text = table.render(context.paint);
-    for certificate in report.certificates.iter().filter(|_| entries) {
+    if !entries {
+        return text;
+    }
+    for certificate in &report.certificates {
         for entry in &certificate.entries {
             text.push_str(&entry_lines(certificate, entry));
         }
@@ -60,7 +66,7 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
     text
 }
 
-fn state(certificate: &Certificate) -> &'static str {
+fn loss_state(certificate: &Certificate) -> &'static str {
     match (certificate.acknowledged_lost, certificate.closed) {
         (0, _) => "-",
         (_, false) => "open",
@@ -98,52 +104,56 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
 }
 
 fn as_json(report: &FailoverReport) -> Value {
-    let mut all = json!(report);
-    for (at, certificate) in report.certificates.iter().enumerate() {
-        all["certificates"][at]["entries"] = certificate.entries.iter().map(entry_json).collect();
+    let mut document = json!(report);
+    for (position, certificate) in report.certificates.iter().enumerate() {
+        document["certificates"][position]["entries"] = certificate.entries.iter().map(entry_json).collect();
     }
-    all
+    document
 }
 
 fn entry_json(entry: &LostEntry) -> Value {
-    let writes = entry.writes.iter().map(|write| {
-        let mut object = json!({});
-        bytes_field(&mut object, "key", &write.key, Encoding::Text);
-        match &write.mutation {
-            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
-                bytes_field(&mut object, "put", value, Encoding::Text);
-            }
-            Mutation::Delete => object["delete"] = true.into(),
-            Mutation::Increment { by, at_least, .. } => {
-                object["increment"] = json!(by);
-                if let Some(bound) = at_least {
-                    object["at_least"] = json!(bound);
-                }
-            }
-            Mutation::Renew { ttl } => object["renew_ms"] = json!(ttl.as_millis()),
-        }
-        object
-    });
     json!({
         "epoch": entry.position.epoch.0,
         "index": entry.position.index.0,
         "acknowledged": entry.acknowledged,
         "time_ms": entry.time_ms,
-        "writes": writes.collect::<Vec<_>>(),
+        "writes": entry.writes.iter().map(write_json).collect::<Vec<_>>(),
     })
+}
+
+fn write_json(write: &WriteOp) -> Value {
+    let mut object = json!({});
+    bytes_field(&mut object, "key", &write.key, Encoding::Text);
+
+    match &write.mutation {
+        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
+            bytes_field(&mut object, "put", value, Encoding::Text);
+        }
+        Mutation::Delete => object["delete"] = true.into(),
+        Mutation::Increment { by, at_least, .. } => {
+            object["increment"] = json!(by);
+            if let Some(bound) = at_least {
+                object["at_least"] = json!(bound);
+            }
+        }
+        Mutation::Renew { ttl } => object["renew_ms"] = json!(ttl.as_millis()),
+    }
+    object
 }
 
 async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandResult {
     let group = group_id(group)?;
     let node = node.map(node_id).transpose()?;
+
     let admin = context.admin().await?;
-    let led = admin
+    let primary = admin
         .promote(group, node)
         .await
         .or_fail_change(format!("cannot change the primary of {group}"), "fulcrum status")?;
+
     context.show(
-        json!({"group": group.0, "node": led.node, "epoch": led.epoch}),
-        format!("n{} is the primary of {group} now; nothing was lost\n", led.node),
+        json!({"group": group.0, "node": primary.node, "epoch": primary.epoch}),
+        format!("n{} is the primary of {group} now; nothing was lost\n", primary.node),
     )
 }
 
@@ -157,13 +167,15 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
             CliError::usage(format!("{group} was not started from {node}"), why).remedy("confirm with --accept-loss")
         );
     }
+
     let admin = context.admin().await?;
-    let led = admin
+    let primary = admin
         .force_start(group, node)
         .await
         .or_fail_change(format!("cannot start {group} from {node}"), "fulcrum status")?;
+
     context.show(
-        json!({"group": group.0, "node": node.0, "epoch": led.epoch}),
+        json!({"group": group.0, "node": node.0, "epoch": primary.epoch}),
         format!(
             "started {group} with the data of {node}; acknowledged writes that {node} did not have are lost; \
              `fulcrum failover report {group}` lists them when the other replicas have returned\n"

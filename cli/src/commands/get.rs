@@ -18,71 +18,77 @@ use std::io::IsTerminal;
 pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
-    let got = at_levels(keyspace.get(&key), &args.read)
+    let result = at_levels(keyspace.get(&key), &args.read)
         .siblings()
         .await
-        .or_fail(format!("cannot get {}", args.key.named()))?;
+        .or_fail(format!("cannot get {}", args.key.describe()))?;
     session.save()?;
+
     let encoding = args.encoding.encoding();
-    let exit = match got.values.len() {
+    let exit = match result.values.len() {
         0 => Exit::NotFound,
         1 => Exit::Ok,
         _ => Exit::Conflict,
     };
     if context.json() {
-        context.print_json(&as_json(&key, &got, encoding))?;
+        context.print_json(&as_json(&key, &result, encoding))?;
         return Ok(exit);
     }
-    for found in &got.values {
+
+    for found in &result.values {
         match encoding {
             Encoding::Text if std::io::stdout().is_terminal() => print(format!("{}\n", visible_lines(&found.value)))?,
             Encoding::Text => print([&found.value[..], b"\n"].concat())?,
             _ => print(format!("{}\n", encoding.encode(&found.value)))?,
         }
     }
-    let causal = Encoding::Hex.encode(&got.context);
+
+    let causal_context = Encoding::Hex.encode(&result.context);
     match exit {
-        Exit::NotFound => note(format!("not found: {}", args.key.named())),
+        Exit::NotFound => note(format!("not found: {}", args.key.describe())),
         Exit::Conflict => note(format!(
             "{} has {} siblings: values that were written concurrently. Replace them with a merged value:\n  \
-             fulcrum put {} {} VALUE --context {causal}",
-            args.key.named(),
-            got.values.len(),
+             fulcrum put {} {} VALUE --context {causal_context}",
+            args.key.describe(),
+            result.values.len(),
             args.key.keyspace,
             shell_word(&key)
         )),
-        _ if context.global.verbose > 0 && !causal.is_empty() => note(format!("context {causal}")),
+        _ if context.global.verbose > 0 && !causal_context.is_empty() => note(format!("context {causal_context}")),
         _ => {}
     }
-    context.show_receipt(&got.receipt);
+    context.show_receipt(&result.receipt);
     Ok(exit)
 }
 
-fn as_json(key: &[u8], got: &SiblingsResult, encoding: Encoding) -> Value {
-    let mut object = json!({"found": !got.values.is_empty(), "receipt": receipt_json(&got.receipt)});
+fn as_json(key: &[u8], result: &SiblingsResult, encoding: Encoding) -> Value {
+    let mut object = json!({"found": !result.values.is_empty(), "receipt": receipt_json(&result.receipt)});
     bytes_field(&mut object, "key", key, Encoding::Text);
-    if let [found] = &got.values[..] {
-        value_fields(&mut object, found, encoding);
+    if let [found] = &result.values[..] {
+        add_value_fields(&mut object, found, encoding);
     }
-    if let Some(version) = got.version {
+    if let Some(version) = result.version {
         object["version"] = version.0.into();
     }
-    if !got.receipt.mode.is_ordered() {
-        let siblings = got.values.iter().map(|sibling| {
+
+    if !result.receipt.mode.is_ordered() {
+        let siblings = result.values.iter().map(|sibling| {
             let mut object = json!({});
-            value_fields(&mut object, sibling, encoding);
+            add_value_fields(&mut object, sibling, encoding);
             object
         });
         object["siblings"] = siblings.collect();
-        object["context"] = Encoding::Hex.encode(&got.context).into();
+        object["context"] = Encoding::Hex.encode(&result.context).into();
     }
     object
 }
 
-fn value_fields(object: &mut Value, sibling: &Sibling, encoding: Encoding) {
+fn add_value_fields(object: &mut Value, sibling: &Sibling, encoding: Encoding) {
     bytes_field(object, "value", &sibling.value, encoding);
-    let times = [("written_at_ms", sibling.written_at_ms), ("expires_at_ms", sibling.expires_at_ms)];
-    for (name, time_ms) in times.into_iter().filter(|(_, time_ms)| *time_ms > 0) {
-        object[name] = time_ms.into();
+    if sibling.written_at_ms > 0 {
+        object["written_at_ms"] = sibling.written_at_ms.into();
+    }
+    if sibling.expires_at_ms > 0 {
+        object["expires_at_ms"] = sibling.expires_at_ms.into();
     }
 }

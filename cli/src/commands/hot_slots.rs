@@ -13,46 +13,68 @@ const SLOTS_SHOWN: usize = 3;
 pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
     let mut table = Table::new(&["keyspace"]).right(&["hot slot"]).left(&["group"]).right(&["requests/s", "bytes/s"]);
     let names: BTreeSet<&str> = status.groups.iter().map(|group| group.keyspace.as_str()).collect();
+
     for name in names {
-        let (traffic, groups) = of_keyspace(status, name);
+        let KeyspaceTraffic { traffic, owners } = KeyspaceTraffic::new(status, name);
         if traffic.total.requests == 0 {
             continue;
         }
-        let mut row = |slot: String, group: String, rate: &Rate| {
-            table.row([name.to_owned(), slot, group, count(rate.requests), bytes(rate.bytes)]);
-        };
-        row("all".to_owned(), "-".to_owned(), &traffic.total);
-        let top = |measure| traffic.ranked_by(measure).into_iter().take(SLOTS_SHOWN);
-        let shown: Vec<_> = top(|rate| rate.requests).chain(top(|rate| rate.bytes)).collect();
-        for (slot, rate) in traffic.hot_slots.iter().filter(|hot| shown.contains(hot)) {
-            let group = groups.get(slot).map(GroupId::to_string);
-            row(slot.0.to_string(), group.unwrap_or_default(), rate);
+        table.row(cells(name, "all", "-", &traffic.total));
+
+        let by_requests = traffic.ranked_by(|rate| rate.requests).into_iter().take(SLOTS_SHOWN);
+        let by_bytes = traffic.ranked_by(|rate| rate.bytes).into_iter().take(SLOTS_SHOWN);
+        let hottest: Vec<_> = by_requests.chain(by_bytes).collect();
+        for (slot, rate) in traffic.hot_slots.iter().filter(|hot| hottest.contains(hot)) {
+            let group = owners.get(slot).map(GroupId::to_string).unwrap_or_default();
+            table.row(cells(name, &slot.0.to_string(), &group, rate));
         }
     }
+
     if table.is_empty() { String::new() } else { format!("\n{}", table.render(paint)) }
+}
+
+fn cells(keyspace: &str, slot: &str, group: &str, rate: &Rate) -> [String; 5] {
+    [keyspace.to_owned(), slot.to_owned(), group.to_owned(), count(rate.requests), bytes(rate.bytes)]
 }
 
 /// The rates of a keyspace and of its hottest slots.
 pub(super) fn as_json(status: &ClusterStatus, keyspace: &str) -> Value {
-    let (traffic, groups) = of_keyspace(status, keyspace);
-    let mut all = json!(v1::Traffic::from(&traffic));
-    for (at, (slot, _)) in traffic.hot_slots.iter().enumerate() {
-        all["hot_slots"][at]["group"] = json!(groups.get(slot));
+    let KeyspaceTraffic { traffic, owners } = KeyspaceTraffic::new(status, keyspace);
+    let mut document = json!(v1::Traffic::from(&traffic));
+    for (index, (slot, _)) in traffic.hot_slots.iter().enumerate() {
+        document["hot_slots"][index]["group"] = json!(owners.get(slot));
     }
-    all
+    document
 }
 
-/// Returns the traffic of a keyspace, and the group of each hot slot. Shortly after a move, two groups report the same
-/// slot. The one with more requests then counts as its group.
-fn of_keyspace(status: &ClusterStatus, keyspace: &str) -> (Traffic, BTreeMap<Slot, GroupId>) {
-    let groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
-    let parts: Vec<(GroupId, Traffic)> = groups.map(|group| (GroupId(group.id), group.traffic())).collect();
-    let sum = Traffic::sum(parts.iter().map(|(_, traffic)| traffic));
-    let owners = sum.hot_slots.iter().filter_map(|(slot, _)| {
-        let rate = |traffic: &Traffic| (traffic.of_slot(*slot).requests, traffic.of_slot(*slot).bytes);
-        let (group, _) = parts.iter().max_by_key(|(_, traffic)| rate(traffic))?;
-        Some((*slot, *group))
-    });
-    let owners = owners.collect();
-    (sum, owners)
+/// The traffic of all groups of a keyspace.
+struct KeyspaceTraffic {
+    traffic: Traffic,
+    /// The group of each hot slot.
+    owners: BTreeMap<Slot, GroupId>,
+}
+
+impl KeyspaceTraffic {
+    fn new(status: &ClusterStatus, keyspace: &str) -> Self {
+        let by_group: Vec<(GroupId, Traffic)> = status
+            .groups
+            .iter()
+            .filter(|group| group.keyspace == keyspace)
+            .map(|group| (GroupId(group.id), group.traffic()))
+            .collect();
+        let traffic = Traffic::sum(by_group.iter().map(|(_, traffic)| traffic));
+
+        // Shortly after a move, two groups report the same slot. The one with more requests counts as its owner.
+        let mut owners = BTreeMap::new();
+        for (slot, _) in &traffic.hot_slots {
+            let busiest = by_group.iter().max_by_key(|(_, traffic)| {
+                let rate = traffic.of_slot(*slot);
+                (rate.requests, rate.bytes)
+            });
+            if let Some((group, _)) = busiest {
+                owners.insert(*slot, *group);
+            }
+        }
+        Self { traffic, owners }
+    }
 }

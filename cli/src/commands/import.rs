@@ -7,11 +7,11 @@
 use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::loader::{BatchSender, LoadOptions, LoadedValues, NumberedRecord, Overwrite, load};
+use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::outage::OUTAGE;
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
-use fulcrum_client::{Error, Keyspace, KeyspaceInfo};
+use fulcrum_client::{Error, KeyspaceInfo};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Maximum number of bad records that are listed individually. The others are only counted.
-const NAMED: usize = 20;
+const LISTED_MAX: usize = 20;
 /// Records per batch if the options of the keyspace cannot be read.
 const FALLBACK_BATCH: usize = 256;
 /// A batch waits for those before it. It gets the deadline once for each so many batches in flight.
@@ -29,9 +29,11 @@ const BATCHES_PER_DEADLINE: u64 = 8;
 
 /// Errors that the reading thread found.
 #[derive(Default)]
-struct ReadResult {
+struct InputErrors {
+    /// The first malformed lines, at most `LISTED_MAX`.
     malformed: Vec<LineError>,
     malformed_total: u64,
+    /// The error that has ended the input early.
     failed: Option<ReadError>,
 }
 
@@ -39,25 +41,29 @@ struct ReadResult {
 pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let ImportInput { bytes, name, size } = open(&args.file)?;
     let format = args.format.or_else(|| Format::of_name(&args.file));
+
     let (client, session) = context.client_in_session().await?;
     let target = client.admin().show_keyspace(&args.keyspace).await;
     let values = loaded_values(&target, args)?;
     // A router that has never answered probably has another address.
     let retry_for = if matches!(target, Err(Error::Unreachable { .. })) { Duration::ZERO } else { OUTAGE };
-    let batch = args
-        .batch
-        .map(usize::from)
-        .unwrap_or(target.map_or(FALLBACK_BATCH, |found| BatchSender::records_for(&found.options)));
+    let batch = match (args.batch, &target) {
+        (Some(records), _) => usize::from(records),
+        (None, Ok(keyspace)) => BatchSender::records_for(&keyspace.options),
+        (None, Err(_)) => FALLBACK_BATCH,
+    };
+
     show_plan(format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace));
     let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
-    let keyspace = client.keyspace(&args.keyspace).within(deadline);
-    let keyspace = session.session().into_iter().fold(keyspace, Keyspace::in_session);
+    let keyspace = session.attach(client.keyspace(&args.keyspace).within(deadline));
+
+    // Another thread parses the input, while this task writes its batches.
     let (sender, source) = BatchSender::new(batch, values);
     let keep_going = args.keep_going;
     let progress = Arc::new(ProgressDisplay::of_file(&format!("import {name}"), size));
-    let shown = Arc::clone(&progress);
+    let reader_progress = Arc::clone(&progress);
     let reading = tokio::task::spawn_blocking(move || {
-        read(bytes, format, sender, keep_going, |so_far| shown.read_so_far(so_far))
+        read(bytes, format, sender, keep_going, |consumed| reader_progress.read_so_far(consumed))
     });
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
@@ -67,61 +73,80 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         retry_for,
     };
     let loaded = load(&keyspace, source, options, |records, _| progress.add(records)).await;
-    let found = reading.await.or_fail("cannot read the input")?;
+    let errors = reading.await.or_fail("cannot read the input")?;
     let took = progress.finish();
     session.save()?;
 
-    let mut named: Vec<(u64, String)> = found.malformed.into_iter().map(|bad| (bad.line, bad.reason)).collect();
-    named.extend(loaded.refused.iter().map(|bad| (bad.line, bad.error.to_string())));
-    named.sort();
-    let bad_total = found.malformed_total + loaded.refused.len() as u64;
-    named.truncate(NAMED);
+    print_summary(context, &name, &errors, &loaded, took)?;
+    let bad_total = errors.malformed_total + loaded.refused.len() as u64;
+    exit_of_import(&name, keep_going, errors.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
+}
+
+/// Prints the totals, and the first lines that were malformed or rejected.
+fn print_summary(
+    context: &Context,
+    name: &str,
+    errors: &InputErrors,
+    loaded: &LoadResult,
+    took: Duration,
+) -> Result<(), CliError> {
+    let mut listed = errors.malformed.clone();
+    listed.extend(loaded.refused.iter().map(|bad| LineError { line: bad.line, reason: bad.error.to_string() }));
+    listed.sort_by_key(|bad| bad.line);
+    listed.truncate(LISTED_MAX);
+
     if context.json() {
-        let bad = named.iter().map(|(line, reason)| json!({"line": line, "reason": reason}));
-        context.print_json(&json!({
+        let bad: Vec<Value> = listed.iter().map(|bad| json!({"line": bad.line, "reason": bad.reason})).collect();
+        return context.print_json(&json!({
             "imported": loaded.written,
-            "malformed": found.malformed_total,
+            "malformed": errors.malformed_total,
             "refused": loaded.refused.len(),
-            "bad": bad.collect::<Vec<Value>>(),
+            "bad": bad,
             "seconds": took.as_secs_f64(),
-            "input_error": found.failed.as_ref().map(ToString::to_string),
-        }))?;
-    } else {
-        for (line, reason) in &named {
-            note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
-        }
-        if bad_total > named.len() as u64 {
-            note(format!("{name}: {} more lines were malformed or rejected", count(bad_total - named.len() as u64)));
-        }
-        let speed = rate(loaded.written, took);
-        note(format!(
-            "imported {} in {} ({speed}/s), {} malformed or rejected",
-            number_of(loaded.written, "record"),
-            span(took),
-            count(bad_total)
-        ));
+            "input_error": errors.failed.as_ref().map(ToString::to_string),
+        }));
     }
-    ending(&name, keep_going, found.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
+
+    for LineError { line, reason } in &listed {
+        note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
+    }
+    let bad_total = errors.malformed_total + loaded.refused.len() as u64;
+    let unlisted = bad_total - listed.len() as u64;
+    if unlisted > 0 {
+        note(format!("{name}: {} more lines were malformed or rejected", count(unlisted)));
+    }
+
+    let records = number_of(loaded.written, "record");
+    let speed = rate(loaded.written, took);
+    note(format!("imported {records} in {} ({speed}/s), {} malformed or rejected", span(took), count(bad_total)));
+    Ok(())
 }
 
 /// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
-fn loaded_values(found: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Result<LoadedValues, CliError> {
-    let what = || format!("cannot import siblings into '{}'", args.keyspace);
-    match (found, args.siblings) {
-        (Ok(keyspace), true) if LoadedValues::of(&keyspace.options) == LoadedValues::Siblings => {
-            Ok(LoadedValues::Siblings)
-        }
-        (Ok(_), true) => {
-            let why = "only a leaderless keyspace with `--conflicts siblings` stores siblings; nothing was imported";
-            Err(CliError::usage(what(), why).remedy("omit --siblings, so that the last record of each key wins"))
-        }
-        (Err(error), true) => Err(CliError::client(what(), error)),
-        (Ok(keyspace), false) => Ok(LoadedValues::without_siblings(&keyspace.options)),
-        (Err(_), false) => Ok(LoadedValues::Single),
+fn loaded_values(target: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Result<LoadedValues, CliError> {
+    if !args.siblings {
+        return match target {
+            Ok(keyspace) => Ok(LoadedValues::without_siblings(&keyspace.options)),
+            Err(_) => Ok(LoadedValues::Single),
+        };
     }
+
+    let what = format!("cannot import siblings into '{}'", args.keyspace);
+    let keyspace = target.as_ref().map_err(|error| CliError::client(&what, error))?;
+    if LoadedValues::of(&keyspace.options) != LoadedValues::Siblings {
+        let why = "only a leaderless keyspace with `--conflicts siblings` stores siblings; nothing was imported";
+        return Err(CliError::usage(what, why).remedy("omit --siblings, so that the last record of each key wins"));
+    }
+    Ok(LoadedValues::Siblings)
 }
 
-fn ending(name: &str, keep_going: bool, failed: Option<ReadError>, refused: Option<&Error>, bad: u64) -> CommandResult {
+fn exit_of_import(
+    name: &str,
+    keep_going: bool,
+    failed: Option<ReadError>,
+    refused: Option<&Error>,
+    bad: u64,
+) -> CommandResult {
     let what = format!("the import of {name} is not complete");
     if let Some(error) = failed {
         return Err(CliError::file(what, error));
@@ -129,6 +154,7 @@ fn ending(name: &str, keep_going: bool, failed: Option<ReadError>, refused: Opti
     if keep_going {
         return Ok(if bad == 0 { Exit::Ok } else { Exit::Partial });
     }
+
     if let Some(error) = refused {
         return Err(CliError::client(what, error));
     }
@@ -150,6 +176,7 @@ fn open(path: &Path) -> Result<ImportInput, CliError> {
     if path == Path::new("-") {
         return Ok(ImportInput { bytes: Box::new(std::io::stdin()), name: "standard input".to_owned(), size: None });
     }
+
     let name = path.display().to_string();
     let file = File::open(path).or_fail(format!("cannot open {name}"))?;
     let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file);
@@ -163,19 +190,20 @@ fn read(
     format: Option<Format>,
     mut sender: BatchSender,
     keep_going: bool,
-    so_far: impl Fn(u64),
-) -> ReadResult {
-    let mut found = ReadResult::default();
+    report_bytes: impl Fn(u64),
+) -> InputErrors {
+    let mut errors = InputErrors::default();
     let reader = match RecordReader::open(input, format) {
         Ok(reader) => reader,
         Err(error) => {
-            found.failed = Some(error);
-            return found;
+            errors.failed = Some(error);
+            return errors;
         }
     };
+
     let consumed = reader.consumed();
     for (line, item) in (1..).zip(reader) {
-        so_far(consumed.load(Ordering::Relaxed));
+        report_bytes(consumed.load(Ordering::Relaxed));
         match item {
             Ok(Ok(record)) => {
                 if !sender.send(NumberedRecord { line, record }) {
@@ -183,50 +211,50 @@ fn read(
                 }
             }
             Ok(Err(bad)) => {
-                found.malformed_total += 1;
-                if found.malformed.len() < NAMED {
-                    found.malformed.push(bad);
+                errors.malformed_total += 1;
+                if errors.malformed.len() < LISTED_MAX {
+                    errors.malformed.push(bad);
                 }
                 if !keep_going {
                     break;
                 }
             }
             Err(error) => {
-                found.failed = Some(error);
+                errors.failed = Some(error);
                 break;
             }
         }
     }
-    found
+    errors
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, ReadResult) {
+    fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputErrors) {
         let (sender, mut source) = BatchSender::new(100, LoadedValues::Single);
-        let found = read(Box::new(text.as_bytes()), None, sender, keep_going, |_| {});
-        (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), found)
+        let errors = read(Box::new(text.as_bytes()), None, sender, keep_going, |_| {});
+        (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), errors)
     }
 
     #[test]
     fn malformed_lines_are_skipped_only_with_keep_going() {
         let text = "a\t1\nbroken\nb\t2\n\nc\t3\n";
-        let (lines, found) = read_all(text, true);
+        let (lines, errors) = read_all(text, true);
         assert_eq!(lines, [1, 3, 5]);
-        assert_eq!(found.malformed_total, 2);
-        let (lines, found) = read_all(text, false);
+        assert_eq!(errors.malformed_total, 2);
+        let (lines, errors) = read_all(text, false);
         assert_eq!(lines, [1]);
-        assert_eq!(found.malformed[0].line, 2);
+        assert_eq!(errors.malformed[0].line, 2);
     }
 
     #[test]
     fn the_exit_code_shows_how_the_import_ended() {
-        assert_eq!(ending("f", true, None, None, 0), Ok(Exit::Ok));
-        assert_eq!(ending("f", true, None, None, 3), Ok(Exit::Partial));
-        assert_eq!(ending("f", false, None, None, 1).unwrap_err().code, "MALFORMED");
+        assert_eq!(exit_of_import("f", true, None, None, 0), Ok(Exit::Ok));
+        assert_eq!(exit_of_import("f", true, None, None, 3), Ok(Exit::Partial));
+        assert_eq!(exit_of_import("f", false, None, None, 1).unwrap_err().code, "MALFORMED");
         let gone = Error::Unreachable { reason: "refused".into() };
-        assert_eq!(ending("f", false, None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
+        assert_eq!(exit_of_import("f", false, None, Some(&gone), 1).unwrap_err().exit, Exit::Unreachable);
     }
 }

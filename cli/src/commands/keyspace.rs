@@ -12,7 +12,8 @@ use fulcrum_types::RequestError;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-pub(super) const NO_KEYSPACES: &str = "no keyspaces; create one with `fulcrum keyspace create NAME`\n";
+const NO_KEYSPACES: &str = "no keyspaces; create one with `fulcrum keyspace create NAME`\n";
+/// The command that shows whether a change was applied.
 pub(super) const LIST: &str = "fulcrum keyspace list";
 /// Interval between checks for the completion of a keyspace change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,13 +34,16 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let spec = spec(&args.options);
     // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
     spec.resolve().map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
+
     let admin = context.admin().await?;
     let what = format!("cannot create keyspace '{}'", args.name);
     let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
+
     context
         .show(keyspace_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
 }
 
+/// Converts the flags to the options of a request.
 pub(super) fn spec(args: &KeyspaceOptionArgs) -> KeyspaceSpec {
     KeyspaceSpec {
         mode: args.mode.clone(),
@@ -73,6 +77,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         min_in_sync: args.min_in_sync,
         ..KeyspaceSpec::default()
     };
+
     let admin = context.admin().await?;
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
@@ -80,12 +85,16 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     for weakening in weakenings(&before, target_of(&keyspace)) {
         note(format!("warning: {weakening}"));
     }
+
     if let Some(target) = keyspace.becoming.take() {
         let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
         let changed = changed.map_err(|_| unfinished(name, args.wait))?;
         keyspace = changed.or_fail(&what)?;
     }
-    context.show(keyspace_json(&keyspace), format!("changed keyspace '{name}': {}\n", changeable(&keyspace.options)))
+    context.show(
+        keyspace_json(&keyspace),
+        format!("changed keyspace '{name}': {}\n", changeable_options(&keyspace.options)),
+    )
 }
 
 /// Returns the options that apply when the change in progress is complete. Without a change, the current options.
@@ -99,18 +108,19 @@ pub(super) fn weakenings(before: &KeyspaceOptions, after: &KeyspaceOptions) -> V
         ("replication_factor", before.replication_factor, after.replication_factor),
         ("min_in_sync", before.min_in_sync, after.min_in_sync),
     ];
-    let mut found = Vec::new();
+    let mut warnings = Vec::new();
     for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
-        found.push(format!("{option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
+        warnings.push(format!("{option} drops from {old} to {new}, so writes may be stored on fewer replicas"));
     }
+
     if after.mode.may_lose_writes() && !before.mode.may_lose_writes() {
         let text = "an async keyspace can lose writes in a failover, and rejects transactions and linearizable reads";
-        found.push(text.to_owned());
+        warnings.push(text.to_owned());
     }
     if before.wait_after_restart && !after.wait_after_restart {
-        found.push("without wait_after_restart, an older copy of one disk can lose acknowledged writes".to_owned());
+        warnings.push("without wait_after_restart, an older copy of one disk can lose acknowledged writes".to_owned());
     }
-    found
+    warnings
 }
 
 /// Waits until the keyspace has these options. Ignores outages, because the change continues without this client.
@@ -139,6 +149,7 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
 async fn list(context: &Context) -> CommandResult {
     let admin = context.admin().await?;
     let keyspaces = admin.list_keyspaces().await.or_fail("cannot list keyspaces")?;
+
     let mut table =
         Table::new(&["keyspace", "mode"]).right(&["replicas", "groups"]).left(&["default level", "fsync", "state"]);
     for keyspace in &keyspaces {
@@ -153,6 +164,7 @@ async fn list(context: &Context) -> CommandResult {
             state(keyspace),
         ]);
     }
+
     let text = if table.is_empty() { NO_KEYSPACES.to_owned() } else { table.render(context.paint) };
     context.show(keyspaces.iter().map(keyspace_json).collect::<Value>(), text)
 }
@@ -160,14 +172,16 @@ async fn list(context: &Context) -> CommandResult {
 async fn show(context: &Context, name: &str) -> CommandResult {
     let admin = context.admin().await?;
     let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
+
     let mut table = Table::new(&["option", "value"]);
     table.row(["name".to_owned(), keyspace.name.clone()]);
     table.row(["id".to_owned(), keyspace.id.to_string()]);
     for (option, value) in options_of(&keyspace.options) {
         table.row([option.to_owned(), if option == "groups" { words(&keyspace.groups) } else { value }]);
     }
+
     if let Some(target) = &keyspace.becoming {
-        table.row(["changing to".to_owned(), changeable(target)]);
+        table.row(["changing to".to_owned(), changeable_options(target)]);
     }
     if let Some(scaling) = &keyspace.scaling {
         table.row(["state".to_owned(), scale::heading(scaling)]);
@@ -189,12 +203,14 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
         let why = "dropping it deletes all its data permanently";
         return Err(CliError::usage(format!("keyspace '{name}' was not dropped"), why).remedy("confirm with --yes"));
     }
+
     let admin = context.admin().await?;
     let dropped = if force { admin.force_drop_keyspace(name).await } else { admin.drop_keyspace(name).await };
     dropped.or_fail_change(format!("cannot drop keyspace '{name}'"), LIST)?;
     context.show(json!({"dropped": name}), format!("dropped keyspace '{name}'\n"))
 }
 
+/// Describes what is happening to a keyspace, in a few words.
 pub(super) fn state(keyspace: &KeyspaceInfo) -> String {
     match &keyspace.becoming {
         _ if keyspace.dropping => "dropping".to_owned(),
@@ -206,12 +222,15 @@ pub(super) fn state(keyspace: &KeyspaceInfo) -> String {
 }
 
 /// Formats the options that `fulcrum keyspace alter` can change.
-fn changeable(options: &KeyspaceOptions) -> String {
-    let rules = match options.mode.is_ordered() {
-        true if options.wait_after_restart => format!("min_in_sync {}, wait_after_restart", options.min_in_sync),
-        true => format!("min_in_sync {}", options.min_in_sync),
-        false => leaderless_rules(options),
+fn changeable_options(options: &KeyspaceOptions) -> String {
+    let rules = if !options.mode.is_ordered() {
+        leaderless_rules(options)
+    } else if options.wait_after_restart {
+        format!("min_in_sync {}, wait_after_restart", options.min_in_sync)
+    } else {
+        format!("min_in_sync {}", options.min_in_sync)
     };
+
     format!(
         "{}, {}, {rules}, default level {}{}",
         options.mode,
@@ -232,6 +251,7 @@ fn leaderless_rules(options: &KeyspaceOptions) -> String {
     )
 }
 
+/// Describes the main options in one line.
 pub(super) fn summary(options: &KeyspaceOptions) -> String {
     let rules = if options.mode.is_ordered() { String::new() } else { format!(", {}", leaderless_rules(options)) };
     format!(
@@ -255,6 +275,7 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
         ("fsync", options.fsync.to_string()),
         ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),
     ];
+
     if !options.mode.is_ordered() {
         rows.extend([
             ("conflicts", options.conflicts.to_string()),
@@ -264,6 +285,7 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
         ]);
         return rows;
     }
+
     rows.extend([
         ("min_in_sync", options.min_in_sync.to_string()),
         ("idempotency_retention", duration::format(options.idempotency_retention)),

@@ -15,6 +15,7 @@ const ROUTER_PORT: u16 = 7400;
 const PAGE_PORT: u16 = 7480;
 /// Number of clients at the start.
 const CLIENTS: u32 = 4;
+const KEYSPACES_PER_LINE: usize = 4;
 
 /// Runs the lab until a signal arrives, or runs a subcommand.
 pub async fn run(context: &Context, args: &LabArgs) -> CommandResult {
@@ -26,24 +27,26 @@ pub async fn run(context: &Context, args: &LabArgs) -> CommandResult {
         }
         return scenarios::run(context, command, options).await;
     }
-    let mut stopping = StopSignals::listen()?;
-    let options = LabOptions { listen: args.listen.unwrap_or_else(|| preferred(ROUTER_PORT)), ..options };
+
+    let mut signals = StopSignals::listen()?;
+    let options = LabOptions { listen: args.listen.unwrap_or_else(|| preferred_address(ROUTER_PORT)), ..options };
     let lab = Lab::start(options).await.map_err(cannot_start)?;
-    let result = serve(context, &lab, args, &mut stopping).await;
+    let result = serve(context, &lab, args, &mut signals).await;
     lab.stop().await;
     result
 }
 
-async fn serve(context: &Context, lab: &Lab, args: &LabArgs, stopping: &mut StopSignals) -> CommandResult {
-    let listen = args.console_listen.unwrap_or_else(|| preferred(PAGE_PORT));
+async fn serve(context: &Context, lab: &Lab, args: &LabArgs, signals: &mut StopSignals) -> CommandResult {
+    let listen = args.console_listen.unwrap_or_else(|| preferred_address(PAGE_PORT));
     let page = LabPage::start(lab, listen).await.map_err(cannot_start)?;
     lab.set_load(CLIENTS);
+
     if context.json() {
         print(format!("{}\n", json!({ "page": page.url(), "router": lab.router_address() })))?
     } else {
         print(welcome(context, lab, &page))?
     }
-    stopping.asked().await;
+    signals.received().await;
     Ok(Exit::Ok)
 }
 
@@ -52,22 +55,24 @@ pub(super) fn cannot_start(error: LabError) -> CliError {
 }
 
 /// Returns the loopback address with this port, or with port 0 if this port is in use.
-fn preferred(port: u16) -> SocketAddr {
-    let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-    address(TcpListener::bind(address(port)).map_or(0, |_| port))
+fn preferred_address(port: u16) -> SocketAddr {
+    let is_free = TcpListener::bind(loopback(port)).is_ok();
+    if is_free { loopback(port) } else { loopback(0) }
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
 }
 
 fn welcome(context: &Context, lab: &Lab, page: &LabPage) -> String {
     let paint = context.paint;
     let router = lab.router_address();
     let keyspaces = KEYSPACES.map(|(name, mode)| format!("{name} ({mode})"));
-    let lines: Vec<String> = keyspaces.chunks(4).map(|line| line.join(", ")).collect();
+    let lines: Vec<String> = keyspaces.chunks(KEYSPACES_PER_LINE).map(|line| line.join(", ")).collect();
     let keyspaces = lines.join(",\n             ");
-    let export = if router == SocketAddr::from(([127, 0, 0, 1], ROUTER_PORT)) {
-        String::new()
-    } else {
-        format!("  export FULCRUM_ROUTER={router}\n")
-    };
+    let export =
+        if router == loopback(ROUTER_PORT) { String::new() } else { format!("  export FULCRUM_ROUTER={router}\n") };
+
     format!(
         "{}: {} shard-nodes in 3 zones and {CLIENTS} clients; data is deleted on exit\n\n  \
          page       {}\n  router     {router}\n  keyspaces  {keyspaces}\n\n\

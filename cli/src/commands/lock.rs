@@ -22,19 +22,22 @@ pub async fn run(context: &Context, args: &LockArgs) -> CommandResult {
     if let Some(parent) = args.guard_for {
         return guard::run(parent, &args.command).await;
     }
+
     let (keyspace, _) = context.keyspace(&args.key.keyspace).await?;
     let mut signals = StopSignals::listen()?;
     let lock = tokio::select! {
         lock = acquire(&keyspace, args) => lock?,
-        () = signals.asked() => return Err(CliError::interrupted("stopped waiting", "the command was not run")),
+        () = signals.received() => return Err(CliError::interrupted("stopped waiting", "the command was not run")),
     };
+
     let result = supervise(args, &lock, &mut signals).await;
     if lock.is_lost() {
-        return Err(lost(args));
+        return Err(lost_error(args));
     }
+
     match lock.release().await {
         Ok(true) => {}
-        Ok(false) => return Err(lost(args)),
+        Ok(false) => return Err(lost_error(args)),
         Err(error) => note(format!("warning: cannot release the lock, so it will expire: {error}")),
     }
     result
@@ -47,7 +50,8 @@ async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError>
         Some(Duration::ZERO) => request.try_lock().await,
         Some(limit) => request.wait_at_most(limit).await,
     };
-    let what = format!("cannot lock {}", args.key.named());
+
+    let what = format!("cannot lock {}", args.key.describe());
     acquired.or_fail(&what)?.ok_or_else(|| {
         let why = "the lock did not become free in time; the command was not run";
         CliError::new(Exit::LockBusy, "LOCK_BUSY", what, why).remedy("use a longer --wait, or omit it")
@@ -59,7 +63,8 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> C
     let mut hangup = child::hangups()?;
     let token = (TOKEN_VARIABLE, lock.token().0.to_string());
     let mut child = Child::start(&guard::guarded(&args.command), Some(token))?;
-    // The key expires a tenth of its time to live after the lock counts as lost.
+
+    // The key expires a tenth of its time to live after the lock counts as lost. The command gets half of that.
     let about_to_expire = async {
         lock.lost().await;
         sleep(args.ttl / 20).await;
@@ -67,22 +72,24 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut StopSignals) -> C
     tokio::select! {
         code = child.exit_code() => return Ok(Exit::Command(code)),
         () = lock.lost() => {}
-        () = signals.asked() => {}
+        () = signals.received() => {}
         Some(()) = async { hangup.as_mut()?.recv().await } => {}
     }
-    let patience = async {
+
+    // The command must end now. A further signal kills it at once.
+    let kill_deadline = async {
         tokio::select! {
             () = about_to_expire => {}
             () = sleep(GRACE) => {}
-            () = signals.asked() => {}
+            () = signals.received() => {}
         }
     };
-    child.end_all(patience).await;
+    child.end_all(kill_deadline).await;
     Err(CliError::interrupted("stopped by a signal", "the command and its children were ended"))
 }
 
-fn lost(args: &LockArgs) -> CliError {
+fn lost_error(args: &LockArgs) -> CliError {
     let why = "its key has expired or changed; the command has ended, and may have overlapped with the next holder";
-    CliError::new(Exit::LockLost, "LOCK_LOST", format!("lost the lock {}", args.key.named()), why)
+    CliError::new(Exit::LockLost, "LOCK_LOST", format!("lost the lock {}", args.key.describe()), why)
         .remedy("check the command's work; a longer --ttl survives longer pauses and outages")
 }

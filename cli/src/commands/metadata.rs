@@ -17,6 +17,7 @@ pub async fn run(mut context: Context, command: &MetadataCommand) -> CommandResu
     if *force {
         show_plan("ignore the nodes that do not report; if one returns, it deletes the keyspaces that only it knew");
     }
+
     context.global.deadline = context.global.deadline.max(DEADLINE);
     let repaired = context.admin().await?.repair_metadata(*force).await.or_fail("cannot repair the metadata store")?;
     context.show(repaired, render(&repaired))

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const STATUS: &str = "fulcrum status";
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a `fulcrum node` subcommand.
 pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
@@ -37,10 +37,12 @@ async fn drain(context: &Context, names: &[String], abort: bool, within: Duratio
         }
         return Ok(Exit::Ok);
     }
+
     // Start all drains before waiting for one. A dead node keeps a replica until its whole group is rebuilt.
     for node in &nodes {
         admin.drain_node(*node).await.or_fail_change(format!("cannot drain {node}"), STATUS)?;
     }
+
     let began = Instant::now();
     for node in nodes {
         await_drain(context, &admin, node, began, within).await?;
@@ -69,7 +71,9 @@ async fn await_drain(
     began: Instant,
     within: Duration,
 ) -> CommandResult {
-    if tokio::time::timeout(within.saturating_sub(began.elapsed()), until_empty(context, admin, node)).await.is_err() {
+    let time_left = within.saturating_sub(began.elapsed());
+    let emptied = tokio::time::timeout(time_left, wait_until_empty(context, admin, node)).await;
+    if emptied.is_err() {
         let why = format!("the node is not empty after {} s; the drain continues", within.as_secs());
         let failure = CliError::new(Exit::Unknown, "DRAIN_IN_PROGRESS", format!("{node} still has replicas"), why);
         return Err(failure.remedy(format!(
@@ -77,6 +81,7 @@ async fn await_drain(
              or `fulcrum node drain {node} --abort` to cancel"
         )));
     }
+
     context.show(
         json!({"node": node.0, "draining": true, "replicas": 0}),
         format!(
@@ -87,32 +92,37 @@ async fn await_drain(
 }
 
 /// Polls the cluster status until no replicas are left on the node. Failed requests are ignored.
-async fn until_empty(context: &Context, admin: &Admin, node: NodeId) {
+async fn wait_until_empty(context: &Context, admin: &Admin, node: NodeId) {
     let mut printed = None;
     loop {
-        let status = admin.status(None).await.ok().and_then(|status| status.placement);
-        let left = status.and_then(|p| p.draining.into_iter().find(|left| left.node == node.0));
-        if let Some(left) = left {
-            if left.replicas == 0 {
+        if let Some(drain) = drain_of(admin, node).await {
+            if drain.replicas == 0 {
                 return;
             }
-            if printed != Some(left) && !context.json() {
-                note(progress(&left));
+            if printed != Some(drain) && !context.json() {
+                note(progress(&drain));
             }
-            printed = Some(left);
+            printed = Some(drain);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-pub(super) fn progress(left: &Draining) -> String {
-    if left.replicas == 0 {
-        return format!("n{} is drained: no replicas left", left.node);
+/// Returns the drain of a node, if the cluster responds and lists one.
+async fn drain_of(admin: &Admin, node: NodeId) -> Option<Draining> {
+    let placement = admin.status(None).await.ok()?.placement?;
+    placement.draining.into_iter().find(|drain| drain.node == node.0)
+}
+
+/// Describes a drain in one line.
+pub(super) fn progress(drain: &Draining) -> String {
+    if drain.replicas == 0 {
+        return format!("n{} is drained: no replicas left", drain.node);
     }
     format!(
         "draining n{}: {} left, {} of them primary",
-        left.node,
-        number_of(left.replicas.into(), "replica"),
-        left.primaries
+        drain.node,
+        number_of(drain.replicas.into(), "replica"),
+        drain.primaries
     )
 }

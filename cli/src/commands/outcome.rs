@@ -15,12 +15,14 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     let idempotency =
         IdempotencyKey { client: ClientId(args.client), sequence, issued_at_ms: args.issued_at, low_water: sequence };
     let write = UnfinishedWrite::of(&args.key.keyspace, key, idempotency);
+
     let outcome = context
         .client()
         .await?
         .outcome(&write)
         .await
-        .or_fail(format!("cannot look up the write to {}", args.key.named()))?;
+        .or_fail(format!("cannot look up the write to {}", args.key.describe()))?;
+
     let (state, text) = match &outcome {
         Outcome::Known(outcomes) if outcomes.iter().any(is_applied) => ("applied", "the write was applied"),
         Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => {
@@ -33,6 +35,7 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
         Outcome::Expired => ("expired", "the outcome is no longer stored; read the key to see its value"),
     };
     context.show(json!({"state": state, "outcomes": outcomes_json(&outcome)}), format!("{text}\n"))?;
+
     Ok(match outcome {
         Outcome::Known(_) => Exit::Ok,
         Outcome::NotSeen => Exit::NotFound,
@@ -45,20 +48,21 @@ fn is_applied(outcome: &WriteOutcome) -> bool {
 }
 
 fn outcomes_json(outcome: &Outcome) -> Vec<Value> {
-    let Outcome::Known(outcomes) = outcome else {
-        return Vec::new();
-    };
-    let one = |outcome: &WriteOutcome| match outcome {
+    match outcome {
+        Outcome::Known(outcomes) => outcomes.iter().map(write_json).collect(),
+        Outcome::NotSeen | Outcome::Expired => Vec::new(),
+    }
+}
+
+fn write_json(outcome: &WriteOutcome) -> Value {
+    match outcome {
         WriteOutcome::Applied { version, existed } => {
             json!({"applied": true, "version": version.0, "existed": existed})
         }
-        WriteOutcome::ConditionFailed { current } => {
-            json!({"applied": false, "version": current})
-        }
+        WriteOutcome::ConditionFailed { current } => json!({"applied": false, "version": current}),
         WriteOutcome::Incremented { version, value } => {
             json!({"applied": true, "version": version.0, "value": value.to_string()})
         }
-        other => json!({"applied": is_applied(other)}),
-    };
-    outcomes.iter().map(one).collect()
+        _ => json!({"applied": false}),
+    }
 }

@@ -20,6 +20,7 @@ pub async fn run(context: &Context, command: &PlacementCommand) -> CommandResult
             rebalance_after_ms: args.rebalance_after.map(millis),
         },
     };
+
     let what = "cannot show or change the placement timeouts";
     let settings = context.admin().await?.placement(change).await.or_fail_change(what, "fulcrum placement show")?;
     context.show(settings, render(&settings))

@@ -18,9 +18,9 @@ use std::time::Duration;
 /// overwrites nothing.
 const FRESH: Level = Level::Bounded(Duration::from_millis(100));
 /// Maximum number of keys processed concurrently.
-const AT_ONCE: usize = 32;
+const CONCURRENT_KEYS: usize = 32;
 /// Maximum number of keys listed for each kind of outcome.
-const NAMED: usize = 20;
+const LISTED_MAX: usize = 20;
 
 /// Outcomes of a replay, accumulated over all keys.
 #[derive(Default)]
@@ -45,18 +45,27 @@ enum KeyOutcome {
     Absent,
 }
 
+/// How much of a loss certificate a command needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    CountsOnly,
+    WithEntries,
+}
+
 /// Replays lost writes, or shows what a replay would do.
 pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
-    let mut tally = ReplayCounts::default();
+    let mut counts = ReplayCounts::default();
     for group in &args.groups {
         // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
-        for certificate in of_group(context, group, args.epoch, true).await? {
-            let unsettled = tally.unsettled();
-            replay(context, args, &certificate, &mut tally).await?;
+        for certificate in certificates_of(context, group, args.epoch, Detail::WithEntries).await? {
+            let unsettled = counts.unsettled();
+            replay(context, args, &certificate, &mut counts).await?;
             if !args.yes || !is_open(&certificate) {
                 continue;
             }
-            if replay_start(&certificate).is_none() || tally.unsettled() > unsettled {
+
+            // A loss stays open while another replay could restore more of it.
+            if replay_start(&certificate).is_none() || counts.unsettled() > unsettled {
                 note(format!(
                     "the loss of {group} in epoch {0} stays open; to accept it, run \
                      `fulcrum failover dismiss {group} --epoch {0}`",
@@ -67,34 +76,29 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
             }
         }
     }
-    show(context, args, &tally)?;
-    match tally.failed.first() {
-        None => Ok(Exit::Ok),
-        Some((lost, error)) => Err(CliError::client(
-            format!(
-                "{} could not be restored; the first one is '{}'",
-                number_of(tally.failed.len() as u64, "key"),
-                visible(&lost.key)
-            ),
-            error,
-        )
-        .remedy("repeat the command; keys that are already restored do not change")),
-    }
+
+    show(context, args, &counts)?;
+    let Some((lost, error)) = counts.failed.first() else { return Ok(Exit::Ok) };
+    let keys = number_of(counts.failed.len() as u64, "key");
+    let what = format!("{keys} could not be restored; the first one is '{}'", visible(&lost.key));
+    Err(CliError::client(what, error).remedy("repeat the command; keys that are already restored do not change"))
 }
 
+/// Replays the keys of one loss certificate concurrently, and adds their outcomes to `counts`.
 async fn replay(
     context: &Context,
     args: &ReplayArgs,
     certificate: &Certificate,
-    tally: &mut ReplayCounts,
+    counts: &mut ReplayCounts,
 ) -> Result<(), CliError> {
     let client = &context.client().await?;
     let job = ReplayJob {
         client,
         keyspace: &client.keyspace(&certificate.keyspace),
         args,
-        tombstones: tombstones(client, &certificate.keyspace).await?,
+        tombstone_retention: tombstone_retention(client, &certificate.keyspace).await?,
     };
+
     let lost = lost_keys(certificate, args.never_acknowledged);
     let label = format!("{} {} -> {}", certificate.group, certificate.old_epoch, certificate.new_epoch);
     let keys = number_of(lost.len() as u64, "key");
@@ -102,16 +106,11 @@ async fn replay(
         "replay the lost writes of {label} to {keys} of '{}', unless written since",
         certificate.keyspace
     ));
+
     let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
-    let mut ended = stream::iter(lost)
-        .map(|lost| async {
-            let (done, undetermined) = job.replay(&lost).await;
-            (lost, done, undetermined)
-        })
-        .buffer_unordered(AT_ONCE);
-    while let Some((lost, done, undetermined)) = ended.next().await {
-        tally.undetermined += undetermined;
-        tally.add(lost, done);
+    let mut replays = stream::iter(lost).map(|lost| job.replay(lost)).buffer_unordered(CONCURRENT_KEYS);
+    while let Some(replay) = replays.next().await {
+        counts.add(replay);
         progress.add(1);
     }
     progress.finish();
@@ -122,7 +121,11 @@ async fn replay(
 pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -> CommandResult {
     let mut dismissed = 0;
     for group in groups {
-        for certificate in of_group(context, group, epoch, false).await?.iter().filter(|one| is_open(one)) {
+        for certificate in certificates_of(context, group, epoch, Detail::CountsOnly)
+            .await?
+            .iter()
+            .filter(|certificate| is_open(certificate))
+        {
             let writes = number_of(certificate.acknowledged_lost, "lost write");
             show_plan(format!("dismiss {writes} of {group} in keyspace '{}'", certificate.keyspace));
             close(context, certificate).await?;
@@ -137,7 +140,8 @@ fn is_open(certificate: &Certificate) -> bool {
 }
 
 async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
-    let (admin, group) = (context.admin().await?, certificate.group);
+    let admin = context.admin().await?;
+    let group = certificate.group;
     admin
         .close_losses(group, vec![certificate.loss_id])
         .await
@@ -146,13 +150,14 @@ async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliEr
 
 /// Returns a group's loss certificates, newest first. Omits closed ones unless `epoch` names them, so that a replay does
 /// not restore writes that an operator has dismissed.
-async fn of_group(
+async fn certificates_of(
     context: &Context,
     group: &str,
     epoch: Option<u64>,
-    with_entries: bool,
+    detail: Detail,
 ) -> Result<Vec<Certificate>, CliError> {
     let group = group_id(group)?;
+    let with_entries = detail == Detail::WithEntries;
     let admin = context.admin().await?;
     let report = admin.failover_report(Some(group), with_entries).await.or_fail("cannot read the loss certificates")?;
     if with_entries && !report.unreachable.is_empty() {
@@ -161,9 +166,11 @@ async fn of_group(
             words(&report.unreachable)
         ));
     }
+
     let mut certificates = report.certificates;
     certificates.retain(|certificate| epoch.is_none_or(|epoch| certificate.new_epoch.0 == epoch));
     certificates.sort_by_key(|certificate| std::cmp::Reverse(certificate.new_epoch));
+
     let unknown: Vec<String> = certificates
         .iter()
         .filter(|certificate| !certificate.extent_known)
@@ -175,6 +182,7 @@ async fn of_group(
             unknown.join(", ")
         ));
     }
+
     if certificates.is_empty() {
         let what = format!("nothing to restore in {group}");
         let error = CliError::new(Exit::NotFound, "NOT_FOUND", what, "no loss certificate matches");
@@ -184,7 +192,7 @@ async fn of_group(
     Ok(certificates)
 }
 
-async fn tombstones(client: &Client, keyspace: &str) -> Result<Duration, CliError> {
+async fn tombstone_retention(client: &Client, keyspace: &str) -> Result<Duration, CliError> {
     let keyspaces = client.admin().list_keyspaces().await.or_fail("cannot read the keyspaces")?;
     let found = keyspaces.into_iter().find(|found| found.name == keyspace);
     // If the keyspace was dropped, each write fails with an error that says so.
@@ -196,19 +204,26 @@ struct ReplayJob<'a> {
     client: &'a Client,
     keyspace: &'a Keyspace,
     args: &'a ReplayArgs,
-    tombstones: Duration,
+    tombstone_retention: Duration,
+}
+
+/// The result of replaying one key.
+struct KeyReplay {
+    lost: LostKey,
+    outcome: Result<KeyOutcome, Error>,
+    /// Number of its writes whose outcome records have expired.
+    undetermined: u64,
 }
 
 impl ReplayJob<'_> {
-    /// Replays the lost writes of one key. Returns the outcome and the number of writes whose outcome records have
-    /// expired.
-    async fn replay(&self, lost: &LostKey) -> (Result<KeyOutcome, Error>, u64) {
-        let mut lost = lost.clone();
+    /// Replays the lost writes of one key.
+    async fn replay(&self, mut lost: LostKey) -> KeyReplay {
         let undetermined = match self.leave_out_retries(&mut lost).await {
             Ok(undetermined) => undetermined,
-            Err(error) => return (Err(error), 0),
+            Err(error) => return KeyReplay { lost, outcome: Err(error), undetermined: 0 },
         };
-        (self.settle(&lost).await, undetermined)
+        let outcome = self.restore_key(&lost).await;
+        KeyReplay { lost, outcome, undetermined }
     }
 
     /// Removes from `lost` each write that was not really lost, because another attempt with the same idempotency key
@@ -216,31 +231,34 @@ impl ReplayJob<'_> {
     /// the number of these unchecked writes.
     async fn leave_out_retries(&self, lost: &mut LostKey) -> Result<u64, Error> {
         let mut undetermined = 0;
-        let mut own: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());
+        let mut really_lost: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());
         for write in lost.writes.drain(..) {
             if let Some(idempotency) = write.idempotency {
-                let asked = UnfinishedWrite::of(self.keyspace.name(), lost.key.clone(), idempotency);
-                match self.client.outcome(&asked).await? {
+                let attempt = UnfinishedWrite::of(self.keyspace.name(), lost.key.clone(), idempotency);
+                match self.client.outcome(&attempt).await? {
                     Outcome::Known(_) => continue,
                     Outcome::NotSeen => {}
                     Outcome::Expired => undetermined += 1,
                 }
             }
-            own.push(write);
+            really_lost.push(write);
         }
-        lost.writes = own;
+
+        lost.writes = really_lost;
         Ok(undetermined)
     }
 
-    async fn settle(&self, lost: &LostKey) -> Result<KeyOutcome, Error> {
+    /// Gives a key the value that its lost writes lead to. Without `--yes`, it only reads.
+    async fn restore_key(&self, lost: &LostKey) -> Result<KeyOutcome, Error> {
         let present = self.keyspace.get(&lost.key).at(FRESH).await?.value;
         let now_ms = self.client.time_ms().await?;
-        let action = match lost.action(present.as_ref(), now_ms, self.tombstones) {
+        let action = match lost.action(present.as_ref(), now_ms, self.tombstone_retention) {
             ReplayAction::Absent(_) if !self.args.absent => return Ok(KeyOutcome::Absent),
             ReplayAction::Absent(action) => *action,
             action => action,
         };
-        let (write, done) = match action {
+
+        let (write, outcome) = match action {
             ReplayAction::Same | ReplayAction::Absent(_) => return Ok(KeyOutcome::Same),
             ReplayAction::WrittenSince => return Ok(KeyOutcome::WrittenSince),
             ReplayAction::Delete => (self.keyspace.delete(&lost.key), KeyOutcome::Deleted),
@@ -253,11 +271,12 @@ impl ReplayJob<'_> {
                 (put, KeyOutcome::Put)
             }
         };
+
         if !self.args.yes {
-            return Ok(done);
+            return Ok(outcome);
         }
         let written = write.only_if(Condition::UnchangedSince(lost.common)).await?;
-        Ok(if written.applied() { done } else { KeyOutcome::WrittenSince })
+        Ok(if written.applied() { outcome } else { KeyOutcome::WrittenSince })
     }
 }
 
@@ -267,8 +286,9 @@ impl ReplayCounts {
         self.absent.len() + self.failed.len()
     }
 
-    fn add(&mut self, lost: LostKey, done: Result<KeyOutcome, Error>) {
-        match done {
+    fn add(&mut self, KeyReplay { lost, outcome, undetermined }: KeyReplay) {
+        self.undetermined += undetermined;
+        match outcome {
             Ok(KeyOutcome::Put) => self.put += 1,
             Ok(KeyOutcome::Deleted) => self.deleted += 1,
             Ok(KeyOutcome::Same) => self.same += 1,
@@ -279,48 +299,55 @@ impl ReplayCounts {
     }
 }
 
-fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<(), CliError> {
-    let names = |lost: &[LostKey]| -> Vec<String> { lost.iter().take(NAMED).map(|lost| visible(&lost.key)).collect() };
+fn first_keys(lost: &[LostKey]) -> Vec<String> {
+    lost.iter().take(LISTED_MAX).map(|lost| visible(&lost.key)).collect()
+}
+
+/// Lists the keys that the replay has left alone for one reason. Empty if there are none.
+fn unchanged_line(lost: &[LostKey], why: &str) -> String {
+    if lost.is_empty() {
+        return String::new();
+    }
+    let more = if lost.len() > LISTED_MAX { " ..." } else { "" };
+    format!("{} not changed, {why}: {}{more}\n", number_of(lost.len() as u64, "key"), first_keys(lost).join(" "))
+}
+
+fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(), CliError> {
     if context.json() {
         return context.print_json(&json!({
             "done": args.yes,
-            "put": tally.put,
-            "deleted": tally.deleted,
-            "same": tally.same,
-            "written_since": tally.written_since.len(),
-            "written_since_keys": names(&tally.written_since),
-            "absent": tally.absent.len(),
-            "absent_keys": names(&tally.absent),
-            "outcome_expired": tally.undetermined,
-            "failed": tally.failed.len(),
+            "put": counts.put,
+            "deleted": counts.deleted,
+            "same": counts.same,
+            "written_since": counts.written_since.len(),
+            "written_since_keys": first_keys(&counts.written_since),
+            "absent": counts.absent.len(),
+            "absent_keys": first_keys(&counts.absent),
+            "outcome_expired": counts.undetermined,
+            "failed": counts.failed.len(),
         }));
     }
+
     let mut text = if args.yes {
-        format!("restored {}, deleted {}\n", number_of(tally.put, "key"), count(tally.deleted))
+        format!("restored {}, deleted {}\n", number_of(counts.put, "key"), count(counts.deleted))
     } else {
         format!(
             "would restore {} and delete {}; run the command with --yes to do it\n",
-            number_of(tally.put, "key"),
-            count(tally.deleted)
+            number_of(counts.put, "key"),
+            count(counts.deleted)
         )
     };
-    text.push_str(&format!("no change needed: {}\n", number_of(tally.same, "key")));
-    let mut left = |lost: &[LostKey], why: &str| {
-        if lost.is_empty() {
-            return;
-        }
-        let more = if lost.len() > NAMED { " ..." } else { "" };
-        let names = names(lost).join(" ");
-        text.push_str(&format!("{} not changed, {why}: {names}{more}\n", number_of(lost.len() as u64, "key")));
-    };
-    left(&tally.written_since, "written or deleted since the failover");
-    left(&tally.absent, "absent and possibly deleted since the failover (restore them with --absent)");
+    text.push_str(&format!("no change needed: {}\n", number_of(counts.same, "key")));
+    text += &unchanged_line(&counts.written_since, "written or deleted since the failover");
+    text +=
+        &unchanged_line(&counts.absent, "absent and possibly deleted since the failover (restore them with --absent)");
     print(text)?;
-    if tally.undetermined > 0 {
+
+    if counts.undetermined > 0 {
         note(format!(
             "{} may have survived the failover through another attempt; this cannot be checked, because the stored \
              outcomes have expired",
-            number_of(tally.undetermined, "lost write")
+            number_of(counts.undetermined, "lost write")
         ));
     }
     Ok(())

@@ -19,7 +19,8 @@ const LINE_EVERY: Duration = Duration::from_secs(2);
 
 /// Starts or cancels a scale, and waits for its end.
 pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult {
-    let (name, began) = (&args.name, Instant::now());
+    let name = &args.name;
+    let began = Instant::now();
     let admin = context.admin().await?;
     let (what, begun) = match args.groups {
         Some(groups) => ("cannot scale", admin.scale_keyspace(name, groups).await),
@@ -27,18 +28,22 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
     };
     let what = format!("{what} keyspace '{name}'");
     let begun = begun.or_fail_change(&what, MOVE_LIST)?;
-    let Some(scale) = begun.scaling.filter(|_| !args.no_wait) else {
-        return show(context, &begun, None, &not_awaited(&begun));
+    let scale = match begun.scaling {
+        Some(scale) if !args.no_wait => scale,
+        _ => return show(context, &begun, None, &not_awaited_text(&begun)),
     };
-    let mut stopping = StopSignals::listen()?;
+
+    let mut signals = StopSignals::listen()?;
     if !context.json() {
         note(format!("keyspace '{name}': {}", heading(&scale)));
     }
     let ended = tokio::select! {
         ended = wait_for_end(context, &admin, name, scale.id) => ended,
-        () = stopping.asked() => return Err(stopped_waiting(name)),
+        () = signals.received() => return Err(stopped_waiting(name)),
     };
-    let (keyspace, report) = ended.or_fail(&what)?;
+    let FinishedScale { keyspace, report } = ended.or_fail(&what)?;
+
+    // Another command may have cancelled this scale, or started the next one.
     let is_superseded = report.scale().id != scale.id;
     if args.groups.is_some_and(|groups| groups != report.scale().to_groups || report.scale().cancelled) {
         let why = if is_superseded {
@@ -56,8 +61,9 @@ fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>
     context.show(json!({"keyspace": keyspace_json(keyspace), "scale": report}), format!("{text}\n"))
 }
 
-fn not_awaited(keyspace: &KeyspaceInfo) -> String {
-    let (name, groups) = (&keyspace.name, number_of(keyspace.options.groups.into(), "group"));
+fn not_awaited_text(keyspace: &KeyspaceInfo) -> String {
+    let name = &keyspace.name;
+    let groups = number_of(keyspace.options.groups.into(), "group");
     match &keyspace.scaling {
         Some(scale) => format!("keyspace '{name}': {}; see `{MOVE_LIST}`", heading(scale)),
         None => format!("keyspace '{name}' has {groups} and no scale in progress; nothing was changed"),
@@ -71,59 +77,80 @@ fn stopped_waiting(name: &str) -> CliError {
     ))
 }
 
+/// A keyspace after a scale.
+pub(super) struct FinishedScale {
+    pub(super) keyspace: KeyspaceInfo,
+    /// The report of this scale, or of a later one.
+    report: ScaleReport,
+}
+
+enum ScaleState {
+    /// The router does not know the scale yet.
+    Unknown,
+    Running(Box<ScaleReport>),
+    Finished(Box<FinishedScale>),
+}
+
 /// Polls until the scale `id` has ended. Ignores outages, because the scale continues without this client.
 pub(super) async fn wait_for_end(
     context: &Context,
     admin: &Admin,
     name: &str,
     id: u64,
-) -> Result<(KeyspaceInfo, ScaleReport), Error> {
-    let mut printed = Instant::now();
+) -> Result<FinishedScale, Error> {
+    let mut last_line_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let line = match poll(admin, name, id).await {
-            Ok(Some((Some(keyspace), report))) => return Ok((keyspace, report)),
-            Ok(Some((None, report))) => progress(&report),
-            Ok(None) => continue,
+            Ok(ScaleState::Finished(finished)) => return Ok(*finished),
+            Ok(ScaleState::Running(report)) => progress(&report),
+            Ok(ScaleState::Unknown) => continue,
             Err(error @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(error),
             Err(error) => format!("cannot read the progress: {error}; retrying"),
         };
-        if printed.elapsed() >= LINE_EVERY && !context.json() {
-            printed = Instant::now();
+
+        if last_line_at.elapsed() >= LINE_EVERY && !context.json() {
+            last_line_at = Instant::now();
             note(&line);
         }
     }
 }
 
-/// Returns the report of the scale `id` or of a later one, and the keyspace if the scale `id` has ended. Returns `None`
-/// if the router does not know the scale yet.
-async fn poll(admin: &Admin, name: &str, id: u64) -> Result<Option<(Option<KeyspaceInfo>, ScaleReport)>, Error> {
+/// Reads the state of the scale `id`.
+async fn poll(admin: &Admin, name: &str, id: u64) -> Result<ScaleState, Error> {
     let reports = admin.list_moves(Some(name)).await?;
     let Some(report) = reports.into_iter().find(|report| report.scale().id >= id) else {
-        return Ok(None);
+        return Ok(ScaleState::Unknown);
     };
     if report.scale().id == id && !report.moves.is_empty() {
-        return Ok(Some((None, report)));
+        return Ok(ScaleState::Running(Box::new(report)));
     }
-    let keyspace = Some(admin.show_keyspace(name).await?);
-    let has_ended = |keyspace: &KeyspaceInfo| keyspace.scaling.is_none_or(|scale| scale.id > id);
-    Ok(Some((keyspace.filter(has_ended), report)))
+
+    // No move is left, but the scale has ended only when the keyspace no longer lists it.
+    let keyspace = admin.show_keyspace(name).await?;
+    if keyspace.scaling.is_some_and(|scale| scale.id <= id) {
+        return Ok(ScaleState::Running(Box::new(report)));
+    }
+    Ok(ScaleState::Finished(Box::new(FinishedScale { keyspace, report })))
 }
 
 fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> String {
-    let (name, groups) = (&keyspace.name, number_of(keyspace.options.groups.into(), "group"));
+    let name = &keyspace.name;
+    let groups = number_of(keyspace.options.groups.into(), "group");
     let mut text = if report.scale().cancelled {
         format!("cancelled the scale of keyspace '{name}'; it has {groups}")
     } else {
         format!("scaled keyspace '{name}' to {groups} in {}", span(took))
     };
     text += &format!("\n{}", totals(report));
+
     if report.scale().cancelled && report.scale().slots_moved > 0 {
         text +=
             &format!("\nthe groups differ in size; run `fulcrum keyspace scale {name} --groups N` to even them out");
     }
     if !keyspace.retired.is_empty() {
-        let (retired, retention) = (words(&keyspace.retired), keyspace.options.idempotency_retention);
+        let retired = words(&keyspace.retired);
+        let retention = keyspace.options.idempotency_retention;
         text += &format!("\nretired, to be removed after {}: {retired}", duration::format(retention));
     }
     text
@@ -140,19 +167,20 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
     let mut table = Table::new(&["keyspace", "move", "from", "to"]).right(&["slots"]).left(&["driver", "state"]);
     let mut summaries = String::new();
     for report in reports {
-        for one in &report.moves {
+        for slot_move in &report.moves {
             table.row([
                 report.keyspace.clone(),
-                one.id.map_or("-".to_owned(), |id| MoveId(id).to_string()),
-                GroupId(one.from).to_string(),
-                GroupId(one.to).to_string(),
-                format!("{}/{}", one.slots_moved, one.slots),
-                one.driver.map_or("-".to_owned(), |node| format!("n{node}")),
-                state(one),
+                slot_move.id.map_or("-".to_owned(), |id| MoveId(id).to_string()),
+                GroupId(slot_move.from).to_string(),
+                GroupId(slot_move.to).to_string(),
+                format!("{}/{}", slot_move.slots_moved, slot_move.slots),
+                slot_move.driver.map_or("-".to_owned(), |node| format!("n{node}")),
+                state(slot_move),
             ]);
         }
         summaries += &format!("\n{}\n  {}\n", summary(report), totals(report));
     }
+
     if table.is_empty() { format!("no slots are moving\n{summaries}") } else { table.render(paint) + &summaries }
 }
 
@@ -168,7 +196,8 @@ fn direction(scale: &ScaleInfo) -> String {
 
 /// Describes a scale in one line that names its keyspace.
 pub(super) fn summary(report: &ScaleReport) -> String {
-    let (name, direction) = (&report.keyspace, direction(&report.scale()));
+    let name = &report.keyspace;
+    let direction = direction(&report.scale());
     match (report.moves.is_empty(), report.scale().cancelled) {
         (true, true) => format!("{name}: the last scale, {direction}, was cancelled"),
         (true, false) => format!("{name}: the last scale, {direction}, is complete"),
@@ -188,20 +217,26 @@ fn progress(report: &ScaleReport) -> String {
     line
 }
 
-fn state(one: &MoveInfo) -> String {
-    match (&one.waiting, one.waiting_ms) {
+fn state(slot_move: &MoveInfo) -> String {
+    match (&slot_move.waiting, slot_move.waiting_ms) {
         (Some(reason), Some(ms)) => format!("waiting for {}: {reason}", span(Duration::from_secs(ms / 1000))),
         (Some(reason), None) => format!("waiting: {reason}"),
-        (None, _) => one.phase.clone(),
+        (None, _) => slot_move.phase.clone(),
     }
 }
 
 fn totals(report: &ScaleReport) -> String {
-    let (scale, pauses) = (report.scale(), report.pauses.unwrap_or_default());
-    let (keys, size) = (count(report.keys), bytes(report.bytes));
+    let scale = report.scale();
+    let keys = count(report.keys);
+    let size = bytes(report.bytes);
     let mut text = format!("{} of {} slots moved, {keys} keys and {size} copied", scale.slots_moved, scale.slots);
-    if pauses.count > 0 {
-        let [p50, p99, max] = [pauses.p50_us, pauses.p99_us, pauses.max_us].map(Duration::from_micros).map(latency);
+
+    if let Some(pauses) = report.pauses
+        && pauses.count > 0
+    {
+        let p50 = latency(Duration::from_micros(pauses.p50_us));
+        let p99 = latency(Duration::from_micros(pauses.p99_us));
+        let max = latency(Duration::from_micros(pauses.max_us));
         text += &format!("; {}: p50 {p50}, p99 {p99}, max {max}", number_of(pauses.count, "pause"));
     }
     text

@@ -14,6 +14,7 @@ use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// All pages of a scan.
 #[derive(Default)]
 struct ScanResult {
     rows: Vec<Row>,
@@ -31,6 +32,7 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
         session.save()?;
         return context.show(json!({"count": count}), format!("{count}\n"));
     }
+
     if args.reverse {
         scan = scan.reverse();
     }
@@ -42,7 +44,8 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     }
     let result = read(scan.limit(args.limit), &args.read.accept).await.or_fail(what)?;
     session.save()?;
-    let values = (!args.keys_only).then(|| args.encoding.encoding());
+
+    let values = if args.keys_only { None } else { Some(args.encoding.encoding()) };
     if context.json() {
         context.print_json(&as_json(&result, values))?
     } else {
@@ -51,11 +54,12 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
+/// Decodes the argument of `--resume`.
 pub(super) fn resume_token(text: &str) -> Result<Bytes, CliError> {
-    let token = Encoding::Hex.decode(text).ok().filter(|token| !token.is_empty());
-    token
-        .map(Bytes::from)
-        .ok_or_else(|| CliError::usage("--resume", "invalid token: use the token that an earlier command printed"))
+    match Encoding::Hex.decode(text) {
+        Ok(token) if !token.is_empty() => Ok(token.into()),
+        _ => Err(CliError::usage("--resume", "invalid token: use the token that an earlier command printed")),
+    }
 }
 
 async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_client::Error> {
@@ -73,40 +77,55 @@ async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_clie
 
 /// A resumed scan starts again at its strongest level, so only a group's weakest receipt holds for all its rows.
 fn keep_weakest(receipts: &mut BTreeMap<GroupId, Receipt>, receipt: Receipt, accepted: &[Level]) {
-    let weakness = |of: &Receipt| of.lowered.and(accepted.iter().position(|level| *level == of.achieved));
-    if receipts.get(&receipt.group).is_none_or(|kept| weakness(kept) <= weakness(&receipt)) {
+    if receipts.get(&receipt.group).is_none_or(|kept| weakness(kept, accepted) <= weakness(&receipt, accepted)) {
         receipts.insert(receipt.group, receipt);
+    }
+}
+
+/// Returns the position of a lowered read's level in `accepted`. Any other read has `None`, which sorts first.
+fn weakness(receipt: &Receipt, accepted: &[Level]) -> Option<usize> {
+    match receipt.lowered {
+        Some(_) => accepted.iter().position(|level| *level == receipt.achieved),
+        None => None,
     }
 }
 
 /// `values` is the encoding of the values, or `None` if the scan has read only keys.
 fn as_json(result: &ScanResult, values: Option<Encoding>) -> Value {
-    let rows = result.rows.iter().map(|row| {
-        let mut object = json!({});
-        bytes_field(&mut object, "key", &row.key, Encoding::Text);
-        if let Some(encoding) = values {
-            bytes_field(&mut object, "value", &row.value.value, encoding);
-        }
-        if row.context.is_empty() {
-            object["version"] = row.value.version.0.into();
-        } else {
-            object["siblings"] = row.siblings.into();
-            object["context"] = Encoding::Hex.encode(&row.context).into();
-        }
-        if row.value.expires_at_ms > 0 {
-            object["expires_at_ms"] = row.value.expires_at_ms.into();
-        }
-        object
-    });
     json!({
-        "rows": rows.collect::<Vec<_>>(),
+        "rows": result.rows.iter().map(|row| row_json(row, values)).collect::<Vec<_>>(),
         "resume": result.resume.as_ref().map(|token| Encoding::Hex.encode(token)),
         "receipts": result.receipts.values().map(receipt_json).collect::<Vec<_>>(),
     })
 }
 
+fn row_json(row: &Row, values: Option<Encoding>) -> Value {
+    let mut object = json!({});
+    bytes_field(&mut object, "key", &row.key, Encoding::Text);
+    if let Some(encoding) = values {
+        bytes_field(&mut object, "value", &row.value.value, encoding);
+    }
+
+    // A row of a leaderless keyspace has a context instead of a version.
+    if row.context.is_empty() {
+        object["version"] = row.value.version.0.into();
+    } else {
+        object["siblings"] = row.siblings.into();
+        object["context"] = Encoding::Hex.encode(&row.context).into();
+    }
+
+    if row.value.expires_at_ms > 0 {
+        object["expires_at_ms"] = row.value.expires_at_ms.into();
+    }
+    object
+}
+
 fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Result<(), CliError> {
-    let mut table = Table::new(&["key"]).right(&["version"]).left(values.map(|_| "value").as_slice());
+    let mut table = Table::new(&["key"]).right(&["version"]);
+    if values.is_some() {
+        table = table.left(&["value"]);
+    }
+
     for row in &result.rows {
         let version = match row.siblings {
             _ if row.context.is_empty() => row.value.version.0.to_string(),
@@ -119,6 +138,7 @@ fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Res
     if !table.is_empty() {
         print(table.render(context.paint))?;
     }
+
     let rows = number_of(result.rows.len() as u64, "row");
     match &result.resume {
         Some(token) => {
@@ -126,8 +146,11 @@ fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Res
         }
         None => note(&rows),
     }
+
     if context.global.verbose > 0 {
-        result.receipts.values().for_each(|receipt| context.show_receipt(receipt));
+        for receipt in result.receipts.values() {
+            context.show_receipt(receipt);
+        }
     }
     Ok(())
 }

@@ -22,14 +22,15 @@ const FREE_DISK_MIN: f64 = 0.15;
 /// Shows the cluster status.
 pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let admin = context.admin().await?;
-    let only = args.keyspace.as_deref();
-    let answers = tokio::try_join!(admin.status(only), admin.list_moves(only));
+    let keyspace = args.keyspace.as_deref();
+    let answers = tokio::try_join!(admin.status(keyspace), admin.list_moves(keyspace));
     let (status, mut scales) = answers.or_fail("cannot show the status")?;
     scales.retain(|report| !report.moves.is_empty());
-    let mut all = as_json(&status);
-    all["scales"] = json!(scales);
+
+    let mut document = as_json(&status);
+    document["scales"] = json!(scales);
     let scales: String = scales.iter().map(|report| format!("\n{}\n", scale::summary(report))).collect();
-    context.show(all, render(&status, context.paint) + &scales + &upgrade::render(&status, context.paint))
+    context.show(document, render(&status, context.paint) + &scales + &upgrade::render(&status, context.paint))
 }
 
 fn render(status: &ClusterStatus, paint: Paint) -> String {
@@ -41,11 +42,13 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
         text.push_str(&paint.red(&problem));
         text.push_str("\n\n");
     }
+
     text.push_str(&nodes(status, paint));
     text.push_str(&machines(status, paint));
     if status.groups.is_empty() {
         return text + "\nno groups; create a keyspace with `fulcrum keyspace create NAME`\n";
     }
+
     text.push('\n');
     text.push_str(&keyspaces(status, paint));
     text.push('\n');
@@ -57,7 +60,11 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
 
 /// Returns a warning if etcd is more than half full. The alert `FulcrumMetadataFillsUp` uses the same limit.
 fn metadata_space(status: &ClusterStatus) -> Option<String> {
-    let space = status.metadata_space.filter(|space| space.free_bytes < space.size_bytes / 2)?;
+    let space = status.metadata_space?;
+    if space.free_bytes >= space.size_bytes / 2 {
+        return None;
+    }
+
     Some(format!(
         "etcd has used {} of {}, and a full etcd blocks failovers; compact and defragment it (see \
          docs/runbooks/metadata-fills-up.md)",
@@ -70,6 +77,7 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
     let mut table = Table::new(&["node", "address", "zone"])
         .right(&["primaries", "replicas", "data", "free disk"])
         .left(&["state"]);
+
     for node in &status.nodes {
         let if_reachable = |text: String| if node.reachable { text } else { "?".to_owned() };
         table.row([
@@ -78,7 +86,7 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
             if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
             if_reachable(node.primaries.to_string()),
             if_reachable(node.replicas.to_string()),
-            if_reachable(bytes(on_node(status, node.id).bytes)),
+            if_reachable(bytes(data_on_node(status, node.id).bytes)),
             free_disk(node, paint),
             node_state(node, status, paint),
         ]);
@@ -106,7 +114,7 @@ fn machines(status: &ClusterStatus, paint: Paint) -> String {
 }
 
 /// Total data size of a node's replicas. Includes only keyspaces that the caller may see.
-fn on_node(status: &ClusterStatus, node: u64) -> DataSize {
+fn data_on_node(status: &ClusterStatus, node: u64) -> DataSize {
     let replicas = status.groups.iter().flat_map(|group| &group.replicas);
     replicas.filter(|replica| replica.node == node).map(ReplicaStatus::data).sum()
 }
@@ -123,19 +131,29 @@ fn free_disk(node: &NodeStatus, paint: Paint) -> String {
 /// Table of keyspaces with their number of groups and data size.
 fn keyspaces(status: &ClusterStatus, paint: Paint) -> String {
     let mut table = Table::new(&["keyspace"]).right(&["groups", "keys", "data"]);
-    for (name, (groups, data)) in by_keyspace(status) {
+    for (name, KeyspaceTotals { groups, data }) in by_keyspace(status) {
         table.row([name.to_owned(), groups.to_string(), count(data.keys), bytes(data.bytes)]);
     }
     table.render(paint)
 }
 
-/// Returns the number of groups of each keyspace and the size of one copy of its data.
-fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, (usize, DataSize)> {
-    let mut keyspaces: BTreeMap<&str, (usize, DataSize)> = BTreeMap::new();
+/// The sums over the groups of a keyspace.
+#[derive(Default)]
+struct KeyspaceTotals {
+    /// Number of groups that are not retired.
+    groups: usize,
+    /// Size of one copy of the data.
+    data: DataSize,
+}
+
+fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, KeyspaceTotals> {
+    let mut keyspaces: BTreeMap<&str, KeyspaceTotals> = BTreeMap::new();
     for group in &status.groups {
-        let (groups, data) = keyspaces.entry(&group.keyspace).or_default();
-        *groups += usize::from(!group.retired);
-        *data = *data + group.data();
+        let totals = keyspaces.entry(&group.keyspace).or_default();
+        totals.data = totals.data + group.data();
+        if !group.retired {
+            totals.groups += 1;
+        }
     }
     keyspaces
 }
@@ -144,19 +162,23 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String
     if let Some(why) = &node.error {
         return paint.red(&format!("unreachable: {why}"));
     }
-    let remarks = [
-        node.draining.then(|| "draining".to_owned()),
-        node.metadata_problem.clone(),
-        (node.leased == Some(false)).then(|| "no lease in the metadata store".to_owned()),
-        (node.map_version < status.map_version).then(|| match node.map_version {
+
+    let mut remarks = Vec::new();
+    if node.draining {
+        remarks.push("draining".to_owned());
+    }
+    remarks.extend(node.metadata_problem.clone());
+    if node.leased == Some(false) {
+        remarks.push("no lease in the metadata store".to_owned());
+    }
+    if node.map_version < status.map_version {
+        remarks.push(match node.map_version {
             0 => "no cluster map".to_owned(),
             version => format!("old cluster map m{version}"),
-        }),
-    ];
-    match remarks.into_iter().flatten().collect::<Vec<_>>().join(", ").as_str() {
-        "" => paint.green("up"),
-        remarks => paint.yellow(&format!("up, {remarks}")),
+        });
     }
+
+    if remarks.is_empty() { paint.green("up") } else { paint.yellow(&format!("up, {}", remarks.join(", "))) }
 }
 
 /// Lists under-replicated groups, rebuilds, drains and groups that could use more zones. Empty if there is nothing to
@@ -165,18 +187,22 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
     let Some(placement) = &status.placement else {
         return paint.yellow("\nthe metadata store is not responding; cannot list under-replicated groups\n");
     };
+
+    // Replicas that are missing or moving.
     let mut lines = Vec::new();
     if !placement.under_replicated.is_empty() {
-        let short = group_names(&placement.under_replicated);
-        lines.push(paint.yellow(&format!("under-replicated: {short}")));
+        let groups = group_names(&placement.under_replicated);
+        lines.push(paint.yellow(&format!("under-replicated: {groups}")));
     }
-    lines.extend(
-        placement.rebuilds.iter().map(|one| format!("{} is being rebuilt on n{}", GroupId(one.group), one.node)),
-    );
+    for rebuild in &placement.rebuilds {
+        lines.push(format!("{} is being rebuilt on n{}", GroupId(rebuild.group), rebuild.node));
+    }
     lines.extend(placement.draining.iter().map(node::progress));
+
+    // Replicas and primaries that are badly placed.
     if placement.zones > 0 && placement.zones < placement.wanted {
-        let (zones, wanted) =
-            (number_of(placement.zones.into(), "zone"), number_of(placement.wanted.into(), "replica"));
+        let zones = number_of(placement.zones.into(), "zone");
+        let wanted = number_of(placement.wanted.into(), "replica");
         lines.push(format!("only {zones} for {wanted}: some replicas of a group share a zone"));
     }
     if !placement.sharing_machine.is_empty() {
@@ -189,10 +215,11 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
         let outside = group_names(&placement.outside_primary_zone);
         lines.push(paint.yellow(&format!("primary outside its primary_zone: {outside}")));
     }
+
     if placement.acting.is_none() {
         lines.push(paint.yellow("placement is not active on any node"));
     }
-    lines.iter().map(|line| format!("\n{line}")).collect::<String>() + if lines.is_empty() { "" } else { "\n" }
+    if lines.is_empty() { String::new() } else { format!("\n{}\n", lines.join("\n")) }
 }
 
 fn groups(status: &ClusterStatus, paint: Paint) -> String {
@@ -201,6 +228,7 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
         .left(&["primary", "in sync"])
         .right(&["commit"])
         .left(&["worst lag", "state"]);
+
     for group in &status.groups {
         let commit = group.replicas.iter().map(|replica| replica.commit_index).max();
         // A leaderless group has no epoch, primary or log.
@@ -216,14 +244,14 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
             if_ordered(group.primary.map_or("none".to_owned(), |node| format!("n{node}"))),
             names('n', &group.in_sync),
             if_ordered(commit.unwrap_or(0).to_string()),
-            lag(group),
-            state(group, paint),
+            worst_lag(group),
+            group_state(group, paint),
         ]);
     }
     table.render(paint)
 }
 
-fn lag(group: &GroupStatus) -> String {
+fn worst_lag(group: &GroupStatus) -> String {
     let followers = group.replicas.iter().filter(|replica| replica.role() != Role::Primary);
     match followers.max_by_key(|replica| (replica.lag_entries, replica.lag_ms)) {
         Some(worst) if worst.lag_entries > 0 && group.is_leaderless() => {
@@ -237,10 +265,12 @@ fn lag(group: &GroupStatus) -> String {
     }
 }
 
-fn state(group: &GroupStatus, paint: Paint) -> String {
+fn group_state(group: &GroupStatus, paint: Paint) -> String {
     if group.retired && group.ready {
         return "retired".to_owned();
     }
+
+    // The reasons why a group does not serve, from the most specific one.
     if group.needs_forced_start {
         return paint.red("no in-sync replica has data: run `fulcrum failover force`");
     }
@@ -257,12 +287,13 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
     if !group.ready && !group.is_leaderless() {
         return paint.yellow("no serving primary");
     }
+
     let missing: Vec<String> = group
         .replicas
         .iter()
         // A voter stays in the in-sync set while it is down, so also check that the replica is reachable.
         .filter(|replica| !group.in_sync.contains(&replica.node) || !replica.reachable)
-        .map(|replica| format!("n{} {}", replica.node, doing(replica)))
+        .map(|replica| format!("n{} {}", replica.node, replica_problem(replica)))
         .collect();
     if !group.ready {
         return paint.red(format!("no quorum: {}", missing.join(", ")).trim_end_matches([':', ' ']));
@@ -270,7 +301,7 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
     if missing.is_empty() { paint.green("ok") } else { paint.yellow(&missing.join(", ")) }
 }
 
-fn doing(replica: &ReplicaStatus) -> &'static str {
+fn replica_problem(replica: &ReplicaStatus) -> &'static str {
     match (replica.reachable, replica.role()) {
         (false, _) => "unreachable",
         (true, Role::Learner) => "catching up",
@@ -280,19 +311,20 @@ fn doing(replica: &ReplicaStatus) -> &'static str {
 
 /// The JSON of the response, with the sums of each node, group and keyspace.
 fn as_json(status: &ClusterStatus) -> Value {
-    let mut all = json!(status);
-    for (at, node) in status.nodes.iter().enumerate() {
-        all["nodes"][at]["data"] = json!(on_node(status, node.id));
+    let mut document = json!(status);
+    for (index, node) in status.nodes.iter().enumerate() {
+        document["nodes"][index]["data"] = json!(data_on_node(status, node.id));
     }
-    for (at, group) in status.groups.iter().enumerate() {
-        all["groups"][at]["data"] = json!(group.data());
-        all["groups"][at]["traffic"] = json!(v1::Traffic::from(&group.traffic()));
+    for (index, group) in status.groups.iter().enumerate() {
+        document["groups"][index]["data"] = json!(group.data());
+        document["groups"][index]["traffic"] = json!(v1::Traffic::from(&group.traffic()));
     }
-    let keyspaces = by_keyspace(status).into_iter().map(|(name, (groups, data))| {
+
+    let keyspaces = by_keyspace(status).into_iter().map(|(name, KeyspaceTotals { groups, data })| {
         json!({"name": name, "groups": groups, "data": data, "traffic": hot_slots::as_json(status, name)})
     });
-    all["keyspaces"] = keyspaces.collect();
-    all
+    document["keyspaces"] = keyspaces.collect();
+    document
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `fulcrum token`: creates, lists, changes and revokes tokens.
 
-use crate::args::{Generated, TokenCommand, TokenCreateArgs};
+use crate::args::{SecretKind, TokenCommand, TokenCreateArgs};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::render::{Table, span, visible, words};
@@ -25,19 +25,20 @@ pub async fn run(context: &Context, command: &TokenCommand) -> CommandResult {
 
 async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
     let admin = context.admin().await?;
-    let made = admin.create_token(&args.name, &args.rights, args.expires).await;
-    let made = made.map_err(|error| not_created(&args.name, &error))?;
+    let token = admin.create_token(&args.name, &args.rights, args.expires).await;
+    let token = token.map_err(|error| creation_error(&args.name, &error))?;
+
     if !context.json() {
         note("save this token now: it is not stored and cannot be shown again");
     }
-    let mut shown = json!(made.info);
-    shown["text"] = json!(made.text);
-    context.show(shown, made.text + "\n")
+    let mut document = json!(token.info);
+    document["text"] = json!(token.text);
+    context.show(document, token.text + "\n")
 }
 
 /// Builds the error for a failed token creation. If the response was lost, the new token's secret is lost too, and
 /// repeating the command cannot recover it.
-fn not_created(name: &str, error: &Error) -> CliError {
+fn creation_error(name: &str, error: &Error) -> CliError {
     let failure = CliError::client(format!("cannot create token '{name}'"), error);
     match failure.exit {
         Exit::Unknown => failure.remedy(format!(
@@ -50,13 +51,15 @@ fn not_created(name: &str, error: &Error) -> CliError {
 async fn list(context: &Context) -> CommandResult {
     let admin = context.admin().await?;
     let tokens = admin.list_tokens().await.or_fail("cannot list tokens")?;
+
     let mut table = Table::new(&["id", "name", "rights", "expires"]);
     let now_ms = SystemClock.now().wall_ms;
     for token in &tokens {
         table.row([token.id.clone(), visible(token.name.as_bytes()), words(&token.rights), expiry(token, now_ms)]);
     }
-    let none = "no tokens; create one with `fulcrum token create NAME --right KEYSPACE:RIGHT`\n";
-    context.show(tokens, if table.is_empty() { none.to_owned() } else { table.render(context.paint) })
+
+    let no_tokens = "no tokens; create one with `fulcrum token create NAME --right KEYSPACE:RIGHT`\n";
+    context.show(tokens, if table.is_empty() { no_tokens.to_owned() } else { table.render(context.paint) })
 }
 
 async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResult {
@@ -74,17 +77,19 @@ async fn revoke(context: &Context, token: &str) -> CommandResult {
     context.show(json!({"id": id, "revoked": true}), format!("revoked token {id}\n"))
 }
 
-fn generate(context: &Context, what: Generated) -> CommandResult {
+fn generate(context: &Context, what: SecretKind) -> CommandResult {
     let id = match what {
-        Generated::Root => ROOT,
-        Generated::Internal => INTERNAL,
+        SecretKind::Root => ROOT,
+        SecretKind::Internal => INTERNAL,
     };
     let secret = Secret::random().ok_or_else(|| {
         let why = "the operating system returned no random numbers";
         CliError::new(Exit::Failed, "RANDOM", "cannot generate a secret", why)
     })?;
-    let (text, hash) = (secret.to_text(id), format!("sha256:{}", secret.hash().to_hex()));
-    if what == Generated::Root && !context.json() {
+
+    let text = secret.to_text(id);
+    let hash = format!("sha256:{}", secret.hash().to_hex());
+    if what == SecretKind::Root && !context.json() {
         note(format!("services need only the hash of this token: {hash}"));
     }
     context.show(json!({"text": text, "hash": hash}), format!("{text}\n"))
@@ -93,8 +98,8 @@ fn generate(context: &Context, what: Generated) -> CommandResult {
 fn expiry(token: &TokenInfo, now_ms: u64) -> String {
     match token.expires_ms {
         None => "never".to_owned(),
-        Some(at) if at <= now_ms => "expired".to_owned(),
-        Some(at) => format!("in {}", span(Duration::from_millis(at - now_ms))),
+        Some(expires_ms) if expires_ms <= now_ms => "expired".to_owned(),
+        Some(expires_ms) => format!("in {}", span(Duration::from_millis(expires_ms - now_ms))),
     }
 }
 
@@ -106,7 +111,7 @@ mod tests {
     #[test]
     fn a_token_with_a_lost_secret_must_be_revoked() {
         let lost = Error::Request(RequestError::Unknown { reason: "lost".into() });
-        let failure = not_created("ci", &lost);
+        let failure = creation_error("ci", &lost);
         assert_eq!(failure.exit, Exit::Unknown);
         assert!(failure.remedy.unwrap().contains("revoke it"));
     }

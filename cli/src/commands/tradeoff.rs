@@ -8,20 +8,25 @@ use crate::render::ProgressDisplay;
 use crate::stop_signals::StopSignals;
 use fulcrum_lab::tradeoff;
 
+/// One node for each zone.
+const NODES: u64 = 3;
+
 /// Measures and prints the matrix. Exits with [`Exit::Violation`] if it shows a broken guarantee.
 pub async fn run(context: &Context, args: &TradeoffArgs) -> CommandResult {
-    let mut stopping = StopSignals::listen()?;
-    let lab = tradeoff::start_lab(3).await.map_err(cannot_start)?;
+    let mut signals = StopSignals::listen()?;
+    let lab = tradeoff::start_lab(NODES).await.map_err(cannot_start)?;
+
     let progress = ProgressDisplay::of_parts("comparing the modes", tradeoff::STEPS);
     let what = "the measurement did not finish";
     let measured = tokio::select! {
         measured = tradeoff::measure(&lab, args.duration, |steps| progress.read_so_far(steps)) => {
             measured.map_err(|error| CliError::new(Exit::Failed, "LAB_FAILED", what, error))
         }
-        () = stopping.asked() => Err(CliError::interrupted(what, "its cluster was deleted")),
+        () = signals.received() => Err(CliError::interrupted(what, "its cluster was deleted")),
     };
     progress.finish();
     lab.stop().await;
+
     let matrix = measured?;
     context.show(&matrix, matrix.render(context.paint))?;
     if matrix.breaks_a_guarantee() {

@@ -21,26 +21,31 @@ pub async fn run(context: &Context, command: &TxnCommand) -> CommandResult {
     }
 }
 
-/// Returns the stable short name of an outcome and an explanation.
-fn outcome_in_words(outcome: &TransactionOutcome) -> (&'static str, String) {
+/// Returns the name of an outcome for scripts. It does not change between releases.
+fn outcome_name(outcome: &TransactionOutcome) -> &'static str {
     match outcome {
+        TransactionOutcome::Committed(_) => "committed",
+        TransactionOutcome::Aborted(_) => "aborted",
+        TransactionOutcome::Undecided => "undecided",
+        TransactionOutcome::NotSeen => "not_seen",
+        TransactionOutcome::Expired => "expired",
+    }
+}
+
+fn outcome_in_words(outcome: &TransactionOutcome) -> String {
+    match outcome {
+        TransactionOutcome::Committed(parts) if parts.is_empty() => "the transaction is committed".to_owned(),
         TransactionOutcome::Committed(parts) => {
             let parts: Vec<String> = parts.iter().map(part_in_words).collect();
-            (
-                "committed",
-                format!("the transaction is committed: {}", parts.join(", ")).trim_end_matches([':', ' ']).to_owned(),
-            )
+            format!("the transaction is committed: {}", parts.join(", "))
         }
-        TransactionOutcome::Aborted(cause) => ("aborted", format!("the transaction is aborted: {cause}")),
-        TransactionOutcome::Undecided => (
-            "undecided",
-            "the transaction is prepared but not decided; run `fulcrum txn resolve` to abort it".to_owned(),
-        ),
-        TransactionOutcome::NotSeen => {
-            ("not_seen", "no record in its home group; the transaction may still be in flight".to_owned())
+        TransactionOutcome::Aborted(cause) => format!("the transaction is aborted: {cause}"),
+        TransactionOutcome::Undecided => {
+            "the transaction is prepared but not decided; run `fulcrum txn resolve` to abort it".to_owned()
         }
+        TransactionOutcome::NotSeen => "no record in its home group; the transaction may still be in flight".to_owned(),
         TransactionOutcome::Expired => {
-            ("expired", "the outcome is no longer stored; read the keys that the transaction wrote".to_owned())
+            "the outcome is no longer stored; read the keys that the transaction wrote".to_owned()
         }
     }
 }
@@ -50,20 +55,21 @@ fn part_in_words(part: &CommittedPart) -> String {
 }
 
 fn outcome_json(outcome: &TransactionOutcome) -> Value {
-    let (state, _) = outcome_in_words(outcome);
-    let (parts, cause) = match outcome {
-        TransactionOutcome::Committed(parts) => (parts.as_slice(), None),
-        TransactionOutcome::Aborted(cause) => ([].as_slice(), Some(cause.name())),
-        _ => ([].as_slice(), None),
-    };
-    let part = |part: &CommittedPart| {
-        json!({
-            "keyspace_id": part.participant.keyspace.0,
-            "group": part.participant.group.0,
-            "version": part.version.0,
-        })
-    };
-    json!({"state": state, "cause": cause, "parts": parts.iter().map(part).collect::<Vec<_>>()})
+    let mut document = json!({"state": outcome_name(outcome), "cause": null, "parts": []});
+    match outcome {
+        TransactionOutcome::Committed(parts) => document["parts"] = parts.iter().map(part_json).collect(),
+        TransactionOutcome::Aborted(cause) => document["cause"] = cause.name().into(),
+        _ => {}
+    }
+    document
+}
+
+fn part_json(part: &CommittedPart) -> Value {
+    json!({
+        "keyspace_id": part.participant.keyspace.0,
+        "group": part.participant.group.0,
+        "version": part.version.0,
+    })
 }
 
 fn exit_of(outcome: &TransactionOutcome) -> Exit {

@@ -15,6 +15,7 @@ pub async fn run(context: &Context, command: &UpgradeCommand) -> CommandResult {
     let UpgradeCommand::Finalize = command;
     let finalized = context.admin().await?.finalize_upgrade().await;
     let finalized = finalized.or_fail_change("cannot finalize the upgrade", "fulcrum status")?;
+
     let FinalizeUpgradeResponse { previous_version, cluster_version } = finalized;
     let text = if previous_version == cluster_version {
         format!(
@@ -28,27 +29,40 @@ pub async fn run(context: &Context, command: &UpgradeCommand) -> CommandResult {
 
 /// Shows the active cluster version, the processes of each release, and the next step of an upgrade.
 pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
-    let nodes = status.nodes.iter().map(|node| (format!("n{}", node.id), &node.release));
-    let others = status.processes.iter().map(|process| (process.name.clone(), &process.release));
-    let mut releases: BTreeMap<Release, Vec<String>> = BTreeMap::new();
-    for (name, release) in nodes.chain(others).filter_map(|(name, release)| Some((name, release.as_ref()?))) {
-        releases.entry(release.into()).or_default().push(name);
-    }
     let active = status.cluster_version;
+    let releases = processes_by_release(status);
     let mut lines = vec![format!("\ncluster version {active} is active")];
     lines.extend(releases.iter().map(|(release, names)| format!("{release}: {}", names.join(", "))));
-    let is_complete = status.placement.is_some() && status.nodes.iter().all(|node| node.reachable);
-    if let Some(common) = releases.keys().map(|release| release.newest.0).min().filter(|_| is_complete)
-        && common > active
-    {
+
+    // A process that has not reported could still run an older release.
+    let all_have_reported = status.placement.is_some() && status.nodes.iter().all(|node| node.reachable);
+    let common = releases.keys().map(|release| release.newest.0).min().unwrap_or(active);
+    if all_have_reported && common > active {
         lines.push(paint.yellow(&format!("all processes support version {common}; run `fulcrum upgrade finalize`")));
     }
-    let lags = |group: &&GroupStatus| group.replicas.iter().filter_map(|one| one.cluster_version).any(|at| at < active);
+
+    let lags = |group: &&GroupStatus| {
+        group.replicas.iter().filter_map(|replica| replica.cluster_version).any(|version| version < active)
+    };
     let lagging: Vec<u64> = status.groups.iter().filter(lags).map(|group| group.id).collect();
     if !lagging.is_empty() {
         lines.push(paint.yellow(&format!("not yet in version {active}: {}", group_names(&lagging))));
     }
     lines.join("\n") + "\n"
+}
+
+/// Returns the names of the nodes and other processes that have reported each release.
+fn processes_by_release(status: &ClusterStatus) -> BTreeMap<Release, Vec<String>> {
+    let nodes = status.nodes.iter().map(|node| (format!("n{}", node.id), &node.release));
+    let others = status.processes.iter().map(|process| (process.name.clone(), &process.release));
+
+    let mut releases: BTreeMap<Release, Vec<String>> = BTreeMap::new();
+    for (name, release) in nodes.chain(others) {
+        if let Some(release) = release {
+            releases.entry(release.into()).or_default().push(name);
+        }
+    }
+    releases
 }
 
 #[cfg(test)]

@@ -3,13 +3,15 @@
 use crate::args::WatchArgs;
 use crate::context::{CommandResult, Context, key_from, note, print};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{Paint, bytes_field, json_text, latency, shorten, visible, width};
+use crate::render::{Paint, bytes_field, json_line, latency, shorten, visible, width};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_api::wire::types::micros;
 use fulcrum_client::{ChangeKind, Versioned, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};
+use fulcrum_types::{GroupId, Version};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
+use std::fmt::Display;
 
 /// Minimum number of terminal columns for the key and value, even on a narrow terminal.
 const VALUE_COLUMNS: usize = 16;
@@ -17,8 +19,9 @@ const VALUE_COLUMNS: usize = 16;
 /// Watches a keyspace.
 pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     let (keyspace, _) = context.keyspace(&args.keyspace).await?;
-    let mut events = narrowed(keyspace.watch(), args)?.events();
-    let mut stopping = StopSignals::listen()?;
+    let mut events = configure(keyspace.watch(), args)?.events();
+
+    let mut signals = StopSignals::listen()?;
     let time_up = async {
         match args.duration {
             Some(duration) => tokio::time::sleep(duration).await,
@@ -28,15 +31,18 @@ pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     let shown = tokio::select! {
         shown = show_all(context, args, &mut events) => shown,
         () = time_up => Ok(()),
-        () = stopping.asked() => Ok(()),
+        () = signals.received() => Ok(()),
     };
+
+    // The token is also useful after an error.
     if let Some(token) = events.token() {
         print_resume_hint(context, &token)?;
     }
     shown.map(|()| Exit::Ok)
 }
 
-fn narrowed(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
+/// Selects the keys and the start of a watch.
+fn configure(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
     let watch = match (&args.key, &args.prefix) {
         (Some(key), _) => watch.key(key_from(key, args.hex_key)?),
         (None, Some(prefix)) => watch.prefix(key_from(prefix, args.hex_key)?),
@@ -49,27 +55,29 @@ fn narrowed(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
     })
 }
 
+/// Prints events until the watch fails or reaches `--count`.
 async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents) -> Result<(), CliError> {
     let encoding = args.encoding.encoding();
-    let mut left = args.count;
     let what = format!("cannot watch '{}'", args.keyspace);
+    let mut counted = 0;
+
     while let Some(event) = events.try_next().await.or_fail(&what)? {
-        let progress = matches!(event, WatchEvent::Progress(_));
-        if progress && !args.progress {
-            continue;
-        }
-        let token = progress.then(|| events.token()).flatten();
-        print(if context.json() {
-            json_text(&as_json(&event, token.as_ref(), encoding), false) + "\n"
+        let token = match event {
+            WatchEvent::Progress(_) if !args.progress => continue,
+            WatchEvent::Progress(_) => events.token(),
+            _ => None,
+        };
+        if context.json() {
+            print(json_line(&as_json(&event, token.as_ref(), encoding)) + "\n")?;
         } else {
-            line(&event, token.as_ref(), encoding, context.paint)
-        })?;
-        if progress || event == WatchEvent::CurrentComplete {
-            continue;
+            print(line(&event, token.as_ref(), encoding, context.paint))?;
         }
-        left = left.map(|left| left - 1);
-        if left == Some(0) {
-            return Ok(());
+
+        if matches!(event, WatchEvent::Current { .. } | WatchEvent::Change { .. }) {
+            counted += 1;
+            if args.count == Some(counted) {
+                break;
+            }
         }
     }
     Ok(())
@@ -89,6 +97,7 @@ fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -
         object["expires_at_ms"] = json!(value.expires_at_ms);
         bytes_field(object, "value", &value.value, encoding);
     };
+
     match event {
         WatchEvent::Current { row, .. } => {
             let mut object = json!({"event": "current", "group": event.group()});
@@ -136,47 +145,58 @@ fn name_of(kind: &ChangeKind) -> &'static str {
 
 /// Formats an event as one line. On a terminal, the line is shortened to the screen width.
 fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, paint: Paint) -> String {
-    let (group, index, name, what, version) = match event {
+    match event {
         WatchEvent::Current { group, row } => {
-            let what = format!("{} = {}", visible(&row.key), encoding.visible(&row.value.value));
-            (group, String::new(), "current", what, row.value.version.0)
+            let content = format!("{} = {}", visible(&row.key), encoding.visible(&row.value.value));
+            key_line(&line_start(*group, "", "current"), content, row.value.version, paint)
         }
         WatchEvent::Change { group, change } => {
+            let start = line_start(*group, change.position.index.0, name_of(&change.kind));
             let key = visible(&change.key);
-            let (what, version) = match &change.kind {
-                ChangeKind::Put(put) => (format!("{key} = {}", encoding.visible(&put.value)), put.version.0),
-                ChangeKind::Delete { version } | ChangeKind::Expire { version } => (key, version.0),
-            };
-            (group, change.position.index.0.to_string(), name_of(&change.kind), what, version)
+            match &change.kind {
+                ChangeKind::Put(put) => {
+                    key_line(&start, format!("{key} = {}", encoding.visible(&put.value)), put.version, paint)
+                }
+                ChangeKind::Delete { version } | ChangeKind::Expire { version } => {
+                    key_line(&start, key, *version, paint)
+                }
+            }
         }
-        WatchEvent::CurrentComplete => return format!("{}\n", paint.dim("(end of the current values)")),
-        WatchEvent::Progress(progress) => return progress_line(progress, token, paint),
-    };
-    let start = format!("{:<6} {index:>12}  {name:<8} ", group.to_string());
-    let end = format!("  (version {version})");
-    let what = match paint.columns() {
-        Some(columns) => shorten(&what, columns.saturating_sub(width(&start) + width(&end)).max(VALUE_COLUMNS)),
-        None => what,
-    };
-    format!("{start}{what}{}\n", paint.dim(&end))
+        WatchEvent::CurrentComplete => format!("{}\n", paint.dim("(end of the current values)")),
+        WatchEvent::Progress(progress) => progress_line(progress, token, paint),
+    }
+}
+
+/// Formats the columns of fixed width: the group, the log index and the kind of event.
+fn line_start(group: GroupId, index: impl Display, kind: &str) -> String {
+    format!("{:<6} {index:>12}  {kind:<8} ", group.to_string())
+}
+
+/// Formats the line of a key. Only `content`, the key with its value, is ever shortened.
+fn key_line(start: &str, mut content: String, version: Version, paint: Paint) -> String {
+    let end = format!("  (version {})", version.0);
+    if let Some(columns) = paint.columns() {
+        let room = columns.saturating_sub(width(start) + width(&end));
+        content = shorten(&content, room.max(VALUE_COLUMNS));
+    }
+    format!("{start}{content}{}\n", paint.dim(&end))
 }
 
 fn progress_line(progress: &WatchProgress, token: Option<&WatchToken>, paint: Paint) -> String {
     let index = progress.position.cursor.position.index.0;
-    let fresh = match progress.staleness {
+    let staleness = match progress.staleness {
         Some(bound) => format!("at most {} old", latency(bound)),
         None => "age unknown".to_owned(),
     };
     let token = token.map(ToString::to_string).unwrap_or_default();
-    let group = progress.group.to_string();
-    let line = format!("{group:<6} {index:>12}  {:<8} {fresh}, {token}", "progress");
+    let line = format!("{}{staleness}, {token}", line_start(progress.group, index, "progress"));
     format!("{}\n", paint.dim(&line))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_client::{Change, GroupId, Version};
+    use fulcrum_client::Change;
     use fulcrum_types::{Epoch, Index, LogPosition, ReplicatedTime};
 
     fn event(kind: ChangeKind) -> WatchEvent {

@@ -5,7 +5,7 @@ use crate::context::{CommandResult, Context, SessionFile, note, print, value_fro
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, receipt_json};
 use crate::value::Encoding;
-use fulcrum_client::{Error, Write, WriteResult};
+use fulcrum_client::{Error, WriteResult};
 use fulcrum_types::{Condition, Version, WriteOutcome};
 use serde_json::{Value, json};
 
@@ -14,9 +14,12 @@ pub async fn put(context: &Context, args: &PutArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let value = value_from(&args.value, args.encoding.encoding())?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
-    let put = args.causal.apply(keyspace.put(&key, value));
-    let put = args.ttl.into_iter().fold(put, Write::expires_in);
-    show(context, &session, "put", &args.key.named(), put.await)
+
+    let mut put = args.causal.apply(keyspace.put(&key, value));
+    if let Some(ttl) = args.ttl {
+        put = put.expires_in(ttl);
+    }
+    show(context, &session, "put", &args.key.describe(), put.await)
 }
 
 /// Writes a key if a condition holds. Otherwise changes nothing and exits with code 4.
@@ -25,9 +28,12 @@ pub async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
     let condition = condition(args)?;
     let value = value_from(&args.value, args.encoding.encoding())?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
-    let put = keyspace.put(&key, value).only_if(condition);
-    let put = args.ttl.into_iter().fold(put, Write::expires_in);
-    show(context, &session, "cas", &args.key.named(), put.await)
+
+    let mut put = keyspace.put(&key, value).only_if(condition);
+    if let Some(ttl) = args.ttl {
+        put = put.expires_in(ttl);
+    }
+    show(context, &session, "cas", &args.key.describe(), put.await)
 }
 
 fn condition(args: &CasArgs) -> Result<Condition, CliError> {
@@ -39,6 +45,7 @@ fn condition(args: &CasArgs) -> Result<Condition, CliError> {
     if let Some(version) = args.expect_version {
         return Ok(Condition::VersionIs(Version(version)));
     }
+
     match (args.expect_absent, args.expect_exists) {
         (true, _) => Ok(Condition::Absent),
         (_, true) => Ok(Condition::Exists),
@@ -53,59 +60,69 @@ fn condition(args: &CasArgs) -> Result<Condition, CliError> {
 pub async fn delete(context: &Context, args: &DeleteArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
-    let delete = args.causal.apply(keyspace.delete(&key));
-    let delete = match args.if_version {
-        Some(version) => delete.only_if(Condition::VersionIs(Version(version))),
-        None => delete,
-    };
-    show(context, &session, "delete", &args.key.named(), delete.await)
+
+    let mut delete = args.causal.apply(keyspace.delete(&key));
+    if let Some(version) = args.if_version {
+        delete = delete.only_if(Condition::VersionIs(Version(version)));
+    }
+    show(context, &session, "delete", &args.key.describe(), delete.await)
 }
 
 /// Adds a number to a counter and prints the new value.
 pub async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
-    let increment = keyspace.increment(&key, args.by);
-    let increment = args.ttl.into_iter().fold(increment, Write::expires_in);
-    let increment = args.at_least.into_iter().fold(increment, Write::at_least);
-    let increment = args.write_quorum.into_iter().fold(increment, Write::quorum);
-    show(context, &session, "increment", &args.key.named(), increment.await)
+
+    let mut increment = keyspace.increment(&key, args.by);
+    if let Some(ttl) = args.ttl {
+        increment = increment.expires_in(ttl);
+    }
+    if let Some(bound) = args.at_least {
+        increment = increment.at_least(bound);
+    }
+    if let Some(quorum) = args.write_quorum {
+        increment = increment.quorum(quorum);
+    }
+    show(context, &session, "increment", &args.key.describe(), increment.await)
 }
 
-/// Prints the result of a write. `named` describes the key, and `verb` names the operation in error messages, for
+/// Prints the result of a write. `subject` describes the key, and `verb` names the operation in error messages, for
 /// example "put".
 fn show(
     context: &Context,
     session: &SessionFile,
     verb: &str,
-    named: &str,
+    subject: &str,
     answer: Result<WriteResult, Error>,
 ) -> CommandResult {
-    let written = answer.or_fail(format!("cannot {verb} {named}"))?;
+    let written = answer.or_fail(format!("cannot {verb} {subject}"))?;
     session.save()?;
     let exit = if written.applied() { Exit::Ok } else { Exit::ConditionFailed };
     if context.json() {
         context.print_json(&as_json(&written))?;
         return Ok(exit);
     }
+
+    // A put leaves its own value, and a delete leaves none. Any other value was not covered by the context.
+    let own_values = if verb == "put" { 1 } else { 0 };
     match written.outcome {
         WriteOutcome::Applied { version, .. } => print(format!("ok, version {}\n", version.0))?,
         WriteOutcome::Incremented { value, .. } => print(format!("{value}\n"))?,
-        // A put leaves its own value, and a delete leaves none. Any other value was not covered by the context.
-        WriteOutcome::Stored { siblings, .. } if siblings <= u32::from(verb == "put") => print("ok\n")?,
+        WriteOutcome::Stored { siblings, .. } if siblings <= own_values => print("ok\n")?,
         WriteOutcome::Stored { siblings, .. } => {
             let left = number_of(siblings.into(), if siblings == 1 { "value" } else { "sibling" });
             print(format!("ok, the key now has {left}\n"))?;
         }
         WriteOutcome::ConditionFailed { current: Some(version) } => {
-            note(format!("the condition does not hold: {named} has version {}; nothing was changed", version.0));
+            note(format!("the condition does not hold: {subject} has version {}; nothing was changed", version.0));
         }
         WriteOutcome::ConditionFailed { current: None } => {
-            note(format!("the condition does not hold: {named} has no value; nothing was changed"));
+            note(format!("the condition does not hold: {subject} has no value; nothing was changed"));
         }
         // The client reports these outcomes as errors.
         WriteOutcome::NotIncremented { .. } | WriteOutcome::TooManySiblings => {}
     }
+
     context.show_write_receipt(&written.receipt);
     Ok(exit)
 }
@@ -127,6 +144,7 @@ fn as_json(written: &WriteResult) -> Value {
         },
         "receipt": receipt_json(&written.receipt),
     });
+
     match &written.outcome {
         WriteOutcome::Stored { context, siblings } => {
             json["context"] = Encoding::Hex.encode(context).into();

@@ -34,18 +34,26 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     if !text.trim_start().starts_with('{') {
         return Err("not a JSON object".to_owned());
     }
-    let line: JsonRecord = serde_json::from_str(text).map_err(|error| format!("invalid JSON record: {error}"))?;
-    let value = line.value.map(|value| match value.get() {
-        text if text.starts_with('"') => serde_json::from_str(text).map_err(|error| format!("\"value\": {error}")),
-        other => Ok(other.to_owned()),
-    });
-    let key = either("key", line.key, line.key_base64)?;
-    let value = either("value", value.transpose()?, line.value_base64)?;
-    KeyValueRecord::checked(key, value, line.expires_at_ms)
+
+    let fields: JsonRecord = serde_json::from_str(text).map_err(|error| format!("invalid JSON record: {error}"))?;
+    let key = text_or_base64("key", fields.key, fields.key_base64)?;
+    let plain_value = fields.value.map(value_text).transpose()?;
+    let value = text_or_base64("value", plain_value, fields.value_base64)?;
+    KeyValueRecord::checked(key, value, fields.expires_at_ms)
 }
 
-fn either(name: &str, plain: Option<String>, coded: Option<String>) -> Result<Vec<u8>, String> {
-    match (plain, coded) {
+/// Returns the content of a JSON string, or the JSON text of any other value.
+fn value_text(value: &RawValue) -> Result<String, String> {
+    let text = value.get();
+    if !text.starts_with('"') {
+        return Ok(text.to_owned());
+    }
+    serde_json::from_str(text).map_err(|error| format!("\"value\": {error}"))
+}
+
+/// Decodes the field `name`, which must have exactly one of its two forms.
+fn text_or_base64(name: &str, plain: Option<String>, base64: Option<String>) -> Result<Vec<u8>, String> {
+    match (plain, base64) {
         (None, None) => Err(format!("missing field: set \"{name}\" or \"{name}_base64\"")),
         (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}_base64\" are set; use only one of them")),
         (Some(text), None) => Ok(text.into_bytes()),

@@ -11,6 +11,7 @@ use thiserror::Error;
 /// Maximum length of a line in bytes. It allows six characters for each byte of the key and value, because a JSON
 /// escape sequence can be that long.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
+const BUFFER_BYTES: usize = 64 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Byte order mark that some programs write before UTF-8 text. It is not part of the first key.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -31,11 +32,13 @@ pub struct ReadError {
 pub struct RecordReader {
     input: Box<dyn BufRead + Send>,
     format: Format,
+    /// Number of the last line that was read.
     line: u64,
     consumed: Arc<AtomicU64>,
     failed: bool,
 }
 
+/// Counts the bytes that pass through it.
 struct CountingReader<R> {
     inner: R,
     consumed: Arc<AtomicU64>,
@@ -53,22 +56,24 @@ impl RecordReader {
     /// Opens the input. Detects gzip compression from the first bytes. If `format` is `None`, detects the format from
     /// the first bytes too.
     pub fn open(input: impl Read + Send + 'static, format: Option<Format>) -> Result<Self, ReadError> {
-        let wrong = |source| ReadError { line: 0, source };
+        let read_error = |source| ReadError { line: 0, source };
         let consumed = Arc::new(AtomicU64::new(0));
         let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
-        let mut raw = BufReader::with_capacity(64 * 1024, FullReader(counting_reader));
-        let compressed = raw.fill_buf().map_err(wrong)?.starts_with(&GZIP_MAGIC);
+        let mut raw = BufReader::with_capacity(BUFFER_BYTES, FullReader(counting_reader));
+
+        let compressed = raw.fill_buf().map_err(read_error)?.starts_with(&GZIP_MAGIC);
         let mut input: Box<dyn BufRead + Send> = if compressed {
-            Box::new(BufReader::with_capacity(64 * 1024, MultiGzDecoder::new(raw)))
+            Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(raw)))
         } else {
             Box::new(raw)
         };
-        let start = input.fill_buf().map_err(wrong)?;
+
+        let start = input.fill_buf().map_err(read_error)?;
         if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) {
             let reason = "the input is UTF-16; convert it to UTF-8, for example with `iconv -f UTF-16 -t UTF-8`";
-            return Err(wrong(io::Error::new(io::ErrorKind::InvalidData, reason)));
+            return Err(read_error(io::Error::new(io::ErrorKind::InvalidData, reason)));
         }
-        let format = format.unwrap_or_else(|| sniff(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start)));
+        let format = format.unwrap_or_else(|| detect_format(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start)));
         Ok(RecordReader { input, format, line: 0, consumed, failed: false })
     }
 
@@ -86,10 +91,10 @@ impl RecordReader {
         };
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let line = line.strip_suffix(b"\r").unwrap_or(line);
-        self.format.parse(line).map_err(|reason| self.refused(reason))
+        self.format.parse(line).map_err(|reason| self.line_error(reason))
     }
 
-    fn refused(&self, reason: String) -> LineError {
+    fn line_error(&self, reason: String) -> LineError {
         LineError { line: self.line, reason }
     }
 
@@ -103,6 +108,7 @@ impl RecordReader {
         if line.len() <= MAX_LINE_BYTES {
             return Ok(true);
         }
+
         if !line.ends_with(b"\n") {
             self.input.skip_until(b'\n')?;
         }
@@ -134,12 +140,12 @@ impl<R: Read> Read for FullReader<R> {
 /// records.
 pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
     let marks = [&GZIP_MAGIC[..], BYTE_ORDER_MARK, UTF_16_MARKS[0], UTF_16_MARKS[1]];
-    !marks.iter().any(|mark| start.starts_with(mark)) && sniff(start) == Format::Tsv
+    !marks.iter().any(|mark| start.starts_with(mark)) && detect_format(start) == Format::Tsv
 }
 
 /// Detects the format from the first two characters that are not white space. JSON Lines start with `{"` or `{}`, which
 /// is unlikely at the start of a tab-separated key.
-fn sniff(start: &[u8]) -> Format {
+fn detect_format(start: &[u8]) -> Format {
     let mut visible = start.iter().filter(|byte| !byte.is_ascii_whitespace());
     match (visible.next(), visible.next()) {
         (Some(b'{'), Some(b'"' | b'}')) => Format::JsonLines,
@@ -154,6 +160,7 @@ impl Iterator for RecordReader {
         if self.failed {
             return None;
         }
+
         let mut line = Vec::new();
         let whole = match self.next_line(&mut line) {
             Ok(whole) => whole,
@@ -165,10 +172,11 @@ impl Iterator for RecordReader {
         if line.is_empty() {
             return None;
         }
+
         self.line += 1;
         if !whole {
             let reason = format!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record");
-            return Some(Ok(Err(self.refused(reason))));
+            return Some(Ok(Err(self.line_error(reason))));
         }
         Some(Ok(self.parse(&line)))
     }

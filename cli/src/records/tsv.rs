@@ -9,19 +9,25 @@ const EXPIRY: &str = "expires_at_ms=";
 
 pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     let mut fields = line.split(|byte| *byte == b'\t');
-    let (Some(key), Some(value)) = (fields.next(), fields.next()) else {
-        return Err("no tab: expected key<TAB>value".to_owned());
+    let key = fields.next().unwrap_or_default();
+    let value = fields.next().ok_or("no tab: expected key<TAB>value")?;
+
+    let expires_at_ms = match fields.next() {
+        Some(field) => parse_expiry(field).ok_or_else(too_many_tabs)?,
+        None => 0,
     };
-    let expires_at_ms = fields.next().map_or(Some(0), expiry);
-    let (Some(expires_at_ms), None) = (expires_at_ms, fields.next()) else {
-        return Err(format!(
-            "more than one tab: a tab inside a key or value must be escaped as \\t; a third field must be {EXPIRY}N"
-        ));
-    };
+    if fields.next().is_some() {
+        return Err(too_many_tabs());
+    }
+
     KeyValueRecord::checked(unescape(key)?, unescape(value)?, expires_at_ms)
 }
 
-fn expiry(field: &[u8]) -> Option<u64> {
+fn too_many_tabs() -> String {
+    format!("more than one tab: a tab inside a key or value must be escaped as \\t; a third field must be {EXPIRY}N")
+}
+
+fn parse_expiry(field: &[u8]) -> Option<u64> {
     let number = std::str::from_utf8(field).ok()?.strip_prefix(EXPIRY)?;
     number.parse().ok()
 }
@@ -34,6 +40,7 @@ fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
             plain.push(byte);
             continue;
         }
+
         plain.push(match bytes.next() {
             Some(b'\\') => b'\\',
             Some(b't') => b'\t',

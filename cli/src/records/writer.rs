@@ -5,6 +5,8 @@ use super::{Format, KeyValueRecord, tsv};
 use flate2::{Compression, write::GzEncoder};
 use std::io::{self, BufWriter, Write};
 
+const BUFFER_BYTES: usize = 64 * 1024;
+
 enum Sink {
     Plain(BufWriter<Box<dyn Write + Send>>),
     Gzip(GzEncoder<BufWriter<Box<dyn Write + Send>>>),
@@ -14,6 +16,7 @@ enum Sink {
 pub struct RecordWriter {
     sink: Sink,
     format: Format,
+    /// A buffer that all records reuse.
     line: Vec<u8>,
     has_begun: bool,
 }
@@ -21,7 +24,7 @@ pub struct RecordWriter {
 impl RecordWriter {
     /// Creates a writer for this output.
     pub fn new(output: Box<dyn Write + Send>, format: Format, gzip: bool) -> Self {
-        let output = BufWriter::with_capacity(64 * 1024, output);
+        let output = BufWriter::with_capacity(BUFFER_BYTES, output);
         let sink = if gzip { Sink::Gzip(GzEncoder::new(output, Compression::default())) } else { Sink::Plain(output) };
         RecordWriter { sink, format, line: Vec::new(), has_begun: false }
     }
@@ -31,12 +34,14 @@ impl RecordWriter {
         self.line.clear();
         self.format.write(record, &mut self.line);
         self.line.push(b'\n');
+
         // Readers detect the format from the first bytes of the file. Escape the first byte if the file would not be
         // detected as plain TSV.
         if !self.has_begun && self.format == Format::Tsv && !is_plain_tsv(&self.line) {
             tsv::escape_first(&mut self.line);
         }
         self.has_begun = true;
+
         match &mut self.sink {
             Sink::Plain(output) => output.write_all(&self.line),
             Sink::Gzip(output) => output.write_all(&self.line),

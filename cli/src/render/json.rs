@@ -13,6 +13,7 @@ pub use fulcrum_router::console::json::receipt as receipt_json;
 /// Largest integer that every JSON parser reads exactly. jq and JavaScript store numbers as 64-bit floats.
 const EXACT_MAX: u64 = (1 << 53) - 1;
 
+/// Whether every JSON parser reads all integers in the value exactly.
 fn is_exact(value: &Value) -> bool {
     match value {
         Value::Number(number) => number.as_u64().is_none_or(|number| number <= EXACT_MAX),
@@ -22,30 +23,45 @@ fn is_exact(value: &Value) -> bool {
     }
 }
 
-/// Formats a JSON document on one line or indented. Integers above 2^53 - 1 become strings, and all control characters
-/// are escaped.
+/// Formats a JSON document on one line. Integers above 2^53 - 1 become strings, and all control characters are escaped.
 #[must_use]
-pub fn json_text(value: &Value, is_indented: bool) -> String {
-    let value = exact(value);
-    let text = if is_indented { format!("{value:#}") } else { value.to_string() };
-    // Serialized JSON is ASCII outside of strings. Every character that `is_harmful` matches is therefore inside a
-    // string, where it can be escaped.
-    if !text.contains(is_harmful) {
-        return text;
-    }
-    let escaped =
-        |letter: char| if is_harmful(letter) { format!("\\u{:04x}", u32::from(letter)) } else { letter.to_string() };
-    text.chars().map(escaped).collect()
+pub fn json_line(value: &Value) -> String {
+    escape_harmful(quote_large_integers(value).to_string())
 }
 
-fn exact(value: &Value) -> Cow<'_, Value> {
+/// Like [`json_line`], but on several indented lines.
+#[must_use]
+pub fn indented_json(value: &Value) -> String {
+    escape_harmful(format!("{:#}", quote_large_integers(value)))
+}
+
+/// Serialized JSON is ASCII outside of strings. Every character that `is_harmful` matches is therefore inside a string,
+/// where it can be escaped.
+fn escape_harmful(json: String) -> String {
+    if !json.contains(is_harmful) {
+        return json;
+    }
+
+    let mut escaped = String::new();
+    for letter in json.chars() {
+        if is_harmful(letter) {
+            escaped += &format!("\\u{:04x}", u32::from(letter));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
+}
+
+fn quote_large_integers(value: &Value) -> Cow<'_, Value> {
     if is_exact(value) {
         return Cow::Borrowed(value);
     }
+
     Cow::Owned(match value {
-        Value::Array(items) => items.iter().map(|item| exact(item).into_owned()).collect(),
+        Value::Array(items) => items.iter().map(|item| quote_large_integers(item).into_owned()).collect(),
         Value::Object(fields) => {
-            let fields = fields.iter().map(|(name, value)| (name.clone(), exact(value).into_owned()));
+            let fields = fields.iter().map(|(name, value)| (name.clone(), quote_large_integers(value).into_owned()));
             Value::Object(fields.collect())
         }
         other => Value::String(other.to_string()),
@@ -62,6 +78,7 @@ pub fn read_receipt_line(receipt: &Receipt) -> String {
     if receipt.quorum.is_some() {
         level += &format!(" from {}", nodes(&receipt.acknowledged_by));
     }
+
     let staleness = match (receipt.staleness, receipt.basis) {
         (Some(Duration::ZERO), _) => format!("up to date ({})", receipt.basis.name()),
         (Some(bound), _) => format!("at most {} stale ({})", latency(bound), receipt.basis.name()),
@@ -81,13 +98,17 @@ pub fn write_receipt_line(receipt: &Receipt) -> String {
 
 /// The replica that issued the receipt, with its log position or its quorum.
 fn origin(receipt: &Receipt) -> String {
-    let (group, role) = (receipt.group, receipt.role.name());
+    let group = receipt.group;
+    let role = receipt.role.name();
     let zone = receipt.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
     let replica = format!("{} of {group}{zone}", receipt.replica);
+
     let Some(quorum) = &receipt.quorum else {
-        let (epoch, index) = (receipt.epoch.0, receipt.index.0);
+        let epoch = receipt.epoch.0;
+        let index = receipt.index.0;
         return format!("{replica} ({role}, epoch {epoch}), index {index}");
     };
+
     let origin = format!("{replica} ({role}), quorum {}", quorum.required);
     match quorum.siblings {
         0 | 1 => origin,
@@ -232,8 +253,8 @@ mod tests {
         let value = json!({"a": [EXACT_MAX, EXACT_MAX + 1], "b": {"c": u64::MAX}, "d": -1, "e": 1.5});
         let expected =
             json!({"a": [EXACT_MAX, "9007199254740992"], "b": {"c": "18446744073709551615"}, "d": -1, "e": 1.5});
-        assert_eq!(*exact(&value), expected);
-        let text = json_text(&json!({"a": "\u{9b}31m\u{7f}\u{1b}é"}), false);
+        assert_eq!(*quote_large_integers(&value), expected);
+        let text = json_line(&json!({"a": "\u{9b}31m\u{7f}\u{1b}é"}));
         assert_eq!(text, r#"{"a":"\u009b31m\u007f\u001bé"}"#);
     }
 

@@ -30,11 +30,13 @@ impl CharReader<'_> {
     }
 }
 
+/// Returns the words of a line, up to its end or a comment.
 pub(super) fn words(line: &str) -> Result<LineWords, SyntaxError> {
     let line = line.strip_suffix('\r').unwrap_or(line);
     let mut chars = CharReader { rest: line.chars().peekable(), column: 1 };
     let mut words = Vec::new();
     let mut end = 1;
+
     while let Some(first) = chars.peek() {
         let column = chars.column;
         let text = match first {
@@ -43,8 +45,8 @@ pub(super) fn words(line: &str) -> Result<LineWords, SyntaxError> {
                 continue;
             }
             '#' => break,
-            '\'' | '"' => quoted(&mut chars)?,
-            _ => bare(&mut chars)?,
+            '\'' | '"' => read_quoted(&mut chars)?,
+            _ => read_bare(&mut chars)?,
         };
         words.push(Word { text, column });
         end = chars.column;
@@ -52,7 +54,7 @@ pub(super) fn words(line: &str) -> Result<LineWords, SyntaxError> {
     Ok(LineWords { words: words.into_iter(), end })
 }
 
-fn bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
+fn read_bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
     let mut text = String::new();
     while let Some(letter) = chars.peek() {
         match letter {
@@ -67,27 +69,31 @@ fn bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
     Ok(text)
 }
 
-fn quoted(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
+fn read_quoted(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
     let begin = chars.column;
-    let open = || SyntaxError::at(begin, "the quote is not closed on this line");
-    let quote = chars.next().ok_or_else(open)?;
+    let unclosed = || SyntaxError::at(begin, "the quote is not closed on this line");
+    let quote = chars.next().ok_or_else(unclosed)?;
+
     let mut text = String::new();
     loop {
         let column = chars.column;
-        let letter = chars.next().ok_or_else(open)?;
+        let letter = chars.next().ok_or_else(unclosed)?;
         if letter == quote {
             break;
         }
-        if letter == '\\' && quote == '"' {
-            let escaped = chars.next().ok_or_else(open)?;
-            text.push(unescaped(escaped).ok_or_else(|| {
-                let found = escaped.escape_debug();
-                SyntaxError::at(column, format!("unknown escape '\\{found}': use \\\\, \\\", \\t, \\n or \\r"))
-            })?);
+        if letter != '\\' || quote == '\'' {
+            text.push(letter);
             continue;
         }
+
+        let escaped = chars.next().ok_or_else(unclosed)?;
+        let Some(letter) = unescaped(escaped) else {
+            let reason = format!("unknown escape '\\{}': use \\\\, \\\", \\t, \\n or \\r", escaped.escape_debug());
+            return Err(SyntaxError::at(column, reason));
+        };
         text.push(letter);
     }
+
     match chars.peek() {
         None | Some(' ' | '\t') => Ok(text),
         Some(_) => Err(SyntaxError::at(chars.column, "a space must follow the closing quote")),

@@ -8,7 +8,7 @@ const USUAL_COLUMNS: usize = 80;
 /// Adds colours to text, or returns it unchanged if colours are off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Paint {
-    on: bool,
+    has_colours: bool,
     columns: Option<usize>,
 }
 
@@ -16,13 +16,13 @@ impl Paint {
     /// Returns settings without colours and without a width limit.
     #[must_use]
     pub const fn plain() -> Self {
-        Paint { on: false, columns: None }
+        Paint { has_colours: false, columns: None }
     }
 
     /// Returns settings with colours and without a width limit.
     #[must_use]
     pub const fn colour() -> Self {
-        Paint { on: true, columns: None }
+        Paint { has_colours: true, columns: None }
     }
 
     /// Settings for standard output. Colours and the width limit apply only on a terminal.
@@ -30,9 +30,10 @@ impl Paint {
     pub fn for_stdout() -> Self {
         let output = std::io::stdout();
         let is_terminal = output.is_terminal();
+
         let size = rustix::termios::tcgetwinsize(output).map_or(0, |size| size.ws_col);
         let columns = if size == 0 { USUAL_COLUMNS } else { size.into() };
-        Paint { on: is_terminal && wanted(), columns: is_terminal.then_some(columns) }
+        Paint { has_colours: is_terminal && user_wants_colours(), columns: is_terminal.then_some(columns) }
     }
 
     /// Returns a copy of these settings with the terminal width set to `columns`.
@@ -50,53 +51,55 @@ impl Paint {
     /// Settings for standard error, without a width limit. Colours apply only on a terminal.
     #[must_use]
     pub fn for_stderr() -> Self {
-        Paint { on: std::io::stderr().is_terminal() && wanted(), columns: None }
+        Paint { has_colours: std::io::stderr().is_terminal() && user_wants_colours(), columns: None }
     }
 
     /// Makes text bold, for headings.
     #[must_use]
     pub fn bold(self, text: &str) -> String {
-        self.with("1", text)
+        self.styled("1", text)
     }
 
     /// Dims text, for explanations.
     #[must_use]
     pub fn dim(self, text: &str) -> String {
-        self.with("2", text)
+        self.styled("2", text)
     }
 
     /// Colours text red, for errors.
     #[must_use]
     pub fn red(self, text: &str) -> String {
-        self.with("31", text)
+        self.styled("31", text)
     }
 
     /// Colours text green, for success.
     #[must_use]
     pub fn green(self, text: &str) -> String {
-        self.with("32", text)
+        self.styled("32", text)
     }
 
     /// Colours text yellow, for warnings.
     #[must_use]
     pub fn yellow(self, text: &str) -> String {
-        self.with("33", text)
+        self.styled("33", text)
     }
 
     /// Colours text cyan, for names.
     #[must_use]
     pub fn cyan(self, text: &str) -> String {
-        self.with("36", text)
+        self.styled("36", text)
     }
 
-    fn with(self, code: &str, text: &str) -> String {
-        if !self.on || text.is_empty() {
+    /// Wraps text in the ANSI escape sequence with this style code.
+    fn styled(self, code: &str, text: &str) -> String {
+        if !self.has_colours || text.is_empty() {
             return text.to_owned();
         }
         format!("\u{1b}[{code}m{text}\u{1b}[0m")
     }
 }
 
-fn wanted() -> bool {
+/// Follows the convention of `NO_COLOR`: any value but the empty one turns colours off.
+fn user_wants_colours() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

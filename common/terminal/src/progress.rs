@@ -8,18 +8,27 @@ use std::time::Duration;
 
 /// Interval between the progress lines that are printed instead of a bar when standard error is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
+const DRAWS_PER_SECOND: u8 = 10;
 
 /// A progress display on standard error.
 pub struct ProgressDisplay {
     /// Hidden if standard error is not a terminal.
     bar: ProgressBar,
-    /// True if the bar counts bytes or parts instead of records. The number of records is then shown next to the bar.
-    beside: bool,
+    unit: BarUnit,
     state: Mutex<ProgressState>,
+}
+
+/// What the position of the bar counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BarUnit {
+    Items,
+    /// Bytes or parts of the input. The number of records is shown next to the bar.
+    Input,
 }
 
 #[derive(Default)]
 struct ProgressState {
+    /// Number of completed items.
     done: u64,
     /// The elapsed time at which the last line was printed.
     last_line: Duration,
@@ -33,7 +42,7 @@ impl ProgressDisplay {
             Some(_) => "{prefix} {bar:40.cyan/dim} {human_pos}/{human_len} {per_sec} {eta}",
             None => "{prefix} {spinner} {human_pos} {per_sec}",
         };
-        Self::with(label, template, total, false)
+        Self::new(label, template, total, BarUnit::Items)
     }
 
     /// Starts a display whose bar counts parts, such as shard groups. The number of parts is known, but the number of
@@ -41,50 +50,60 @@ impl ProgressDisplay {
     #[must_use]
     pub fn of_parts(label: &str, parts: u64) -> Self {
         let template = "{prefix} {bar:40.cyan/dim} {human_pos}/{human_len} {msg} {eta}";
-        Self::with(label, template, Some(parts), true)
+        Self::new(label, template, Some(parts), BarUnit::Input)
     }
 
     /// Starts a display for reading a file. `bytes` is its size, if it is known.
     #[must_use]
     pub fn of_file(label: &str, bytes: Option<u64>) -> Self {
         match bytes {
-            Some(_) => Self::with(label, "{prefix} {bar:40.cyan/dim} {bytes}/{total_bytes} {msg} {eta}", bytes, true),
+            Some(_) => {
+                Self::new(label, "{prefix} {bar:40.cyan/dim} {bytes}/{total_bytes} {msg} {eta}", bytes, BarUnit::Input)
+            }
             None => Self::start(label, None),
         }
     }
 
-    fn with(label: &str, template: &str, length: Option<u64>, beside: bool) -> Self {
-        let bar = ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(10));
+    fn new(label: &str, template: &str, length: Option<u64>, unit: BarUnit) -> Self {
+        let bar = ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(DRAWS_PER_SECOND));
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("━╸─"));
         }
         bar.set_prefix(label.to_owned());
-        ProgressDisplay { bar, beside, state: Mutex::default() }
+        ProgressDisplay { bar, unit, state: Mutex::default() }
     }
 
     /// Increases the count of completed items by `items`.
     pub fn add(&self, items: u64) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.done += items;
-        if self.beside {
-            self.bar.set_message(format!("{} records", count(state.done)));
-        } else {
-            self.bar.set_position(state.done);
+        match self.unit {
+            BarUnit::Items => self.bar.set_position(state.done),
+            BarUnit::Input => self.bar.set_message(format!("{} records", count(state.done))),
         }
+
         let elapsed = self.bar.elapsed();
-        if elapsed >= state.last_line + LINE_EVERY && self.bar.is_hidden() {
+        if self.bar.is_hidden() && elapsed >= state.last_line + LINE_EVERY {
             state.last_line = elapsed;
-            let total = self.bar.length().filter(|_| !self.beside);
-            let of = total.map_or(String::new(), |total| format!(" of {}", count(total)));
-            let speed = rate(state.done, elapsed);
-            // Ignore the error: if standard error is closed, there is no way to report it.
-            let _ = writeln!(io::stderr(), "{}: {}{of} ({speed}/s)", self.bar.prefix(), count(state.done));
+            self.print_line(state.done, elapsed);
         }
+    }
+
+    fn print_line(&self, done: u64, elapsed: Duration) {
+        let mut line = format!("{}: {}", self.bar.prefix(), count(done));
+        if self.unit == BarUnit::Items
+            && let Some(total) = self.bar.length()
+        {
+            line += &format!(" of {}", count(total));
+        }
+
+        // Ignore the error: if standard error is closed, there is no way to report it.
+        let _ = writeln!(io::stderr(), "{line} ({}/s)", rate(done, elapsed));
     }
 
     /// Sets the number of bytes read or parts completed.
     pub fn read_so_far(&self, done: u64) {
-        if self.beside {
+        if self.unit == BarUnit::Input {
             self.bar.set_position(done);
         }
     }

@@ -1,7 +1,11 @@
-//! Escapes stored bytes for display, so that they cannot inject terminal control sequences.
+//! Prepares text for a terminal: measures, shortens and wraps it, and escapes stored bytes so that they cannot inject
+//! control sequences.
 
 use std::fmt::Write;
 use unicode_width::UnicodeWidthChar;
+
+/// The first character of a colour sequence.
+const ESCAPE: char = '\u{1b}';
 
 /// Formats bytes as one line. Control characters and invalid UTF-8 become Rust escape sequences, such as `\n` and
 /// `\x1b`.
@@ -27,6 +31,7 @@ fn escaped(bytes: &[u8], is_kept: fn(char) -> bool) -> String {
                 letter => text.push(letter),
             }
         }
+
         for byte in chunk.invalid() {
             // Writing to a string cannot fail.
             let _ = write!(text, "\\x{byte:02x}");
@@ -58,17 +63,21 @@ pub fn shorten(text: &str, columns: usize) -> String {
     if width(text) <= columns {
         return text.to_owned();
     }
-    let (mut short, mut left, mut is_full) = (String::new(), columns.saturating_sub(1), false);
-    for (piece, columns) in pieces(text) {
-        if !is_full && columns > left {
-            is_full = true;
-            short.push('…');
+
+    let mut short = String::new();
+    let mut columns_left = columns.saturating_sub(1);
+    let mut pieces = pieces(text);
+    for (piece, piece_width) in pieces.by_ref() {
+        if piece_width > columns_left {
+            break;
         }
-        if !is_full || columns == 0 && piece.starts_with('\u{1b}') {
-            short.push_str(piece);
-            left = left.saturating_sub(columns);
-        }
+        short.push_str(piece);
+        columns_left -= piece_width;
     }
+    short.push('…');
+
+    // The omitted text can contain the sequence that ends a colour.
+    short.extend(pieces.map(|(piece, _)| piece).filter(|piece| piece.starts_with(ESCAPE)));
     short
 }
 
@@ -81,20 +90,24 @@ pub fn wrap(text: &str, columns: usize, indent: usize) -> String {
 }
 
 fn wrap_line(line: &str, columns: usize, indent: usize) -> String {
-    let (mut wrapped, mut used, mut has_words) = (String::new(), 0, false);
-    for (place, word) in line.split(' ').enumerate() {
-        let needed = width(word);
-        if has_words && used + 1 + needed > columns {
+    let mut wrapped = String::new();
+    let mut used_columns = 0;
+    let mut has_words = false;
+
+    for (index, word) in line.split(' ').enumerate() {
+        let word_width = width(word);
+        if has_words && used_columns + 1 + word_width > columns {
             wrapped.push('\n');
             wrapped.push_str(&" ".repeat(indent));
-            used = indent;
-        } else if place > 0 {
+            used_columns = indent;
+        } else if index > 0 {
             wrapped.push(' ');
-            used += 1;
+            used_columns += 1;
         }
+
         wrapped.push_str(word);
-        used += needed;
-        has_words |= needed > 0;
+        used_columns += word_width;
+        has_words |= word_width > 0;
     }
     wrapped
 }
@@ -104,12 +117,14 @@ fn pieces(text: &str) -> impl Iterator<Item = (&str, usize)> {
     let mut rest = text;
     std::iter::from_fn(move || {
         let letter = rest.chars().next()?;
-        let is_colour = letter == '\u{1b}';
-        let end = if is_colour { rest.find('m') } else { None };
-        let length = end.map_or(letter.len_utf8(), |end| end + 1);
-        let (piece, behind) = rest.split_at(length);
-        rest = behind;
-        Some((piece, if is_colour { 0 } else { letter.width().unwrap_or(0) }))
+        let (length, columns) = match letter {
+            ESCAPE => (rest.find('m').unwrap_or(0) + 1, 0),
+            _ => (letter.len_utf8(), letter.width().unwrap_or(0)),
+        };
+
+        let (piece, remainder) = rest.split_at(length);
+        rest = remainder;
+        Some((piece, columns))
     })
 }
 

@@ -66,11 +66,13 @@ pub(super) fn parse(text: &str) -> Result<Vec<Declaration>, String> {
     } else {
         toml::from_str(text).map_err(|error| error.to_string())?
     };
-    let declare = |(name, args): (String, KeyspaceOptionArgs)| {
+
+    let mut declarations = Vec::new();
+    for (name, args) in file.keyspaces {
         validate_name(&name).map_err(|error| error.to_string())?;
         let spec = keyspace::spec(&args);
         let options = spec.resolve().map_err(|error| format!("keyspace '{name}': {error}"))?;
-        Ok(Declaration { name, spec, options, by_name: json!(args) })
-    };
-    file.keyspaces.into_iter().map(declare).collect()
+        declarations.push(Declaration { name, spec, options, by_name: json!(args) });
+    }
+    Ok(declarations)
 }

@@ -47,6 +47,7 @@ pub(super) struct Step<'a> {
     target: KeyspaceOptions,
 }
 
+/// An option whose value changes.
 #[derive(Debug, Serialize)]
 struct Change {
     option: &'static str,
@@ -61,39 +62,75 @@ impl<'a> Plan<'a> {
         existing: &[KeyspaceInfo],
         status: &ClusterStatus,
     ) -> Result<Self, Vec<String>> {
-        let (mut steps, mut refusals, mut added_groups) = (Vec::new(), Vec::new(), 0);
+        let mut steps = Vec::new();
+        let mut refusals = Vec::new();
+        let mut added_groups = 0;
         for declaration in file {
-            let found = existing.iter().find(|keyspace| keyspace.name == declaration.name);
-            let step = found.map_or_else(|| Ok(Step::create(declaration)), |found| Step::change(declaration, found));
-            match step.and_then(|step| step.check_cluster(found, status).map(|()| step)) {
+            let current = existing.iter().find(|keyspace| keyspace.name == declaration.name);
+            match Step::new(declaration, current, status) {
                 Ok(step) => {
-                    added_groups += step.added_groups(found);
+                    added_groups += step.added_groups(current);
                     steps.push(step);
                 }
                 Err(reason) => refusals.push(format!("keyspace '{}': {reason}", declaration.name)),
             }
         }
+
+        // Steps that are possible one by one can exceed the limits of the cluster together.
         let created = steps.iter().filter(|step| step.action == Action::Create).count();
-        for (what, count, limit) in [
-            ("keyspaces", existing.len() + created, MAX_KEYSPACES),
-            ("groups", status.groups.len() + added_groups, MAX_CLUSTER_GROUPS),
-        ] {
-            if count > limit {
-                refusals
-                    .push(format!("the cluster would have {count} {what}, and the limit is {limit}; declare fewer"));
-            }
+        refusals.extend(exceeded_limit("keyspaces", existing.len() + created, MAX_KEYSPACES));
+        refusals.extend(exceeded_limit("groups", status.groups.len() + added_groups, MAX_CLUSTER_GROUPS));
+        if !refusals.is_empty() {
+            return Err(refusals);
         }
+
         let is_declared = |name: &String| file.iter().any(|declaration| declaration.name == *name);
-        let others = existing.iter().filter(|keyspace| !keyspace.dropping && !is_declared(&keyspace.name));
-        let not_in_file = others.map(|keyspace| keyspace.name.clone()).collect();
-        if refusals.is_empty() { Ok(Plan { steps, not_in_file }) } else { Err(refusals) }
+        let not_in_file = existing
+            .iter()
+            .filter(|keyspace| !keyspace.dropping && !is_declared(&keyspace.name))
+            .map(|keyspace| keyspace.name.clone())
+            .collect();
+        Ok(Plan { steps, not_in_file })
     }
 }
 
+/// Returns the reason for a refusal if `count` is above `limit`.
+fn exceeded_limit(items: &str, count: usize, limit: usize) -> Option<String> {
+    if count <= limit {
+        return None;
+    }
+    Some(format!("the cluster would have {count} {items}, and the limit is {limit}; declare fewer"))
+}
+
 impl<'a> Step<'a> {
+    /// Plans one keyspace. The error is the reason for a refusal.
+    fn new(
+        declaration: &'a Declaration,
+        current: Option<&KeyspaceInfo>,
+        status: &ClusterStatus,
+    ) -> Result<Self, String> {
+        let step = match current {
+            Some(keyspace) => Step::change(declaration, keyspace)?,
+            None => Step::create(declaration),
+        };
+
+        if let Some(unreadable) = status.unreadable_keyspaces.iter().find(|keyspace| keyspace.name == step.name) {
+            return Err(format!("its metadata is unreadable: {}; see `fulcrum status`", unreadable.reason));
+        }
+        step.check_nodes(current, status)?;
+        step.check_primary_zone(current, status)?;
+        Ok(step)
+    }
+
     fn create(declaration: &'a Declaration) -> Self {
-        let (name, target) = (&declaration.name, declaration.options.clone());
-        Step { name, action: Action::Create, changes: Vec::new(), in_progress: None, declaration, target }
+        Step {
+            name: &declaration.name,
+            action: Action::Create,
+            changes: Vec::new(),
+            in_progress: None,
+            declaration,
+            target: declaration.options.clone(),
+        }
     }
 
     /// Compares a declaration with the options that its keyspace has or is changing to.
@@ -101,10 +138,13 @@ impl<'a> Step<'a> {
         if keyspace.dropping {
             return Err(MapError::Dropping(keyspace.name.clone()).to_string());
         }
+
         let groups = target_groups(keyspace).unwrap_or(keyspace.groups.len() as u32);
         let before = KeyspaceOptions { groups, ..target_of(keyspace).clone() };
         let altered = altered(&before, &declaration.alteration()).map_err(|error| error.to_string())?;
         let target = KeyspaceOptions { groups: declaration.spec.groups.unwrap_or(groups), ..altered };
+
+        // A declared option that still differs after the alter and the scale can never change.
         if let Some(fixed) = differences(&target, &declaration.options).find(|fixed| declaration.sets(fixed.option)) {
             let Change { option, from, to } = fixed;
             return Err(format!(
@@ -112,20 +152,27 @@ impl<'a> Step<'a> {
                  `fulcrum export` and `fulcrum import`"
             ));
         }
+
         // A return to the stated options cancels a change in progress. It weakens nothing that clients rely on.
         let weaker = weakenings(&keyspace.options, &target);
         if !weaker.is_empty() && !weakenings(&before, &target).is_empty() {
-            let (weaker, name) = (weaker.join("; "), &keyspace.name);
+            let weaker = weaker.join("; ");
+            let name = &keyspace.name;
             return Err(format!("{weaker}; if you accept that, make the change with `fulcrum keyspace alter {name}`"));
         }
+
         let changes: Vec<Change> = differences(&before, &target).collect();
         let is_busy = keyspace.becoming.is_some() || (keyspace.scaling.is_some() && declaration.sets("groups"));
-        let action = match (changes.is_empty(), is_busy) {
-            (false, _) => Action::Change,
-            (true, true) => Action::Wait,
-            (true, false) => Action::Keep,
+        let action = if !changes.is_empty() {
+            Action::Change
+        } else if is_busy {
+            Action::Wait
+        } else {
+            Action::Keep
         };
-        let in_progress = (keyspace.becoming.is_some() || keyspace.scaling.is_some()).then(|| state(keyspace));
+
+        let is_changing = keyspace.becoming.is_some() || keyspace.scaling.is_some();
+        let in_progress = if is_changing { Some(state(keyspace)) } else { None };
         Ok(Step { name: &declaration.name, action, changes, in_progress, declaration, target })
     }
 
@@ -134,30 +181,41 @@ impl<'a> Step<'a> {
         self.changes.iter().any(|change| change.option != "groups")
     }
 
-    fn added_groups(&self, before: Option<&KeyspaceInfo>) -> usize {
-        let groups = |keyspace: &KeyspaceInfo| target_groups(keyspace).map_or(keyspace.groups.len(), |n| n as usize);
-        (self.target.groups as usize).saturating_sub(before.map_or(0, groups))
+    fn added_groups(&self, current: Option<&KeyspaceInfo>) -> usize {
+        let groups_before = match current {
+            Some(keyspace) => target_groups(keyspace).unwrap_or(keyspace.groups.len() as u32),
+            None => 0,
+        };
+        self.target.groups.saturating_sub(groups_before) as usize
     }
 
-    /// Checks the nodes and zones that the step needs, as the metadata store will.
-    fn check_cluster(&self, before: Option<&KeyspaceInfo>, status: &ClusterStatus) -> Result<(), String> {
-        if let Some(unreadable) = status.unreadable_keyspaces.iter().find(|one| one.name == self.name) {
-            return Err(format!("its metadata is unreadable: {}; see `fulcrum status`", unreadable.reason));
+    /// Checks that the cluster has enough machines for the step, as the metadata store will.
+    fn check_nodes(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> Result<(), String> {
+        let replication_factor = self.target.replication_factor;
+        let usable = status.nodes.iter().filter(|node| !node.draining);
+
+        let adds_replicas = current.is_none_or(|keyspace| target_of(keyspace).replication_factor < replication_factor);
+        let machines = count_machines(usable.clone().map(|node| node.machine.as_deref()));
+        if adds_replicas && machines < replication_factor as usize {
+            return Err(MapError::TooFewNodes { replication_factor, nodes: machines }.to_string());
         }
-        let (old, replication_factor) = (before.map(target_of), self.target.replication_factor);
-        let usable = || status.nodes.iter().filter(|node| !node.draining);
-        let nodes = count_machines(usable().map(|node| node.machine.as_deref()));
-        if old.is_none_or(|old| old.replication_factor < replication_factor) && nodes < replication_factor as usize {
-            return Err(MapError::TooFewNodes { replication_factor, nodes }.to_string());
+
+        let scales_up = current.is_some() && self.added_groups(current) > 0;
+        let live = usable.filter(|node| node.leased != Some(false));
+        let live_machines = count_machines(live.map(|node| node.machine.as_deref()));
+        if scales_up && live_machines < replication_factor as usize {
+            return Err(MapError::TooFewLiveNodes { replication_factor, nodes: live_machines }.to_string());
         }
-        let nodes =
-            count_machines(usable().filter(|node| node.leased != Some(false)).map(|node| node.machine.as_deref()));
-        if before.is_some() && self.added_groups(before) > 0 && nodes < replication_factor as usize {
-            return Err(MapError::TooFewLiveNodes { replication_factor, nodes }.to_string());
-        }
-        if !self.declaration.sets("primary_zone") || (before.is_some() && !self.needs_alter()) {
+        Ok(())
+    }
+
+    /// Checks a declared primary zone against a cluster map that has only the nodes.
+    fn check_primary_zone(&self, current: Option<&KeyspaceInfo>, status: &ClusterStatus) -> Result<(), String> {
+        let sends_options = current.is_none() || self.needs_alter();
+        if !sends_options || !self.declaration.sets("primary_zone") {
             return Ok(());
         }
+
         let mut map = ClusterMap::new(ClusterId::of_number(0));
         for node in status.nodes.iter().filter(|node| !node.zone.is_empty()) {
             map.set_node(
@@ -171,7 +229,11 @@ impl<'a> Step<'a> {
 
 /// Returns the number of groups after the scale in progress, if any. `None` while a cancelled scale is ending.
 pub(super) fn target_groups(keyspace: &KeyspaceInfo) -> Option<u32> {
-    keyspace.scaling.map_or(Some(keyspace.options.groups), |scale| (!scale.cancelled).then_some(scale.to_groups))
+    match keyspace.scaling {
+        None => Some(keyspace.options.groups),
+        Some(scale) if scale.cancelled => None,
+        Some(scale) => Some(scale.to_groups),
+    }
 }
 
 /// Returns the options that `fulcrum keyspace alter` would lead to, by the rules that the metadata store applies.
@@ -190,11 +252,13 @@ fn altered(options: &KeyspaceOptions, spec: &KeyspaceSpec) -> Result<KeyspaceOpt
     Ok(keyspace.target().clone())
 }
 
-fn differences(from: &KeyspaceOptions, to: &KeyspaceOptions) -> impl Iterator<Item = Change> {
-    let mut new: BTreeMap<_, _> = options_of(to).into_iter().collect();
-    let all = options_of(from).into_iter();
-    let pairs = all.filter_map(move |(option, from)| Some(Change { option, from, to: new.remove(option)? }));
-    pairs.filter(|change| change.from != change.to)
+/// Returns the options that both sets have, with different values.
+fn differences(old: &KeyspaceOptions, new: &KeyspaceOptions) -> impl Iterator<Item = Change> {
+    let new_values: BTreeMap<_, _> = options_of(new).into_iter().collect();
+    options_of(old)
+        .into_iter()
+        .filter_map(move |(option, from)| Some(Change { option, from, to: new_values.get(option)?.clone() }))
+        .filter(|change| change.from != change.to)
 }
 
 impl fmt::Display for Plan<'_> {
@@ -209,6 +273,10 @@ impl fmt::Display for Plan<'_> {
             let in_progress = step.in_progress.as_ref().map(|state| format!(" (now {state})")).unwrap_or_default();
             writeln!(f, "{mark} {}: {text}{in_progress}", step.name)?;
         }
-        self.not_in_file.iter().try_for_each(|name| writeln!(f, "? {name}: not in the file; it stays as it is"))
+
+        for name in &self.not_in_file {
+            writeln!(f, "? {name}: not in the file; it stays as it is")?;
+        }
+        Ok(())
     }
 }

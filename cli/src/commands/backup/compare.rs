@@ -3,7 +3,7 @@
 //! The restored keyspace can have different shard groups than the backup, so the comparison merges the records of the
 //! backup's groups. It keeps a part of one file per group and one scan page in memory.
 
-use super::{blocking, place_of, sorted_pages};
+use super::{SortKey, blocking, sort_key, sorted_pages};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::GroupRecords;
@@ -20,10 +20,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 /// Maximum number of differences that are listed individually.
-const NAMED: usize = 20;
+const LISTED_MAX: usize = 20;
 /// The merge passes its records to the comparison in batches of about this size.
 const BATCH_BYTES: u64 = 256 * 1024;
 
+/// The result of a comparison.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Differences {
     /// Number of keys that are identical in the backup and the keyspace.
@@ -33,56 +34,58 @@ pub(super) struct Differences {
     /// Number of keys whose value or expiry time differs from the backup.
     pub(super) changed: u64,
     /// Number of keys that only the keyspace has.
-    pub(super) more: u64,
+    #[serde(rename = "more")]
+    pub(super) extra: u64,
     /// Number of keys that clients have changed while the restore was interrupted.
     pub(super) newer: u64,
-    /// The first differences in readable form, at most `NAMED`.
+    /// The first differences in readable form, at most `LISTED_MAX`.
     #[serde(skip)]
-    pub(super) named: Vec<String>,
+    pub(super) examples: Vec<String>,
 }
 
 impl Differences {
-    /// Returns whether the keyspace matches the backup. If `may_have_more` is true, the keyspace may also contain keys
+    /// Returns whether the keyspace matches the backup. If `may_have_extra` is true, the keyspace may also contain keys
     /// that are not in the backup.
-    pub(super) fn agree(&self, may_have_more: bool) -> bool {
-        self.missing == 0 && self.changed == 0 && (self.more == 0 || may_have_more)
+    pub(super) fn agree(&self, may_have_extra: bool) -> bool {
+        self.missing == 0 && self.changed == 0 && (self.extra == 0 || may_have_extra)
     }
 
-    pub(super) fn in_words(&self) -> String {
-        if self.agree(false) && self.newer == 0 {
+    pub(super) fn summary(&self) -> String {
+        if self.missing + self.changed + self.extra + self.newer == 0 {
             return format!("compared {} with the backup: no differences", number_of(self.same, "key"));
         }
+
         format!(
             "compared with the backup: {} identical, {} missing, {} changed, {} newer, {} not in the backup",
             number_of(self.same, "key"),
             count(self.missing),
             count(self.changed),
             count(self.newer),
-            count(self.more)
+            count(self.extra)
         )
     }
 
-    fn name(&mut self, key: &Bytes, what: &str) {
-        if self.named.len() < NAMED {
-            self.named.push(format!("'{}' {what}", key.escape_ascii()));
+    fn add_example(&mut self, key: &Bytes, what: &str) {
+        if self.examples.len() < LISTED_MAX {
+            self.examples.push(format!("'{}' {what}", key.escape_ascii()));
         }
     }
 
     fn only_in_backup(&mut self, record: &KeyValueRecord, now_ms: u64) {
-        if !record.is_over(now_ms) {
+        if !record.has_expired(now_ms) {
             self.missing += 1;
-            self.name(&record.key, "is missing");
+            self.add_example(&record.key, "is missing");
         }
     }
 
     fn only_in_keyspace(&mut self, key: &Bytes) {
-        self.more += 1;
-        self.name(key, "is not in the backup");
+        self.extra += 1;
+        self.add_example(key, "is not in the backup");
     }
 
     fn in_both(&mut self, record: &KeyValueRecord, found: &Versioned, continued: Option<Version>) {
-        let expiry = record.expires_at_ms == found.expires_at_ms;
-        if record.value == found.value && expiry {
+        let has_same_expiry = record.expires_at_ms == found.expires_at_ms;
+        if record.value == found.value && has_same_expiry {
             self.same += 1;
             return;
         }
@@ -90,9 +93,10 @@ impl Differences {
             self.newer += 1;
             return;
         }
+
         self.changed += 1;
-        let what = if expiry { "has another value" } else { "expires at another time" };
-        self.name(&record.key, what);
+        let what = if has_same_expiry { "has another value" } else { "expires at another time" };
+        self.add_example(&record.key, what);
     }
 }
 
@@ -111,54 +115,68 @@ pub(super) async fn compare(
 ) -> Result<Differences, CliError> {
     let name = keyspace.name();
     let damaged = |why: String| CliError::file(format!("cannot compare '{name}' with its backup"), why);
-    let refused =
+    let unreadable =
         |error: fulcrum_client::Error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
     let progress = ProgressDisplay::start(&format!("read back '{name}'"), Some(entry.keys));
-    let groups = GroupRecords::of(directory, entry);
+
+    let groups = GroupRecords::of_keyspace(directory, entry);
     let merged = blocking(|| MergedRecords::open(groups)).await.map_err(damaged)?;
     let mut merged = std::pin::pin!(merged.into_stream());
     let pages = sorted_pages(keyspace).inspect_ok(|rows| progress.add(rows.len() as u64));
     let pages = pages.map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
     let mut rows = std::pin::pin!(pages.try_flatten());
+
+    // Each step consumes the smaller of both heads, or both if they are equal.
     let has_siblings = entry.is_leaderless();
     let mut differences = Differences::default();
     let mut expected = merged.try_next().await.map_err(damaged)?;
-    let mut found = rows.try_next().await.map_err(refused)?;
+    let mut found = rows.try_next().await.map_err(unreadable)?;
     let mut previous: Option<Row> = None;
     loop {
-        let order = match (&expected, &found) {
-            (None, None) => break,
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            // A sibling matches only a sibling with the same value and expiry time.
-            (Some(record), Some(row)) if has_siblings => {
-                (&record.key[..], &record.value[..], record.expires_at_ms).cmp(&place_of(row))
-            }
-            (Some(record), Some(row)) => record.key.cmp(&row.key),
-        };
-        let has_key = |key: &Bytes| previous.iter().chain(&found).any(|row| row.key == *key);
+        let order = order_of_heads(expected.as_ref(), found.as_ref(), has_siblings);
         match (&expected, &found) {
-            (Some(record), _) if order == Ordering::Less && continued.is_some() && has_key(&record.key) => {
-                differences.newer += 1;
+            (Some(record), _) if order.is_lt() => {
+                // The other siblings of a key are next to the missing one.
+                let has_other_value = previous.iter().chain(&found).any(|row| row.key == record.key);
+                if continued.is_some() && has_other_value {
+                    differences.newer += 1;
+                } else {
+                    let now_ms = retry(|| client.time_ms()).await.map_err(unreadable)?;
+                    differences.only_in_backup(record, now_ms);
+                }
             }
-            (Some(record), _) if order == Ordering::Less => {
-                differences.only_in_backup(record, retry(|| client.time_ms()).await.map_err(refused)?);
+            (Some(record), Some(row)) if order.is_eq() && !record.has_expired(began_ms) => {
+                differences.in_both(record, &row.value, continued);
             }
-            (_, Some(row)) if order == Ordering::Greater => differences.only_in_keyspace(&row.key),
-            (Some(record), Some(row)) if record.is_over(began_ms) => differences.only_in_keyspace(&row.key),
-            (Some(record), Some(row)) => differences.in_both(record, &row.value, continued),
-            _ => {}
+            (_, Some(row)) => differences.only_in_keyspace(&row.key),
+            (_, None) => break,
         }
-        if order != Ordering::Greater {
+
+        if order.is_le() {
             expected = merged.try_next().await.map_err(damaged)?;
         }
-        if order != Ordering::Less {
+        if order.is_ge() {
             previous = found;
-            found = rows.try_next().await.map_err(refused)?;
+            found = rows.try_next().await.map_err(unreadable)?;
         }
     }
+
     progress.finish();
     Ok(differences)
+}
+
+/// Compares the next record of the backup with the next row of the keyspace. The end of either sorts last.
+fn order_of_heads(record: Option<&KeyValueRecord>, row: Option<&Row>, has_siblings: bool) -> Ordering {
+    match (record, row) {
+        (None, None) => Ordering::Equal,
+        (Some(_), None) => Ordering::Less,
+        (None, Some(_)) => Ordering::Greater,
+        // A sibling matches only a sibling with the same value and expiry time.
+        (Some(record), Some(row)) if has_siblings => {
+            SortKey { key: &record.key, value: &record.value, expires_at_ms: record.expires_at_ms }.cmp(&sort_key(row))
+        }
+        (Some(record), Some(row)) => record.key.cmp(&row.key),
+    }
 }
 
 /// Merges the records of all groups of a keyspace in key order.
@@ -171,10 +189,13 @@ struct MergedRecords {
 impl MergedRecords {
     fn open(groups: Vec<GroupRecords>) -> Result<Self, String> {
         let mut merged = MergedRecords { groups, heads: BTreeMap::new() };
-        (0..merged.groups.len()).try_for_each(|number| merged.advance(number))?;
+        for number in 0..merged.groups.len() {
+            merged.advance(number)?;
+        }
         Ok(merged)
     }
 
+    /// Moves the next record of a group to `heads`.
     fn advance(&mut self, number: usize) -> Result<(), String> {
         let Some(head) = self.groups[number].next_record()? else { return Ok(()) };
         match self.heads.insert(head.key.clone(), (number, head)) {
@@ -192,10 +213,10 @@ impl MergedRecords {
     }
 
     fn next_batch(&mut self) -> Result<Vec<KeyValueRecord>, String> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while bytes < BATCH_BYTES
-            && let Some(record) = self.next()?
-        {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES {
+            let Some(record) = self.next()? else { break };
             bytes += record.bytes();
             batch.push(record);
         }
@@ -205,7 +226,10 @@ impl MergedRecords {
     /// Returns the records. Another thread reads them, because the storage blocks.
     fn into_stream(self) -> impl Stream<Item = Result<KeyValueRecord, String>> {
         let batches = stream::try_unfold(self, |mut merged| {
-            blocking(move || merged.next_batch().map(|batch| (!batch.is_empty()).then_some((batch, merged))))
+            blocking(move || -> Result<_, String> {
+                let batch = merged.next_batch()?;
+                if batch.is_empty() { Ok(None) } else { Ok(Some((batch, merged))) }
+            })
         });
         batches.map_ok(|batch| stream::iter(batch.into_iter().map(Ok))).try_flatten()
     }

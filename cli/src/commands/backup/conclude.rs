@@ -12,11 +12,12 @@ use fulcrum_types::Mono;
 
 /// Reads a new backup back, and records it in the cluster if it has all keyspaces. `began` is its start.
 pub(super) async fn verify(client: &Client, directory: &Directory, began: Mono) -> Result<(), CliError> {
-    let manifest = match verify::whole(directory).await {
+    let manifest = match verify::check_backup(directory).await {
         Ok((manifest, _)) => manifest,
         Err(failure) if failure.code == super::DAMAGED => return Err(discard(directory, failure).await),
         Err(failure) => return Err(CliError { what: format!("{directory} is complete, but not verified"), ..failure }),
     };
+
     if !manifest.all_keyspaces {
         return Ok(());
     }
@@ -42,12 +43,15 @@ pub(super) async fn prune(
 ) -> Result<Vec<String>, CliError> {
     let Some(keep) = args.keep else { return Ok(Vec::new()) };
     let what = format!("the new backup is complete, but old backups in {directory} could not be removed");
-    let (directory, newest) = (directory.clone(), newest.clone());
+
+    let directory = directory.clone();
+    let newest = newest.clone();
     let announce = |name: &str| show_plan(format!("remove the old backup {name}"));
-    let pruned = blocking(move || series::prune(&directory, &newest, keep, announce)).await;
-    let pruned = pruned.map_err(|error| CliError::file(what, error))?;
-    for (name, reason) in &pruned.ignored {
+    let report = blocking(move || series::prune(&directory, &newest, keep, announce)).await;
+    let report = report.map_err(|error| CliError::file(what, error))?;
+
+    for (name, reason) in &report.ignored {
         note(format!("warning: --keep neither counts nor removes {name}: {reason}"));
     }
-    Ok(pruned.removed)
+    Ok(report.removed)
 }

@@ -2,7 +2,7 @@
 //!
 //! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C arrives while the
 //! cut is being made. The cut can be lost early if all replicas of a group lose it. The command then starts again
-//! with a new cut, for up to `TRIES` attempts in total. Reading runs a few pages ahead of compression and writing.
+//! with a new cut, for up to `ATTEMPTS_MAX` attempts. Reading runs a few pages ahead of compression and writing.
 //!
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
@@ -30,15 +30,16 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 /// Maximum number of backup attempts, including the first. Each attempt makes a new consistent cut.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
+/// Shortest pause between two attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(300);
 /// Range of the random jitter added to the pause between attempts. It is much longer than the time needed to make a
 /// cut.
 const PAUSE_SPREAD_MS: u64 = 2_000;
 /// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
-const KEEP_EVERY: Duration = Duration::from_secs(15);
+const RENEW_EVERY: Duration = Duration::from_secs(15);
 /// Pause after a failed renewal.
-const KEEP_AGAIN: Duration = Duration::from_secs(2);
+const RENEW_RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
 /// the cut, then for the file writers to finish.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,13 +48,14 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(15);
 
 const INTERRUPTED: &str = "the command was interrupted";
 
-const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains every write that was \
+// The guarantee that the manifest states for a keyspace, by its mode.
+const STRICT_RECEIPT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains every write that was \
     acknowledged before the backup started; contains each transaction completely or not at all";
-const OF_ASYNC: &str = "state of each group's primary near the time of the cut; omits writes lost in an earlier \
+const ASYNC_RECEIPT: &str = "state of each group's primary near the time of the cut; omits writes lost in an earlier \
     failover, and may include writes lost in a later one";
-const OF_LEADERLESS: &str = "not of one moment: each key was read from read_quorum replicas at some time during the \
-    backup, with all its siblings; contains or supersedes every write that was acknowledged before the backup started \
-    only if write_quorum + read_quorum > replication_factor";
+const LEADERLESS_RECEIPT: &str = "not of one moment: each key was read from read_quorum replicas at some time during \
+    the backup, with all its siblings; contains or supersedes every write that was acknowledged before the backup \
+    started only if write_quorum + read_quorum > replication_factor";
 
 /// Creates a backup.
 pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
@@ -62,36 +64,46 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
         let failure = CliError::usage("cannot use --keep", "it applies only to backups that are named after the time");
         return Err(failure.remedy(format!("end the directory with a slash: {}/", args.directory.display())));
     }
-    let (named, began) = (open(&args.directory)?, SystemClock.now());
-    let directory = if is_series { named.child(&series::name_at(began.wall_ms)) } else { named.clone() };
-    let mut stopping = StopSignals::listen()?;
-    let _limits = limits_are_errors()?;
-    let parent = is_series.then(|| named.clone());
-    let (client, manifest) = write_backup(context, args, parent, &directory, began, &mut stopping).await?;
+
+    let location = open(&args.directory)?;
+    let began = SystemClock.now();
+    let directory = if is_series { location.child(&series::name_at(began.wall_ms)) } else { location.clone() };
+
+    let mut signals = StopSignals::listen()?;
+    let _size_limit_handler = handle_file_size_limit()?;
+    let parent = if is_series { Some(location.clone()) } else { None };
+    let (client, manifest) = write_backup(context, args, parent, &directory, began, &mut signals).await?;
     let took = SystemClock.now().mono.since(began.mono);
+
+    // From here on, an interruption leaves a complete backup.
     let last_steps = async {
         if args.verify {
             conclude::verify(&client, &directory, began.mono).await?;
         }
-        conclude::prune(args, &named, &manifest).await
+        conclude::prune(args, &location, &manifest).await
     };
     let removed = tokio::select! {
         removed = last_steps => removed?,
-        () = stopping.asked() => {
+        () = signals.received() => {
             let what = format!("{directory} is complete, but --verify or --keep has not finished");
             return Err(CliError::interrupted(what, INTERRUPTED));
         }
     };
+
     let mut text = format!(
         "{directory} contains {} from {}; the backup took {}\n",
         number_of(manifest.keys(), "key"),
         number_of(manifest.keyspaces.len() as u64, "keyspace"),
         span(took)
     );
-    text += if args.verify { "verified: the backup is complete and undamaged\n" } else { "" };
+    if args.verify {
+        text += "verified: the backup is complete and undamaged\n";
+    }
     text.extend(removed.iter().map(|name| format!("removed the old backup {name}\n")));
+
     let mut result = summary(&directory, &manifest, took);
-    (result["verified"], result["removed"]) = (args.verify.into(), removed.into());
+    result["verified"] = args.verify.into();
+    result["removed"] = removed.into();
     context.show(result, text)
 }
 
@@ -102,34 +114,45 @@ async fn write_backup(
     parent: Option<Directory>,
     directory: &Directory,
     began: Now,
-    stopping: &mut StopSignals,
+    signals: &mut StopSignals,
 ) -> Result<(Client, Manifest), CliError> {
     let what = format!("cannot create the backup {directory}");
-    let whole = directory.clone();
+    let destination = directory.clone();
     let reserve = move || -> io::Result<BackupWriter> {
-        parent.as_ref().map_or(Ok(()), series::check_is_no_backup)?;
-        BackupWriter::create(&whole)
+        if let Some(parent) = &parent {
+            series::check_is_no_backup(parent)?;
+        }
+        BackupWriter::create(&destination)
     };
-    let target = tokio::select! {
-        target = blocking(reserve) => target.map_err(|error| of_file(&what, &error))?,
-        () = stopping.asked() => return Err(CliError::interrupted(&what, INTERRUPTED)),
+    let writer = tokio::select! {
+        writer = blocking(reserve) => writer.map_err(|error| storage_error(&what, &error))?,
+        () = signals.received() => return Err(CliError::interrupted(&what, INTERRUPTED)),
     };
+
     let background = BackgroundTasks::default();
-    let made = tokio::select! {
-        made = make(context, args, &target, began.wall_ms, &background) => made,
-        () = stopping.asked() => Err(CliError::interrupted(&what, INTERRUPTED)),
+    let written = tokio::select! {
+        written = write_with_retries(context, args, &writer, began.wall_ms, &background) => written,
+        () = signals.received() => Err(CliError::interrupted(&what, INTERRUPTED)),
     };
+
+    // The file writers must end before the directory is renamed or removed.
     background.wait().await;
-    match made {
-        Ok(made) => blocking(move || target.publish()).await.map(|()| made).map_err(|error| of_file(&what, &error)),
-        Err(failure) => Err(CliError { why: format!("{}; {}", failure.why, abandon(target).await), ..failure }),
+    match written {
+        Ok(backup) => {
+            blocking(move || writer.publish()).await.map_err(|error| storage_error(&what, &error))?;
+            Ok(backup)
+        }
+        Err(failure) => {
+            let cleanup = abandon(writer).await;
+            Err(CliError { why: format!("{}; {cleanup}", failure.why), ..failure })
+        }
     }
 }
 
 /// Removes an unfinished backup. Returns a message that says what happened to it.
-async fn abandon(target: BackupWriter) -> String {
-    let directory = target.directory().clone();
-    let reason = match tokio::time::timeout(ABANDON_TIMEOUT, blocking(move || target.abandon())).await {
+async fn abandon(writer: BackupWriter) -> String {
+    let directory = writer.directory().clone();
+    let reason = match tokio::time::timeout(ABANDON_TIMEOUT, blocking(move || writer.abandon())).await {
         Ok(Ok(())) => return "the unfinished backup was removed".to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the storage is not responding".to_owned(),
@@ -139,13 +162,13 @@ async fn abandon(target: BackupWriter) -> String {
 
 /// Makes writes beyond the file size limit (`ulimit -f`) fail with an error, like writes to a full disk. Without a
 /// handler, SIGXFSZ would kill the process.
-fn limits_are_errors() -> Result<Signal, CliError> {
+fn handle_file_size_limit() -> Result<Signal, CliError> {
     let limit = SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw());
     signal(limit).or_fail("cannot handle signals")
 }
 
 /// Turns an I/O error in the backup directory into a failure with a remedy.
-fn of_file(what: &str, error: &io::Error) -> CliError {
+fn storage_error(what: &str, error: &io::Error) -> CliError {
     let remedy = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
             "free disk space, raise the quota or `ulimit -f`, or use a directory on another disk"
@@ -159,38 +182,41 @@ fn of_file(what: &str, error: &io::Error) -> CliError {
     CliError::file(what, error).remedy(remedy)
 }
 
-async fn make(
+/// Writes the data files and the manifest. After a temporary failure, it starts again with a new cut.
+async fn write_with_retries(
     context: &Context,
     args: &BackupCreateArgs,
-    target: &BackupWriter,
+    writer: &BackupWriter,
     begun_at_ms: u64,
     background: &BackgroundTasks,
 ) -> Result<(Client, Manifest), CliError> {
     let client = context.client().await?;
-    let mut tried = 1;
+    let mut attempts = 1;
     let manifest = loop {
-        match attempt(context, &client, args, target.directory(), begun_at_ms, background).await {
-            Err(BackupError::Temporary(failure)) if tried < TRIES => {
+        match attempt(context, &client, args, writer.directory(), begun_at_ms, background).await {
+            Err(BackupError::Temporary(failure)) if attempts < ATTEMPTS_MAX => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
-                tried += 1;
-                let target = target.clone();
-                let cleared = background.write(move || target.clear()).await;
-                cleared.map_err(|error| of_file("cannot remove the files written so far", &error))?;
-                tokio::time::sleep(pause(random_u64())).await;
+                attempts += 1;
+
+                let writer = writer.clone();
+                let cleared = background.write(move || writer.clear()).await;
+                cleared.map_err(|error| storage_error("cannot remove the files written so far", &error))?;
+                tokio::time::sleep(retry_pause(random_u64())).await;
             }
             Err(BackupError::Temporary(failure) | BackupError::Permanent(failure)) => return Err(failure),
             Ok(manifest) => break manifest,
         }
     };
-    let target = target.clone();
-    let completed = background.write(move || target.complete(&manifest).map(|()| manifest)).await;
-    Ok((client, completed.map_err(|error| of_file("cannot write the manifest", &error))?))
+
+    let writer = writer.clone();
+    let completed = background.write(move || writer.complete(&manifest).map(|()| manifest)).await;
+    Ok((client, completed.map_err(|error| storage_error("cannot write the manifest", &error))?))
 }
 
 /// Returns the pause before another attempt. It is random, so that backups that blocked each other do not collide
 /// again.
-fn pause(drawn: u64) -> Duration {
-    PAUSE_MIN + Duration::from_millis(drawn % PAUSE_SPREAD_MS)
+fn retry_pause(random: u64) -> Duration {
+    PAUSE_MIN + Duration::from_millis(random % PAUSE_SPREAD_MS)
 }
 
 /// Why an attempt failed.
@@ -201,13 +227,13 @@ enum BackupError {
 }
 
 impl BackupError {
-    fn of(what: &str, error: &Error) -> Self {
+    fn classify(what: &str, error: &Error) -> Self {
         let failure = CliError::client(what, error);
-        let gone = matches!(error.request_error(), Some(RequestError::BackupCutExpired { .. }));
-        let reached = !matches!(error, Error::Unreachable { .. });
+        let is_cut_lost = matches!(error.request_error(), Some(RequestError::BackupCutExpired { .. }));
+        let is_reachable = !matches!(error, Error::Unreachable { .. });
         match error.action() {
-            ErrorAction::Retry if reached => BackupError::Temporary(failure),
-            _ if gone => BackupError::Temporary(failure),
+            ErrorAction::Retry if is_reachable => BackupError::Temporary(failure),
+            _ if is_cut_lost => BackupError::Temporary(failure),
             _ => BackupError::Permanent(failure),
         }
     }
@@ -260,9 +286,9 @@ struct CutGuard {
     name: CutId,
     background: BackgroundTasks,
     cut: Option<Cut>,
-    keeper: Option<JoinHandle<()>>,
+    renewal: Option<JoinHandle<()>>,
     /// Whether the cluster may have a cut that must be released.
-    is_asked: bool,
+    needs_release: bool,
 }
 
 impl CutGuard {
@@ -272,47 +298,54 @@ impl CutGuard {
             name: CutId(random_u64()),
             background: background.clone(),
             cut: None,
-            keeper: None,
-            is_asked: false,
+            renewal: None,
+            needs_release: false,
         }
     }
 
     /// Requests the cut and starts to renew it.
     async fn begin(&mut self, keyspaces: &[String]) -> Result<&Cut, BackupError> {
-        self.is_asked = true;
+        self.needs_release = true;
         match self.client.cut_as(self.name, keyspaces).await {
             Ok(cut) => {
-                self.keeper = Some(tokio::spawn(keep(cut.clone())));
+                self.renewal = Some(tokio::spawn(renew_forever(cut.clone())));
                 Ok(self.cut.insert(cut))
             }
             Err(error) => {
-                self.is_asked = !error.nothing_applied();
-                Err(not_cut(&error))
+                self.needs_release = !error.nothing_applied();
+                Err(cut_error(&error))
             }
         }
     }
 }
 
 /// Renews the cut forever. If no renewal arrives within 60 s, reading the cut fails.
-async fn keep(cut: Cut) {
+async fn renew_forever(cut: Cut) {
     loop {
-        tokio::time::sleep(KEEP_EVERY).await;
+        tokio::time::sleep(RENEW_EVERY).await;
         while let Err(error) = cut.keep().await {
-            note(format!("cannot renew {} on all nodes, retrying in {} s: {error}", cut.name(), KEEP_AGAIN.as_secs()));
-            tokio::time::sleep(KEEP_AGAIN).await;
+            note(format!(
+                "cannot renew {} on all nodes, retrying in {} s: {error}",
+                cut.name(),
+                RENEW_RETRY_PAUSE.as_secs()
+            ));
+            tokio::time::sleep(RENEW_RETRY_PAUSE).await;
         }
     }
 }
 
 impl Drop for CutGuard {
     fn drop(&mut self) {
-        if let Some(keeper) = &self.keeper {
-            keeper.abort();
+        if let Some(renewal) = &self.renewal {
+            renewal.abort();
         }
-        if !self.is_asked {
+        if !self.needs_release {
             return;
         }
-        let (client, name, cut) = (self.client.clone(), self.name, self.cut.take());
+
+        let client = self.client.clone();
+        let name = self.name;
+        let cut = self.cut.take();
         self.background.releases.spawn(async move {
             let ended = match cut {
                 Some(cut) => cut.end().await,
@@ -325,7 +358,7 @@ impl Drop for CutGuard {
     }
 }
 
-fn not_cut(error: &Error) -> BackupError {
+fn cut_error(error: &Error) -> BackupError {
     let what = "cannot make a consistent cut";
     match error.request_error() {
         Some(RequestError::Unknown { reason }) => {
@@ -333,10 +366,11 @@ fn not_cut(error: &Error) -> BackupError {
             let failure = CliError::new(Exit::Unreachable, "UNREACHABLE", what, why);
             BackupError::Temporary(failure.remedy("check `fulcrum status`, and repeat the command"))
         }
-        _ => BackupError::of(what, error),
+        _ => BackupError::classify(what, error),
     }
 }
 
+/// Makes a cut, and copies its keyspaces to `directory`. Returns the manifest, which is not written yet.
 async fn attempt(
     context: &Context,
     client: &Client,
@@ -347,26 +381,31 @@ async fn attempt(
 ) -> Result<Manifest, BackupError> {
     let mut cut_guard = CutGuard::new(client, background);
     let cut = cut_guard.begin(&args.keyspace).await?;
+
+    // Only a backup of all keyspaces contains the tokens and the placement timeouts.
     let all_keyspaces = args.keyspace.is_empty();
     let metadata = client.admin().backup_metadata().await;
-    let mut metadata = metadata.map_err(|error| BackupError::of("cannot read the tokens and settings", &error))?;
+    let mut metadata =
+        metadata.map_err(|error| BackupError::classify("cannot read the tokens and settings", &error))?;
     if !all_keyspaces {
         metadata = v1::BackupMetadata { instance: metadata.instance, ..Default::default() };
     }
+
     let mut copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
     let mut keyspaces = Vec::new();
     for keyspace in &cut.keyspaces {
         let what = format!("keyspace '{}' was dropped before it was saved", keyspace.name);
         match copier.save_keyspace(client, keyspace).await? {
-            Some(groups) => keyspaces.push(entry(keyspace, groups)),
+            Some(groups) => keyspaces.push(keyspace_entry(keyspace, groups)),
             None if all_keyspaces => note(format!("warning: {what}; the backup continues without it")),
-            None => return Err(dropped(&what)),
+            None => return Err(dropped_error(&what)),
         }
     }
     copier.finish();
     if keyspaces.is_empty() {
-        return Err(dropped("all keyspaces were dropped before they were saved"));
+        return Err(dropped_error("all keyspaces were dropped before they were saved"));
     }
+
     Ok(Manifest {
         format: FORMAT,
         fulcrum: env!("CARGO_PKG_VERSION").to_owned(),
@@ -381,11 +420,11 @@ async fn attempt(
     })
 }
 
-fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
+fn keyspace_entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
     let receipt = match keyspace.options.mode {
-        Mode::Async => OF_ASYNC,
-        Mode::Leaderless => OF_LEADERLESS,
-        Mode::Sync | Mode::Raft | Mode::Paxos => CONSISTENT,
+        Mode::Async => ASYNC_RECEIPT,
+        Mode::Leaderless => LEADERLESS_RECEIPT,
+        Mode::Sync | Mode::Raft | Mode::Paxos => STRICT_RECEIPT,
     };
     KeyspaceEntry {
         name: keyspace.name.clone(),
@@ -398,7 +437,7 @@ fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
     }
 }
 
-fn dropped(why: &str) -> BackupError {
+fn dropped_error(why: &str) -> BackupError {
     let failure = CliError::new(Exit::Failed, "UNKNOWN_KEYSPACE", "cannot complete the backup", why);
     failure.remedy("see `fulcrum keyspace list`").into()
 }
@@ -410,8 +449,8 @@ mod tests {
     #[test]
     fn pauses_are_random_and_bounded() {
         let most = PAUSE_MIN + Duration::from_millis(PAUSE_SPREAD_MS);
-        let pauses: std::collections::BTreeSet<Duration> = (0..100).map(|_| pause(random_u64())).collect();
+        let pauses: std::collections::BTreeSet<Duration> = (0..100).map(|_| retry_pause(random_u64())).collect();
         assert!(pauses.len() > 50, "{pauses:?}");
-        assert!(pauses.iter().all(|pause| (PAUSE_MIN..most).contains(pause)), "{pauses:?}");
+        assert!(pauses.iter().all(|retry_pause| (PAUSE_MIN..most).contains(retry_pause)), "{pauses:?}");
     }
 }

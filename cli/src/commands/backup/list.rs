@@ -3,13 +3,16 @@
 use super::{blocking, open};
 use crate::args::BackupListArgs;
 use crate::backup::check::ProblemKind;
-use crate::backup::series;
 use crate::backup::storage::Directory;
+use crate::backup::{Manifest, series};
 use crate::context::{CommandResult, Context};
 use crate::exit::CliError;
 use crate::render::{Table, bytes, count, visible};
 use serde::Serialize;
 use std::io;
+
+/// The list shows this many characters of a cluster instance.
+const INSTANCE_CHARS: usize = 8;
 
 /// A line of the list. Only a complete backup has the last three fields.
 #[derive(Serialize)]
@@ -25,36 +28,54 @@ struct ListedBackup {
 pub async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
     let directory = open(&args.directory)?;
     let what = format!("cannot list the backups in {directory}");
-    let backups = blocking(move || survey(&directory)).await.map_err(|error| CliError::file(what, error))?;
+    let backups = blocking(move || list_backups(&directory)).await.map_err(|error| CliError::file(what, error))?;
+
     let mut table = Table::new(&["name", "state", "cluster"]).right(&["keys", "size"]);
     for backup in &backups {
-        let details = [backup.cluster.clone(), backup.keys.map(count), backup.size.map(bytes)];
-        let cells = [Some(backup.name.clone()), Some(backup.state.to_owned())].into_iter().chain(details);
-        table.row(cells.map(|cell| visible(cell.unwrap_or_default().as_bytes())));
+        table.row([
+            visible(backup.name.as_bytes()),
+            backup.state.to_owned(),
+            visible(backup.cluster.as_deref().unwrap_or_default().as_bytes()),
+            backup.keys.map(count).unwrap_or_default(),
+            backup.size.map(bytes).unwrap_or_default(),
+        ]);
     }
-    context.show(backups, if table.is_empty() { "no backups\n".to_owned() } else { table.render(context.paint) })
+
+    let text = if table.is_empty() { "no backups\n".to_owned() } else { table.render(context.paint) };
+    context.show(backups, text)
 }
 
-fn survey(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
+fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
     let mut backups = Vec::new();
     for name in series::names(directory)? {
-        let found = series::complete(&directory.child(&name));
-        let state = match &found {
-            Ok(_) => "complete",
+        let backup = match series::manifest_if_complete(&directory.child(&name)) {
+            Ok(manifest) => ListedBackup::complete(name, &manifest),
             Err(problem) => match problem.kind {
                 ProblemKind::Absent => continue,
-                ProblemKind::Unfinished => "unfinished",
-                ProblemKind::Damaged => "damaged",
-                ProblemKind::Unreadable => "unreadable",
+                ProblemKind::Unfinished => ListedBackup::unusable(name, "unfinished"),
+                ProblemKind::Damaged => ListedBackup::unusable(name, "damaged"),
+                ProblemKind::Unreadable => ListedBackup::unusable(name, "unreadable"),
             },
         };
-        let manifest = found.as_ref().ok();
-        let cluster = manifest.map(|manifest| {
-            let instance: String = manifest.metadata.instance.chars().take(8).collect();
-            format!("{} {instance}", manifest.cluster_id).trim_end().to_owned()
-        });
-        let (keys, size) = manifest.map(|manifest| (manifest.keys(), manifest.size())).unzip();
-        backups.push(ListedBackup { name, state, cluster, keys, size });
+        backups.push(backup);
     }
     Ok(backups)
+}
+
+impl ListedBackup {
+    fn complete(name: String, manifest: &Manifest) -> Self {
+        let instance: String = manifest.metadata.instance.chars().take(INSTANCE_CHARS).collect();
+        let cluster = format!("{} {instance}", manifest.cluster_id).trim_end().to_owned();
+        Self {
+            name,
+            state: "complete",
+            cluster: Some(cluster),
+            keys: Some(manifest.keys()),
+            size: Some(manifest.size()),
+        }
+    }
+
+    fn unusable(name: String, state: &'static str) -> Self {
+        Self { name, state, cluster: None, keys: None, size: None }
+    }
 }

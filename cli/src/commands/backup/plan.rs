@@ -17,14 +17,18 @@ use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_types::{Level, RequestError, Version};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// What the restore does to a keyspace.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
+    /// The keyspace does not exist.
     Create,
     /// The keyspace exists and is empty.
     Fill,
+    /// The keyspace has data.
     Overwrite,
+    /// The keyspace has an unfinished restore of the same backup.
     Continue(Progress),
 }
 
@@ -48,13 +52,19 @@ pub(super) async fn make<'a>(
     for (entry, name) in choose(manifest, args)? {
         let existing = existing_options(&client.admin(), args, entry, &name).await?;
         let exists = existing.is_some();
-        let options = existing.map_or_else(|| entry.spec(args.groups, args.replication_factor).resolve(), Ok);
-        let options =
-            options.map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
+        let options = match existing {
+            Some(options) => options,
+            None => entry
+                .spec(args.groups, args.replication_factor)
+                .resolve()
+                .map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?,
+        };
+
         // The comparison must see all restored writes, whatever the keyspace's default level is.
         let level = if options.mode.is_strict() { Level::Linearizable } else { Level::Session };
         let keyspace = client.keyspace(&name).in_session(&Session::new()).at(level).within(page_deadline(context));
         let progress = ProgressStore::new(keyspace.clone(), LoadedValues::of(&options), manifest, entry);
+
         let action = if exists { retry(|| examine(&keyspace, &progress)).await } else { Ok(Action::Create) };
         let action = action.or_fail(format!("cannot read keyspace '{name}'"))?;
         let target = Target { entry, keyspace, options, progress, action };
@@ -81,6 +91,7 @@ impl Target<'_> {
                 ("continue", format!("keyspace '{name}' after {} of {saved}; newer writes stay", count(position)))
             }
         };
+
         show_plan(format!("{action} {rest}"));
         self.warn_of_forgotten_deletes();
         warn_of_other_options(args, self.entry, name, &self.options);
@@ -95,6 +106,7 @@ impl Target<'_> {
         if self.options.mode.is_ordered() && Version(start) > forgotten {
             return;
         }
+
         note(format!(
             "warning: the last batches of the earlier restore of '{}' have an unknown outcome, and are written again; \
              if clients have deleted keys of these batches since, delete them again afterwards",
@@ -116,10 +128,11 @@ impl Target<'_> {
     /// Data is overwritten only with `--over-existing`, and only if the command names its keyspace. A backup of one
     /// keyspace names it too.
     fn check_consent(&self, args: &BackupRestoreArgs, manifest: &Manifest) -> Result<(), CliError> {
-        let is_named = !names_none(args) || manifest.keyspaces.len() == 1;
+        let is_named = !selects_all(args) || manifest.keyspaces.len() == 1;
         if !matches!(self.action, Action::Overwrite) || (args.over_existing && is_named) {
             return Ok(());
         }
+
         let name = self.keyspace.name();
         let saved = &self.entry.name;
         let only = if name == saved { format!("--keyspace {name}") } else { format!("--as {saved}={name}") };
@@ -133,6 +146,7 @@ impl Target<'_> {
     }
 }
 
+/// Returns the action for a keyspace that exists.
 async fn examine(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, Error> {
     let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
     let has_data = rows.try_next().await?.is_some();
@@ -148,36 +162,41 @@ fn action_for(progress: Option<Progress>, has_data: bool) -> Action {
     }
 }
 
-fn names_none(args: &BackupRestoreArgs) -> bool {
+fn selects_all(args: &BackupRestoreArgs) -> bool {
     args.keyspace.is_empty() && args.renamed.is_empty()
 }
 
 /// Selects the keyspaces to restore, with their new names.
 fn choose<'a>(manifest: &'a Manifest, args: &BackupRestoreArgs) -> Result<Vec<(&'a KeyspaceEntry, String)>, CliError> {
-    let has = |name: &String| manifest.keyspaces.iter().any(|entry| entry.name == *name);
-    let named = args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old));
-    if let Some(name) = named.clone().find(|name| !has(name)) {
-        let all: Vec<&str> = manifest.keyspaces.iter().map(|entry| entry.name.as_str()).collect();
-        let why = format!("the backup contains {}", all.join(", "));
-        return Err(CliError::usage(format!("keyspace '{name}' is not in the backup"), why));
+    let saved: Vec<&str> = manifest.keyspaces.iter().map(|entry| entry.name.as_str()).collect();
+    for name in args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old)) {
+        if !saved.contains(&name.as_str()) {
+            let why = format!("the backup contains {}", saved.join(", "));
+            return Err(CliError::usage(format!("keyspace '{name}' is not in the backup"), why));
+        }
     }
-    let renamed_before = |number: usize, old: &String| args.renamed[..number].iter().any(|(before, _)| before == old);
-    if let Some((_, (name, _))) =
-        (args.renamed.iter().enumerate()).find(|(number, (old, _))| renamed_before(*number, old))
-    {
-        let why = "a keyspace can be restored under only one name";
-        return Err(CliError::usage(format!("keyspace '{name}' is renamed twice"), why));
+
+    let mut new_names = BTreeMap::new();
+    for (old, new) in &args.renamed {
+        if new_names.contains_key(old) {
+            let why = "a keyspace can be restored under only one name";
+            return Err(CliError::usage(format!("keyspace '{old}' is renamed twice"), why));
+        }
+        new_names.insert(old, new);
     }
-    let wanted =
-        manifest.keyspaces.iter().filter(|entry| names_none(args) || named.clone().any(|name| *name == entry.name));
-    let renamed = |entry: &&KeyspaceEntry| args.renamed.iter().find(|(old, _)| *old == entry.name);
-    let targets = wanted.map(|entry| (entry, renamed(&entry).map_or(entry.name.clone(), |(_, new)| new.clone())));
-    let chosen: Vec<(&KeyspaceEntry, String)> = targets.collect();
-    for (number, (_, name)) in chosen.iter().enumerate() {
-        if chosen[..number].iter().any(|(_, before)| before == name) {
+
+    let mut chosen: Vec<(&KeyspaceEntry, String)> = Vec::new();
+    for entry in &manifest.keyspaces {
+        let name = match new_names.get(&entry.name) {
+            Some(&new) => new,
+            None if selects_all(args) || args.keyspace.contains(&entry.name) => &entry.name,
+            None => continue,
+        };
+        if chosen.iter().any(|(_, earlier)| earlier == name) {
             let why = "each keyspace needs a different name; choose one with --as";
             return Err(CliError::usage(format!("two keyspaces would be restored as '{name}'"), why));
         }
+        chosen.push((entry, name.clone()));
     }
     Ok(chosen)
 }
@@ -193,8 +212,8 @@ async fn existing_options(
         Err(error) if matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })) => return Ok(None),
         found => found.or_fail(format!("cannot read the options of keyspace '{name}'"))?,
     };
-    let Some((why, remedy)) = unfit(args, entry, &found.options) else { return Ok(Some(found.options)) };
-    Err(CliError::usage(format!("cannot restore into the existing keyspace '{name}'"), why).remedy(remedy))
+    check_compatible(args, entry, name, &found.options)?;
+    Ok(Some(found.options))
 }
 
 /// Names the options in which an existing keyspace differs from its backup. The restore does not change them.
@@ -219,28 +238,38 @@ async fn known_zone(admin: &Admin, name: &str, zone: String) -> Result<Option<St
     Ok(None)
 }
 
-/// Returns why the backup cannot be restored into an existing keyspace, and a remedy. The keyspace must have the
-/// replication mode recorded in the backup, because the backup's guarantees depend on the mode.
-fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOptions) -> Option<(String, &'static str)> {
-    let (mode, groups, replicas) = (found.mode, found.groups, found.replication_factor);
-    if mode.name() != entry.settings.mode() {
-        let why = format!("its mode is {mode}, but the mode in the backup is {}", entry.settings.mode());
-        return Some((why, "restore under another name with --as"));
+/// Fails if the backup cannot be restored into an existing keyspace. The keyspace must have the replication mode
+/// recorded in the backup, because the backup's guarantees depend on the mode.
+fn check_compatible(
+    args: &BackupRestoreArgs,
+    entry: &KeyspaceEntry,
+    name: &str,
+    existing: &KeyspaceOptions,
+) -> Result<(), CliError> {
+    const RENAME: &str = "restore under another name with --as";
+    let refusal = |why: String| CliError::usage(format!("cannot restore into the existing keyspace '{name}'"), why);
+
+    if existing.mode.name() != entry.settings.mode() {
+        let why = format!("its mode is {}, but the mode in the backup is {}", existing.mode, entry.settings.mode());
+        return Err(refusal(why).remedy(RENAME));
     }
-    let conflicts = found.conflicts.to_string();
-    if let Some(saved) = entry.settings.conflicts.as_ref().filter(|saved| **saved != conflicts) {
-        let why = format!("its option `conflicts` is {conflicts}, but in the backup it is {saved}");
-        return Some((why, "restore under another name with --as"));
+    if let Some(saved) = &entry.settings.conflicts
+        && saved != existing.conflicts.name()
+    {
+        let why = format!("its option `conflicts` is {}, but in the backup it is {saved}", existing.conflicts);
+        return Err(refusal(why).remedy(RENAME));
     }
-    if args.groups.is_some_and(|wanted| wanted != groups) {
-        let remedy = "omit --groups, or restore under another name with --as";
-        return Some((format!("it has {}", number_of(groups.into(), "group")), remedy));
+
+    // These flags cannot change an existing keyspace.
+    if args.groups.is_some_and(|wanted| wanted != existing.groups) {
+        let why = format!("it has {}", number_of(existing.groups.into(), "group"));
+        return Err(refusal(why).remedy(format!("omit --groups, or {RENAME}")));
     }
-    if args.replication_factor.is_some_and(|wanted| wanted != replicas) {
-        let remedy = "omit --replication-factor, or restore under another name with --as";
-        return Some((format!("it has {}", number_of(replicas.into(), "replica")), remedy));
+    if args.replication_factor.is_some_and(|wanted| wanted != existing.replication_factor) {
+        let why = format!("it has {}", number_of(existing.replication_factor.into(), "replica"));
+        return Err(refusal(why).remedy(format!("omit --replication-factor, or {RENAME}")));
     }
-    None
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,15 +13,23 @@ use xxhash_rust::xxh3::xxh3_64;
 /// How far the restore of one keyspace has come. See [`Field`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
+    /// Later writes stay. It is a version in an ordered keyspace, and a time in milliseconds in a leaderless one.
     pub(super) start: u64,
+    /// Number of records that are done, in the order of [`order`].
     pub(super) position: u64,
+    /// Whether records after `position` may have been written.
     pub(super) was_in_flight: bool,
+}
+
+fn parse_number(value: &[u8]) -> Option<u64> {
+    str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// The stored progress of one saved keyspace in one target.
 pub(super) struct ProgressStore {
     keyspace: Keyspace,
     values: LoadedValues,
+    /// A hash that identifies the backup, its keyspace and the order of the records.
     source: u64,
 }
 
@@ -39,10 +47,14 @@ impl ProgressStore {
         for item in found.items {
             let values = item.map_err(Error::Request)?.values;
             // Among siblings, the lowest position is safe.
-            numbers.push(values.iter().filter_map(|one| str::from_utf8(&one.value).ok()?.parse::<u64>().ok()).min());
+            numbers.push(values.iter().filter_map(|sibling| parse_number(&sibling.value)).min());
         }
+
         let [Some(source), Some(start), Some(position), Some(in_flight)] = numbers[..] else { return Ok(None) };
-        Ok((source == self.source).then_some(Progress { start, position, was_in_flight: in_flight == 1 }))
+        if source != self.source {
+            return Ok(None);
+        }
+        Ok(Some(Progress { start, position, was_in_flight: in_flight == 1 }))
     }
 
     /// Records a new restore in place of any other.
@@ -53,6 +65,7 @@ impl ProgressStore {
         Ok(Progress { start, ..Progress::default() })
     }
 
+    /// Writes fields through the loader, which can set a value in every kind of keyspace.
     pub(super) async fn set(&self, fields: &[(Field, u64)]) -> Result<(), Error> {
         let record = |(field, number): &(Field, u64)| NumberedRecord {
             line: 0,
@@ -65,8 +78,12 @@ impl ProgressStore {
             keep_going: false,
             retry_for: OUTAGE,
         };
+
         let mut written = write_batch(&self.keyspace, fields.iter().map(record).collect(), options).await;
-        written.refused.pop().map_or(Ok(()), |refused| Err(refused.error))
+        match written.refused.pop() {
+            Some(refused) => Err(refused.error),
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn remove(&self) -> Result<(), Error> {

@@ -12,8 +12,8 @@
 use super::compare::{Differences, compare};
 use super::plan::{self, Action, Target};
 use super::progress::Progress;
-use super::verify::whole;
-use super::{blocking, open, rejected, versions};
+use super::verify::check_backup;
+use super::{blocking, open, rejection, versions};
 use crate::args::BackupRestoreArgs;
 use crate::backup::manifest::GroupEntry;
 use crate::backup::storage::Directory;
@@ -46,17 +46,20 @@ struct RestoreResult {
     /// Number of records whose keys a client or an earlier attempt had written since the start of the restore.
     kept: u64,
     /// Number of records that were skipped because they had expired.
-    over: u64,
+    expired: u64,
     took: Duration,
+    /// `None` with `--no-verify`.
     differences: Option<Differences>,
-    agrees: bool,
+    matches_backup: bool,
 }
 
 /// What a restore shares with its handler of signals.
 #[derive(Default)]
 struct Interruption {
+    /// Whether the restore may have changed the cluster.
     has_begun: Cell<bool>,
-    asked: CancellationToken,
+    /// Cancelled by the first signal.
+    stop: CancellationToken,
     writes: TaskTracker,
 }
 
@@ -64,19 +67,19 @@ impl Interruption {
     /// Waits for a signal, and then until the stored position covers every written record. A continued restore would
     /// otherwise write some records again, which clients may have deleted by then.
     async fn wait(&self, mut signals: StopSignals) {
-        signals.asked().await;
-        self.asked.cancel();
+        signals.received().await;
+        self.stop.cancel();
         self.writes.close();
         tokio::select! {
             _ = tokio::time::timeout(STOP_WITHIN, self.writes.wait()) => {}
-            () = signals.asked() => {}
+            () = signals.received() => {}
         }
     }
 
     /// Runs writes for which [`Self::wait`] waits. Never returns after a signal, because they may be incomplete.
     async fn delay_for<T>(&self, writes: impl Future<Output = T>) -> T {
         let written = self.writes.track_future(writes).await;
-        if self.asked.is_cancelled() { std::future::pending().await } else { written }
+        if self.stop.is_cancelled() { std::future::pending().await } else { written }
     }
 }
 
@@ -88,6 +91,7 @@ pub async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
         ended = plan_and_restore(context, args, &interruption) => return ended,
         () = interruption.wait(signals) => {}
     }
+
     let has_begun = interruption.has_begun.get();
     let state = if has_begun { "its keyspaces may be only partly restored" } else { "nothing was written" };
     let why = format!("the command was interrupted, and {state}");
@@ -97,39 +101,47 @@ pub async fn run(context: &Context, args: &BackupRestoreArgs) -> CommandResult {
 async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interruption: &Interruption) -> CommandResult {
     let directory = open(&args.directory)?;
     let source = directory.clone();
-    let backup = blocking(move || Backup::open(&source)).await.map_err(|problem| rejected(&directory, &[problem]))?;
+    let backup = blocking(move || Backup::open(&source)).await.map_err(|problem| rejection(&directory, &[problem]))?;
     let manifest = &backup.manifest;
+
     let client = context.client().await?;
     let mut targets = plan::make(context, &client, args, manifest).await?;
     let steps: Vec<Value> = targets.iter().map(|target| target.show(args)).collect();
     if args.metadata {
-        may_restore_metadata(&client.admin(), manifest).await?;
+        check_metadata_access(&client.admin(), manifest).await?;
         let tokens = number_of(manifest.metadata.tokens.len() as u64, "token");
         show_plan(format!("overwrite the placement timeouts, and add {tokens}, even if revoked since the backup"));
     }
     if args.dry_run {
         return context.show(json!({"plan": steps, "metadata": args.metadata}), "nothing was changed\n");
     }
+
     // An interrupted restore has checked the backup already, and reading a block checks it again.
     if !targets.iter().all(Target::is_continued) || backup.first_problem_of_listing().is_some() {
-        whole(&directory).await?;
+        check_backup(&directory).await?;
         // The check can take minutes, in which a keyspace can get data.
         targets = plan::make(context, &client, args, manifest).await?;
     }
+
     interruption.has_begun.set(true);
     for target in &targets {
         target.create(&client.admin(), args).await?;
     }
     let restored = restore_all(context, args, &directory, &client, &targets, interruption).await?;
-    let is_due = args.metadata && restored.iter().all(|one| one.agrees);
-    let tokens = if is_due { Some(restore_metadata(&client.admin(), &manifest.metadata).await?) } else { None };
-    if args.metadata && !is_due {
-        note("the tokens are not restored; to accept the differences, repeat the command with --no-verify");
-    } else {
+
+    // The progress stays while the tokens are missing, so that a repeated command can continue.
+    let mut tokens = None;
+    if !args.metadata {
         remove_progress(&targets).await;
+    } else if restored.iter().all(|result| result.matches_backup) {
+        tokens = Some(restore_metadata(&client.admin(), &manifest.metadata).await?);
+        remove_progress(&targets).await;
+    } else {
+        note("the tokens are not restored; to accept the differences, repeat the command with --no-verify");
     }
+
     print_result(context, &restored, tokens.as_ref())?;
-    judge(&restored)
+    fail_on_differences(&restored)
 }
 
 async fn remove_progress(targets: &[Target<'_>]) {
@@ -140,6 +152,7 @@ async fn remove_progress(targets: &[Target<'_>]) {
     }
 }
 
+/// Restores one keyspace after the other. Only an unreachable cluster ends the command early.
 async fn restore_all(
     context: &Context,
     args: &BackupRestoreArgs,
@@ -151,6 +164,7 @@ async fn restore_all(
     let mut failures = Vec::new();
     // Each further attempt would only wait for its deadline.
     let is_cut_off = |failures: &[CliError]| failures.last().is_some_and(|last| last.exit == Exit::Unreachable);
+
     // All keyspaces begin now. After an interruption, the last one must keep newer writes too.
     let mut begun = Vec::new();
     for target in targets {
@@ -162,31 +176,38 @@ async fn restore_all(
             Err(error) => failures.push(unfinished(target, &error)),
         }
     }
+
     let mut restored = Vec::new();
     for (target, progress) in begun {
         if is_cut_off(&failures) {
             break;
         }
-        match restore(args, directory, client, target, progress, interruption).await {
+        match restore_keyspace(args, directory, client, target, progress, interruption).await {
             Ok(result) => restored.push(result),
             Err(failure) => failures.push(failure),
         }
     }
+
+    // The first failure becomes the error of the command. The others are only printed.
     let mut failures = failures.into_iter();
     let Some(mut first) = failures.next() else { return Ok(restored) };
     // With `-o json`, the output must be one document: the error.
     if !context.json() {
-        in_words(&restored)?;
+        print_summaries(&restored)?;
     }
-    failures.chain(judge(&restored).err()).for_each(note);
+    let difference = fail_on_differences(&restored).err();
+    for failure in failures.chain(difference) {
+        note(failure);
+    }
+
     let names = targets.iter().map(|target| target.keyspace.name());
-    let left: Vec<&str> = names.filter(|name| restored.iter().all(|one| one.name != *name)).collect();
+    let left: Vec<&str> = names.filter(|name| restored.iter().all(|result| result.name != *name)).collect();
     first.why = format!("{}; keyspaces that are not restored: {}", first.why, left.join(", "));
     Err(first)
 }
 
 /// Fails before the first write if `--metadata` would fail after the last one.
-async fn may_restore_metadata(admin: &Admin, manifest: &Manifest) -> Result<(), CliError> {
+async fn check_metadata_access(admin: &Admin, manifest: &Manifest) -> Result<(), CliError> {
     let what = "cannot restore the tokens, and nothing was written";
     if !manifest.all_keyspaces {
         return Err(CliError::usage(what, "a backup with --keyspace has no tokens").remedy("omit --metadata"));
@@ -199,6 +220,7 @@ async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v
         let failure = CliError::client("the data is restored, but the tokens may not be", &error);
         failure.remedy(CONTINUE)
     };
+
     if let Some(placement) = saved.placement {
         let change = PlacementChange {
             rebuild_after_ms: Some(placement.rebuild_after_ms),
@@ -209,6 +231,7 @@ async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v
         };
         admin.placement(change).await.map_err(failed)?;
     }
+
     admin.restore_tokens(saved.tokens.clone()).await.map_err(failed)
 }
 
@@ -231,7 +254,8 @@ async fn begin(client: &Client, target: &Target<'_>) -> Result<Progress, Error> 
     target.progress.begin(start).await
 }
 
-async fn restore(
+/// Writes the missing records of a keyspace, and compares it with the backup.
+async fn restore_keyspace(
     args: &BackupRestoreArgs,
     directory: &Directory,
     client: &Client,
@@ -243,25 +267,28 @@ async fn restore(
     let now_ms = retry(|| client.time_ms()).await.map_err(|error| unfinished(target, &error))?;
     // Either time can be ahead of the target's groups. They expire a value themselves if it is written needlessly.
     let expired_ms = now_ms.min(began.wall_ms);
-    let writing = write(args, directory, target, progress, expired_ms, interruption.asked.clone());
-    let (LoadResult { written, kept, refused }, over) = interruption.delay_for(writing).await?;
+
+    let writing = write_records(args, directory, target, progress, expired_ms, interruption.stop.clone());
+    let (LoadResult { written, kept, refused }, expired) = interruption.delay_for(writing).await?;
     if let Some(first) = refused.first() {
         return Err(unfinished(target, &first.error));
     }
+
     let took = SystemClock.now().mono.since(began.mono);
     let name = target.keyspace.name().to_owned();
-    let result = RestoreResult { name, written, kept, over, took, differences: None, agrees: true };
+    let result = RestoreResult { name, written, kept, expired, took, differences: None, matches_backup: true };
     if args.no_verify {
         return Ok(result);
     }
-    let continued = target.is_continued().then_some(Version(progress.start));
+
+    let continued = if target.is_continued() { Some(Version(progress.start)) } else { None };
     let differences = compare(directory, target.entry, client, &target.keyspace, expired_ms, continued).await?;
-    let agrees = differences.agree(args.over_existing || target.is_continued());
-    Ok(RestoreResult { differences: Some(differences), agrees, ..result })
+    let matches_backup = differences.agree(args.over_existing || target.is_continued());
+    Ok(RestoreResult { differences: Some(differences), matches_backup, ..result })
 }
 
 /// Writes the records after `progress`. Also returns the number of those that had expired at `expired_ms`.
-async fn write(
+async fn write_records(
     args: &BackupRestoreArgs,
     directory: &Directory,
     target: &Target<'_>,
@@ -283,8 +310,9 @@ async fn write(
     let (sender, source) = BatchSender::new(BatchSender::records_for(&target.options), values);
     let directory = directory.clone();
     let groups = target.entry.groups.clone();
-    let reading = blocking(move || read(&directory, &groups, progress.position, expired_ms, &stop, sender));
+    let reading = blocking(move || read_records(&directory, &groups, progress.position, expired_ms, &stop, sender));
 
+    // Reading, loading and saving the position run concurrently. Each ends after the one before it.
     let left = target.entry.keys.saturating_sub(progress.position);
     let display = &ProgressDisplay::start(&format!("restore '{name}'"), Some(left));
     let (position, positions) = watch::channel(progress.position);
@@ -297,10 +325,11 @@ async fn write(
     let (read, loaded, is_saved) =
         tokio::join!(reading, load(&target.keyspace, source, options, report), save_positions(target, positions));
     display.finish();
+
     if is_saved && loaded.refused.is_empty() {
         target.progress.set(&[(Field::InFlight, 0)]).await.map_err(|error| unfinished(target, &error))?;
     }
-    read.map(|over| (loaded, over)).map_err(|why| {
+    read.map(|expired| (loaded, expired)).map_err(|why| {
         let failure = CliError::file(format!("keyspace '{name}' is only partly restored"), why);
         failure.remedy(format!("run `fulcrum backup verify`; if it succeeds, {CONTINUE}"))
     })
@@ -312,7 +341,8 @@ async fn save_positions(target: &Target<'_>, mut positions: watch::Receiver<u64>
     while positions.changed().await.is_ok() {
         let position = *positions.borrow_and_update();
         is_saved = target.progress.set(&[(Field::Position, position)]).await.is_ok();
-        if !is_saved && positions.has_changed().is_err() {
+        let loader_has_ended = positions.has_changed().is_err();
+        if !is_saved && loader_has_ended {
             break;
         }
     }
@@ -321,7 +351,7 @@ async fn save_positions(target: &Target<'_>, mut positions: watch::Receiver<u64>
 
 /// Sends the records after the first `done` ones to the loader, until it stops. Skips the records that had expired at
 /// `expired_ms`, and returns their number.
-fn read(
+fn read_records(
     directory: &Directory,
     groups: &[GroupEntry],
     done: u64,
@@ -329,17 +359,23 @@ fn read(
     stop: &CancellationToken,
     mut sender: BatchSender,
 ) -> Result<u64, String> {
-    let mut over = 0;
+    let mut expired = 0;
     let read = order::read(directory, groups, done, |line, record| {
-        let is_over = record.is_over(expired_ms);
-        over += u64::from(is_over);
-        !stop.is_cancelled() && (is_over || sender.send(NumberedRecord { line, record }))
+        if stop.is_cancelled() {
+            return false;
+        }
+        if record.has_expired(expired_ms) {
+            expired += 1;
+            return true;
+        }
+        sender.send(NumberedRecord { line, record })
     });
+
     if read.is_err() || stop.is_cancelled() {
         // The position must not end among the siblings of a key.
         sender.abandon();
     }
-    read.map(|()| over)
+    read.map(|()| expired)
 }
 
 fn print_result(
@@ -348,17 +384,19 @@ fn print_result(
     tokens: Option<&v1::RestoreTokensResponse>,
 ) -> Result<(), CliError> {
     if context.json() {
-        let one = |one: &RestoreResult| {
+        let as_json = |result: &RestoreResult| {
             json!({
-                "name": one.name, "written": one.written, "over": one.over, "seconds": one.took.as_secs_f64(),
-                "kept": one.kept, "verified": one.differences,
+                "name": result.name, "written": result.written, "over": result.expired,
+                "seconds": result.took.as_secs_f64(), "kept": result.kept, "verified": result.differences,
             })
         };
-        let keyspaces: Vec<Value> = restored.iter().map(one).collect();
+        let keyspaces: Vec<Value> = restored.iter().map(as_json).collect();
         let tokens = tokens.map(|tokens| json!({"restored": tokens.restored, "skipped": tokens.skipped}));
         return context.print_json(&json!({"keyspaces": keyspaces, "tokens": tokens}));
     }
-    in_words(restored)?;
+
+    print_summaries(restored)?;
+
     let Some(tokens) = tokens else { return Ok(()) };
     if !tokens.skipped.is_empty() {
         let names = visible(words(&tokens.skipped).as_bytes());
@@ -371,13 +409,14 @@ fn print_result(
 }
 
 /// Fails if a restored keyspace differs from its backup.
-fn judge(restored: &[RestoreResult]) -> CommandResult {
-    let Some(first) = restored.iter().find(|one| !one.agrees) else {
+fn fail_on_differences(restored: &[RestoreResult]) -> CommandResult {
+    let Some(first) = restored.iter().find(|result| !result.matches_backup) else {
         return Ok(Exit::Ok);
     };
     if let Some(found) = &first.differences {
-        found.named.iter().for_each(note);
+        found.examples.iter().for_each(note);
     }
+
     let what = format!("keyspace '{}' is restored, but differs from the backup", first.name);
     let failure = CliError::new(
         Exit::Failed,
@@ -389,24 +428,25 @@ fn judge(restored: &[RestoreResult]) -> CommandResult {
         .remedy("if clients have made these changes, nothing is wrong; otherwise restore with --as or --over-existing"))
 }
 
-fn in_words(restored: &[RestoreResult]) -> Result<(), CliError> {
-    for one in restored {
-        let over = match one.over {
+fn print_summaries(restored: &[RestoreResult]) -> Result<(), CliError> {
+    for result in restored {
+        let expired = match result.expired {
             0 => String::new(),
-            over => format!(", {} skipped because they had expired", count(over)),
+            expired => format!(", {} skipped because they had expired", count(expired)),
         };
-        let speed = rate(one.written, one.took);
+        let speed = rate(result.written, result.took);
         print(format!(
-            "restored '{}': {} in {} ({speed}/s){over}\n",
-            one.name,
-            number_of(one.written, "key"),
-            span(one.took)
+            "restored '{}': {} in {} ({speed}/s){expired}\n",
+            result.name,
+            number_of(result.written, "key"),
+            span(result.took)
         ))?;
-        if one.kept > 0 {
-            print(format!("  kept {} written since the restore began\n", number_of(one.kept, "key")))?;
+
+        if result.kept > 0 {
+            print(format!("  kept {} written since the restore began\n", number_of(result.kept, "key")))?;
         }
-        if let Some(differences) = &one.differences {
-            print(format!("  {}\n", differences.in_words()))?;
+        if let Some(differences) = &result.differences {
+            print(format!("  {}\n", differences.summary()))?;
         }
     }
     Ok(())

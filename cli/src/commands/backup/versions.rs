@@ -13,18 +13,21 @@ use std::collections::BTreeMap;
 
 /// Returns a version that the source has not reached at the cluster's time `now_ms`.
 pub(super) fn floor(entry: &KeyspaceEntry, now_ms: u64) -> Version {
-    // The saved versions are above the bound of the time if the source's clocks were ahead of this cluster's.
-    let saved = entry.groups.iter().map(|group| group.highest_version).max();
     let cut_ms = entry.groups.iter().map(|group| group.time_ms).max().unwrap_or(now_ms);
-    let since = Version::bound_at(now_ms.saturating_sub(cut_ms));
-    Version::bound_at(now_ms.max(cut_ms)).max(Version(saved.unwrap_or(0).saturating_add(since.0)))
+    let bound_by_time = Version::bound_at(now_ms.max(cut_ms));
+
+    // The saved versions are above the bound of the time if the source's clocks were ahead of this cluster's.
+    let highest_saved = entry.groups.iter().map(|group| group.highest_version).max().unwrap_or(0);
+    let growth_since_cut = Version::bound_at(now_ms.saturating_sub(cut_ms)).0;
+    bound_by_time.max(Version(highest_saved.saturating_add(growth_since_cut)))
 }
 
 /// Gives all later writes of an ordered keyspace versions above `floor`, even in groups without a restored key. Returns
 /// a version that no earlier write exceeds, and every later one does.
 pub(super) async fn raise(keyspace: &Keyspace, partitioning: Partitioning, floor: Version) -> Result<Version, Error> {
     // An earlier restore can have raised the versions beyond `floor`.
-    let floor = floor.max(write_to_each_slot(keyspace, partitioning, Version(0)).await?);
+    let current = write_to_each_slot(keyspace, partitioning, Version(0)).await?;
+    let floor = floor.max(current);
     write_to_each_slot(keyspace, partitioning, floor).await?;
     Ok(floor)
 }
@@ -33,6 +36,7 @@ pub(super) async fn raise(keyspace: &Keyspace, partitioning: Partitioning, floor
 async fn write_to_each_slot(keyspace: &Keyspace, partitioning: Partitioning, floor: Version) -> Result<Version, Error> {
     let context = WriteOp::restore_context(floor);
     let delete = |key| WriteOp::new(key, Mutation::Delete).with_context(context.clone());
+
     let mut highest = Version(0);
     for outcome in keyspace.batch_write(key_of_each_slot(partitioning).map(delete)).await?.items {
         if let WriteOutcome::Applied { version, .. } = outcome.map_err(Error::Request)? {
@@ -42,6 +46,7 @@ async fn write_to_each_slot(keyspace: &Keyspace, partitioning: Partitioning, flo
     Ok(highest)
 }
 
+/// Tries reserved keys until each slot has one.
 fn key_of_each_slot(partitioning: Partitioning) -> impl Iterator<Item = Bytes> {
     let mut keys = BTreeMap::new();
     for number in 0_u32.. {

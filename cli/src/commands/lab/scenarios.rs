@@ -14,6 +14,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const COLUMNS: usize = 80;
 /// Indentation of steps and notes. The time of a step stands in this margin.
 const MARGIN: usize = 10;
+/// Width of the ids in the list of scenarios, and the indentation of the text beside them.
+const ID_WIDTH: usize = 21;
+const LIST_MARGIN: usize = ID_WIDTH + 4;
 
 /// Runs a subcommand of `fulcrum lab`.
 ///
@@ -33,12 +36,13 @@ fn list(paint: Paint) -> String {
     for chapter in Chapter::ALL {
         text += &format!("{}\n", paint.bold(chapter.title()));
         for scenario in scenarios::all().iter().filter(|scenario| scenario.chapter == chapter) {
-            let id = paint.cyan(&format!("{:<21}", scenario.id));
-            let expected = wrap(&format!("{:25}{}", "", scenario.expected), COLUMNS, 25);
+            let id = paint.cyan(&format!("{:<ID_WIDTH$}", scenario.id));
+            let expected = wrap(&format!("{:LIST_MARGIN$}{}", "", scenario.expected), COLUMNS, LIST_MARGIN);
             text += &format!("  {id}  {} ({})\n{expected}\n", scenario.title, scenario.concept);
         }
         text.push('\n');
     }
+
     text + "The topics follow \"Distributed systems for fun and profit\" by Mikito Takada.\n\
             Play a scenario with `fulcrum lab run ID`, or on the page of `fulcrum lab`.\n"
 }
@@ -47,6 +51,7 @@ fn select(args: &LabRunArgs) -> Result<Vec<&'static Scenario>, CliError> {
     if args.all {
         return Ok(scenarios::all().iter().collect());
     }
+
     let find = |id: &String| {
         scenarios::find(id).ok_or_else(|| {
             CliError::usage(format!("cannot play '{id}'"), "no scenario has this id")
@@ -62,9 +67,10 @@ async fn start_and_play(context: &Context, selected: &[&Scenario], options: LabO
     lab.set_load(CLIENTS);
     let played = tokio::select! {
         reports = play(context, &lab, selected) => reports,
-        () = signals.asked() => Err(CliError::interrupted("the scenario was stopped", "its cluster was deleted")),
+        () = signals.received() => Err(CliError::interrupted("the scenario was stopped", "its cluster was deleted")),
     };
     lab.stop().await;
+
     let reports = played?;
     if context.json() {
         context.print_json(&json!({ "runs": reports }))?;
@@ -78,18 +84,20 @@ async fn start_and_play(context: &Context, selected: &[&Scenario], options: LabO
 async fn play(context: &Context, lab: &Lab, selected: &[&Scenario]) -> Result<Vec<Report>, CliError> {
     let mut reports = Vec::new();
     for scenario in selected {
-        if !context.json() {
-            let separator = if reports.is_empty() { "" } else { "\n" };
-            print(format!("{separator}{}", heading(context.paint, scenario)))?;
+        if context.json() {
+            reports.push(scenario.play(lab, |_: &Report| {}).await);
+            continue;
         }
-        let printed = AtomicUsize::new(0);
-        let (paint, is_silent) = (context.paint, context.json());
+
+        let separator = if reports.is_empty() { "" } else { "\n" };
+        print(format!("{separator}{}", heading(context.paint, scenario)))?;
+
+        let printed_bytes = AtomicUsize::new(0);
         let print_new = |report: &Report| {
-            let text = progress(paint, report);
-            if !is_silent {
-                // The scenario must reach its end even if standard output is closed.
-                let _ = print(&text[printed.swap(text.len(), Ordering::Relaxed)..]);
-            }
+            let text = progress(context.paint, report);
+            let start = printed_bytes.swap(text.len(), Ordering::Relaxed);
+            // The scenario must reach its end even if standard output is closed.
+            let _ = print(&text[start..]);
         };
         reports.push(scenario.play(lab, print_new).await);
     }
@@ -97,8 +105,9 @@ async fn play(context: &Context, lab: &Lab, selected: &[&Scenario]) -> Result<Ve
 }
 
 fn heading(paint: Paint, scenario: &Scenario) -> String {
-    let (title, text) = (paint.bold(scenario.title), wrap(scenario.text, COLUMNS, 0));
-    let expected = line(&paint.dim("expected"), scenario.expected);
+    let title = paint.bold(scenario.title);
+    let text = wrap(scenario.text, COLUMNS, 0);
+    let expected = labelled_line(&paint.dim("expected"), scenario.expected);
     format!("{title} ({})\n{text}\n\n{expected}\n", scenario.id)
 }
 
@@ -106,21 +115,22 @@ fn heading(paint: Paint, scenario: &Scenario) -> String {
 fn progress(paint: Paint, report: &Report) -> String {
     let mut text = String::new();
     for step in &report.steps {
-        let at = paint.dim(&format!("{:.1} s", step.at_ms as f64 / 1e3));
-        text += &line(&at, &paint.bold(step.text));
+        let time = paint.dim(&format!("{:.1} s", step.at_ms as f64 / 1e3));
+        text += &labelled_line(&time, &paint.bold(step.text));
         for note in &step.notes {
             text += &wrap(&format!("{:MARGIN$}- {note}", ""), COLUMNS, MARGIN + 2);
             text.push('\n');
         }
     }
+
     if let Some(outcome) = &report.outcome {
-        text += &format!("\n{}", line(&label(paint, outcome.verdict), &outcome.text));
+        text += &format!("\n{}", labelled_line(&label(paint, outcome.verdict), &outcome.text));
     }
     text
 }
 
 /// Formats text with a label in the margin.
-fn line(label: &str, text: &str) -> String {
+fn labelled_line(label: &str, text: &str) -> String {
     let padding = (MARGIN - 2).saturating_sub(crate::render::width(label));
     format!("{}\n", wrap(&format!("{:padding$}{label}  {text}", ""), COLUMNS, MARGIN))
 }
@@ -141,7 +151,7 @@ fn summary(paint: Paint, reports: &[Report]) -> String {
     let shown = reports.iter().filter(|report| verdict(report) == Verdict::Shown).count();
     let mut text = format!("\n{shown} of {} scenarios showed their effect.\n", reports.len());
     for report in reports.iter().filter(|report| verdict(report) != Verdict::Shown) {
-        text += &line(&label(paint, verdict(report)), report.id);
+        text += &labelled_line(&label(paint, verdict(report)), report.id);
     }
     text
 }

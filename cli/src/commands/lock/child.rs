@@ -4,7 +4,7 @@
 //! are therefore found by their parents. Only Linux lets this process adopt orphans. Elsewhere, an orphan survives.
 
 use crate::exit::{CliError, Exit, OrFail};
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait};
 use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
@@ -16,6 +16,14 @@ use tokio::signal::unix::{self, SignalKind};
 const KILL_EVERY: Duration = Duration::from_millis(20);
 /// Processes of other users, such as those of `sudo`, can survive all attempts.
 const KILL_ATTEMPTS: usize = 250;
+
+// The exit codes that shells use. A killed command has the last one plus the number of the signal.
+const NOT_EXECUTABLE: u8 = 126;
+const NOT_FOUND: u8 = 127;
+const KILLED_BY_SIGNAL: i32 = 128;
+
+/// The bit of SIGHUP in the signal masks of `/proc`.
+const HANGUP_BIT: u64 = 1;
 
 /// A running command.
 pub(super) struct Child {
@@ -33,8 +41,9 @@ impl Child {
         // Orphans then become children of this process, and remain its descendants.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
+
         let started = Command::new(program).args(arguments).envs(variable).spawn().map_err(|error| {
-            let exit = Exit::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+            let exit = Exit::Command(if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE });
             CliError::new(exit, "COMMAND", format!("cannot run {}", program.display()), error)
         })?;
         Ok(Self { pid: Pid::from_child(&started), code: None, child_signals })
@@ -51,16 +60,17 @@ impl Child {
         }
     }
 
-    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that outlast `patience`.
-    pub(super) async fn end_all(&mut self, patience: impl Future<Output = ()>) {
+    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that outlast `kill_deadline`.
+    pub(super) async fn end_all(&mut self, kill_deadline: impl Future<Output = ()>) {
         self.signal_all(Signal::TERM);
-        tokio::pin!(patience);
+        tokio::pin!(kill_deadline);
         while self.reap() {
             tokio::select! {
                 _ = self.child_signals.recv() => {}
-                () = &mut patience => break,
+                () = &mut kill_deadline => break,
             }
         }
+
         for _ in 0..KILL_ATTEMPTS {
             if !self.reap() {
                 return;
@@ -74,10 +84,7 @@ impl Child {
     fn reap(&mut self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if pid == self.pid => {
-                    let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
-                    self.code = Some(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));
-                }
+                Ok(Some((pid, status))) if pid == self.pid => self.code = Some(shell_exit_code(status)),
                 Ok(Some(_)) => {}
                 Ok(None) => return true,
                 Err(_) => return false,
@@ -97,12 +104,22 @@ impl Child {
     }
 }
 
+fn shell_exit_code(status: WaitStatus) -> u8 {
+    let code = match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => code,
+        (None, Some(signal)) => KILLED_BY_SIGNAL + signal,
+        (None, None) => return u8::MAX,
+    };
+    u8::try_from(code).unwrap_or(u8::MAX)
+}
+
 /// Returns the descendants of this process, parents first.
 fn descendants() -> Vec<Pid> {
     let mut others = parents_from_proc().or_else(parents_from_ps).unwrap_or_default();
     let mut found = vec![getpid()];
-    while let Some(at) = others.iter().position(|(_, parent)| found.contains(parent)) {
-        found.push(others.swap_remove(at).0);
+    while let Some(index) = others.iter().position(|(_, parent)| found.contains(parent)) {
+        let (child, _) = others.swap_remove(index);
+        found.push(child);
     }
     found.split_off(1)
 }
@@ -133,14 +150,18 @@ fn parse_pid(text: &str) -> Option<Pid> {
 /// Listens for SIGHUP, unless this process was started with it ignored. Under `nohup`, the command must inherit that.
 pub(super) fn hangups() -> Result<Option<unix::Signal>, CliError> {
     let is_ignored = match status_field("self", "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok()) {
-        Some(mask) => mask & 1 != 0,
+        Some(mask) => mask & HANGUP_BIT != 0,
         // A shell survives the signal only if it has inherited that the signal is ignored.
         None => Command::new("sh").args(["-c", "kill -HUP $$"]).status().is_ok_and(|status| status.success()),
     };
-    let listener = (!is_ignored).then(|| unix::signal(SignalKind::hangup()));
-    listener.transpose().or_fail("cannot handle signals")
+    if is_ignored {
+        return Ok(None);
+    }
+
+    unix::signal(SignalKind::hangup()).map(Some).or_fail("cannot handle signals")
 }
 
+/// Returns a field of `/proc/PROCESS/status`.
 fn status_field(process: &str, name: &str) -> Option<String> {
     // The name of a process need not be UTF-8.
     let status = fs::read(format!("/proc/{process}/status")).ok()?;

@@ -24,43 +24,66 @@ pub(super) async fn run(context: &Context, node: Option<NodeId>, machine: Option
     let answers = tokio::try_join!(admin.status(None), admin.list_keyspaces(), may_read_all(&admin));
     let (status, keyspaces, ()) = answers.or_fail("cannot read the status of all keyspaces")?;
 
-    let named = node.map(|node| node.to_string()).or_else(|| machine.map(|name| format!("machine {name}")));
-    let is_named =
-        |one: &&NodeStatus| node == Some(NodeId(one.id)) || (machine.is_some() && one.machine.as_deref() == machine);
-    let stopping: Vec<u64> = status.nodes.iter().filter(is_named).map(|one| one.id).collect();
-    if let Some(named) = &named
+    let name = match (node, machine) {
+        (Some(node), _) => Some(node.to_string()),
+        (None, Some(machine)) => Some(format!("machine {machine}")),
+        (None, None) => None,
+    };
+    let stopping = selected_nodes(&status, node, machine);
+    if let Some(name) = &name
         && stopping.is_empty()
     {
-        let failure = CliError::new(
-            Exit::Failed,
-            "UNKNOWN_NODE",
-            format!("cannot check {named}"),
-            "it is not in the cluster map",
-        );
+        let what = format!("cannot check {name}");
+        let failure = CliError::new(Exit::Failed, "UNKNOWN_NODE", what, "it is not in the cluster map");
         return Err(failure.remedy("run `fulcrum status` to list the nodes"));
     }
 
-    let subject = named.as_deref().unwrap_or("any one node");
-    let (groups, missing) = obstacles(&status, &keyspaces, &stopping);
-    if groups == 0 {
-        let is_on_node = |replica: &ReplicaStatus| stopping.is_empty() || stopping.contains(&replica.node);
-        for name in keyspaces.iter().filter(|one| needs_all_replicas(one)).map(|one| &one.name) {
-            if status.groups.iter().any(|group| group.keyspace == *name && group.replicas.iter().any(is_on_node)) {
-                note(format!("warning: keyspace '{name}' needs all its replicas, so requests fail during the stop"));
-            }
+    let obstacles = find_obstacles(&status, &keyspaces, &stopping);
+    if obstacles.groups > 0 {
+        return Err(refusal(name.as_deref().unwrap_or("another node"), &obstacles, &stopping));
+    }
+
+    warn_of_outages(&status, &keyspaces, &stopping);
+    let answer = json!({"node": node.map(|node| node.0), "machine": machine, "can_stop": true});
+    context.show(answer, format!("{} can stop\n", name.as_deref().unwrap_or("any one node")))
+}
+
+/// Returns the ids of the nodes that the arguments name.
+fn selected_nodes(status: &ClusterStatus, id: Option<NodeId>, machine: Option<&str>) -> Vec<u64> {
+    let is_selected = |node: &&NodeStatus| {
+        let is_on_machine = machine.is_some() && node.machine.as_deref() == machine;
+        is_on_machine || id == Some(NodeId(node.id))
+    };
+    status.nodes.iter().filter(is_selected).map(|node| node.id).collect()
+}
+
+/// Whether the stop can affect this replica. An empty list stands for any one node.
+fn may_stop(replica: &ReplicaStatus, stopping: &[u64]) -> bool {
+    stopping.is_empty() || stopping.contains(&replica.node)
+}
+
+fn refusal(subject: &str, obstacles: &Obstacles, stopping: &[u64]) -> CliError {
+    let share_a_machine = obstacles.nodes.iter().any(|node| stopping.contains(node));
+    let (state, remedy) = if share_a_machine {
+        ("would be missing together", "wait until placement has separated the replicas")
+    } else {
+        ("are down or behind", "start these nodes, or wait until their replicas have caught up")
+    };
+
+    let what = format!("the cluster cannot spare {subject}");
+    let why =
+        format!("replicas on {} {state} in {}", names('n', &obstacles.nodes), number_of(obstacles.groups, "group"));
+    CliError::new(Exit::ConditionFailed, "NODE_NEEDED", what, why).remedy(format!("{remedy} (see `fulcrum status`)"))
+}
+
+fn warn_of_outages(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) {
+    for keyspace in keyspaces.iter().filter(|keyspace| needs_all_replicas(keyspace)) {
+        let name = &keyspace.name;
+        let groups = status.groups.iter().filter(|group| group.keyspace == *name);
+        if groups.flat_map(|group| &group.replicas).any(|replica| may_stop(replica, stopping)) {
+            note(format!("warning: keyspace '{name}' needs all its replicas, so requests fail during the stop"));
         }
-        let answer = json!({"node": node.map(|node| node.0), "machine": machine, "can_stop": true});
-        return context.show(answer, format!("{subject} can stop\n"));
     }
-    let what = format!("the cluster cannot spare {}", named.as_deref().unwrap_or("another node"));
-    let is_shared = missing.iter().any(|node| stopping.contains(node));
-    let state = if is_shared { "would be missing together" } else { "are down or behind" };
-    let why = format!("replicas on {} {state} in {}", names('n', &missing), number_of(groups, "group"));
-    let failure = CliError::new(Exit::ConditionFailed, "NODE_NEEDED", what, why);
-    if is_shared {
-        return Err(failure.remedy("wait until placement has separated the replicas (see `fulcrum status`)"));
-    }
-    Err(failure.remedy("start these nodes, or wait until their replicas have caught up (see `fulcrum status`)"))
 }
 
 /// Fails if the token cannot read all keyspaces, because the status then omits groups. The router checks the right
@@ -78,34 +101,48 @@ fn needs_all_replicas(keyspace: &KeyspaceInfo) -> bool {
     options.min_in_sync.max(options.write_quorum).max(options.read_quorum) >= options.replication_factor
 }
 
-/// Returns the number of groups that need the `stopping` nodes, and the nodes of their missing replicas. An empty list
-/// stands for any one node.
-fn obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) -> (u64, Vec<u64>) {
-    let heartbeats: BTreeMap<&str, u64> =
-        keyspaces.iter().map(|one| (one.name.as_str(), millis(one.options.timing.heartbeat))).collect();
+/// What prevents a stop.
+struct Obstacles {
+    /// Number of groups that need the stopping nodes.
+    groups: u64,
+    /// The nodes of their missing replicas.
+    nodes: Vec<u64>,
+}
+
+fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) -> Obstacles {
+    let heartbeats_ms: BTreeMap<&str, u64> =
+        keyspaces.iter().map(|keyspace| (keyspace.name.as_str(), millis(keyspace.options.timing.heartbeat))).collect();
     // A node that does not answer the router can still serve its groups.
-    let unanswering = status.nodes.iter().filter(|one| !one.reachable && one.leased == Some(true));
-    let unanswering: BTreeSet<u64> = unanswering.map(|one| one.id).collect();
+    let unreachable_with_lease: BTreeSet<u64> =
+        status.nodes.iter().filter(|node| !node.reachable && node.leased == Some(true)).map(|node| node.id).collect();
     let additional = additional_learners(status);
-    let (mut groups, mut nodes) = (0, BTreeSet::new());
+
+    let mut groups = 0;
+    let mut nodes = BTreeSet::new();
     for group in &status.groups {
-        let silence_max_ms = SILENCE_MAX_MS + heartbeats.get(group.keyspace.as_str()).copied().unwrap_or(0);
         let replicas = group.replicas.iter().filter(|replica| !additional.contains(&(group.id, replica.node)));
-        let stops = |replica: &ReplicaStatus| stopping.is_empty() || stopping.contains(&replica.node);
-        let may_serve = |replica: &ReplicaStatus| is_live_member(group, replica) || unanswering.contains(&replica.node);
-        let loses_member = replicas.clone().any(|replica| stops(replica) && may_serve(replica));
-        let (stopped, others): (Vec<_>, Vec<_>) = replicas.partition(|replica| stopping.contains(&replica.node));
-        let missing = others.into_iter().filter(|other| !is_current(group, other, silence_max_ms));
-        let mut missing: Vec<u64> = missing.map(|other| other.node).collect();
-        if stopped.len() > 1 {
-            missing.extend(stopped.iter().map(|replica| replica.node));
+        let loses_member = replicas.clone().any(|replica| {
+            let may_serve = is_live_member(group, replica) || unreachable_with_lease.contains(&replica.node);
+            may_serve && may_stop(replica, stopping)
+        });
+        if !loses_member {
+            continue;
         }
-        if loses_member && !missing.is_empty() {
+
+        // A second replica is missing if it is not current, or if it stops too.
+        let silence_max_ms = SILENCE_MAX_MS + heartbeats_ms.get(group.keyspace.as_str()).copied().unwrap_or(0);
+        let (stopped, mut missing): (Vec<_>, Vec<_>) = replicas.partition(|replica| stopping.contains(&replica.node));
+        missing.retain(|replica| !is_current(group, replica, silence_max_ms));
+        if stopped.len() > 1 {
+            missing.extend(stopped);
+        }
+
+        if !missing.is_empty() {
             groups += 1;
-            nodes.extend(missing);
+            nodes.extend(missing.iter().map(|replica| replica.node));
         }
     }
-    (groups, nodes.into_iter().collect())
+    Obstacles { groups, nodes: nodes.into_iter().collect() }
 }
 
 /// Returns the group and the node of each learner whose group has enough members without it.
@@ -149,13 +186,18 @@ mod tests {
         ClusterStatus { groups: vec![group(1, [1, 2, 3]), group(2, [3, 4, 5])], ..ClusterStatus::default() }
     }
 
+    fn obstacles(status: &ClusterStatus, stopping: &[u64]) -> (u64, Vec<u64>) {
+        let found = find_obstacles(status, &[], stopping);
+        (found.groups, found.nodes)
+    }
+
     fn needed(status: &ClusterStatus) -> Vec<u64> {
-        (1..=5).filter(|node| obstacles(status, &[], &[*node]).0 > 0).collect()
+        (1..=5).filter(|node| obstacles(status, &[*node]).0 > 0).collect()
     }
 
     #[test]
     fn a_replica_that_is_down_out_of_sync_or_behind_keeps_only_its_peers_running() {
-        assert_eq!((needed(&cluster()), obstacles(&cluster(), &[], &[])), (vec![], (0, vec![])));
+        assert_eq!((needed(&cluster()), obstacles(&cluster(), &[])), (vec![], (0, vec![])));
         let faults: [fn(&mut GroupStatus); 6] = [
             |group| group.replicas[0].reachable = false,
             |group| group.in_sync = vec![2, 3],
@@ -167,7 +209,7 @@ mod tests {
         for fault in faults {
             let mut status = cluster();
             fault(&mut status.groups[0]);
-            assert_eq!((needed(&status), obstacles(&status, &[], &[])), (vec![2, 3], (1, vec![1])));
+            assert_eq!((needed(&status), obstacles(&status, &[])), (vec![2, 3], (1, vec![1])));
         }
     }
 
@@ -202,9 +244,9 @@ mod tests {
     #[test]
     fn a_machine_can_stop_if_no_group_then_lacks_two_replicas() {
         let mut status = cluster();
-        assert_eq!(obstacles(&status, &[], &[1, 4]), (0, vec![]));
-        assert_eq!(obstacles(&status, &[], &[1, 2]), (1, vec![1, 2]));
+        assert_eq!(obstacles(&status, &[1, 4]), (0, vec![]));
+        assert_eq!(obstacles(&status, &[1, 2]), (1, vec![1, 2]));
         status.groups[1].replicas[2].reachable = false;
-        assert_eq!(obstacles(&status, &[], &[1, 4]), (1, vec![5]));
+        assert_eq!(obstacles(&status, &[1, 4]), (1, vec![5]));
     }
 }

@@ -9,14 +9,16 @@ use fulcrum_client::{GroupId, InDoubt, ListInDoubt, PendingTransaction, Transact
 use serde_json::{Value, json};
 
 pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult {
-    let which =
+    let request =
         ListInDoubt { keyspace: args.keyspace.clone(), limit: args.limit, unresolved: args.state != TxnState::InDoubt };
-    let mut listed = context.admin().await?.in_doubt(which).await.or_fail("cannot list transactions")?;
+    let mut listed = context.admin().await?.in_doubt(request).await.or_fail("cannot list transactions")?;
     listed.transactions.retain(|(_, info)| is_wanted(info, args.state));
+
     if context.json() {
         context.print_json(&as_json(&listed))?;
         return Ok(Exit::Ok);
     }
+
     print(render(context, &listed))?;
     if !listed.silent.is_empty() {
         note(format!(
@@ -46,6 +48,7 @@ fn render(context: &Context, listed: &InDoubt) -> String {
     if listed.transactions.is_empty() {
         return "none\n".to_owned();
     }
+
     let mut table = Table::new(&["transaction", "group", "state"])
         .right(&["age", "last heartbeat", "locked keys"])
         .left(&["home", "participants"]);
@@ -58,14 +61,14 @@ fn render(context: &Context, listed: &InDoubt) -> String {
             info.silent.map_or("-".to_owned(), span),
             info.keys.to_string(),
             info.home.group.to_string(),
-            words(info.participants.iter().map(|one| one.group)),
+            words(info.participants.iter().map(|participant| participant.group)),
         ]);
     }
     table.render(context.paint)
 }
 
 fn as_json(listed: &InDoubt) -> Value {
-    let one = |(group, info): &(GroupId, TransactionInfo)| {
+    let transaction_json = |(group, info): &(GroupId, TransactionInfo)| {
         json!({
             "id": info.id.to_string(),
             "group": group.0,
@@ -74,11 +77,12 @@ fn as_json(listed: &InDoubt) -> Value {
             "silent_ms": info.silent.map(millis),
             "locked_keys": info.keys,
             "home": info.home.group.0,
-            "participants": info.participants.iter().map(|one| one.group.0).collect::<Vec<_>>(),
+            "participants": info.participants.iter().map(|participant| participant.group.0).collect::<Vec<_>>(),
         })
     };
+
     json!({
-        "transactions": listed.transactions.iter().map(one).collect::<Vec<_>>(),
+        "transactions": listed.transactions.iter().map(transaction_json).collect::<Vec<_>>(),
         "silent_groups": listed.silent,
     })
 }

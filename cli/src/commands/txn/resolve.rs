@@ -15,51 +15,56 @@ const LISTED_MAX: u32 = 100_000;
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResult {
-    let named = args.home.as_deref().map(group_id).transpose()?;
+    let named_home = args.home.as_deref().map(group_id).transpose()?;
     if !args.yes && !io::stdin().is_terminal() {
         let why = "the decision is final, and the client may still be waiting for the outcome";
         return Err(
             CliError::usage(format!("transaction {} was not changed", args.id), why).remedy("confirm with --yes")
         );
     }
+
+    // Only the home group can decide. `--home` counts only if no group reports the transaction.
     let client = context.client().await?;
-    let home = match (pending_home(&client, args.id).await?, named) {
-        (HomeGroup::At(home), Some(named)) if !home.is_named_by(named) => {
-            let why = format!("its home group is {home}, not {named}; a decision in another group has no effect");
+    let home = match (find_home(&client, args.id).await?, named_home) {
+        (HomeGroup::Known(home), Some(named_home)) if !home.is_named_by(named_home) => {
+            let why = format!("its home group is {home}, not {named_home}; a decision in another group has no effect");
             return Err(CliError::usage(format!("transaction {} was not changed", args.id), why));
         }
-        (HomeGroup::At(home), _) => home,
-        (HomeGroup::Unknown(_), Some(named)) => match decided(&client, args.id).await {
+        (HomeGroup::Known(home), _) => home,
+        (HomeGroup::Unknown(_), Some(named_home)) => match recorded_decision(&client, args.id).await {
             Some(outcome) => return show(context, &outcome),
-            None => id_of(&client, named).await?,
+            None => full_group_id(&client, named_home).await?,
         },
         (HomeGroup::Unknown(why), None) => return Err(why),
     };
-    if !args.yes && !confirmed(args, home)? {
+
+    if !args.yes && !ask_for_confirmation(args, home)? {
         note(format!("transaction {} was not changed", args.id));
         return Ok(Exit::Failed);
     }
+
     let what = format!("cannot resolve transaction {}", args.id);
     let outcome = client
         .admin()
         .end_transaction(args.id, home, args.commit)
         .await
         .or_fail_change(what, &format!("fulcrum txn show {}", args.id))?;
-    match (args.commit, &outcome) {
-        (true, TransactionOutcome::Committed(_)) => show(context, &outcome).map(|_| Exit::Ok),
-        _ => show(context, &outcome),
-    }
+
+    let exit = show(context, &outcome)?;
+    let is_committed_as_asked = args.commit && matches!(outcome, TransactionOutcome::Committed(_));
+    Ok(if is_committed_as_asked { Exit::Ok } else { exit })
 }
 
 /// Returns the id of the group that the user has named. An unknown group stays as it is, and the router rejects it.
-async fn id_of(client: &Client, named: GroupId) -> Result<GroupId, CliError> {
+async fn full_group_id(client: &Client, named_home: GroupId) -> Result<GroupId, CliError> {
     let keyspaces = client.admin().list_keyspaces().await.or_fail("cannot read the keyspaces")?;
     let mut groups = keyspaces.into_iter().flat_map(|keyspace| [keyspace.groups, keyspace.retired].concat());
-    Ok(groups.find(|group| group.is_named_by(named)).unwrap_or(named))
+    Ok(groups.find(|group| group.is_named_by(named_home)).unwrap_or(named_home))
 }
 
+/// Prints an outcome. Returns the exit code for a command that has asked for an abort.
 fn show(context: &Context, outcome: &TransactionOutcome) -> CommandResult {
-    context.show(outcome_json(outcome), format!("{}\n", outcome_in_words(outcome).1))?;
+    context.show(outcome_json(outcome), format!("{}\n", outcome_in_words(outcome)))?;
     Ok(match outcome {
         TransactionOutcome::Aborted(_) => Exit::Ok,
         TransactionOutcome::Expired => Exit::Unknown,
@@ -68,18 +73,20 @@ fn show(context: &Context, outcome: &TransactionOutcome) -> CommandResult {
 }
 
 enum HomeGroup {
-    At(GroupId),
+    Known(GroupId),
+    /// No group reports the transaction. The error applies if the user has named no home group either.
     Unknown(CliError),
 }
 
 /// Finds the home group by looking for the transaction in the groups' lists of in-doubt transactions.
-async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, CliError> {
+async fn find_home(client: &Client, id: TransactionId) -> Result<HomeGroup, CliError> {
     let what = format!("cannot resolve transaction {id}");
-    let which = ListInDoubt { limit: LISTED_MAX, ..ListInDoubt::default() };
-    let listed = client.admin().in_doubt(which).await.or_fail(&what)?;
+    let request = ListInDoubt { limit: LISTED_MAX, ..ListInDoubt::default() };
+    let listed = client.admin().in_doubt(request).await.or_fail(&what)?;
     if let Some((_, info)) = listed.transactions.iter().find(|(_, info)| info.id == id) {
-        return Ok(HomeGroup::At(info.home.group));
+        return Ok(HomeGroup::Known(info.home.group));
     }
+
     let why = match listed.silent.len() {
         0 => "the transaction is not in doubt in any group".to_owned(),
         silent => format!("it is not in doubt in any group that responded; {silent} of the groups did not respond"),
@@ -93,13 +100,14 @@ async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, C
 ///
 /// Call this before resolving the transaction in a group that the user specified with `--home`. The user may have
 /// specified the wrong group, and resolving there would report an abort even for a committed transaction.
-async fn decided(client: &Client, id: TransactionId) -> Option<TransactionOutcome> {
+async fn recorded_decision(client: &Client, id: TransactionId) -> Option<TransactionOutcome> {
     let outcome = client.transaction_outcome(id).within(LOOK_UP_WITHIN).await.ok()?;
     let is_decided = matches!(outcome, TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_));
-    is_decided.then_some(outcome)
+    if is_decided { Some(outcome) } else { None }
 }
 
-fn confirmed(args: &TxnResolveArgs, home: GroupId) -> Result<bool, CliError> {
-    let (verdict, id) = (if args.commit { "Commit" } else { "Abort" }, args.id);
+fn ask_for_confirmation(args: &TxnResolveArgs, home: GroupId) -> Result<bool, CliError> {
+    let verdict = if args.commit { "Commit" } else { "Abort" };
+    let id = args.id;
     confirm(&format!("{verdict} transaction {id} (home group {home})? This is final."))
 }

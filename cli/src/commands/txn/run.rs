@@ -7,7 +7,7 @@ use crate::render::{Table, bytes_field, latency, number_of, receipt_json, visibl
 use crate::script::{ScanOptions, ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{ConditionFailed, Error, Range, Transaction, TransactionResult, Transactions};
+use fulcrum_client::{ConditionFailed, Error, Range, Transaction, TransactionResult};
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
 use serde_json::{Value, json};
 use std::io::Read;
@@ -29,29 +29,35 @@ type ReadValues = Vec<ReadValue>;
 pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     let values = args.encoding.encoding();
     let keys = if args.hex_key { Encoding::Hex } else { Encoding::Text };
-    let commands = parse(&source(args)?, ScriptEncodings { keys, values });
+    let commands = parse(&read_script(args)?, ScriptEncodings { keys, values });
     let commands = commands.map_err(|error| CliError::usage("invalid script", error))?;
     if args.check {
         return print_script_summary(context, &commands);
     }
+
     let (client, session) = context.client_in_session().await?;
-    let transactions = client.transactions().attempts(args.attempts);
-    let transactions = session.session().into_iter().fold(transactions, Transactions::in_session);
-    let done = transactions.run(async |t| perform(&t, &commands).await).await.or_fail("cannot run the transaction")?;
+    let mut transactions = client.transactions().attempts(args.attempts);
+    if let Some(session) = session.session() {
+        transactions = transactions.in_session(session);
+    }
+    let result =
+        transactions.run(async |txn| perform(&txn, &commands).await).await.or_fail("cannot run the transaction")?;
     session.save()?;
-    let exit = if done.committed() { Exit::Ok } else { Exit::ConditionFailed };
+
+    let exit = if result.committed() { Exit::Ok } else { Exit::ConditionFailed };
     if context.json() {
-        context.print_json(&as_json(&done, values))?
+        context.print_json(&as_json(&result, values))?
     } else {
-        show(context, &done, values)?
+        show(context, &result, values)?
     }
     Ok(exit)
 }
 
-fn source(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
+fn read_script(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     let Some(path) = &args.file else {
         return Ok(args.line.join("\n").into_bytes());
     };
+
     let what = format!("cannot read the script {}", path.display());
     let mut source = Vec::new();
     let input: Box<dyn Read> = if path.as_os_str() == "-" {
@@ -59,6 +65,7 @@ fn source(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     } else {
         Box::new(std::fs::File::open(path).or_fail(&what)?)
     };
+
     input.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source).or_fail(&what)?;
     if source.len() as u64 > MAX_SCRIPT_BYTES {
         return Err(CliError::usage(what, format!("the script is larger than {MAX_SCRIPT_BYTES} bytes")));
@@ -67,24 +74,26 @@ fn source(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
 }
 
 /// Runs the commands in order. Consecutive `get` commands share one round trip.
-async fn perform(t: &Transaction, commands: &[ScriptCommand]) -> Result<ReadValues, Error> {
-    let mut seen = Vec::new();
-    for alike in commands.chunk_by(|one, next| one.verb == Verb::Get && next.verb == Verb::Get) {
-        let is_get = |command: &&ScriptCommand| command.verb == Verb::Get;
-        let gets = alike.iter().filter(is_get).map(|get| (get.keyspace.as_str(), &get.key));
-        let mut values = t.get_many(gets).await?.into_iter();
-        for ScriptCommand { keyspace, key, verb } in alike {
+async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadValues, Error> {
+    let mut reads = Vec::new();
+    for batch in commands.chunk_by(|previous, next| previous.verb == Verb::Get && next.verb == Verb::Get) {
+        // A batch has either only gets, or one other command.
+        let gets =
+            batch.iter().filter(|command| command.verb == Verb::Get).map(|get| (get.keyspace.as_str(), &get.key));
+        let mut values = txn.get_many(gets).await?.into_iter();
+
+        for ScriptCommand { keyspace, key, verb } in batch {
             let read = |key, value| ReadValue { keyspace: keyspace.clone(), key, value };
             match verb {
-                Verb::Get => seen.push(read(key.clone(), values.next().flatten())),
+                Verb::Get => reads.push(read(key.clone(), values.next().flatten())),
                 Verb::Scan(options) => {
-                    let rows = scan(t, keyspace, key, options).await?;
-                    seen.extend(rows.into_iter().map(|(key, value)| read(key, Some(value))));
+                    let rows = scan(txn, keyspace, key, options).await?;
+                    reads.extend(rows.into_iter().map(|(key, value)| read(key, Some(value))));
                 }
-                Verb::Put(value) => drop(t.put(keyspace, key, value)),
-                Verb::Delete => t.delete(keyspace, key),
+                Verb::Put(value) => drop(txn.put(keyspace, key, value)),
+                Verb::Delete => txn.delete(keyspace, key),
                 Verb::Increment { by, ttl, at_least } => {
-                    let mut increment = t.increment(keyspace, key, *by);
+                    let mut increment = txn.increment(keyspace, key, *by);
                     if let Some(ttl) = ttl {
                         increment.expires_in(*ttl);
                     }
@@ -92,20 +101,20 @@ async fn perform(t: &Transaction, commands: &[ScriptCommand]) -> Result<ReadValu
                         increment.at_least(*bound);
                     }
                 }
-                Verb::If(condition) => t.only_if(keyspace, key, condition.clone()),
+                Verb::If(condition) => txn.only_if(keyspace, key, condition.clone()),
             }
         }
     }
-    Ok(seen)
+    Ok(reads)
 }
 
 async fn scan(
-    t: &Transaction,
+    txn: &Transaction,
     keyspace: &str,
     prefix: &Bytes,
     options: &ScanOptions,
 ) -> Result<Vec<(Bytes, Bytes)>, Error> {
-    let mut scan = t.scan(keyspace, Range::prefix(prefix).starting_at(&options.start).ending_before(&options.end));
+    let mut scan = txn.scan(keyspace, Range::prefix(prefix).starting_at(&options.start).ending_before(&options.end));
     if let Some(rows) = options.limit {
         scan = scan.limit(rows);
     }
@@ -116,10 +125,12 @@ async fn scan(
 }
 
 fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> CommandResult {
-    let number = |is: fn(&Verb) -> bool| commands.iter().filter(|command| is(&command.verb)).count() as u64;
-    let reads = number(|verb| matches!(verb, Verb::Get | Verb::Scan(_)));
-    let conditions = number(|verb| matches!(verb, Verb::If(_)));
+    let count_of =
+        |predicate: fn(&Verb) -> bool| commands.iter().filter(|command| predicate(&command.verb)).count() as u64;
+    let reads = count_of(|verb| matches!(verb, Verb::Get | Verb::Scan(_)));
+    let conditions = count_of(|verb| matches!(verb, Verb::If(_)));
     let writes = commands.len() as u64 - reads - conditions;
+
     context.show(
         json!({"reads": reads, "conditions": conditions, "writes": writes}),
         format!(
@@ -131,29 +142,32 @@ fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> Comman
     )
 }
 
-fn show(context: &Context, done: &TransactionResult<ReadValues>, values: Encoding) -> Result<(), CliError> {
-    let seen = match &done.outcome {
-        Ok(seen) => seen,
+fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encoding) -> Result<(), CliError> {
+    let reads = match &result.outcome {
+        Ok(reads) => reads,
         Err(failed) => {
             note(failed_condition(failed));
             return Ok(());
         }
     };
-    if !seen.is_empty() {
+
+    if !reads.is_empty() {
         let mut table = Table::new(&["keyspace", "key", "value"]);
-        for ReadValue { keyspace, key, value } in seen {
+        for ReadValue { keyspace, key, value } in reads {
             let value = value.as_ref().map_or("(none)".to_owned(), |value| values.visible(value));
             table.row([keyspace.clone(), visible(key), value]);
         }
         print(table.render(context.paint))?;
     }
-    let attempts = match done.attempts {
+
+    let attempts = match result.attempts {
         1 => "at the first attempt".to_owned(),
         attempts => format!("at attempt {attempts}"),
     };
-    let writes = number_of(done.versions.len() as u64, "write");
-    note(format!("committed {attempts}: {writes} in {}, transaction {}", latency(done.took.committing), done.id));
-    for receipt in &done.receipts {
+    let writes = number_of(result.versions.len() as u64, "write");
+    note(format!("committed {attempts}: {writes} in {}, transaction {}", latency(result.took.committing), result.id));
+
+    for receipt in &result.receipts {
         // Only the receipt of a write lists acknowledging replicas.
         if receipt.acknowledged_by.is_empty() {
             context.show_receipt(receipt)
@@ -172,35 +186,37 @@ fn failed_condition(failed: &ConditionFailed) -> String {
     }
 }
 
-fn as_json(done: &TransactionResult<ReadValues>, values: Encoding) -> Value {
-    let seen = done.outcome.as_ref().map(Vec::as_slice).unwrap_or_default();
-    let read = |ReadValue { keyspace, key, value }: &ReadValue| {
-        let mut object = named(keyspace, key);
-        object["found"] = value.is_some().into();
-        if let Some(value) = value {
-            bytes_field(&mut object, "value", value, values);
-        }
-        object
-    };
-    let failed = done.outcome.as_ref().err().map(|failed| {
-        let mut object = named(&failed.keyspace, &failed.key);
-        object["version"] = json!(failed.current);
-        object
-    });
+fn as_json(result: &TransactionResult<ReadValues>, values: Encoding) -> Value {
+    let reads = result.outcome.as_ref().map(Vec::as_slice).unwrap_or_default();
     json!({
-        "committed": done.committed(),
-        "id": done.id.to_string(),
-        "reads": seen.iter().map(read).collect::<Vec<_>>(),
-        "condition_failed": failed,
-        "versions": done.versions,
-        "attempts": done.attempts,
-        "retries": done.retries,
-        "rounds": done.rounds,
-        "receipts": done.receipts.iter().map(receipt_json).collect::<Vec<_>>(),
+        "committed": result.committed(),
+        "id": result.id.to_string(),
+        "reads": reads.iter().map(|read| read_json(read, values)).collect::<Vec<_>>(),
+        "condition_failed": result.outcome.as_ref().err().map(failed_condition_json),
+        "versions": result.versions,
+        "attempts": result.attempts,
+        "retries": result.retries,
+        "rounds": result.rounds,
+        "receipts": result.receipts.iter().map(receipt_json).collect::<Vec<_>>(),
     })
 }
 
-fn named(keyspace: &str, key: &[u8]) -> Value {
+fn read_json(read: &ReadValue, encoding: Encoding) -> Value {
+    let mut object = key_json(&read.keyspace, &read.key);
+    object["found"] = read.value.is_some().into();
+    if let Some(value) = &read.value {
+        bytes_field(&mut object, "value", value, encoding);
+    }
+    object
+}
+
+fn failed_condition_json(failed: &ConditionFailed) -> Value {
+    let mut object = key_json(&failed.keyspace, &failed.key);
+    object["version"] = json!(failed.current);
+    object
+}
+
+fn key_json(keyspace: &str, key: &[u8]) -> Value {
     let mut object = json!({"keyspace": keyspace});
     bytes_field(&mut object, "key", key, Encoding::Text);
     object

@@ -12,8 +12,9 @@ pub(super) async fn run(context: &Context, args: &TxnShowArgs) -> CommandResult 
         _ => look_up,
     };
     let outcome = look_up.await.or_fail(format!("cannot look up transaction {}", args.id))?;
-    let mut shown = outcome_json(&outcome);
-    shown["id"] = args.id.to_string().into();
-    context.show(shown, outcome_in_words(&outcome).1 + "\n")?;
+
+    let mut document = outcome_json(&outcome);
+    document["id"] = args.id.to_string().into();
+    context.show(document, outcome_in_words(&outcome) + "\n")?;
     Ok(exit_of(&outcome))
 }

@@ -1,6 +1,8 @@
-//! Copies the keyspaces of a cut to data files.
+//! Copies the keyspaces of a cut to data files, one group at a time.
+//!
+//! The command's task reads the pages of a group, while another thread compresses and writes them.
 
-use super::{BackgroundTasks, BackupError, of_file};
+use super::{BackgroundTasks, BackupError, storage_error};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::GroupEntry;
 use crate::backup::storage::Directory;
@@ -16,6 +18,7 @@ use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
+/// Number of pages that can wait for the file writer.
 const PAGES_AHEAD: usize = 4;
 
 /// Copies the data of each shard group in a consistent cut to backup files.
@@ -28,7 +31,7 @@ pub(super) struct CutCopier<'a> {
     throttle: ReadThrottle,
     progress: ProgressDisplay,
     /// Number of groups written so far.
-    done: u64,
+    saved_groups: u64,
 }
 
 /// A page of rows for the file writer. `None` marks the end of the group, so that the writer can distinguish a complete
@@ -51,8 +54,9 @@ impl<'a> CutCopier<'a> {
             }
         };
         let parts: usize = cut.keyspaces.iter().map(parts_of).sum();
+
         let progress = ProgressDisplay::of_parts("back up (groups)", parts as u64);
-        Self { cut, directory, background, deadline, throttle: ReadThrottle::new(rate), progress, done: 0 }
+        Self { cut, directory, background, deadline, throttle: ReadThrottle::new(rate), progress, saved_groups: 0 }
     }
 
     pub(super) fn finish(self) {
@@ -71,26 +75,29 @@ impl<'a> CutCopier<'a> {
         } else {
             self.save_scan(keyspace, &client.keyspace(&keyspace.name).at(Level::Session).within(self.deadline)).await
         };
+
         // A successful scan may have read a new keyspace with the same name.
         if (is_ordered && saved.is_ok()) || !is_dropped(client, keyspace).await {
             return saved.map(Some);
         }
+
         let directory = self.directory.clone();
         let groups = keyspace.groups.clone();
         let removed = self.background.write(move || remove_groups(&directory, &groups)).await;
-        removed.map_err(|error| of_file("cannot remove the files of a dropped keyspace", &error))?;
+        removed.map_err(|error| storage_error("cannot remove the files of a dropped keyspace", &error))?;
         Ok(None)
     }
 
     /// Saves each group of an ordered keyspace as of the cut.
     async fn save_cut(&mut self, keyspace: &KeyspaceInfo) -> Result<Vec<GroupEntry>, BackupError> {
-        let (cut, mut groups) = (self.cut, Vec::new());
+        let cut = self.cut;
+        let mut groups = Vec::new();
         for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
             let pages = cut.pages(group.group, bytes::Bytes::new()).within(self.deadline);
             let rows =
                 stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
             let what = format!("cannot read group {} of {}", group.group, cut.name());
-            groups.push(self.save(*group, &what, rows).await?);
+            groups.push(self.save_group(*group, &what, rows).await?);
         }
         Ok(groups)
     }
@@ -99,18 +106,17 @@ impl<'a> CutCopier<'a> {
     /// returns every key once while slots move.
     async fn save_scan(&mut self, keyspace: &KeyspaceInfo, handle: &Keyspace) -> Result<Vec<GroupEntry>, BackupError> {
         let what = format!("cannot read keyspace '{}'", keyspace.name);
-        let first = keyspace.groups.first().copied();
-        let no_groups = || CliError::new(Exit::Failed, "ANSWER", &what, "the router reported no groups");
-        let group = CutGroup {
-            keyspace: keyspace.id,
-            group: first.ok_or_else(no_groups)?,
-            position: LogPosition::default(),
-            time_ms: 0,
+        let Some(&first_group) = keyspace.groups.first() else {
+            return Err(CliError::new(Exit::Failed, "ANSWER", &what, "the router reported no groups").into());
         };
-        Ok(vec![self.save(group, &what, sorted_pages(handle)).await?])
+
+        let group =
+            CutGroup { keyspace: keyspace.id, group: first_group, position: LogPosition::default(), time_ms: 0 };
+        Ok(vec![self.save_group(group, &what, sorted_pages(handle)).await?])
     }
 
-    async fn save(
+    /// Writes `rows` to the files of a group. `what` begins the message of a failed read.
+    async fn save_group(
         &mut self,
         group: CutGroup,
         what: &str,
@@ -118,13 +124,16 @@ impl<'a> CutCopier<'a> {
     ) -> Result<GroupEntry, BackupError> {
         let (pages, source) = mpsc::channel(PAGES_AHEAD);
         let writer = GroupWriter::new(self.directory, group.group.0);
-        let writing = self.background.write(move || write(group, writer, source));
+        let writing = self.background.write(move || write_pages(group, writer, source));
         let read = self.read(what, rows, pages).await;
         let written = writing.await;
+
+        // A failed read also fails the writer, so its error comes first.
         read?;
-        let entry = written.map_err(|error| of_file(&format!("cannot write to {}", self.directory), &error))?;
-        self.done += 1;
-        self.progress.read_so_far(self.done);
+        let entry = written.map_err(|error| storage_error(&format!("cannot write to {}", self.directory), &error))?;
+
+        self.saved_groups += 1;
+        self.progress.read_so_far(self.saved_groups);
         Ok(entry)
     }
 
@@ -138,14 +147,16 @@ impl<'a> CutCopier<'a> {
     ) -> Result<(), BackupError> {
         let mut source = std::pin::pin!(source);
         loop {
-            let page = source.try_next().await.map_err(|error| BackupError::of(what, &error))?;
+            let page = source.try_next().await.map_err(|error| BackupError::classify(what, &error))?;
             let is_last = page.is_none();
             let rows = page.as_ref().map_or(0, Vec::len);
-            let sizes = page.iter().flatten().map(|row| row.key.len() + row.value.value.len());
-            let bytes: usize = sizes.sum();
-            if pages.send(page).await.is_err() || is_last {
+            let bytes: usize = page.iter().flatten().map(|row| row.key.len() + row.value.value.len()).sum();
+
+            let writer_has_failed = pages.send(page).await.is_err();
+            if writer_has_failed || is_last {
                 return Ok(());
             }
+
             self.progress.add(rows as u64);
             self.throttle.wait(bytes as u64).await;
         }
@@ -160,7 +171,12 @@ async fn is_dropped(client: &Client, keyspace: &KeyspaceInfo) -> bool {
     }
 }
 
-fn write(group: CutGroup, mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Result<GroupEntry> {
+/// Writes the pages of a group until their end. It blocks.
+fn write_pages(
+    group: CutGroup,
+    mut writer: GroupWriter,
+    mut pages: mpsc::Receiver<NextPage>,
+) -> io::Result<GroupEntry> {
     let mut highest_version = 0;
     loop {
         let Some(page) = pages.blocking_recv() else {
@@ -176,13 +192,14 @@ fn write(group: CutGroup, mut writer: GroupWriter, mut pages: mpsc::Receiver<Nex
             })?;
         }
     }
+
     Ok(GroupEntry {
         id: group.group.0,
         epoch: group.position.epoch.0,
         index: group.position.index.0,
         time_ms: group.time_ms,
-        keys: writer.keys,
-        bytes: writer.bytes,
+        keys: writer.keys(),
+        bytes: writer.bytes(),
         highest_version,
         files: writer.finish()?,
     })
@@ -200,6 +217,7 @@ impl ReadThrottle {
         ReadThrottle { rate, began: SystemClock.now().mono, bytes: 0 }
     }
 
+    /// Counts these bytes, and waits until the average since the start is within the rate.
     async fn wait(&mut self, bytes: u64) {
         let Some(rate) = self.rate else { return };
         self.bytes += bytes;

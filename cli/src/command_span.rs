@@ -6,6 +6,7 @@ use fulcrum_api::trace::{self, Span, SpanError, SpanSide};
 /// The span of a traced command.
 pub(crate) struct CommandSpan(Span);
 
+/// Starts the root span, and makes it the parent of all requests.
 pub(crate) fn begin() -> CommandSpan {
     let span = trace::wanted(SpanSide::Internal, "fulcrum");
     if let Some(context) = span.context() {
@@ -16,11 +17,11 @@ pub(crate) fn begin() -> CommandSpan {
 
 impl CommandSpan {
     /// Ends the span and prints the trace id to standard error.
-    pub(crate) fn end(self, ending: &CommandResult) {
+    pub(crate) fn end(self, result: &CommandResult) {
         if let Some(context) = self.0.context() {
             note(format!("trace {}", context.trace_id()));
         }
-        match ending {
+        match result {
             Ok(_) => self.0.end(None),
             Err(failure) => self.0.end_with_error(SpanError { code: "COMMAND_FAILED", reason: failure.to_string() }),
         }
