@@ -7,6 +7,10 @@ import { Requests } from './requests.js';
 import { transact, type Transaction } from './transaction.js';
 import { hasCode, invalid, type Mode, rpc, v1 } from './wire.js';
 
+const DEFAULT_ROUTER = '127.0.0.1:7400';
+const DEFAULT_TIMEOUT_MS = 10_000;
+const LOOPBACK_HOST = /^(localhost|127(\.\d+){3}|\[::1\])$/;
+
 export interface ConnectOptions {
   /** Default time limit of each call in milliseconds, including its retries. Default: 10,000. */
   timeoutMs?: number;
@@ -26,15 +30,18 @@ export interface CreateKeyspaceOptions extends v1.IKeyspaceSpec, CallOptions {
   existOk?: boolean;
 }
 
+/** Parses the address of a router. Rejects plain text if the options need encryption. */
 function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): URL {
   const text = address.includes('://') ? address : `${tls ? 'https' : 'http'}://${address}`;
   if (!/^https?:\/\/[^/]+:\d+$/.test(text) || !URL.canParse(text)) {
     throw invalid(`'${address}' is not a router address; use HOST:PORT, such as 127.0.0.1:7400`);
   }
+
   const url = new URL(text);
   if (url.protocol === 'https:') return url;
+
   if (tls) throw invalid(`'${address}' is not encrypted, but \`tls\` is set; remove http://`);
-  if (token && !tokenInClear && !/^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname)) {
+  if (token && !tokenInClear && !LOOPBACK_HOST.test(url.hostname)) {
     throw invalid(`refusing to send the token to ${address} without encryption; set \`tls\` or \`tokenInClear\``);
   }
   return url;
@@ -47,10 +54,16 @@ function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): U
  * @example const db = await connect('r1:7400,r2:7400');
  */
 export async function connect(routers?: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
-  const addresses = `${routers ?? (process.env['FULCRUM_ROUTER'] || '127.0.0.1:7400')}`.split(',');
-  const all = addresses.map((address) => new Router(urlOf(address.trim(), options), options));
-  const core = new Core(all, options.timeoutMs ?? 10_000);
-  await core.takeClientId(core.deadline(options)).catch((error) => core.close().then(() => Promise.reject(error)));
+  const addresses = String(routers ?? (process.env['FULCRUM_ROUTER'] || DEFAULT_ROUTER)).split(',');
+  const connections = addresses.map((address) => new Router(urlOf(address.trim(), options), options));
+  const core = new Core(connections, options.timeoutMs ?? DEFAULT_TIMEOUT_MS);
+
+  try {
+    await core.takeClientId(core.deadline(options));
+  } catch (error) {
+    await core.close();
+    throw error;
+  }
   return new Client(core);
 }
 
@@ -72,14 +85,17 @@ export class Client implements AsyncDisposable {
    * @example const shop = await db.createKeyspace('shop', { mode: 'raft', existOk: true });
    */
   async createKeyspace(name: string, options: CreateKeyspaceOptions = {}): Promise<Keyspace> {
-    const [keyspace, retries] = [
-      this.keyspace(name),
-      new Retries(this.core.deadline(options), () => !!options.existOk),
-    ];
+    const keyspace = this.keyspace(name);
+    const mayRepeat = () => Boolean(options.existOk);
+    const retries = new Retries(this.core.deadline(options), mayRepeat);
+
     const found = await this.core.unary(rpc.createKeyspace, { name, spec: options }, retries).catch((error) => {
       if (!options.existOk || !hasCode(error, 'INVALID', 'UNKNOWN', 'PERMISSION_DENIED')) throw error;
+
+      // The keyspace may exist despite these errors. If it does not, the first error tells more.
       return keyspace.requests.describe(retries.deadline).catch(() => Promise.reject(error));
     });
+
     keyspace.requests.session.mode = found.options.mode;
     return keyspace;
   }

@@ -11,6 +11,7 @@ import { FulcrumError, UnknownOutcomeError } from './errors.js';
 import { errorOf, invalid, type Method, notSent, v1 } from './wire.js';
 
 const CONNECT_TIMEOUT_MS = 2000;
+const HEALTH_CHECK_PATH = '/grpc.health.v1.Health/Check';
 /** Routers reject requests with more than 8 MiB of keys and values. A message above 16 MiB would end a pipeline. */
 const REQUEST_MAX_BYTES = 12 << 20;
 const { INVALID_ARGUMENT, PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED } = grpc.status;
@@ -43,10 +44,12 @@ export function encode<Request>(method: Method<Request, unknown>, request: Reque
   return bytes;
 }
 
+/** Returns the router's own error if the status contains one. Otherwise, the gRPC code decides. */
 export function errorOfStatus({ code, details, metadata }: grpc.StatusObject): FulcrumError {
   const [envelope] = metadata.get('grpc-status-details-bin');
   const found = envelope && v1.RpcStatus.decode(envelope as Buffer).details[0];
   if (found && found.typeUrl.endsWith('/fulcrum.v1.Error')) return errorOf(v1.Error.decode(found.value));
+
   const isRejected = [INVALID_ARGUMENT, PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED].includes(code);
   const reason = `gRPC status ${grpc.status[code]}: ${details}`;
   return isRejected ? invalid(reason) : new UnknownOutcomeError(reason);
@@ -57,10 +60,12 @@ const unchanged = (bytes: Buffer) => bytes;
 function newClient({ protocol, hostname, port }: URL, tls: TlsOptions | undefined): grpc.Client {
   const address = `${hostname}:${port || (protocol === 'http:' ? 80 : 443)}`;
   if (protocol === 'http:') return new grpc.Client(address, grpc.credentials.createInsecure(), CHANNEL_OPTIONS);
+
   const name = tls?.servername ?? hostname.replace(/^\[|\]$/g, '');
   const credentials = grpc.credentials.createFromSecureContext(createSecureContext(tls), {
     checkServerIdentity: (_, certificate) => checkServerIdentity(name, certificate),
   });
+
   // The server name in a TLS handshake must not be an IP address. The check above still uses the address.
   const options = { ...CHANNEL_OPTIONS, 'grpc.ssl_target_name_override': isIP(name) ? 'fulcrum' : name };
   return new grpc.Client(address, credentials, options);
@@ -83,11 +88,17 @@ export class Connection {
   async *responses<Q, R>(method: Method<Q, R>, request: Q, limit: { deadline: Deadline }) {
     const bytes = encode(method, request);
     await limit.deadline.race(this.connect());
+
     const deadline = method.isEndless ? undefined : Date.now() + wireTimeoutMs(limit.deadline.leftMs);
     const call = this.start(method, { deadline });
     const responses: AsyncIterator<R> = call.end(bytes)[Symbol.asyncIterator]();
+
     try {
-      for (let next; !(next = await limit.deadline.race(responses.next())).done;) yield next.value;
+      for (;;) {
+        const next = await limit.deadline.race(responses.next());
+        if (next.done) break;
+        yield next.value;
+      }
     } catch (error) {
       throw error instanceof FulcrumError ? noResponse() : errorOfStatus(error as grpc.ServiceError);
     } finally {
@@ -101,6 +112,7 @@ export class Connection {
     const token = typeof this.options.token === 'function' ? this.options.token() : this.options.token;
     const metadata = grpc.Metadata.fromHttp2Headers(token ? { authorization: `Bearer ${token.trim()}` } : {});
     if (!this.client) throw notSent('the client is closed');
+
     const call = this.client.makeBidiStreamRequest(path, unchanged, decode, metadata, options);
     this.calls.add(call);
     return call.on('error', () => {}).on('status', () => this.calls.delete(call));
@@ -108,17 +120,30 @@ export class Connection {
 
   /** Connects with a health check. A failed request would not show whether it has left the client. */
   async connect(): Promise<void> {
-    const isReady = () => this.client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
-    if (isReady()) return;
-    await (this.connecting ??= new Promise<void>((resolve, reject) => {
-      // A new channel connects at once. The old one would wait for its backoff, or for a silent router.
+    if (this.isReady()) return;
+
+    this.connecting ??= this.openChannel().finally(() => {
+      this.connecting = undefined;
+    });
+    await this.connecting;
+  }
+
+  private isReady(): boolean {
+    return this.client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
+  }
+
+  /** A new channel connects at once. The old one would wait for its backoff, or for a silent router. */
+  private openChannel(): Promise<void> {
+    return new Promise((resolve, reject) => {
       this.client?.close();
       this.client = newClient(this.url, this.options.tls);
-      const done = (error: grpc.ServiceError | null) =>
-        isReady() ? resolve() : reject(notSent(`${this.url.host}: ${error?.details}`));
-      const [path, options] = ['/grpc.health.v1.Health/Check', { deadline: Date.now() + CONNECT_TIMEOUT_MS }];
-      this.client.makeUnaryRequest(path, unchanged, unchanged, Buffer.alloc(0), options, done);
-    }).finally(() => (this.connecting = undefined)));
+
+      const options = { deadline: Date.now() + CONNECT_TIMEOUT_MS };
+      this.client.makeUnaryRequest(HEALTH_CHECK_PATH, unchanged, unchanged, Buffer.alloc(0), options, (error) => {
+        if (this.isReady()) resolve();
+        else reject(notSent(`${this.url.host}: ${error?.details}`));
+      });
+    });
   }
 
   close(): void {

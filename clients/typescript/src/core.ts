@@ -42,7 +42,10 @@ export class Retries {
 
   /** Begins the attempts for the next response of a stream. */
   restart(deadline: Deadline): void {
-    [this.deadline, this.isInDoubt, this.failures, this.previous] = [deadline, false, 0, undefined];
+    this.deadline = deadline;
+    this.isInDoubt = false;
+    this.failures = 0;
+    this.previous = undefined;
   }
 
   /** Waits until the next attempt is due, or throws the request's final error. */
@@ -51,15 +54,21 @@ export class Retries {
     this.isInDoubt ||= isLost && this.mayRepeat !== undefined;
     const isTransient = error instanceof errors.UnavailableError && !FINAL_CODES.includes(error.code);
     if (!isLost && !isTransient) throw this.final(error as Error);
+
     // The last attempt often just runs out of time, so the one before it tells more.
     const isTimeout = this.deadline.isOver || error.code === 'DEADLINE_EXCEEDED';
     if (!isTimeout || !this.previous) this.previous = error;
-    await this.deadline.sleep(backoffMs(++this.failures));
-    const isAllowed = this.deadline.isOver || !isLost || ((await this.mayRepeat?.()) ?? true);
+
+    this.failures++;
+    await this.deadline.sleep(backoffMs(this.failures));
+
+    let isAllowed = true;
+    if (isLost && this.mayRepeat && !this.deadline.isOver) isAllowed = await this.mayRepeat();
     if (this.deadline.signal?.aborted) throw this.final(this.deadline.error());
     if (this.deadline.isOver || !isAllowed) throw this.final(this.previous);
   }
 
+  /** The error for the caller. It states what all attempts together may have applied. */
   final(cause: Error): Error {
     if (this.isInDoubt && !OUTCOME_CODES.includes((cause as errors.FulcrumError).code)) {
       const message = `the request may have been applied (${cause.message.split(';')[0]}); check that before a retry`;
@@ -69,6 +78,7 @@ export class Retries {
   }
 }
 
+/** Sends each request to the current router, and retries it. */
 export class Core {
   /** The session of each keyspace, by name. A token then contains only the groups that its request can reach. */
   readonly sessions = new Map<string, Session>();
@@ -101,31 +111,43 @@ export class Core {
   }
 
   async takeClientId(deadline: Deadline): Promise<ClientId> {
-    return (this.id = new ClientId(await this.unary(rpc.openSession, {}, new Retries(deadline))));
+    const issued = await this.unary(rpc.openSession, {}, new Retries(deadline));
+    this.id = new ClientId(issued);
+    return this.id;
   }
 
   /** Repeats `attempt` until it succeeds, fails for good, or the deadline passes. */
   async call<T>(attempt: (router: Router) => Promise<T>, retries: Retries): Promise<T> {
     if (retries.deadline.isOver) throw retries.deadline.error();
+
     for (;;) {
       const router = this.routers[0]!;
       try {
         if (this.isClosed) throw new errors.InvalidError('CLOSED', 'the client is closed; connect again');
         return await attempt(router);
       } catch (error) {
-        if (hasCode(error, 'UNKNOWN', 'UNREACHABLE', 'STOPPED') && !retries.deadline.signal?.aborted) {
-          if (this.routers[0] === router) this.routers.push(this.routers.shift()!);
-        } else if (hasCode(error, 'HISTORY_LOST')) {
-          this.sessions.forEach((session) => session.forget(numberOf(error.details!.group)));
-        } else if (hasCode(error, 'OUTCOME_EXPIRED')) this.id = undefined;
+        this.observeError(error, router, retries.deadline);
         await retries.after(error);
       }
     }
   }
 
+  /** Stops using the router, the session position or the client id that caused an error. */
+  private observeError(error: unknown, router: Router, deadline: Deadline): void {
+    if (hasCode(error, 'UNKNOWN', 'UNREACHABLE', 'STOPPED') && !deadline.signal?.aborted) {
+      // A concurrent call may have changed the router already.
+      if (this.routers[0] === router) this.routers.push(this.routers.shift()!);
+    } else if (hasCode(error, 'HISTORY_LOST')) {
+      for (const session of this.sessions.values()) session.forget(numberOf(error.details!.group));
+    } else if (hasCode(error, 'OUTCOME_EXPIRED')) {
+      this.id = undefined;
+    }
+  }
+
   async unary<Q, R>(method: Method<Q, R>, request: NoInfer<Q>, retries: Retries): Promise<R> {
     const responses = this.stream(method, request, retries);
-    return (await responses.next().finally(() => responses.return())).value as R;
+    const first = await responses.next().finally(() => responses.return());
+    return first.value as R;
   }
 
   /**
@@ -136,11 +158,13 @@ export class Core {
     let responses: AsyncGenerator<R, void> | undefined;
     const attempt = async (router: Router) => {
       const current = responses ?? router.responses(method, request, retries);
+      // If the read fails, the next attempt opens a new stream.
       responses = undefined;
       const { value } = await current.next();
       responses = current;
       return value as R;
     };
+
     try {
       for (;;) yield await this.call(attempt, retries);
     } finally {

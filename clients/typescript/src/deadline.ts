@@ -5,13 +5,16 @@ import { AbortError, type FulcrumError, UnavailableError } from './errors.js';
 
 /** The longest delay of `setTimeout`. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
+const FIRST_PAUSE_MS = 5;
+const LONGEST_PAUSE_MS = 200;
 
 /** Milliseconds on a monotonic clock. */
 export const now = (): number => performance.now();
 
-/** The pause after this many failed attempts. Its limit doubles from 5 ms to 200 ms. */
+/** The pause after this many failed attempts. It is random, so that clients do not retry together. */
 export function backoffMs(failures: number): number {
-  return Math.min(2.5 * 2 ** failures, 200) * (0.5 + Math.random() / 2);
+  const limitMs = Math.min(FIRST_PAUSE_MS * 2 ** (failures - 1), LONGEST_PAUSE_MS);
+  return limitMs * (0.5 + Math.random() / 2);
 }
 
 /** The callbacks of each signal. They share one listener, because Node warns above 10 listeners. */
@@ -61,12 +64,15 @@ export class Deadline {
         clear();
         reject(this.error());
       };
-      const timer = setTimeout(end, Math.min(Math.max(Math.ceil(this.leftMs), 1), TIMER_MAX_MS));
+
+      const delayMs = Math.min(Math.max(Math.ceil(this.leftMs), 1), TIMER_MAX_MS);
+      const timer = setTimeout(end, delayMs);
       const stopListening = this.signal && onAbort(this.signal, end);
       const clear = () => {
         clearTimeout(timer);
         stopListening?.();
       };
+
       promise.then(resolve, reject).then(clear);
       if (this.signal?.aborted) end();
     });
@@ -74,6 +80,8 @@ export class Deadline {
 
   /** Waits for `ms`, or until the deadline. */
   async sleep(ms: number): Promise<void> {
-    await new Deadline(Math.min(ms, this.leftMs), this.signal).race(new Promise(() => {})).catch(() => {});
+    const wakeUp = new Deadline(Math.min(ms, this.leftMs), this.signal);
+    const never = new Promise(() => {});
+    await wakeUp.race(never).catch(() => {});
   }
 }

@@ -76,7 +76,7 @@ export interface DeleteRangeOptions extends KeyRange, CallOptions {
 }
 
 /** Returns the fields that puts and deletes share. */
-function target(key: Bytes, options: DeleteOptions) {
+function writeFields(key: Bytes, options: DeleteOptions) {
   const context = options.context ?? (options.blind ? Buffer.alloc(0) : undefined);
   return {
     key: toBytes(key),
@@ -90,7 +90,7 @@ function putToWire(value: Bytes, options: WriteOptions) {
 }
 
 /** Returns the only value of a key. */
-function single(key: Bytes, values: v1.Value[]): Value | undefined {
+function onlyValue(key: Bytes, values: v1.Value[]): Value | undefined {
   if (values.length < 2) return values[0] && valueOf(values[0]);
   const advice = 'read them with `siblings`, or merge them with `update`';
   throw new errors.ConflictError(
@@ -120,7 +120,7 @@ export class Keyspace {
    */
   async get(key: Bytes, options: ReadOptions = {}): Promise<Entry | undefined> {
     const { values, receipt } = await this.requests.get(key, this.deadline(options), options);
-    const found = single(key, values);
+    const found = onlyValue(key, values);
     return found && { value: found.value, version: found.version, expiresAtMs: found.expiresAtMs, receipt };
   }
 
@@ -135,13 +135,13 @@ export class Keyspace {
    * @example await shop.put('order/1', 'tea', { if: 'absent', ttlMs: 60_000 });
    */
   async put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<Written> {
-    const write = Object.assign(target(key, options), { put: putToWire(value, options) });
+    const write = Object.assign(writeFields(key, options), { put: putToWire(value, options) });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
 
   /** Deletes a key. A key without a value is no error. */
   async delete(key: Bytes, options: DeleteOptions = {}): Promise<Written> {
-    const write = Object.assign(target(key, options), { delete: {} });
+    const write = Object.assign(writeFields(key, options), { delete: {} });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
 
@@ -165,9 +165,12 @@ export class Keyspace {
     for (let failures = 1; ; failures++) {
       const { values, context, receipt } = await this.siblings(key, { ...options, timeoutMs: deadline.leftMs });
       const merged = await merge(values.map(({ value }) => value));
+
+      // The write must replace only the values that `merge` has seen.
       const unchanged: Condition = values[0] ? { version: values[0].version } : 'absent';
       const replacing = receipt.mode === 'leaderless' ? { context } : { if: unchanged };
       const writeOptions = { ...options, ...replacing, timeoutMs: deadline.leftMs };
+
       try {
         return await (merged === undefined ? this.delete(key, writeOptions) : this.put(key, merged, writeOptions));
       } catch (error) {
@@ -180,7 +183,7 @@ export class Keyspace {
   /** Reads up to 1,024 keys in one request. The values are in the order of the keys, and are not a snapshot. */
   async getMany(keys: readonly Bytes[], options: ReadOptions = {}): Promise<(Value | undefined)[]> {
     const items = await this.requests.getMany(keys, this.deadline(options), options);
-    return items.map((values, index) => single(keys[index]!, values));
+    return items.map((values, index) => onlyValue(keys[index]!, values));
   }
 
   /**
@@ -204,7 +207,7 @@ export class Keyspace {
    * @example for await (const { key, value } of shop.scan({ prefix: 'order/', reverse: true, limit: 20 })) show(value);
    */
   async *scan(options: ScanOptions = {}): AsyncGenerator<Row, void> {
-    for await (const { rows } of this.pages(options, false)) {
+    for await (const { rows } of this.pages(options, { countOnly: false })) {
       for (const { key, value, siblings } of rows) {
         this.requests.session.takeContext(key);
         for (const each of value ? [value] : siblings) yield { key: bufferOf(key), ...valueOf(each) };
@@ -215,7 +218,7 @@ export class Keyspace {
   /** Counts the keys of a range. See `scan`. */
   async count(options: KeyRange & ReadOptions = {}): Promise<number> {
     let count = 0;
-    for await (const page of this.pages(options, true)) count += numberOf(page.count);
+    for await (const page of this.pages(options, { countOnly: true })) count += numberOf(page.count);
     return count;
   }
 
@@ -227,6 +230,7 @@ export class Keyspace {
     const session = this.requests.session.token();
     const request = { keyspace: this.name, ...wire.rangeToWire(options), all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
+
     try {
       for await (const page of this.requests.pages(wire.rpc.deleteRange, request, options)) {
         total.deleted += numberOf(page.deleted);
@@ -235,8 +239,9 @@ export class Keyspace {
       }
       return total;
     } catch (cause) {
-      if (!(cause instanceof errors.FulcrumError) || (total.deleted === 0 && cause instanceof errors.InvalidError))
-        throw cause;
+      if (!(cause instanceof errors.FulcrumError)) throw cause;
+      if (total.deleted === 0 && cause instanceof errors.InvalidError) throw cause;
+
       const message = `the range delete stopped after at least ${total.deleted} keys (${cause.code}); repeat it`;
       throw new errors.UnknownOutcomeError(message, { cause });
     }
@@ -280,26 +285,38 @@ export class Keyspace {
    */
   async withLock<T>(key: Bytes, work: (lock: Lock) => T | Promise<T>, options: LockOptions = {}): Promise<T> {
     const lock = await this.lock(key, options);
-    const result = await (async () => work(lock))().finally(() => lock.release());
+
+    let result: T;
+    try {
+      result = await work(lock);
+    } finally {
+      await lock.release();
+    }
+
     if (lock.lost) throw new errors.LeaseLostError(`the lock '${lock.key}' ended before its work`);
     return result;
   }
 
-  private async *pages(options: ScanOptions, countOnly: boolean): AsyncGenerator<v1.ScanPage> {
+  private async *pages(options: ScanOptions, { countOnly }: { countOnly: boolean }): AsyncGenerator<v1.ScanPage> {
     const { reverse, keysOnly, limit } = options;
-    const fields = {
+    const request = {
+      keyspace: this.name,
       reverse,
       keysOnly,
       countOnly,
       limit: toUnsigned(limit),
       options: this.requests.readOptions(options),
+      ...wire.rangeToWire(options),
     };
-    const request = { keyspace: this.name, ...wire.rangeToWire(options), ...fields };
     if (limit === 0) return;
+
     for await (const page of this.requests.pages(wire.rpc.scan, request, options)) {
       yield page;
+      if (!limit) continue;
+
       // A resumed scan asks only for the remaining rows.
-      if (limit && (request.limit -= numberOf(page.count)) === 0) return;
+      request.limit -= numberOf(page.count);
+      if (request.limit === 0) return;
     }
   }
 

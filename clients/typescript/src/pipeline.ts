@@ -46,6 +46,7 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
       const id = ++this.lastId;
       const stopListening = deadline.signal && onAbort(deadline.signal, () => this.expire(id));
       this.waiting.set(id, { request, deadline, resolve, reject, stopListening });
+
       this.sweeper ??= setInterval(() => this.sweep(), SWEEP_MS);
       if (!this.stream && !this.isOpening) void this.open();
       if (this.waiting.size === 1) setImmediate(() => this.flush());
@@ -56,12 +57,17 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
     this.isOpening = true;
     try {
       await this.connection.connect();
-      const stream = (this.stream = this.connection.start(this.method, {}));
+      const stream = this.connection.start(this.method, {});
+      this.stream = stream;
+
       let isAccepted = false;
       stream.on('metadata', () => (isAccepted = true));
       stream.on('drain', () => this.flush());
       stream.on('data', ({ answers }) => this.deliver(answers));
-      stream.on('status', (status) => this.stream === stream && this.broke(status, isAccepted));
+      stream.on('status', (status) => {
+        if (this.stream === stream) this.onStreamEnd(status, isAccepted);
+      });
+
       this.sweeper ??= setInterval(() => this.sweep(), SWEEP_MS);
       this.flush();
     } catch (error) {
@@ -79,25 +85,32 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
   }
 
   /** The status of a stream does not show which calls the router executed, unless the router rejected the stream. */
-  private broke(status: StatusObject, wasAccepted: boolean): void {
+  private onStreamEnd(status: StatusObject, wasAccepted: boolean): void {
     const error = errorOfStatus(status);
     const isRejected = !wasAccepted && error instanceof InvalidError;
+
     this.stream = undefined;
     this.rejectAll(this.inFlight, isRejected ? error : new UnknownOutcomeError(error.message));
     this.rejectAll(this.waiting, isRejected ? error : notSent(error.message));
   }
 
   private flush(): void {
-    while (this.waiting.size > 0 && this.stream?.writableNeedDrain === false) this.stream.write(this.message());
+    while (this.waiting.size > 0 && this.stream?.writableNeedDrain === false) {
+      this.stream.write(this.takeMessage());
+    }
   }
 
   /** Encodes waiting calls one by one, so that an oversized call fails alone. */
-  private message(): Buffer {
-    const [writer, time] = [protobuf.Writer.create(), now()];
-    let [count, bytes] = [0, 0];
+  private takeMessage(): Buffer {
+    const writer = protobuf.Writer.create();
+    const time = now();
+    let count = 0;
+    let bytes = 0;
+
     for (const [id, call] of this.waiting) {
       call.request.id = id;
       call.request.deadlineMs = wireTimeoutMs(call.deadline.at - time);
+
       try {
         if (call.deadline.at <= time) throw call.deadline.error();
         const encoded = encode(this.method, call.request);
@@ -108,7 +121,9 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
       } catch (error) {
         this.take(id)?.reject(error);
       }
-      if (++count === MESSAGE_CALLS || bytes >= MESSAGE_BYTES) break;
+
+      count++;
+      if (count === MESSAGE_CALLS || bytes >= MESSAGE_BYTES) break;
     }
     return writer.finish() as Buffer;
   }
@@ -133,10 +148,14 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
   /** Fails the calls whose deadline has passed. Closes an idle stream, because it would keep the process alive. */
   private sweep(): void {
     const time = now();
-    for (const [id, call] of [...this.inFlight, ...this.waiting]) if (call.deadline.at <= time) this.expire(id);
+    for (const [id, call] of [...this.inFlight, ...this.waiting]) {
+      if (call.deadline.at <= time) this.expire(id);
+    }
     if (this.inFlight.size + this.waiting.size > 0) return;
+
     clearInterval(this.sweeper);
     this.stream?.cancel();
-    this.sweeper = this.stream = undefined;
+    this.sweeper = undefined;
+    this.stream = undefined;
   }
 }

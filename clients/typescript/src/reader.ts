@@ -12,6 +12,13 @@ type Key = { keyspace: string; key: Buffer };
 type Results = Pick<v1.TransactionReadResponse, 'observed' | 'ranges' | 'receipts'>;
 export type AttemptIds = Pick<v1.ICommitRequest, 'id' | 'firstAttempt'>;
 
+/** The results of `prefetch`, by the names of their keys and ranges. */
+interface PrefetchedReads {
+  keys: Map<string, v1.Observed>;
+  ranges: Map<string, v1.RangeRows>;
+  receipts: v1.Receipt[];
+}
+
 const nameOfKey = ({ keyspace, key }: Key) => `${keyspace}\0${toBinary(key)}`;
 const nameOfRange = (range: v1.IRangeRead) => JSON.stringify(range);
 
@@ -20,7 +27,8 @@ export class Reader {
   isSnapshot = false;
   private readonly keys = new Set<Key>();
   private readonly ranges: v1.IRangeRead[] = [];
-  private prefetched?: { keys: Map<string, v1.Observed>; ranges: Map<string, v1.RangeRows>; receipts: v1.Receipt[] };
+  private prefetched?: PrefetchedReads;
+  /** The requests that release the read locks of this attempt. */
   private readonly releases: v1.ITransactionReadRequest[] = [];
 
   constructor(
@@ -34,8 +42,10 @@ export class Reader {
   async prefetch(aborted: Reader, consistent: boolean): Promise<void> {
     const keys = [...aborted.keys];
     if (keys.length + aborted.ranges.length === 0) return;
+
     const results = await this.send(keys, aborted.ranges, consistent).catch(() => undefined);
     if (!results) return;
+
     this.prefetched = {
       keys: new Map(keys.map((key, index) => [nameOfKey(key), results.observed[index]!])),
       ranges: new Map(aborted.ranges.map((range, index) => [nameOfRange(range), results.ranges[index]!])),
@@ -48,11 +58,13 @@ export class Reader {
   async read(keys: Key[], ranges: v1.IRangeRead[]): Promise<Results> {
     for (const key of keys) this.keys.add(key);
     this.ranges.push(...ranges);
+
     const observed = keys.flatMap((key) => this.prefetched?.keys.get(nameOfKey(key)) ?? []);
     const rows = ranges.flatMap((range) => this.prefetched?.ranges.get(nameOfRange(range)) ?? []);
     if (this.prefetched && observed.length === keys.length && rows.length === ranges.length) {
       return { observed, ranges: rows, receipts: this.prefetched.receipts };
     }
+
     this.isSnapshot = false;
     return this.send(keys, ranges);
   }
@@ -65,6 +77,8 @@ export class Reader {
   private async send(keys: Key[], ranges: v1.IRangeRead[], consistent?: boolean): Promise<Results> {
     const read = { ...this.ids, keys, ranges, consistent };
     if (!this.takesLocks) return this.call(read, this.deadline);
+
+    // The release is recorded first, because a failed read may have taken locks too.
     const id = (await this.core.clientId(this.deadline)).beginTransaction();
     this.releases.push({ ...read, id, locking: LOCKING_RELEASE });
     return this.call({ ...read, id, locking: LOCKING_ACQUIRE }, this.deadline);

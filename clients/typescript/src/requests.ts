@@ -24,6 +24,7 @@ type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
 const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
 
+/** The requests of one keyspace. Its handle, leases and transactions share this object and its session. */
 export class Requests {
   readonly session = new Session();
   readonly describe: (deadline: Deadline) => Promise<v1.Keyspace>;
@@ -40,13 +41,19 @@ export class Requests {
 
   /** Returns the mode in the last receipt. Before the first one, it asks for the mode. */
   async mode(deadline: Deadline): Promise<v1.Mode> {
-    return (this.session.mode ||= (await this.describe(deadline)).options.mode);
+    if (!this.session.mode) {
+      const keyspace = await this.describe(deadline);
+      this.session.mode = keyspace.options.mode;
+    }
+    return this.session.mode;
   }
 
   /** Only `session` reads carry the session token, because other levels do not need it. */
   readOptions({ level, accept, withinMs }: ReadOptions): v1.IReadOptions | undefined {
-    const inSession = (level ? level === 'session' : this.session.isDefaultLevel) || accept?.includes('session');
+    const asksForSession = level ? level === 'session' : this.session.isDefaultLevel;
+    const inSession = asksForSession || accept?.includes('session');
     if (!level && !accept && !inSession) return undefined;
+
     const session = inSession ? this.session.token() : undefined;
     const acceptable = accept?.map(wire.levelToWire);
     const withinUs = withinMs === undefined ? undefined : Math.max(1, wire.toUnsigned(Math.round(withinMs * 1000)));
@@ -55,21 +62,25 @@ export class Requests {
 
   async get(key: Bytes, deadline: Deadline, options: ReadOptions) {
     const get = { keyspace: this.keyspace, key: toBytes(key), options: this.readOptions(options) };
-    const response = (await this.core.call((router) => router.keys.send({ get }, deadline), new Retries(deadline)))
-      .get!;
-    const [{ value, siblings, context }, receipt] = [response, this.observeRead(response.receipt, options)];
+    const answer = await this.core.call((router) => router.keys.send({ get }, deadline), new Retries(deadline));
+    const { value, siblings, context } = answer.get!;
+    const receipt = this.observeRead(answer.get!.receipt, options);
+
     // A weaker read can be older than this client's last write. A write with its context would add a sibling.
     if (receipt.mode === 'leaderless' && receipt.achieved === 'session') this.session.rememberContext(key, context);
     else this.session.takeContext(key);
+
     return { values: value ? [value] : siblings, context, receipt };
   }
 
   /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
   async getMany(keys: readonly Bytes[], deadline: Deadline, options: ReadOptions) {
     if (keys.length === 0) return [];
+
     const batchGet = { keyspace: this.keyspace, keys: keys.map(toBytes), options: this.readOptions(options) };
     const answer = await this.core.call((router) => router.keys.send({ batchGet }, deadline), new Retries(deadline));
     for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
+
     const values = answer.batchGet!.items.map(({ value, siblings, error }, index) => {
       if (error) return this.get(keys[index]!, deadline, options).then(({ values }) => values);
       this.session.takeContext(keys[index]!);
@@ -83,11 +94,14 @@ export class Requests {
     // The write makes the known context obsolete, even if its response is lost.
     const known = this.session.takeContext(write.key);
     if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options);
-    if ((this.session.mode || (await this.mode(deadline))) !== v1.Mode.MODE_LEADERLESS) {
+
+    const mode = this.session.mode || (await this.mode(deadline));
+    if (mode !== v1.Mode.MODE_LEADERLESS) {
       const result = await this.writeOne(write, deadline, options);
-      if (result.outcome.stored) throw recreated();
+      if (result.outcome.stored) throw recreatedError();
       return result;
     }
+
     const context = known ?? (await this.get(write.key, deadline, CONTEXT_READ)).context;
     this.session.takeContext(write.key);
     return this.writeOne({ ...write, context }, deadline, options).catch((error) => {
@@ -98,27 +112,51 @@ export class Requests {
   }
 
   /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
-  async writeMany(all: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
-    if (all.length === 0) return;
-    // A key's writes must not become siblings or overtake each other, so only its last write is ever sent singly.
-    let last: Map<string, { write: Write; result?: Promise<FulcrumError | undefined> }> | undefined;
-    const singly = ({ key }: Write) => {
-      last ??= new Map(all.map((write) => [wire.toBinary(write.key), { write }]));
-      const one = last.get(wire.toBinary(key))!;
-      return (one.result ??= this.write(one.write, deadline, options).then(() => undefined, failure));
-    };
-    if ((await this.mode(deadline)) === v1.Mode.MODE_LEADERLESS) return throwIfAny(await Promise.all(all.map(singly)));
-    const { items, retries } = await this.batch(all, deadline, options);
-    if (items.some((item) => item.outcome?.stored)) throw recreated();
+  async writeMany(writes: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
+    if (writes.length === 0) return;
+    const writeSingly = this.singleWriter(writes, deadline, options);
+
+    const mode = await this.mode(deadline);
+    if (mode === v1.Mode.MODE_LEADERLESS) {
+      throwIfAny(await Promise.all(writes.map(writeSingly)));
+      return;
+    }
+
+    const { items, retries } = await this.batch(writes, deadline, options);
+    if (items.some((item) => item.outcome?.stored)) throw recreatedError();
     if (!items.some((item) => item.error)) return;
+
+    // A write is sent again only if no attempt of the batch can have applied it.
     const failures = items.map((item, index) => {
-      const error = item.error ? wire.errorOf(item.error) : undefined;
-      if (error?.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
-      return error instanceof UnavailableError || error?.code === 'OUTCOME_EXPIRED' ? singly(all[index]!) : error;
+      if (!item.error) return undefined;
+      const error = wire.errorOf(item.error);
+      if (error.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
+
+      const isTransient = error instanceof UnavailableError || error.code === 'OUTCOME_EXPIRED';
+      return isTransient ? writeSingly(writes[index]!) : error;
     });
     throwIfAny(await Promise.all(failures));
   }
 
+  /**
+   * Returns a function that sends a write of a batch alone, and resolves to its error, if any.
+   * A key's writes must not become siblings or overtake each other, so it sends only the last one, and only once.
+   */
+  private singleWriter(writes: Write[], deadline: Deadline, options: CallOptions) {
+    let lastWrites: Map<string, { write: Write; result?: Promise<FulcrumError | undefined> }> | undefined;
+
+    return ({ key }: Write) => {
+      lastWrites ??= new Map(writes.map((write) => [wire.toBinary(write.key), { write }]));
+      const last = lastWrites.get(wire.toBinary(key))!;
+      last.result ??= this.write(last.write, deadline, options).then(
+        () => undefined,
+        (error: FulcrumError) => error,
+      );
+      return last.result;
+    };
+  }
+
+  /** Sends writes in one request. Each item of the result has an outcome or an error. */
   async batch(writes: Write[], deadline: Deadline, options?: CallOptions) {
     const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
@@ -131,13 +169,14 @@ export class Requests {
     request: Q,
     options: CallOptions,
   ) {
-    const retries = new Retries(
-      this.core.deadline(options),
-      method.path === wire.rpc.scan.path ? undefined : () => true,
-    );
+    // A range delete is a write, and is always safe to repeat.
+    const mayRepeat = method.path === wire.rpc.scan.path ? undefined : () => true;
+    const retries = new Retries(this.core.deadline(options), mayRepeat);
+
     for await (const page of this.core.stream(method, request, retries)) {
       for (const receipt of page.receipts) this.session.observe(receipt, options);
       yield page;
+
       if (page.resumeToken.length === 0) return;
       request.resumeToken = page.resumeToken;
       retries.restart(this.core.deadline(options));
@@ -155,11 +194,15 @@ export class Requests {
       if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
       return { put: { keyspace, key, value: put.value, ttlMs: put.ttlMs, condition, context, idempotency, session } };
     };
-    const { outcome, receipt: message } = (await this.send(operation, deadline)).answer.write!;
+    const { answer } = await this.send(operation, deadline);
+
+    const { outcome, receipt: message } = answer.write!;
     const receipt = this.session.observe(message, options);
     if (outcome.conditionFailed) throw wire.failedCondition(this.keyspace, key, outcome.conditionFailed);
+
     // After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
-    if (outcome.stored?.siblings === (put ? 1 : 0)) this.session.rememberContext(key, outcome.stored.context);
+    const ownValues = put ? 1 : 0;
+    if (outcome.stored?.siblings === ownValues) this.session.rememberContext(key, outcome.stored.context);
     return { outcome, written: { version: wire.bigintOf(outcome.applied?.version ?? 0), receipt } };
   }
 
@@ -167,15 +210,19 @@ export class Requests {
   private async send(operation: Operation, deadline: Deadline) {
     for (let isNewId = false; ; isNewId = true) {
       const id = await this.core.clientId(deadline);
-      const [idempotency, session] = [id.beginWrite(), this.session.isWeak ? this.session.token() : undefined];
+      const idempotency = id.beginWrite();
+      const session = this.session.isWeak ? this.session.token() : undefined;
       const request = operation({ keyspace: this.keyspace, idempotency, session });
+
       // The response is not cached, because a keyspace can be dropped and created again with other options.
       const retries = new Retries(deadline, async () => {
         const found = await this.describe(deadline).catch(() => undefined);
         return Boolean(request.increment ? found?.mayRepeatIncrements : found?.mayRepeatPuts);
       });
+
       try {
-        return { answer: await this.core.call((router) => router.keys.send(request, deadline), retries), retries };
+        const answer = await this.core.call((router) => router.keys.send(request, deadline), retries);
+        return { answer, retries };
       } catch (error) {
         // The cluster's time has jumped. No attempt is in doubt, so the request can start again under a new id.
         if (isNewId || !hasCode(error, 'OUTCOME_EXPIRED')) throw error;
@@ -189,9 +236,7 @@ export class Requests {
 /** Builds an operation from the fields that all writes share. */
 type Operation = (fields: Pick<v1.IPutRequest, 'keyspace' | 'idempotency' | 'session'>) => v1.IPipelineOp;
 
-const failure = (error: FulcrumError) => error;
-
-function recreated(): FulcrumError {
+function recreatedError(): FulcrumError {
   const effect = 'the write was stored without a causal context, so it may have replaced nothing';
   return new UnknownOutcomeError(`the keyspace was created again as leaderless; ${effect}; repeat the write`);
 }

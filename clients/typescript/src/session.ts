@@ -5,14 +5,16 @@ import { bigintOf, type Bytes, numberOf, type Receipt, receiptOf, toBinary, v1 }
 
 /** Groups accept a client id for at least 30 minutes. */
 const RENEW_ID_AFTER_MS = 60_000;
-/** Approximate memory for the contexts of one keyspace, and for one context in addition to its bytes. */
-const [CONTEXTS_MAX_BYTES, CONTEXT_OVERHEAD_BYTES] = [16 << 20, 200];
+/** Approximate memory for the contexts of one keyspace. */
+const CONTEXTS_MAX_BYTES = 16 << 20;
+/** Approximate memory for one context, in addition to its bytes. */
+const CONTEXT_OVERHEAD_BYTES = 200;
 
 /** A client id and its sequence numbers. Groups keep the outcomes of all writes from the lowest unfinished one. */
 export class ClientId {
   readonly unfinished = new Set<number>();
   private readonly receivedAt = now();
-  private last = 0;
+  private lastSequence = 0;
   private lowWater = 0;
 
   constructor(private readonly issued: Pick<v1.OpenSessionResponse, 'client' | 'issuedAtMs'>) {}
@@ -23,18 +25,21 @@ export class ClientId {
 
   /** Returns the idempotency key of a new write. Its number holds back the low-water mark while it is `unfinished`. */
   beginWrite() {
-    this.unfinished.add(++this.last);
+    this.lastSequence++;
+    this.unfinished.add(this.lastSequence);
     while (!this.unfinished.has(this.lowWater)) this.lowWater++;
+
     const { client, issuedAtMs } = this.issued;
-    return { client, sequence: this.last, issuedAtMs, lowWater: this.lowWater, tracked: true };
+    return { client, sequence: this.lastSequence, issuedAtMs, lowWater: this.lowWater, tracked: true };
   }
 
   beginTransaction(): v1.ITransactionId {
     const begunAtMs = numberOf(this.issued.issuedAtMs) + Math.floor(now() - this.receivedAt);
-    return { begunAtMs, client: this.issued.client, sequence: ++this.last };
+    return { begunAtMs, client: this.issued.client, sequence: ++this.lastSequence };
   }
 }
 
+/** What this client has seen of one keyspace. A `session` read returns nothing older. */
 export class Session {
   /** The mode in the last receipt. */
   mode = v1.Mode.MODE_UNSPECIFIED;
@@ -64,19 +69,27 @@ export class Session {
   observe(wire: v1.Receipt, options?: { onReceipt?: (receipt: Receipt) => void }): Receipt {
     const receipt = receiptOf(wire);
     const { group, epoch, index, role } = receipt;
-    const known = this.groups[group] ?? { epoch: 0, index: 0 };
+
     this.mode = wire.mode;
     this.mapVersion = Math.max(this.mapVersion, numberOf(wire.mapVersion));
     if (role === 'primary') this.unknownGroups.delete(group);
-    if ((epoch - known.epoch || index - known.index) > 0) this.groups[group] = { epoch, index };
-    for (const dot of wire.quorum?.clock ?? []) {
-      const { dots } = (this.clocks[group] ??= { dots: [] });
-      const own = dots.find(({ actor }) => bigintOf(actor) === bigintOf(dot.actor));
-      if (!own) dots.push(dot);
-      else if (bigintOf(dot.counter) > bigintOf(own.counter)) own.counter = dot.counter;
-    }
+
+    const known = this.groups[group] ?? { epoch: 0, index: 0 };
+    const isNewer = epoch > known.epoch || (epoch === known.epoch && index > known.index);
+    if (isNewer) this.groups[group] = { epoch, index };
+    for (const dot of wire.quorum?.clock ?? []) this.advanceClock(group, dot);
+
     options?.onReceipt?.(receipt);
     return receipt;
+  }
+
+  private advanceClock(group: number, dot: v1.Dot): void {
+    this.clocks[group] ??= { dots: [] };
+    const { dots } = this.clocks[group];
+
+    const known = dots.find(({ actor }) => bigintOf(actor) === bigintOf(dot.actor));
+    if (!known) dots.push(dot);
+    else if (bigintOf(dot.counter) > bigintOf(known.counter)) known.counter = dot.counter;
   }
 
   /** Forgets a position that an `async` failover has lost. Requests would otherwise fail for ever. */
@@ -97,6 +110,7 @@ export class Session {
       this.contexts.clear();
       this.contextBytes = 0;
     }
+
     // A slice would keep the whole response, or Node's shared pool, in memory.
     this.contexts.set(toBinary(key), Buffer.from(new Uint8Array(context).buffer));
   }

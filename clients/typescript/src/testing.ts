@@ -5,6 +5,9 @@ import { once } from 'node:events';
 import type { Socket } from 'node:net';
 import { createInterface } from 'node:readline';
 
+/** The error of a failed start shows this many characters from the end of the log. */
+const LOG_TAIL_LENGTH = 4096;
+
 export interface DevClusterOptions {
   /** Path of the program. Default: `FULCRUM_PROGRAM`, or else `fulcrum` on the `PATH`. */
   program?: string;
@@ -31,18 +34,26 @@ export async function startDevCluster(options: DevClusterOptions = {}): Promise<
   const { program = process.env['FULCRUM_PROGRAM'] || 'fulcrum', args = [], timeoutMs = 60_000 } = options;
   const ports = ['--listen', '127.0.0.1:0', '--console-listen', '127.0.0.1:0'];
   const child = spawn(program, ['-o', 'json', 'dev', ...ports, ...args], { stdio: ['ignore', 'pipe', 'pipe'] });
+
   let log = '';
-  child.stderr.on('data', (chunk) => (log = `${log}${chunk}`.slice(-4096)));
+  child.stderr.on('data', (chunk) => {
+    log = `${log}${chunk}`.slice(-LOG_TAIL_LENGTH);
+  });
+
   const kill = () => child.kill();
   process.once('exit', kill);
   const ended = once(child, 'close')
     .catch((error) => (log = `${error.message}; put fulcrum on the PATH, or set FULCRUM_PROGRAM`))
     .then(() => void process.off('exit', kill));
+
+  // The program prints one line of JSON when the cluster is ready.
   const timer = setTimeout(kill, timeoutMs);
   const [line] = (await Promise.race([once(createInterface(child.stdout), 'line'), ended])) ?? [];
   clearTimeout(timer);
   const router: unknown = line && JSON.parse(line).router;
   if (typeof router !== 'string') throw new Error(`\`${program} dev\` did not start: ${line ?? log}`);
+
+  // The cluster keeps this process alive only while `stop` waits for it.
   for (const handle of [child, child.stdout as Socket, child.stderr as Socket]) handle.unref();
   const stop = () => {
     child.ref();

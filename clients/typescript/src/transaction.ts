@@ -21,9 +21,11 @@ const ATTEMPTS_WITHOUT_LOCKS = 2;
 const WITHOUT_LOCKS_MS = 100;
 
 type Work<T> = (t: Transaction) => T | Promise<T>;
+
 /** A running function of a transaction. The transactions that it starts with the same client join that one. */
 type Scope = { transaction: Transaction; core: Core; lastInnerCall?: Promise<unknown> };
 const scopes = new AsyncLocalStorage<Scope[]>();
+
 /** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
 const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
@@ -41,38 +43,67 @@ type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
 type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
 
 const isIncrement = (step: Step) => step.by !== undefined;
+const isDelete = (step: Step) => !step.value && !isIncrement(step);
 const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
 
 /** Applies the writes of a key to its stored value, like a group does. */
-function applied({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
-  const apply = (before: Step, step: Step) => {
-    if (step.by === undefined) return step;
-    const text = `${before.value ?? 0}`;
+function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
+  let current: Step = stored ? wire.valueOf(stored) : {};
+  for (const step of steps) {
+    if (step.by === undefined) {
+      current = step;
+      continue;
+    }
+
+    const text = `${current.value ?? 0}`;
     const sum = /^-?\d{1,19}$/.test(text) ? BigInt(text) + step.by : undefined;
     if (sum === undefined || BigInt.asIntN(64, sum) !== sum) {
       throw new InvalidError('NOT_INCREMENTED', `'${key}' is not a counter, or would overflow; nothing was applied`);
     }
-    if (sum < (step.atLeast ?? sum)) throw new ConditionFailedError(keyspace, key);
-    return { value: Buffer.from(`${sum}`), ttlMs: before.value ? before.ttlMs : step.ttlMs };
-  };
-  return steps.reduce(apply, stored ? wire.valueOf(stored) : {});
+    if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
+
+    current = { value: Buffer.from(`${sum}`), ttlMs: current.value ? current.ttlMs : step.ttlMs };
+  }
+  return current;
 }
 
 /** The value that the transaction sees. A value that it has written has no version and no expiry yet. */
 function overlay(state: KeyState, stored: v1.Value | undefined): Value | undefined {
   if (state.steps.length === 0) return stored ? wire.valueOf(stored) : undefined;
-  const { value } = applied(state, stored);
+  const { value } = applySteps(state, stored);
   return value && { value, version: 0n, expiresAtMs: 0 };
 }
 
+/** Applies the buffered writes of a range to its stored rows. The result is not sorted. */
+function overlayRows(keyspace: string, rows: v1.RangeRows['rows'], buffered: KeyState[]): Row[] {
+  const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
+  const unwritten = rows.map(({ key }) => ({ keyspace, key: wire.bufferOf(key), steps: [] }));
+  const states = new Map([...unwritten, ...buffered].map((state) => [toBinary(state.key), state]));
+
+  const visible: Row[] = [];
+  for (const [binaryKey, state] of states) {
+    const value = overlay(state, stored.get(binaryKey));
+    if (value) visible.push({ key: state.key, ...value });
+  }
+  return visible;
+}
+
+function contains({ prefix, start, end }: ReturnType<typeof wire.rangeToWire>, key: Buffer): boolean {
+  const isBeforeEnd = end.length === 0 || key.compare(end) < 0;
+  return key.indexOf(prefix) === 0 && key.compare(start) >= 0 && isBeforeEnd;
+}
+
 /** Combines the writes of a key, because a commit has one write per key. */
-function combined(state: KeyState): v1.IWrite {
+function combineSteps(state: KeyState): v1.IWrite {
   const { key, steps, observed } = state;
   if (!steps.every(isIncrement)) {
-    const put = applied(state, observed?.value);
+    const put = applySteps(state, observed?.value);
     return put.value ? { key, put: { value: put.value, ttlMs: put.ttlMs } } : { key, delete: {} };
   }
-  let [sum, bound] = [0n, undefined as bigint | undefined];
+
+  // Later increments shift each bound. The highest one then implies all others.
+  let sum = 0n;
+  let bound: bigint | undefined;
   for (const { by = 0n, atLeast } of steps) {
     sum += by;
     if (bound !== undefined) bound += by;
@@ -106,6 +137,7 @@ export class Transaction {
   private readonly written = new Set<KeyState>();
   private readonly ranges: v1.CommitRequest.ICheckedRange[] = [];
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
+
   /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
   private failure?: unknown;
   private writeCount = 0;
@@ -140,34 +172,26 @@ export class Transaction {
    * @example const open = await t.scan(shop, { prefix: `open/{${customer}}/`, limit: 3 });
    */
   async scan(keyspace: Keyspace, { limit = Infinity, reverse, ...bounds }: RangeOptions): Promise<Row[]> {
-    const [name, { prefix, start, end }] = [this.use(keyspace.requests), wire.rangeToWire(bounds)];
+    const name = this.use(keyspace.requests);
+    const range = wire.rangeToWire(bounds);
     if (limit === 0) return [];
-    const contains = (key: Buffer) =>
-      key.indexOf(prefix) === 0 && key.compare(start) >= 0 && (!end.length || key.compare(end) < 0);
+
     // Copies, because a write during the read would invalidate the number of rows to request.
-    const own = [...this.written].flatMap((state) =>
-      state.keyspace === name && contains(state.key) ? { ...state } : [],
-    );
-    const needed = limit + own.filter(({ steps }) => steps.some((step) => !step.value && !isIncrement(step))).length;
-    const range = {
-      keyspace: name,
-      prefix,
-      start,
-      end,
-      reverse,
-      limit: needed > RANGE_MAX_ROWS ? 0 : toUnsigned(needed),
-    };
-    const { rows, check } = (await this.read([], [range])).ranges[0]!;
+    const buffered = [...this.written]
+      .filter((state) => state.keyspace === name && contains(range, state.key))
+      .map((state) => ({ ...state }));
+
+    // Each buffered delete can remove a row of the response. The limit 0 asks for the whole range.
+    const neededRows = limit + buffered.filter(({ steps }) => steps.some(isDelete)).length;
+    const readLimit = neededRows > RANGE_MAX_ROWS ? 0 : toUnsigned(neededRows);
+    const results = await this.read([], [{ keyspace: name, ...range, reverse, limit: readLimit }]);
+    const { rows, check } = results.ranges[0]!;
     this.ranges.push({ keyspace: name, check });
-    const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
-    const unwritten = rows.map(({ key }) => ({ keyspace: name, key: wire.bufferOf(key), steps: [] }));
-    const states = new Map([...unwritten, ...own].map((state) => [toBinary(state.key), state]));
+
     // If the limit ended the read, at least `limit` rows lie before any buffered write beyond the checked range.
-    const visible = [...states].flatMap(([binary, state]) => {
-      const value = overlay(state, stored.get(binary));
-      return value ? { key: state.key, ...value } : [];
-    });
-    return visible.sort((a, b) => (reverse ? -1 : 1) * a.key.compare(b.key)).slice(0, limit);
+    const visible = overlayRows(name, rows, buffered);
+    const direction = reverse ? -1 : 1;
+    return visible.sort((a, b) => direction * a.key.compare(b.key)).slice(0, limit);
   }
 
   /** Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. */
@@ -217,6 +241,7 @@ export class Transaction {
       this.incompleteCalls--;
       return result;
     };
+
     const call = outer.lastInnerCall?.then(run) ?? run();
     outer.lastInnerCall = call.catch(() => {});
     return call;
@@ -224,22 +249,25 @@ export class Transaction {
 
   /** @internal Runs the function and commits. */
   async run<T>(work: Work<T>): Promise<T> {
-    let [result, writes] = [undefined as T, [] as v1.CommitRequest.IKeyWrite[]];
+    let result: T;
+    let writes: v1.CommitRequest.IKeyWrite[];
     try {
       result = await this.enter(work).finally(() => (this.hasEnded = true));
       if (this.incompleteCalls > 0) {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
+
       // The client checks the bounds of increments that a put or delete has replaced.
       await this.observe(
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
       );
-      writes = [...this.written].map((state) => ({ keyspace: state.keyspace, write: combined(state) }));
+      writes = [...this.written].map((state) => ({ keyspace: state.keyspace, write: combineSteps(state) }));
     } catch (error) {
       // Reads from different moments can have caused the error. It counts only if they were consistent.
       const failure = await this.commit([], []).catch((failure) => failure);
       throw canRestart(failure) ? failure : error;
     }
+
     await this.commit(writes, this.conditions);
     this.hasCommitted = true;
     return result;
@@ -249,6 +277,7 @@ export class Transaction {
     return scopes.run([{ transaction: this, core: this.core }, ...uncommittedScopes()], work, this);
   }
 
+  /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */
   private use(requests: Requests): string {
     if (this.hasEnded) throw wire.invalid('the function of the transaction has returned; await every call inside it');
     this.keyspaces.add(requests);
@@ -273,8 +302,9 @@ export class Transaction {
   private async observe(states: KeyState[]): Promise<void> {
     const keys = [...new Set(states.filter((state) => !state.observed))];
     if (keys.length === 0) return;
+
     const { observed } = await this.read(keys, []);
-    keys.forEach((state, index) => (state.observed ??= observed[index]));
+    for (const [index, state] of keys.entries()) state.observed ??= observed[index];
   }
 
   private async read(keys: KeyState[], ranges: v1.IRangeRead[]) {
@@ -291,6 +321,7 @@ export class Transaction {
   private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
     const retries = new Retries(this.limits.deadline, commit.writes?.length ? () => true : undefined);
     const answer = await this.core.call((router) => router.transactions.send({ commit }, retries.deadline), retries);
+
     this.addToSessions(answer.commit!.receipts);
     for (const receipt of answer.commit!.receipts) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
     return answer;
@@ -307,6 +338,7 @@ export class Transaction {
         await deadline.sleep(backoffMs(count));
         if (deadline.isOver || deadline.signal?.aborted) throw error;
       }
+
       commit.firstAttempt ??= commit.id;
       commit.id = (await this.core.clientId(deadline)).beginTransaction();
     }
@@ -314,7 +346,9 @@ export class Transaction {
 
   /** A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
   private addToSessions(receipts: v1.Receipt[]): void {
-    for (const { session } of this.keyspaces) for (const receipt of receipts) session.observe(receipt);
+    for (const { session } of this.keyspaces) {
+      for (const receipt of receipts) session.observe(receipt);
+    }
   }
 
   private async commit(writes: v1.CommitRequest.IKeyWrite[], conditions: v1.CommitRequest.IKeyCondition[]) {
@@ -322,16 +356,19 @@ export class Transaction {
     const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
       observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
     );
+
     // A single read is consistent by itself.
     const isConsistent = this.reader.isSnapshot || (this.ranges.length === 0 && reads.length <= 1);
     if (writes.length + conditions.length === 0 && isConsistent) return;
     if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
+
     const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, writes };
     const answer = await this.sendPastConflicts(commit).catch((error) => {
       // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
       if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
       return this.settle(commit, { keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);
     });
+
     const failed = answer?.commit?.conditionFailed;
     if (failed) throw wire.failedCondition(failed.key.keyspace, failed.key.key, failed);
   }
@@ -342,26 +379,35 @@ export class Transaction {
     const lookUp = async (deadline = this.core.deadline()) => {
       const request = { id, firstWritten: home, firstWrittenVerified: true, settle: true };
       const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, new Retries(deadline));
-      for (const { session } of this.keyspaces)
+      for (const { session } of this.keyspaces) {
         for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
-      const { STATE_COMMITTED, STATE_ABORTED } = v1.TransactionOutcomeResponse.State;
-      return state === STATE_COMMITTED || state === STATE_ABORTED ? state === STATE_COMMITTED : undefined;
+      }
+
+      if (state === v1.TransactionOutcomeResponse.State.STATE_COMMITTED) return true;
+      if (state === v1.TransactionOutcomeResponse.State.STATE_ABORTED) return false;
+      return undefined;
     };
+
     const isCommitted = await lookUp(this.limits.lookUp).catch(() => undefined);
     if (isCommitted) return;
     if (isCommitted === false) throw new TransactionAbortedError('ABORTED', 'the commit had no response', { cause });
+
     const message = 'the transaction may have committed; call `lookUp` of this error before you run it again';
     throw Object.assign(new UnknownOutcomeError(message, { cause }), { lookUp });
   }
 }
 
+/** Runs attempts of `work` until one commits. Inside another transaction of the client, it joins that one. */
 export async function transact<T>(core: Core, work: Work<T>, options: CallOptions = {}) {
   const outer = uncommittedScopes().find((scope) => scope.core === core);
   if (outer) return outer.transaction.join(outer, work);
+
   const locksFrom = now() + WITHOUT_LOCKS_MS;
-  let aborted: { reader: Reader; isReadOnly: boolean } | undefined;
   const lookUp = core.deadline(options);
-  const deadline = new Deadline(lookUp.leftMs - Math.min(lookUp.leftMs / 4, LOOK_UP_MAX_MS), options.signal);
+  const reserveMs = Math.min(lookUp.leftMs / 4, LOOK_UP_MAX_MS);
+  const deadline = new Deadline(lookUp.leftMs - reserveMs, options.signal);
+
+  let aborted: { reader: Reader; isReadOnly: boolean } | undefined;
   let firstAttempt: v1.ITransactionId | undefined;
   for (let count = 1; ; count++) {
     const id = (await core.clientId(deadline)).beginTransaction();
@@ -369,13 +415,16 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
     const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks);
     const transaction = new Transaction(core, reader, { deadline, lookUp, options });
     if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader, aborted.isReadOnly);
+
     try {
       return await transaction.run(work).finally(() => reader.release());
     } catch (cause) {
       if (!canRestart(cause)) throw cause;
+
       // Older transactions win conflicts, so every attempt keeps the age of the first one.
       firstAttempt ??= id;
       aborted = { reader, isReadOnly: transaction.isReadOnly };
+
       await deadline.sleep(backoffMs(count));
       if (deadline.signal?.aborted) throw deadline.error();
       const message = `gave up after ${count} attempts; the transaction was not applied; retry with a longer timeout`;

@@ -48,12 +48,15 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
 
   /** @internal */
   constructor({ core, keyspace }: Requests, options: WatchOptions) {
-    const [key, prefix] = [options.key, options.prefix].map((bytes) => (bytes === undefined ? bytes : toBuffer(bytes)));
+    const key = options.key === undefined ? undefined : toBuffer(options.key);
+    const prefix = options.prefix === undefined ? undefined : toBuffer(options.prefix);
     const { includeCurrent, resumeToken, timeoutMs = 60_000, signal } = options;
     const from = resumeToken ? v1.WatchToken.decode(Buffer.from(resumeToken, 'base64url')) : undefined;
     this.request = { keyspace, key, prefix, from, includeCurrent: includeCurrent && !from };
+
     this.signal = AbortSignal.any(signal ? [signal, this.closing.signal] : [this.closing.signal]);
     this.signal.addEventListener('abort', () => void this.responses.return());
+
     this.responses = this.receive(core, timeoutMs);
     this.events = this.run(includeCurrent);
   }
@@ -66,12 +69,13 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
 
   /** Starts the watch now, instead of in the loop. It reports every write that begins after this call has returned. */
   async start(): Promise<this> {
-    await (this.first ??= this.responses.next());
+    await this.firstResponse();
     return this;
   }
 
   /** Closes the watch, which ends its loop without an error. */
   async close(): Promise<void> {
+    // The reason lets `run` tell this from an abort by the caller's signal.
     this.closing.abort(this);
   }
 
@@ -83,12 +87,19 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     return this.events;
   }
 
+  /** Opens the stream once, for both `start` and the loop. */
+  private firstResponse(): Promise<IteratorResult<v1.WatchResponse, void>> {
+    this.first ??= this.responses.next();
+    return this.first;
+  }
+
   private async *receive(core: Core, timeoutMs: number): AsyncGenerator<v1.WatchResponse, void> {
     const retries = new Retries(new Deadline(timeoutMs, this.signal));
     for await (const response of core.stream(rpc.watch, this.request, retries)) {
       if (response.start) Object.assign(this.request, { from: response.start, includeCurrent: false });
       const { leftMs } = retries.deadline;
       yield response;
+
       // Only the progress of a group shows that a resumed watch works. A slow reader is no failure.
       if (response.start) retries.deadline = new Deadline(leftMs, this.signal);
       else retries.restart(new Deadline(timeoutMs, this.signal));
@@ -97,11 +108,14 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
 
   private async *run(awaitsCurrent: boolean | undefined): AsyncGenerator<WatchEvent, void> {
     try {
-      for (let next = await (this.first ??= this.responses.next()); !next.done; next = await this.responses.next()) {
-        if (next.value.position) yield* this.eventsOf(next.value);
-        if (!awaitsCurrent || !next.value.currentComplete || this.signal.aborted) continue;
-        awaitsCurrent = false;
-        yield { kind: 'current_complete' };
+      for (let next = await this.firstResponse(); !next.done; next = await this.responses.next()) {
+        const response = next.value;
+        if (response.position) yield* this.eventsOf(response);
+
+        if (awaitsCurrent && response.currentComplete && !this.signal.aborted) {
+          awaitsCurrent = false;
+          yield { kind: 'current_complete' };
+        }
       }
       throw new AbortError(this.signal.reason);
     } catch (error) {
@@ -114,12 +128,15 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
   /** Yields the events of a message, and advances the token with them. */
   private *eventsOf({ group, current, changes, position, mapVersion }: v1.WatchResponse): Generator<WatchEvent> {
     // The decoder names the entries of a map by the hash of their 64-bit keys.
-    const [token, id] = [this.request.from!, protobuf.util.longToHash(group)];
+    const id = protobuf.util.longToHash(group);
+    const token = this.request.from!;
     token.mapVersion = Math.max(numberOf(token.mapVersion!), numberOf(mapVersion));
+
     for (const { key, value } of current) {
       if (this.signal.aborted) return;
       yield { kind: 'current', key: bufferOf(key), ...valueOf(value) };
     }
+
     for (const change of changes) {
       if (this.signal.aborted) return;
       // A message with current values advances the token only as a whole.

@@ -134,6 +134,7 @@ export function incrementToWire(by: number | bigint, ttlMs: number | undefined, 
 export function errorOf(details: v1.Error): errors.FulcrumError {
   const { code, message } = details;
   const action = v1.ErrorAction[details.action]?.replace('ERROR_ACTION_', '');
+
   let error: errors.FulcrumError = new errors.UnknownOutcomeError(message);
   if (code === 'ABORTED') error = new errors.TransactionAbortedError(code, message);
   else if (action === 'FIX_REQUEST' || action === 'OPERATOR') error = new errors.InvalidError(code, message);

@@ -20,8 +20,12 @@ OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 
 
 class Access:
+    """The requests of one keyspace. Its handle, scans and leases share this object."""
+
     def __init__(self, core: Core, name: str) -> None:
-        self.core, self.name, self.session = core, name, core.sessions[name]
+        self.core = core
+        self.name = name
+        self.session = core.sessions[name]
 
     async def describe(self, deadline: float) -> admin.Keyspace:
         found = await self.core.call(wire.GET_KEYSPACE, admin.GetKeyspaceRequest(name=self.name), Retries(deadline))
@@ -37,10 +41,13 @@ class Access:
         """Only `session` reads carry the session token, because other levels do not need it."""
         if not options and not self.session.is_default_level:
             return None
+
         wire.check_names(options, names)
         if "level" in options and "max_stale" in options:
             raise InvalidError("a read has either `level` or `max_stale`; it was not sent; omit one")
-        level, accept = options.get("level", options.get("max_stale")), options.get("accept", ())
+
+        level = options.get("level", options.get("max_stale"))
+        accept = options.get("accept", ())
         in_session = "session" in (level, *accept) or (level is None and self.session.is_default_level)
         return kv.ReadOptions(
             consistency=None if level is None else wire.consistency(level),
@@ -58,8 +65,10 @@ class Access:
         request = kv.GetRequest(keyspace=self.name, key=key, options=self.read_options(options))
         response = await self.core.call(wire.GET, request, Retries(deadline))
         entry = Entry(key, values_of(response), response.context)
-        entry._receipt = receipt = response.receipt
+        receipt = response.receipt
+        entry._receipt = receipt
         self._observe_read((receipt,), options)
+
         # A weaker read can be older than this client's last write. A write with its context would add a sibling.
         if receipt.mode == pb.MODE_LEADERLESS and receipt.achieved.HasField("session"):
             self.session.remember_context(key, entry.context)
@@ -69,12 +78,14 @@ class Access:
 
     async def get_many(self, keys: list[bytes], options: ReadOptions, deadline: float) -> Batch[Row]:
         """Keys that fail in a batch, for example because its response is full, are read singly."""
-        rows, failed = Batch[Row](), list[int]()
+        rows = Batch[Row]()
+        failed: list[int] = []
         for start in range(0, len(keys), BATCH_MAX):
             asked = keys[start : start + BATCH_MAX]
             request = kv.BatchGetRequest(keyspace=self.name, keys=asked, options=self.read_options(options))
             response = await self.core.call(wire.BATCH_GET, request, Retries(deadline))
             rows._receipts += response.receipts
+
             for key, item in zip(asked, response.items, strict=True):
                 if item.HasField("value"):
                     rows.append(Row(key, (item.value,), item.context))
@@ -82,27 +93,34 @@ class Access:
                 if item.HasField("error"):
                     failed.append(len(rows))
                 rows.append(Row(key, item.siblings.values, item.context))
+
         self._observe_read(rows._receipts, options)
         self.session.forget_contexts(keys)
-        entries = await asyncio.gather(*(self.get(keys[at], options, deadline) for at in failed)) if failed else []
-        for place, entry in zip(failed, entries, strict=True):
-            rows[place] = entry
-            rows._receipts.append(entry._receipt)
+
+        if failed:
+            entries = await asyncio.gather(*(self.get(keys[index], options, deadline) for index in failed))
+            for index, entry in zip(failed, entries, strict=True):
+                rows[index] = entry
+                rows._receipts.append(entry._receipt)
         return rows
 
     async def replace(self, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions) -> Written:
         """Sends a put or delete. In a `leaderless` keyspace, it replaces the values that this client has last seen."""
-        deadline, is_put = self.core.deadline(options.get("timeout")), isinstance(request, kv.PutRequest)
+        deadline = self.core.deadline(options.get("timeout"))
+        is_put = isinstance(request, kv.PutRequest)
         if options:
             wire.check_names(options, WriteOptions.__optional_keys__)
             request.context = options.get("context", b"")
-            if must := wire.condition(options):
-                request.condition.CopyFrom(must)
+            if condition := wire.condition(options):
+                request.condition.CopyFrom(condition)
+
         needs_context = not (request.HasField("condition") or "context" in options or options.get("blind"))
         is_leaderless = needs_context and await self.mode(deadline) == pb.MODE_LEADERLESS
-        known = self.session.contexts.get(request.key) if is_leaderless else None
+        known = None
         if is_leaderless:
+            known = self.session.contexts.get(request.key)
             request.context = known or (await self.get(request.key, CONTEXT_READ, deadline)).context
+
         try:
             response = await self.write(wire.PUT if is_put else wire.DELETE, request, deadline)
         except InvalidError as error:
@@ -112,8 +130,11 @@ class Access:
             return await self.replace(request, {"timeout": deadline - now()})
         if needs_context and not is_leaderless:
             self._check_still_ordered()
+
         # If other values remain, the next write reads the key first, so that siblings do not accumulate.
-        if (outcome := response.outcome).HasField("stored") and outcome.stored.siblings == int(is_put):
+        outcome = response.outcome
+        own_values = 1 if is_put else 0
+        if outcome.HasField("stored") and outcome.stored.siblings == own_values:
             self.session.remember_context(request.key, outcome.stored.context)
         return Written(outcome.applied.version, outcome.applied.existed, response.receipt)
 
@@ -130,38 +151,53 @@ class Access:
         """Sends puts or deletes, and returns their versions. Writes that were certainly not applied are sent singly."""
         if not request.writes:
             return Batch()
-        if is_leaderless := await self.mode(deadline) == pb.MODE_LEADERLESS:
+
+        is_leaderless = await self.mode(deadline) == pb.MODE_LEADERLESS
+        if is_leaderless:
             rows = await self.get_many([write.key for write in request.writes], CONTEXT_READ, deadline)
             for write, row in zip(request.writes, rows, strict=True):
                 write.context = row.context
+
         response, retries = await self.send(wire.BATCH_WRITE, request, deadline)
         versions = Batch([item.outcome.applied.version for item in response.items], response.receipts)
         self.session.observe(versions._receipts)
         if not is_leaderless:
             self._check_still_ordered()
+
         errors: dict[bytes, FulcrumError] = {}
 
-        async def repeat(place: int, write: pb.Write, error: FulcrumError) -> None:
-            if retries.is_in_doubt or not (isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"):
+        async def repeat(index: int, write: pb.Write, error: FulcrumError) -> None:
+            is_transient = isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"
+            if retries.is_in_doubt or not is_transient:
                 errors[write.key] = retries.final(error) if error.nothing_applied else error
                 return
-            put = kv.PutRequest(keyspace=self.name, key=write.key, value=write.put.value, ttl_ms=write.put.ttl_ms)
-            single = put if write.HasField("put") else kv.DeleteRequest(keyspace=self.name, key=write.key)
+
             try:
-                written = await self.replace(single, {"timeout": deadline - now()})
-                versions[place] = written.version
+                written = await self.replace(self._single_request(write), {"timeout": deadline - now()})
+                versions[index] = written.version
                 versions._receipts.append(written._receipt)
             except FulcrumError as failure:
                 errors[write.key] = failure
 
+        # A failed write has the version 0.
         if not all(versions):
-            failed = [(place, item.error) for place, item in enumerate(response.items) if item.HasField("error")]
-            await asyncio.gather(*(repeat(at, request.writes[at], wire.error_of(error)) for at, error in failed))
+            repeats = [
+                repeat(index, request.writes[index], wire.error_of(item.error))
+                for index, item in enumerate(response.items)
+                if item.HasField("error")
+            ]
+            await asyncio.gather(*repeats)
+
         if errors:
             reason = f"{len(errors)} of {len(versions)} writes failed ({next(iter(errors.values()))}); see `errors`"
-            nothing_applied = len(errors) == len(versions) and all(one.nothing_applied for one in errors.values())
+            nothing_applied = len(errors) == len(versions) and all(error.nothing_applied for error in errors.values())
             raise BatchError(reason, errors=errors, nothing_applied=nothing_applied)
         return versions
+
+    def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
+        if write.HasField("put"):
+            return kv.PutRequest(keyspace=self.name, key=write.key, value=write.put.value, ttl_ms=write.put.ttl_ms)
+        return kv.DeleteRequest(keyspace=self.name, key=write.key)
 
     async def send(
         self, method: Method[R], request: OneWrite | kv.BatchWriteRequest, deadline: float, *, is_new_id: bool = False
@@ -178,7 +214,9 @@ class Access:
         # In other modes, the replica that accepts a write always has everything that the session has seen.
         if self.session.mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS) and (token := self.session.token()):
             request.session.CopyFrom(token)
-        client_id, retries = await self.core.client_id(deadline), Retries(deadline, may_repeat)
+
+        client_id = await self.core.client_id(deadline)
+        retries = Retries(deadline, may_repeat)
         sequence = client_id.begin_write(request.idempotency)
         try:
             return await self.core.call(method, request, retries), retries
@@ -196,12 +234,17 @@ class Access:
             raise UnknownOutcomeError(f"{reason}, so it may have replaced nothing; repeat the write", code="UNFINISHED")
 
     async def scan(self, prefix: bytes, options: ScanOptions, count_only: bool = False) -> AsyncGenerator[kv.ScanPage]:
-        (start, end, reverse), limit = wire.bounds(options), options.get("limit")
+        start, end, reverse = wire.bounds(options)
+        limit = options.get("limit")
         if limit == 0:
             return
+
         read = self.read_options(options, ScanOptions.__optional_keys__)
         request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
-        request.reverse, request.keys_only, request.count_only = reverse, options.get("keys_only", False), count_only
+        request.reverse = reverse
+        request.keys_only = options.get("keys_only", False)
+        request.count_only = count_only
+
         async for page in self.pages(wire.SCAN, request, options.get("timeout")):
             self.session.forget_contexts(row.key for row in page.rows)
             yield page
@@ -215,7 +258,10 @@ class Access:
         self, method: Method[Page], request: kv.ScanRequest | kv.DeleteRangeRequest, timeout: float | None
     ) -> AsyncGenerator[Page]:
         """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
-        retries = Retries(self.core.deadline(timeout), True if isinstance(request, kv.DeleteRangeRequest) else None)
+        # A range delete is a write, and is always safe to repeat.
+        may_repeat = True if isinstance(request, kv.DeleteRangeRequest) else None
+        retries = Retries(self.core.deadline(timeout), may_repeat)
+
         async with Closing(self.core.stream(method, request, retries)) as pages:
             async for page in pages:
                 self.session.observe(page.receipts)

@@ -21,6 +21,11 @@ from fulcrum.v1 import admin_pb2 as admin
 P = ParamSpec("P")
 T = TypeVar("T")
 
+DEFAULT_ROUTER = "127.0.0.1:7400"
+ADDRESS = re.compile(r"(?P<scheme>https?://)?\[?(?P<host>[^/\]]+)]?:(?P<port>\d{1,5})")
+LOOPBACK_HOST = re.compile(r"localhost|127(\.\d+){3}|::1")
+PORT_MAX = 65535
+
 
 class Client:
     """Connections to the routers of one cluster. Use one client for a whole process, in one event loop at a time."""
@@ -37,7 +42,8 @@ class Client:
 
         With `exist_ok`, an existing keyspace is returned with the options that it has.
         """
-        keyspace, request = self.keyspace(name), admin.CreateKeyspaceRequest(name=name, spec=options)
+        keyspace = self.keyspace(name)
+        request = admin.CreateKeyspaceRequest(name=name, spec=options)
 
         async def may_use_existing() -> bool:
             with contextlib.suppress(InvalidError):
@@ -46,7 +52,8 @@ class Client:
 
         try:
             if not await may_use_existing():
-                created = await self._core.call(CREATE_KEYSPACE, request, Retries(self._core.deadline(), False))
+                retries = Retries(self._core.deadline(), may_repeat=False)
+                created = await self._core.call(CREATE_KEYSPACE, request, retries)
                 keyspace._access.session.mode = created.options.mode
         except FulcrumError:
             if not await may_use_existing():
@@ -55,9 +62,8 @@ class Client:
 
     async def drop_keyspace(self, name: str) -> None:
         """Drops a keyspace with all its data."""
-        await self._core.call(
-            DROP_KEYSPACE, admin.DropKeyspaceRequest(name=name), Retries(self._core.deadline(), False)
-        )
+        retries = Retries(self._core.deadline(), may_repeat=False)
+        await self._core.call(DROP_KEYSPACE, admin.DropKeyspaceRequest(name=name), retries)
 
     async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
@@ -88,6 +94,7 @@ class Client:
     async def close(self) -> None:
         """Closes the connections. Leases and locks that were not released expire."""
         self._core.close()
+        # The event loop closes the sockets in its next iterations.
         await asyncio.sleep(0.001)
 
     async def __aenter__(self) -> Self:
@@ -95,6 +102,28 @@ class Client:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _tls_from_environment() -> Tls | None:
+    ca = os.environ.get("FULCRUM_TLS_CA")
+    if not ca:
+        return None
+    return Tls(
+        ca=ca,
+        cert=os.environ.get("FULCRUM_TLS_CERT"),
+        key=os.environ.get("FULCRUM_TLS_KEY"),
+        server_name=os.environ.get("FULCRUM_TLS_SERVER_NAME"),
+    )
+
+
+def _parse_address(address: str, tls: Tls | None) -> tuple[str, int]:
+    """Returns the host and the port."""
+    parts = ADDRESS.fullmatch(address.strip())
+    if not parts or int(parts["port"]) > PORT_MAX:
+        raise InvalidError(f"the router address '{address}' lacks a host or port; use for example 127.0.0.1:7400")
+    if not tls and parts["scheme"] == "https://":
+        raise InvalidError("an https address needs certificates; pass `tls`")
+    return parts["host"], int(parts["port"])
 
 
 def connect(
@@ -111,19 +140,19 @@ def connect(
     returns the current token. Without `tls`, sending it to other machines needs `token_in_clear`. The defaults are in
     `FULCRUM_ROUTER` (or else `127.0.0.1:7400`), `FULCRUM_TOKEN`, and `FULCRUM_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`.
     """
-    ca, cert, key, name = (os.environ.get(f"FULCRUM_TLS_{name}") for name in ("CA", "CERT", "KEY", "SERVER_NAME"))
-    tls = tls or (Tls(ca, cert, key, name) if ca else None)
+    tls = tls or _tls_from_environment()
     token = token or os.environ.get("FULCRUM_TOKEN", "")
-    routers = routers or os.environ.get("FULCRUM_ROUTER") or "127.0.0.1:7400"
+    routers = routers or os.environ.get("FULCRUM_ROUTER") or DEFAULT_ROUTER
+    if isinstance(routers, str):
+        routers = routers.split(",")
+
     addresses = []
-    for address in routers.split(",") if isinstance(routers, str) else routers:
-        if not (parts := re.fullmatch(r"(https?://)?\[?([^/\]]+)]?:(\d{1,5})", address.strip())) or int(parts[3]) >> 16:
-            raise InvalidError(f"the router address '{address}' lacks a host or port; use for example 127.0.0.1:7400")
-        if not tls and parts[1] == "https://":
-            raise InvalidError("an https address needs certificates; pass `tls`")
-        if token and not (tls or token_in_clear or re.fullmatch(r"localhost|127(\.\d+){3}|::1", parts[2])):
+    for address in routers:
+        host, port = _parse_address(address, tls)
+        may_send_token = tls or token_in_clear or LOOPBACK_HOST.fullmatch(host)
+        if token and not may_send_token:
             raise InvalidError("the token would be sent without encryption; pass `tls`, or `token_in_clear=True`")
-        addresses.append((parts[2], int(parts[3])))
+        addresses.append((host, port))
     credentials = Credentials(tls, token)
 
     async def start() -> Client:

@@ -25,7 +25,13 @@ from fulcrum._wire import Method, R, error_of
 from fulcrum.errors import InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import types_pb2 as pb
 
-CONNECT_TIMEOUT, PING_EVERY, PING_TIMEOUT = 2.0, 1.0, 2.0
+CONNECT_TIMEOUT = 2.0
+PING_EVERY = 1.0
+PING_TIMEOUT = 2.0
+CALL_TIMEOUT_MIN = 0.001
+CALL_TIMEOUT_MAX = 86400
+# The number of the field `details` of `google.rpc.Status`.
+STATUS_DETAILS_FIELD = 3
 NOT_APPLIED = (Status.INVALID_ARGUMENT, Status.UNIMPLEMENTED, Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
 Call = grpclib.client.Stream[Any, Any]
 
@@ -46,9 +52,12 @@ class Credentials:
 
     def __init__(self, tls: Tls | None, token: str | Callable[[], str]) -> None:
         self.token = token if callable(token) else lambda: token
-        self.context = self.server_name = None
+        self.context = None
+        self.server_name = None
+
         if tls:
-            self.context, self.server_name = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), tls.server_name
+            self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            self.server_name = tls.server_name
             self.context.set_alpn_protocols(["h2"])
             try:
                 self.context.load_verify_locations(tls.ca)
@@ -63,16 +72,24 @@ class _ErrorDetails(StatusDetailsCodecBase):
         raise NotImplementedError
 
     def decode(self, status: Status, message: str | None, data: bytes) -> pb.Error | None:
-        """Finds the `fulcrum.v1.Error` in field 3 of a `google.rpc.Status`."""
+        """Finds the `fulcrum.v1.Error` among the details of a `google.rpc.Status`."""
         fields: Any = unknown_fields.UnknownFieldSet(empty_pb2.Empty.FromString(data))
-        details, packed = pb.Error(), (field.data for field in fields if field.field_number == 3)
-        return details if any(any_pb2.Any.FromString(one).Unpack(details) for one in packed) else None
+        details = pb.Error()
+        for field in fields:
+            if field.field_number != STATUS_DETAILS_FIELD:
+                continue
+            is_unpacked = any_pb2.Any.FromString(field.data).Unpack(details)
+            if is_unpacked:
+                return details
+        return None
 
 
 class Connection(grpclib.client.Channel):
     def __init__(self, host: str, port: int, credentials: Credentials) -> None:
-        self.address, self._token = f"{host}:{port}", credentials.token
+        self.address = f"{host}:{port}"
+        self._token = credentials.token
         self._watched: H2Protocol | None = None
+
         settings = Configuration(
             _keepalive_time=PING_EVERY,
             _keepalive_timeout=PING_TIMEOUT,
@@ -92,10 +109,13 @@ class Connection(grpclib.client.Channel):
         Instead of a request, a pipeline passes a function. It receives the call when the router has accepted it.
         """
         await self._connect(deadline)
-        path, token = f"/fulcrum.v1.{method.name}", self._token().strip()
-        timeout = None if deadline == math.inf else min(max(deadline - now(), 0.001), 86400)
+
+        path = f"/fulcrum.v1.{method.name}"
+        token = self._token().strip()
+        timeout = None if deadline == math.inf else min(max(deadline - now(), CALL_TIMEOUT_MIN), CALL_TIMEOUT_MAX)
         header = {"authorization": f"Bearer {token}"} if token else None
         call = self.request(path, Cardinality.STREAM_STREAM, Message, method.response, timeout=timeout, metadata=header)
+
         try:
             async with call:
                 await call.send_request()
@@ -110,7 +130,9 @@ class Connection(grpclib.client.Channel):
             if error.details:
                 raise error_of(error.details) from None
             reason = f"{error.status.name}: {error.message}"
-            raise (InvalidError(reason) if error.status in NOT_APPLIED else self.lost(reason)) from None
+            if error.status in NOT_APPLIED:
+                raise InvalidError(reason) from None
+            raise self.lost(reason) from None
         except Exception as error:
             raise self.lost(str(error) or type(error).__name__) from error
         raise self.lost("the call has ended")
@@ -126,6 +148,7 @@ class Connection(grpclib.client.Channel):
             reason = f"cannot reach the router {self.address} ({str(error) or 'timed out'}); nothing was applied"
             advice = "check the address and the TLS settings, or start a local cluster with `fulcrum dev`"
             raise UnavailableError(f"{reason}; {advice}") from error
+
         if protocol is not self._watched:
             self._watched = protocol
             _end_calls_when_closed(protocol)

@@ -16,7 +16,11 @@ from fulcrum._wire import OPEN_SESSION, SCAN, Method, R
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.2
+FIRST_PAUSE = 0.005
+LONGEST_PAUSE = 0.2
+
+# While one caller renews the client id, others use the old one for at most this many seconds.
+ID_RENEWAL_GRACE = 5
 # The servers have already waited for the missing replicas, or they complete the change themselves.
 FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "NO_QUORUM", "UNFINISHED")
 # These errors state the outcome of all attempts, even if an earlier response was lost.
@@ -43,24 +47,32 @@ class Retries:
         self.restart(deadline)
 
     def restart(self, deadline: float) -> None:
-        self.deadline, self.is_in_doubt, self._failures = deadline, False, 0
+        self.deadline = deadline
+        self.is_in_doubt = False
+        self._failures = 0
 
     async def after(self, error: FulcrumError) -> None:
         """Pauses before the next attempt, or raises the final error."""
         self._failures += 1
-        is_lost, pause = isinstance(error, UnknownOutcomeError), backoff(self._failures)
+        is_lost = isinstance(error, UnknownOutcomeError)
+        pause = backoff(self._failures)
         self.is_in_doubt |= is_lost and self._may_repeat is not None
+
         is_transient = (is_lost or isinstance(error, UnavailableError)) and error.code not in FINAL_CODES
         if is_transient and now() + pause < self.deadline:
             await asyncio.sleep(pause)
-            is_allowed = self._may_repeat is not False or not is_lost
-            if is_lost and callable(self._may_repeat):
-                is_allowed = await self._may_repeat()
+            is_allowed = not is_lost or await self._may_repeat_after_loss()
             if is_allowed and now() < self.deadline:
                 return
         raise self.final(error) from error.__cause__
 
+    async def _may_repeat_after_loss(self) -> bool:
+        if callable(self._may_repeat):
+            return await self._may_repeat()
+        return self._may_repeat is not False
+
     def final(self, error: FulcrumError) -> FulcrumError:
+        """The error for the caller. It states what all attempts together may have applied."""
         if self.is_in_doubt and error.code not in OUTCOME_CODES:
             reason = str(error) if error.code == "UNKNOWN" else f"a response was lost, and a retry failed: {error.code}"
             return UnknownOutcomeError(f"the request may have been applied ({reason}); check that before a retry")
@@ -70,10 +82,14 @@ class Retries:
 
 
 class Core:
+    """The state that all calls of a client share."""
+
     def __init__(self, new_routers: Callable[[], list[Router]], timeout: float) -> None:
         self.sessions: defaultdict[str, Session] = defaultdict(Session)
-        self._new_routers, self._timeout = new_routers, timeout
-        self._is_closed, self._pid = False, os.getpid()
+        self._new_routers = new_routers
+        self._timeout = timeout
+        self._is_closed = False
+        self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._client_id: ClientId | None = None
         self._routers: list[Router] = []
@@ -85,14 +101,18 @@ class Core:
         """The router in use. The client keeps it until it fails."""
         if self._is_closed:
             raise InvalidError("the client is closed; the request was not sent; connect again")
+
         # Connections belong to one event loop. A forked child has another loop, and also needs its own client id.
         if self._loop is not asyncio.get_running_loop():
             self._close_routers()
             self._routers = self._new_routers()
-            self._loop, self._pid, self._client_id = asyncio.get_running_loop(), os.getpid(), None
+            self._loop = asyncio.get_running_loop()
+            self._pid = os.getpid()
+            self._client_id = None
         return self._routers[0]
 
     def observe_error(self, error: FulcrumError, router: Router | None = None) -> FulcrumError:
+        """Stops using the router, the client id or the session position that caused the error, and returns it."""
         if error.code in ("UNKNOWN", "UNREACHABLE", "STOPPED") and self._routers[:1] == [router]:
             self._routers.append(self._routers.pop(0))
         elif error.code == "OUTCOME_EXPIRED":
@@ -108,6 +128,7 @@ class Core:
         if now() >= retries.deadline:
             reason = "the timeout passed before the request was sent; nothing was applied; use a longer timeout"
             raise UnavailableError(reason, code="DEADLINE_EXCEEDED")
+
         while True:
             router = None
             try:
@@ -138,13 +159,16 @@ class Core:
                 await retries.after(self.observe_error(error, router))
 
     async def client_id(self, deadline: float) -> ClientId:
+        # After a fork, this call drops the id of the parent.
         self._router()
         if current := self._client_id:
             if now() < current.renew_at:
                 return current
-            # Other callers use the old id while this caller waits for a new one.
-            current.renew_at = min(deadline, now() + 5)
-        self._client_id = issued = ClientId(await self.call(OPEN_SESSION, kv.OpenSessionRequest(), Retries(deadline)))
+            current.renew_at = min(deadline, now() + ID_RENEWAL_GRACE)
+
+        response = await self.call(OPEN_SESSION, kv.OpenSessionRequest(), Retries(deadline))
+        issued = ClientId(response)
+        self._client_id = issued
         return issued
 
     def close(self) -> None:

@@ -25,12 +25,16 @@ class Keyspace:
 
     def __init__(self, core: Core, name: str) -> None:
         self.name = name
-        self._core, self._access = core, Access(core, name)
+        self._core = core
+        self._access = Access(core, name)
 
     async def get(self, key: Data, **options: Unpack[ReadOptions]) -> Entry | None:
         """Reads a key. Returns `None` if it has no value, and raises `ConflictError` if it has siblings."""
         entry = await self.siblings(key, **options)
-        return entry if entry._values and entry._only() else None
+        if not entry._values:
+            return None
+        entry._only()  # Raises if the key has siblings.
+        return entry
 
     async def siblings(self, key: Data, **options: Unpack[ReadOptions]) -> Entry:
         """Reads all `values` of a key: none, one, or in a `leaderless` keyspace several."""
@@ -59,6 +63,7 @@ class Keyspace:
             keyspace=self.name, key=to_bytes(key), by=by, ttl_ms=ttl_ms(ttl), at_least=at_least
         )
         response = await self._access.write(wire.INCREMENT, request, self._core.deadline(timeout))
+
         counter = Counter(response.outcome.incremented.value)
         counter._receipt = response.receipt
         return counter
@@ -69,19 +74,26 @@ class Keyspace:
         A concurrent update is not lost. A `leaderless` keyspace keeps it as a sibling, which the next update merges.
         In other modes, the client calls `merge` again.
         """
-        deadline, failures = self._core.deadline(timeout), 0
+        deadline = self._core.deadline(timeout)
+        failures = 0
         while True:
             entry = await self.siblings(key, timeout=deadline - now())
-            value = await merged if inspect.isawaitable(merged := merge(entry.values)) else merged
+            merged = merge(entry.values)
+            value = await merged if inspect.isawaitable(merged) else merged
+
+            # The write must replace only the values that `merge` has seen.
             options: WriteOptions = {"context": entry.context}
             if entry._receipt.mode != pb.MODE_LEADERLESS:
                 options = {"if_version": entry.version} if entry.values else {"if_absent": True}
             options["timeout"] = deadline - now()
+
             write = self.delete(key, **options) if value is None else self.put(key, value, ttl=ttl, **options)
             with contextlib.suppress(errors.ConditionFailedError):
                 return await write
+
             failures += 1
-            if now() + 2 * (pause := backoff(failures)) >= deadline:
+            pause = backoff(failures)
+            if now() + 2 * pause >= deadline:
                 raise errors.TransactionAbortedError(f"{key!r} kept changing; nothing was applied; retry later")
             await asyncio.sleep(pause)
 
@@ -94,10 +106,12 @@ class Keyspace:
     async def put_many(self, values: Values, *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
         """Puts up to 1,024 keys and 8 MiB, and returns their versions. It is not atomic, and can raise `BatchError`."""
         request = kv.BatchWriteRequest(keyspace=self.name)
-        add, expiry = request.writes.add, ttl_ms(ttl)
+        add = request.writes.add
+        expiry = ttl_ms(ttl)
         for key, value in values.items():
             write = add()
-            write.key, write.put.value = to_bytes(key), to_bytes(value)
+            write.key = to_bytes(key)
+            write.put.value = to_bytes(value)
             if expiry:
                 write.put.ttl_ms = expiry
         return await self._access.write_many(request, self._core.deadline(timeout))
@@ -131,8 +145,10 @@ class Keyspace:
         The call is not atomic, and is safe to repeat. The whole keyspace needs `all`. `timeout` applies to each page.
         """
         prefix, start, end = map(to_bytes, (prefix, start, end))
-        token, total = self._access.session.token(), Deleted(0, 0, [])
+        token = self._access.session.token()
+        total = Deleted(0, 0, [])
         request = kv.DeleteRangeRequest(keyspace=self.name, prefix=prefix, start=start, end=end, all=all, session=token)
+
         try:
             async for page in self._access.pages(wire.DELETE_RANGE, request, timeout):
                 receipts = [receipt_of(receipt) for receipt in page.receipts]
@@ -154,8 +170,13 @@ class Keyspace:
         """
         if key is not None and prefix:
             raise errors.InvalidError("a watch has either a prefix or a key; omit one")
-        key, keys = None if key is None else to_bytes(key), to_bytes(prefix) or None
-        request = kv.WatchRequest(keyspace=self.name, key=key, prefix=keys, include_current=include_current)
+
+        request = kv.WatchRequest(
+            keyspace=self.name,
+            key=None if key is None else to_bytes(key),
+            prefix=to_bytes(prefix) or None,
+            include_current=include_current,
+        )
         return Watch(self._core, request, resume_token)
 
     def lease(self, ttl: float = DEFAULT_TTL) -> Lease:
@@ -178,7 +199,9 @@ class Scan:
     """The rows of a range. Each iteration reads them again, and resumes after failures."""
 
     def __init__(self, access: Access, prefix: bytes, options: ScanOptions) -> None:
-        self._access, self._prefix, self._options = access, prefix, options
+        self._access = access
+        self._prefix = prefix
+        self._options = options
 
     def __aiter__(self) -> AsyncGenerator[Row]:
         return (row async for page in self.pages() for row in page)

@@ -15,10 +15,14 @@ from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Data, W
 from fulcrum.errors import ConditionFailedError, FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
-DEFAULT_TTL, TTL_MIN = 10.0, 5.0
+DEFAULT_TTL = 10.0
+TTL_MIN = 5.0
 PAUSE_AFTER_FAILURE = 0.1
+
 # Shares of the time to live.
-RENEW_AFTER, RENEWAL_TIMEOUT, LOST_AFTER = 1 / 3, 1 / 4, 0.9
+RENEW_AFTER = 1 / 3
+RENEWAL_TIMEOUT = 1 / 4
+LOST_AFTER = 0.9
 
 log = logging.getLogger("fulcrum")
 
@@ -29,14 +33,20 @@ class Lease:
     def __init__(self, access: Access, ttl: float) -> None:
         if ttl < TTL_MIN:
             raise InvalidError(f"a lease of {ttl:g} s would not outlast a failover; use at least {TTL_MIN:g} s")
+
         self.keyspace = access.name
-        self._access, self._ttl, self._pid = access, ttl, os.getpid()
+        self._access = access
+        self._ttl = ttl
+        self._pid = os.getpid()
+
         self._versions: dict[bytes, int] = {}
         # Every key lives at least `ttl` from this time.
         self._renewed_at = math.inf
         # Puts, renewals and the release take turns, so that each has the current versions.
-        self._turn, self._ended = asyncio.Lock(), asyncio.Event()
-        self._is_lost = self._is_released = False
+        self._turn = asyncio.Lock()
+        self._ended = asyncio.Event()
+        self._is_lost = False
+        self._is_released = False
 
     @property
     def lost(self) -> bool:
@@ -54,25 +64,20 @@ class Lease:
 
     async def put(self, key: Data, value: Data, **condition: Unpack[Condition]) -> Written:
         """Puts a key that lives as long as the lease. A lease has at most 1,024 keys."""
-        key, value = to_bytes(key), to_bytes(value)
+        key = to_bytes(key)
+        value = to_bytes(value)
         request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
+
         async with self._turn:
-            if self.lost or self._is_released:
-                raise LeaseLostError("the lease has ended; the put was not sent; take a new lease")
-            if len(self._versions) >= BATCH_MAX and key not in self._versions:
-                raise InvalidError(f"the lease has {BATCH_MAX} keys; the put was not sent; take another lease")
-            if await self._access.mode(self._access.core.deadline()) in (pb.MODE_ASYNC, pb.MODE_LEADERLESS):
-                self._access.session.mode = None
-                reason = f"'{self.keyspace}' has no leases or locks; nothing was applied; use sync, raft or paxos"
-                raise InvalidError(reason, code="NOT_IN_MODE")
-            sent, written = now(), await self._access.replace(request, cast(WriteOptions, condition))
+            await self._check_can_add(key)
+
+            sent = now()
+            written = await self._access.replace(request, cast(WriteOptions, condition))
             if not self._versions:
                 spawn(self._keep_alive())
             self._versions[key] = written.version
-            # After a late response, the key may have expired already. Waiting puts must not delay a renewal either.
-            since = min(self._renewed_at, sent)
-            if now() < since + self._ttl * RENEW_AFTER or not await self._renew():
-                self._renewed_at = since
+            await self._renew_if_due(sent)
+
         if self.lost:
             raise LeaseLostError("the lease was lost during the put; take a new lease", nothing_applied=False)
         return written
@@ -81,44 +86,83 @@ class Lease:
         """Stops the renewals and deletes the keys. If a delete fails, its key expires. A forked child does nothing."""
         if self._is_released or os.getpid() != self._pid:
             return
-        self._is_lost, self._is_released = self.lost, True
+
+        # Whether the lease was lost is final from now on.
+        self._is_lost = self.lost
+        self._is_released = True
         self._ended.set()
+
         async with self._turn:
-            if self._versions and not await self._write_all({"delete": {}}, now() + self._ttl):
+            if not self._versions:
+                return
+            is_deleted = await self._write_all({"delete": {}}, now() + self._ttl)
+            if not is_deleted:
                 log.warning("cannot release all keys of a lease in '%s'; they expire by themselves", self.keyspace)
 
+    async def _check_can_add(self, key: bytes) -> None:
+        if self.lost or self._is_released:
+            raise LeaseLostError("the lease has ended; the put was not sent; take a new lease")
+        if len(self._versions) >= BATCH_MAX and key not in self._versions:
+            raise InvalidError(f"the lease has {BATCH_MAX} keys; the put was not sent; take another lease")
+
+        mode = await self._access.mode(self._access.core.deadline())
+        if mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS):
+            # The next call asks again, because the keyspace may be created again in another mode.
+            self._access.session.mode = None
+            reason = f"'{self.keyspace}' has no leases or locks; nothing was applied; use sync, raft or paxos"
+            raise InvalidError(reason, code="NOT_IN_MODE")
+
     def _due(self, share: float) -> float:
+        """The time at which this share of the time to live has passed since the last renewal."""
         return self._renewed_at + self._ttl * share
 
     async def _keep_alive(self) -> None:
         while True:
             pause = min(max(self._due(RENEW_AFTER) - now(), PAUSE_AFTER_FAILURE), self._ttl * RENEW_AFTER)
-            if await self.wait_lost(pause) or self._is_released:
+            is_lost = await self.wait_lost(pause)
+            if is_lost or self._is_released:
                 break
+
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._due(LOST_AFTER) - now()), self._turn:
                     await self._renew()
+
         if not self._is_released:
             log.warning("lost a lease in '%s': a key was replaced, or no renewal succeeded in time", self.keyspace)
         self._ended.set()
 
+    async def _renew_if_due(self, put_sent_at: float) -> None:
+        """After a late response, the key may have expired already. Waiting puts must not delay a renewal either."""
+        oldest_write_at = min(self._renewed_at, put_sent_at)
+        if now() >= oldest_write_at + self._ttl * RENEW_AFTER:
+            is_renewed = await self._renew()
+            if is_renewed:
+                return
+        self._renewed_at = oldest_write_at
+
     async def _renew(self) -> bool:
-        sent, renewal = now(), {"renew": {"ttl_ms": ttl_ms(self._ttl)}}
+        sent = now()
+        renewal = {"renew": {"ttl_ms": ttl_ms(self._ttl)}}
+        is_applied = await self._write_all(renewal, sent + self._ttl * RENEWAL_TIMEOUT)
+
         # A response after the end of the lease does not revive it.
-        if is_renewed := await self._write_all(renewal, sent + self._ttl * RENEWAL_TIMEOUT) and not self.lost:
-            self._renewed_at = sent
-        return is_renewed
+        if not is_applied or self.lost:
+            return False
+        self._renewed_at = sent
+        return True
 
     async def _write_all(self, mutation: dict[str, Any], deadline: float) -> bool:
         """Returns whether the mutation was applied to all keys. A key with another version ends the lease."""
         request = kv.BatchWriteRequest(keyspace=self.keyspace)
         for key, version in self._versions.items():
             request.writes.add(key=key, condition={"version": version}, **mutation)
+
         try:
             response, _ = await self._access.send(BATCH_WRITE, request, deadline)
         except FulcrumError as error:
             log.info("cannot write the keys of a lease in '%s': %s", self.keyspace, error)
             return False
+
         self._access.session.observe(response.receipts)
         self._is_lost |= any(item.outcome.HasField("condition_failed") for item in response.items)
         return all(item.HasField("outcome") for item in response.items)
@@ -129,7 +173,9 @@ class Lease:
     async def __aexit__(self, failure: object, *_: object) -> None:
         was_released = self._is_released
         await self.release()
-        if self._is_lost and not was_released and failure is None and os.getpid() == self._pid:
+
+        was_lost_in_block = self._is_lost and not was_released
+        if was_lost_in_block and failure is None and os.getpid() == self._pid:
             reason = "the lease was lost during the block, so another client may have held its keys"
             raise LeaseLostError(reason, nothing_applied=False)
 
@@ -143,33 +189,45 @@ class Lock(Lease):
 
 
 async def try_acquire(lock: Lock, key: bytes, value: Data) -> Lock | None:
+    """Makes one attempt to take the lock. Returns `None` if another client may hold it."""
     try:
-        lock.key, lock.token = key, (await asyncio.shield(spawn(lock.put(key, value, if_absent=True)))).version
+        written = await asyncio.shield(spawn(lock.put(key, value, if_absent=True)))
     except BaseException as error:
         # After a cancellation, the put may still take the lock. The release waits for it.
         spawn(lock.release())
         if isinstance(error, ConditionFailedError | LeaseLostError):
             return None
         raise
+
+    lock.key = key
+    lock.token = written.version
     return lock
 
 
 async def acquire(access: Access, key: bytes, value: Data, ttl: float, timeout: float | None) -> Lock:
+    """Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again."""
     request = kv.AwaitLockRequest(keyspace=access.name, key=key)
-    deadline, failures, cause = math.inf if timeout is None else now() + timeout, 0, None
+    deadline = math.inf if timeout is None else now() + timeout
+    failures = 0
+    cause = None
+
     while now() < deadline:
         lock = Lock(access, ttl)
         try:
             # The stream stays open during the put. Closing it gives the turn to the next client.
             async with contextlib.aclosing(access.core.stream(AWAIT_LOCK, request, Retries(deadline))) as turns:
-                if await anext(turns) and await try_acquire(lock, key, value):
-                    return lock
+                await anext(turns)
+                acquired = await try_acquire(lock, key, value)
+                if acquired:
+                    return acquired
         except FulcrumError as error:
             # A put with an unknown outcome expires by itself.
             if error.nothing_applied and not isinstance(error, UnavailableError):
                 raise
             cause = error
+
         failures += 1
         await asyncio.sleep(backoff(failures))
+
     reason = f"the lock {key!r} was not acquired within {timeout:g} s; wait longer"
     raise UnavailableError(reason, code="LOCK_TIMEOUT") from cause

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from dataclasses import dataclass
 from typing import Any, cast
 
 from google.protobuf.message import Message
@@ -16,6 +17,8 @@ from fulcrum.v1 import kv_pb2 as kv, transactions_pb2 as txn
 PIPELINED_BYTES_MAX = 64 << 10
 # With this size, a message of batches stays below the router's limit for decoded lists.
 MESSAGE_BYTES_MAX = 256 << 10
+# The longest deadline that a router allows, in seconds.
+DEADLINE_MAX = 60
 
 
 class Router(Connection):
@@ -26,13 +29,20 @@ class Router(Connection):
         self._pipelines: dict[Method[Any], Pipeline] = {}
 
     async def call(self, method: Method[R], request: Message, deadline: float) -> R:
-        if not method.pipeline or (size := request.ByteSize()) > PIPELINED_BYTES_MAX:
+        """Makes one attempt of a call."""
+        size = request.ByteSize() if method.pipeline else 0
+        if not method.pipeline or size > PIPELINED_BYTES_MAX:
             async with contextlib.aclosing(self.responses(method, request, deadline)) as responses:
                 return await spawn(anext(responses))
-        if (pipeline := self._pipelines.get(method.pipeline)) is None or not pipeline.is_open:
-            pipeline = self._pipelines[method.pipeline] = Pipeline(self, method.pipeline)
+
+        pipeline = self._pipelines.get(method.pipeline)
+        if pipeline is None or not pipeline.is_open:
+            pipeline = Pipeline(self, method.pipeline)
+            self._pipelines[method.pipeline] = pipeline
+
         answer = await pipeline.call(method.field, request, size, deadline)
-        if (field := answer.WhichOneof("answer")) in ("error", None):
+        field = answer.WhichOneof("answer")
+        if field in ("error", None):
             raise error_of(answer.error)
         return cast(R, getattr(answer, field))
 
@@ -40,6 +50,15 @@ class Router(Connection):
         for pipeline in self._pipelines.values():
             pipeline.reader.cancel()
         super().close()
+
+
+@dataclass(slots=True)
+class _UnsentCall:
+    field: str
+    """The field of the request in a message of the pipeline."""
+    request: Message
+    size: int
+    deadline: float
 
 
 class Pipeline:
@@ -50,19 +69,25 @@ class Pipeline:
 
     def __init__(self, connection: Connection, method: Method[Any]) -> None:
         self.is_open = True
-        self._connection, self._method, self._loop = connection, method, asyncio.get_running_loop()
+        self._connection = connection
+        self._method = method
+        self._loop = asyncio.get_running_loop()
+
         self._last_id = 0
-        self._unsent: dict[int, tuple[str, Message, int, float]] = {}
+        self._unsent: dict[int, _UnsentCall] = {}
         self._has_unsent = asyncio.Event()
         self._callers: dict[int, asyncio.Future[Any]] = {}
         self._writer: asyncio.Future[None] | None = None
         self.reader = spawn(self._read())
 
     async def call(self, field: str, request: Message, size: int, deadline: float) -> Any:
-        self._last_id = call_id = self._last_id + 1
-        self._unsent[call_id] = (field, request, size, deadline)
+        self._last_id += 1
+        call_id = self._last_id
+        self._unsent[call_id] = _UnsentCall(field, request, size, deadline)
         self._has_unsent.set()
-        answer = self._callers[call_id] = self._loop.create_future()
+
+        answer = self._loop.create_future()
+        self._callers[call_id] = answer
         timer = self._loop.call_later(deadline - now(), self._fail, call_id)
         try:
             return await answer
@@ -102,24 +127,33 @@ class Pipeline:
     def _take_message(self) -> Message:
         message = kv.PipelineRequest() if self._method is KV_PIPELINE else txn.TransactionPipelineRequest()
         add = message.ops.add if isinstance(message, kv.PipelineRequest) else message.calls.add
-        total, sent = 0, now()
+        total_size = 0
+        sent_at = now()
+
         for call_id in list(self._unsent)[:BATCH_MAX]:
-            field, request, size, deadline = self._unsent.pop(call_id)
+            call = self._unsent.pop(call_id)
             if not self._callers[call_id].done():
-                # 0 would select the router's default. The router allows at most 60 s.
-                add(id=call_id, deadline_ms=max(int(min(deadline - sent, 60) * 1000), 1), **{field: request})
-            if (total := total + size) > MESSAGE_BYTES_MAX:
+                time_left = min(call.deadline - sent_at, DEADLINE_MAX)
+                # 0 would select the router's default.
+                deadline_ms = max(int(time_left * 1000), 1)
+                add(id=call_id, deadline_ms=deadline_ms, **{call.field: call.request})
+
+            total_size += call.size
+            if total_size > MESSAGE_BYTES_MAX:
                 break
         return message
 
     def _fail(self, call_id: int, failure: FulcrumError | None = None) -> None:
-        if (caller := self._callers[call_id]).done():
+        caller = self._callers[call_id]
+        if caller.done():
             return
         failure = failure or self._connection.lost("timed out" if self.is_open else "the stream was closed")
+
         # The status of a stream does not show which of the calls that were sent have been applied.
         if call_id not in self._unsent:
             caller.set_exception(UnknownOutcomeError(str(failure)))
         elif failure.nothing_applied and not self._writer:
+            # The stream never opened. Each caller gets its own copy of the reason.
             caller.set_exception(type(failure)(str(failure), **vars(failure)))
         else:
             caller.set_exception(UnavailableError(f"{failure}; the request was not sent; retry it"))

@@ -9,6 +9,7 @@ from fulcrum.errors import FulcrumError
 from fulcrum.v1 import transactions_pb2 as txn
 
 Place = tuple[str, bytes]
+"""The name of a keyspace, and a key in it."""
 # Seconds for releasing read locks. They also expire.
 RELEASE_TIMEOUT = 1.0
 
@@ -21,6 +22,7 @@ class Reader:
         self._commit = commit
         self._deadline = deadline
         self._takes_locks = takes_locks
+
         self._keys: list[Place] = []
         self._ranges: list[txn.RangeRead] = []
         self._prefetched_keys: dict[Place, txn.Observed] = {}
@@ -32,6 +34,7 @@ class Reader:
         keys = list(dict.fromkeys(aborted._keys))
         if not (keys or aborted._ranges):
             return
+
         with contextlib.suppress(FulcrumError):
             response = await self._send(keys, aborted._ranges, consistent=consistent)
             self._prefetched_keys = dict(zip(keys, response.observed, strict=True))
@@ -64,12 +67,15 @@ class Reader:
         request = txn.TransactionReadRequest(id=self._commit.id, keys=refs, ranges=ranges, consistent=consistent)
         if self._commit.HasField("first_attempt"):
             request.first_attempt.CopyFrom(self._commit.first_attempt)
+
+        # The release is recorded first, because a failed read may have taken locks too.
         if self._takes_locks:
             request.id.CopyFrom((await self._core.client_id(self._deadline)).begin_transaction())
             request.locking = request.LOCKING_ACQUIRE
             self._releases.append(
                 txn.TransactionReadRequest(id=request.id, keys=refs, ranges=ranges, locking=request.LOCKING_RELEASE)
             )
+
         response = await self._core.call(wire.READ, request, Retries(self._deadline))
         for name in {name for name, _ in keys} | {read.keyspace for read in ranges}:
             self._core.sessions[name].observe(response.receipts)

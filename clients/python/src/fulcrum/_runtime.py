@@ -50,11 +50,22 @@ def _forget(task: asyncio.Future[Any]) -> None:
         task.result()
 
 
+def _background_loop() -> asyncio.AbstractEventLoop:
+    """Returns the loop of this process. The first call starts its thread."""
+    pid = os.getpid()
+    if pid not in _loops:
+        created = asyncio.new_event_loop()
+        # Threads can race here. `setdefault` is atomic, so only one of them starts its loop.
+        chosen = _loops.setdefault(pid, created)
+        if chosen is created:
+            threading.Thread(target=created.run_forever, name="fulcrum", daemon=True).start()
+    return _loops[pid]
+
+
 def run(work: Pending[T]) -> T:
     """Completes a coroutine on the background loop. Meanwhile, this thread runs the functions of `in_caller`."""
-    if (pid := os.getpid()) not in _loops and _loops.setdefault(pid, loop := asyncio.new_event_loop()) is loop:
-        threading.Thread(target=loop.run_forever, name="fulcrum", daemon=True).start()
-    loop, tasks = _loops[pid], list[asyncio.Task[T]]()
+    loop = _background_loop()
+    tasks: list[asyncio.Task[T]] = []
     jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def start() -> None:
@@ -86,7 +97,8 @@ async def in_caller(function: Callable[..., T], *arguments: object) -> T:
                 outcome.set_result(error)
 
     _caller.get().put(job)
-    if isinstance(result := await asyncio.wrap_future(outcome), Exception):
+    result = await asyncio.wrap_future(outcome)
+    if isinstance(result, Exception):
         raise result
     return result[0]
 

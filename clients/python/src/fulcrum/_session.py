@@ -7,35 +7,45 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 # Groups accept a client id for at least 30 minutes.
 RENEW_ID_AFTER = 60.0
-CONTEXT_BYTES_MAX, CONTEXT_OVERHEAD_BYTES = 8 << 20, 200
+CONTEXT_BYTES_MAX = 8 << 20
+CONTEXT_OVERHEAD_BYTES = 200
 
 
 class ClientId:
     """A client id and its sequence numbers. Groups keep the outcomes of all writes from the lowest unfinished one."""
 
     def __init__(self, issued: kv.OpenSessionResponse) -> None:
-        self.client, self._issued_at_ms, self._opened = issued.client, issued.issued_at_ms, now()
+        self.client = issued.client
+        self._issued_at_ms = issued.issued_at_ms
+        self._opened = now()
         self.renew_at = self._opened + RENEW_ID_AFTER
-        self._last = self._low_water = 0
+        self._last_sequence = 0
+        self._low_water = 0
         self.unfinished: set[int] = set()
 
     def begin_write(self, key: pb.IdempotencyKey) -> int:
         """Fills `key` and returns its number. The number holds back the low-water mark while it is `unfinished`."""
-        self._last = key.sequence = self._last + 1
-        self.unfinished.add(self._last)
+        self._last_sequence += 1
+        self.unfinished.add(self._last_sequence)
         while self._low_water not in self.unfinished:
             self._low_water += 1
-        key.client, key.issued_at_ms = self.client, self._issued_at_ms
-        key.low_water, key.tracked = self._low_water, True
-        return self._last
+
+        key.sequence = self._last_sequence
+        key.client = self.client
+        key.issued_at_ms = self._issued_at_ms
+        key.low_water = self._low_water
+        key.tracked = True
+        return self._last_sequence
 
     def begin_transaction(self) -> pb.TransactionId:
-        self._last += 1
+        self._last_sequence += 1
         begun_at_ms = self._issued_at_ms + int((now() - self._opened) * 1000)
-        return pb.TransactionId(begun_at_ms=begun_at_ms, client=self.client, sequence=self._last)
+        return pb.TransactionId(begun_at_ms=begun_at_ms, client=self.client, sequence=self._last_sequence)
 
 
 class Session:
+    """What this client has seen of one keyspace. A `session` read returns nothing older."""
+
     def __init__(self) -> None:
         self.mode: int | None = None
         """The mode in the last receipt."""
@@ -58,20 +68,35 @@ class Session:
             self.seen.map_version = max(self.seen.map_version, receipt.map_version)
             if self.unknown_groups and receipt.role == pb.ROLE_PRIMARY:
                 self.unknown_groups.discard(receipt.group)
+
             if self.mode == pb.MODE_LEADERLESS:
-                dots = self.seen.clocks[receipt.group].dots
-                for dot in receipt.quorum.clock:
-                    known = next((own for own in dots if own.actor == dot.actor), None) or dots.add(actor=dot.actor)
-                    known.counter = max(known.counter, dot.counter)
-            elif (receipt.epoch, receipt.index) > ((position := self.seen.groups[receipt.group]).epoch, position.index):
-                position.epoch, position.index = receipt.epoch, receipt.index
+                self._advance_clock(receipt)
+            else:
+                self._advance_position(receipt)
+
+    def _advance_clock(self, receipt: pb.Receipt) -> None:
+        dots = self.seen.clocks[receipt.group].dots
+        for dot in receipt.quorum.clock:
+            known = next((own for own in dots if own.actor == dot.actor), None)
+            if known is None:
+                known = dots.add(actor=dot.actor)
+            known.counter = max(known.counter, dot.counter)
+
+    def _advance_position(self, receipt: pb.Receipt) -> None:
+        position = self.seen.groups[receipt.group]
+        if (receipt.epoch, receipt.index) > (position.epoch, position.index):
+            position.epoch = receipt.epoch
+            position.index = receipt.index
 
     def remember_context(self, key: bytes, context: bytes) -> None:
         self._context_bytes += len(key) + len(context) + CONTEXT_OVERHEAD_BYTES
         if self._context_bytes > CONTEXT_BYTES_MAX:
-            self.contexts, self._context_bytes = {}, 0
+            self.contexts = {}
+            self._context_bytes = 0
         self.contexts[key] = context
 
     def forget_contexts(self, keys: Iterable[bytes]) -> None:
-        for key in keys if self.contexts else ():
+        if not self.contexts:
+            return
+        for key in keys:
             self.contexts.pop(key, None)

@@ -20,6 +20,8 @@ U = TypeVar("U")
 
 
 def _derive(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
+    """Returns a method that calls `method` on the wrapped asyncio object, and converts its result."""
+
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> U:
         return convert(method(self._inner, *args, **kwargs))
@@ -103,7 +105,9 @@ class Lock(Lease):
     """A lock that this client has acquired. A paused client can lose it unnoticed, so use `Transaction.fence`."""
 
     def __init__(self, inner: aio.Lock) -> None:
-        self._inner, self.keyspace, self.key = inner, inner.keyspace, inner.key
+        self._inner = inner
+        self.keyspace = inner.keyspace
+        self.key = inner.key
         self.token = inner.token
         """The fencing token. Each holder of the key has a higher one than the holder before."""
 
@@ -112,7 +116,8 @@ class Keyspace:
     """A handle of a keyspace. Keys and values are bytes, or text that is encoded as UTF-8. Times are in seconds."""
 
     def __init__(self, inner: aio.Keyspace) -> None:
-        self._inner, self.name = inner, inner.name
+        self._inner = inner
+        self.name = inner.name
 
     get = _blocking(aio.Keyspace.get)
     siblings = _blocking(aio.Keyspace.siblings)

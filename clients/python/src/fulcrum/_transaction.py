@@ -19,6 +19,7 @@ from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, Transacti
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
 T = TypeVar("T")
+# Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
 # Seconds before the deadline that are reserved for looking up a commit whose response was lost.
 LOOKUP_RESERVE = 1.0
@@ -31,10 +32,14 @@ _scopes: contextvars.ContextVar[tuple["Scope", ...]] = contextvars.ContextVar("s
 
 
 class Named(Protocol):
+    """A synchronous or asyncio handle of a keyspace."""
+
     name: str
 
 
 class Fence(Protocol):
+    """A synchronous or asyncio lock."""
+
     keyspace: str
     key: bytes
     token: int
@@ -48,10 +53,16 @@ class Transaction:
         """The number of this attempt, from 1."""
         self.receipts: list[Receipt] = []
         """The receipts of the commit, after it has succeeded."""
-        self._core, self._request, self._deadline, self._begun = core, request, deadline, now()
+
+        self._core = core
+        self._request = request
+        self._deadline = deadline
+        self._begun = now()
+
         self._reads: dict[Place, txn.Observed] = {}
         self._writes: dict[Place, pb.Write] = {}
         self._fences: set[Place] = set()
+
         # The function may have continued without the result of a failed read, so the attempt must not commit.
         self._failure: FulcrumError | None = None
         self._has_ended = False
@@ -68,9 +79,10 @@ class Transaction:
     async def get_many(self, keyspace: Named | str, keys: Iterable[Data]) -> list[Row | None]:
         """Reads several keys in one round."""
         places = [self._place(keyspace, key) for key in keys]
-        unread = (place for place in dict.fromkeys(places) if place not in self._reads)
-        if missing := [at for at in unread if at not in self._writes or self._writes[at].HasField("increment")]:
+        missing = [place for place in dict.fromkeys(places) if self._needs_read(place)]
+        if missing:
             observed = await self._read(self._reader.get(missing))
+            # Of two concurrent reads of a key, the first response counts.
             self._reads = dict(zip(missing, observed, strict=True)) | self._reads
         return [self._overlay(place, self._reads.get(place)) for place in places]
 
@@ -81,18 +93,31 @@ class Transaction:
         ends at the last row.
         """
         wire.check_names(options, wire.Range.__optional_keys__)
-        (name, prefix), (start, end, reverse) = self._place(keyspace, prefix), wire.bounds(options)
-        if (limit := options.get("limit")) == 0:
+        name, prefix = self._place(keyspace, prefix)
+        start, end, reverse = wire.bounds(options)
+        limit = options.get("limit")
+        if limit == 0:
             return []
-        own = [k for n, k in self._writes if n == name and k.startswith(prefix) and k >= start and (not end or k < end)]
-        # The transaction's deletes can remove rows of the response.
-        asked = limit + sum(self._writes[name, key].HasField("delete") for key in own) if limit else 0
-        asked = 0 if limit and limit <= BATCH_MAX < asked else asked
+
+        def is_in_range(key: bytes) -> bool:
+            return key.startswith(prefix) and key >= start and (not end or key < end)
+
+        written = [key for written_in, key in self._writes if written_in == name and is_in_range(key)]
+
+        # The transaction's deletes can remove rows of the response. The limit 0 asks for the whole range.
+        asked = 0
+        if limit:
+            asked = limit + sum(self._writes[name, key].HasField("delete") for key in written)
+            if limit <= BATCH_MAX < asked:
+                asked = 0
+
         read = txn.RangeRead(keyspace=name, prefix=prefix, start=start, end=end, reverse=reverse, limit=asked)
         found = await self._read(self._reader.scan(read))
         self._request.ranges.add(keyspace=name, check=found.check)
+
         stored = {row.key: row for row in found.rows}
-        rows = (self._overlay((name, key), stored.get(key)) for key in sorted({*stored, *own}, reverse=reverse))
+        keys = sorted({*stored, *written}, reverse=reverse)
+        rows = (self._overlay((name, key), stored.get(key)) for key in keys)
         return list(itertools.islice(filter(None, rows), limit))
 
     def put(self, keyspace: Named | str, key: Data, value: Data, *, ttl: Seconds = None) -> None:
@@ -110,18 +135,20 @@ class Transaction:
 
         `ttl` applies only if the key is created. A result below `at_least` raises `ConditionFailedError`.
         """
-        place, step = self._place(keyspace, key), pb.Write.Increment(by=by, ttl_ms=ttl_ms(ttl), at_least=at_least)
+        place = self._place(keyspace, key)
+        step = pb.Write.Increment(by=by, ttl_ms=ttl_ms(ttl), at_least=at_least)
+
         # A commit has one write per key, so the client combines them.
-        if (earlier := self._writes.get(place)) is None:
+        earlier = self._writes.get(place)
+        if earlier is None:
             self._writes[place] = pb.Write(increment=step)
         elif earlier.HasField("increment"):
-            first = earlier.increment
-            bounds = [first.at_least + by] if first.HasField("at_least") else []
-            bound = max(bounds if at_least is None else [*bounds, at_least], default=None)
-            self._writes[place] = pb.Write(increment={"by": first.by + by, "ttl_ms": first.ttl_ms, "at_least": bound})
+            self._writes[place] = pb.Write(increment=_combine_increments(earlier.increment, step))
         else:
             base = earlier.put if earlier.HasField("put") else pb.Write.Put(value=b"0", ttl_ms=step.ttl_ms)
-            self._writes[place] = pb.Write(put={"value": _sum(place, base.value, step), "ttl_ms": base.ttl_ms})
+            self._writes[place] = pb.Write(
+                put={"value": _apply_increment(place, base.value, step), "ttl_ms": base.ttl_ms}
+            )
         self._write_count += 1
 
     def require(self, keyspace: Named | str, key: Data, **must: Unpack[Condition]) -> None:
@@ -140,20 +167,35 @@ class Transaction:
             raise InvalidError("the transaction has ended; nothing was applied; use it only inside its function")
         return keyspace if isinstance(keyspace, str) else keyspace.name, to_bytes(key)
 
+    def _needs_read(self, place: Place) -> bool:
+        if place in self._reads:
+            return False
+        return place not in self._writes or self._writes[place].HasField("increment")
+
     def _overlay(self, place: Place, found: txn.Observed | txn.RangeRows.Row | None) -> Row | None:
         """Applies the transaction's write of a key to what it has read."""
         stored = found.value if found and found.HasField("value") else None
-        if (write := self._writes.get(place)) is None:
-            return Row(place[1], (stored,)) if stored else None
+        _, key = place
+        write = self._writes.get(place)
+        if write is None:
+            return Row(key, (stored,)) if stored else None
+
         if write.HasField("increment"):
-            return Row(place[1], (pb.Value(value=_sum(place, stored.value if stored else b"0", write.increment)),))
-        return Row(place[1], (pb.Value(value=write.put.value),)) if write.HasField("put") else None
+            value = _apply_increment(place, stored.value if stored else b"0", write.increment)
+        elif write.HasField("put"):
+            value = write.put.value
+        else:
+            return None
+        return Row(key, (pb.Value(value=value),))
 
     def _overwrite(self, place: Place, write: pb.Write) -> None:
-        if (earlier := self._writes.get(place)) and earlier.increment.HasField("at_least"):
+        earlier = self._writes.get(place)
+        if earlier and earlier.increment.HasField("at_least"):
             if place not in self._reads:
                 raise InvalidError(f"a write would drop the bound of an increment; read {place[1]!r} first")
+            # The group will not see the increment, so the client checks its bound.
             self._overlay(place, self._reads[place])
+
         self._writes[place] = write
         self._write_count += 1
 
@@ -184,23 +226,29 @@ class Transaction:
                 if _may_run_again(error):
                     raise
             raise
+
         await self._commit(lookup_deadline)
         self._has_committed = True
         return result
 
     async def _commit(self, lookup_deadline: float) -> None:
-        request, self._has_ended = self._request, True
+        request = self._request
+        self._has_ended = True
         if self._failure:
             raise self._failure
+
+        # A single read is consistent by itself.
         is_consistent = self._reader.is_snapshot or not (request.ranges or len(self._reads) > 1)
         if self._is_read_only() and is_consistent:
             return
         if now() > self._begun + AGE_MAX:
             raise TransactionAbortedError(f"the attempt took more than {AGE_MAX:g} s")
+
         for (name, key), observed in self._reads.items():
             request.reads.add(keyspace=name, key=key, version=observed.version, exists=observed.HasField("value"))
         for (name, key), write in self._writes.items():
             request.writes.add(keyspace=name, write=write).write.key = key
+
         try:
             response = await self._send_commit()
         except FulcrumError as error:
@@ -208,9 +256,11 @@ class Transaction:
             if not (self._writes and error.code in ("UNKNOWN", "OUTCOME_EXPIRED")):
                 raise
             response = await self._settle(error, lookup_deadline)
+
         self.receipts += map(receipt_of, response.receipts)
         for name in {name for name, _ in self._writes}:
             self._core.sessions[name].observe(response.receipts)
+
         if response.HasField("condition_failed"):
             failed = response.condition_failed.key
             if (failed.keyspace, failed.key) in self._fences:
@@ -230,6 +280,7 @@ class Transaction:
                 has_time = now() + 2 * pause < self._deadline
                 if not (has_time and _is_lock_conflict(error) and _increments_without_reads(request)):
                     raise
+
             await asyncio.sleep(pause)
             request = self._request = copy.deepcopy(request)
             if not request.HasField("first_attempt"):
@@ -241,6 +292,7 @@ class Transaction:
         is_committed = None
         with contextlib.suppress(FulcrumError):
             is_committed = await look_up(self._core, self._request, deadline)
+
         if is_committed is None:
             reason = "the transaction may have committed; call `outcome` before you run it again"
             raise UnknownOutcomeError(reason, _commit=self._request) from cause
@@ -289,7 +341,17 @@ class Scope:
         transaction._incomplete_calls -= 1
 
 
-def _sum(place: Place, counter: bytes, increment: pb.Write.Increment) -> bytes:
+def _combine_increments(first: pb.Write.Increment, second: pb.Write.Increment) -> pb.Write.Increment:
+    """Returns one increment with the effect of both. Its bound holds only if both bounds would."""
+    bounds = []
+    if first.HasField("at_least"):
+        bounds.append(first.at_least + second.by)
+    if second.HasField("at_least"):
+        bounds.append(second.at_least)
+    return pb.Write.Increment(by=first.by + second.by, ttl_ms=first.ttl_ms, at_least=max(bounds, default=None))
+
+
+def _apply_increment(place: Place, counter: bytes, increment: pb.Write.Increment) -> bytes:
     """Applies an increment like a group does."""
     if not counter.removeprefix(b"-").isdigit():
         raise InvalidError(f"the value of {place[1]!r} is not a counter; nothing was applied", code="NOT_INCREMENTED")
@@ -304,7 +366,7 @@ def _is_lock_conflict(error: FulcrumError) -> bool:
 
 
 def _increments_without_reads(commit: txn.CommitRequest) -> bool:
-    return not (commit.reads or commit.ranges) and any(one.write.HasField("increment") for one in commit.writes)
+    return not (commit.reads or commit.ranges) and any(entry.write.HasField("increment") for entry in commit.writes)
 
 
 def _may_run_again(error: FulcrumError) -> bool:
@@ -317,28 +379,37 @@ async def look_up(core: Core, commit: txn.CommitRequest, deadline: float) -> boo
     home = txn.KeyRef(keyspace=commit.writes[0].keyspace, key=commit.writes[0].write.key)
     lookup = txn.TransactionOutcomeRequest(id=commit.id, first_written=home, first_written_verified=True, settle=True)
     outcome = await core.call(wire.TRANSACTION_OUTCOME, lookup, Retries(deadline))
+
     for written in commit.writes:
         core.sessions[written.keyspace].unknown_groups.update(part.group for part in outcome.parts)
     return {outcome.STATE_COMMITTED: True, outcome.STATE_ABORTED: False}.get(outcome.state)
 
 
 async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
+    """Runs attempts of `function` until one commits. Inside another transaction of the client, it joins that one."""
     if outer := Scope.current(core):
         with outer.joined() as transaction, Scope(transaction).entered():
             async with outer.inner_call:
                 return await function(transaction)
+
     locks_from = now() + TIME_WITHOUT_LOCKS
     aborted: Transaction | None = None
     lookup_deadline = core.deadline(timeout)
     deadline = lookup_deadline - min((lookup_deadline - now()) / 4, LOOKUP_RESERVE)
-    first, attempt = None, 0
+    first_id = None
+    attempt = 0
+
     while True:
-        request = txn.CommitRequest(id=(await core.client_id(deadline)).begin_transaction(), first_attempt=first)
+        client_id = await core.client_id(deadline)
+        request = txn.CommitRequest(id=client_id.begin_transaction(), first_attempt=first_id)
         # Every attempt has the age of the first one, so it eventually wins its conflicts.
-        first, attempt = first or request.id, attempt + 1
+        first_id = first_id or request.id
+        attempt += 1
+
         takes_locks = attempt > ATTEMPTS_WITHOUT_LOCKS and now() >= locks_from
         reader = Reader(core, request, deadline, takes_locks)
         transaction = Transaction(core, request, reader, attempt, deadline)
+
         try:
             if aborted and (takes_locks or aborted._is_read_only()):
                 await reader.prefetch(aborted._reader, consistent=aborted._is_read_only())
@@ -346,11 +417,13 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
-            if now() + 2 * (pause := backoff(attempt)) >= deadline:
+            pause = backoff(attempt)
+            if now() + 2 * pause >= deadline:
                 reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"
                 raise TransactionAbortedError(reason) from error
         finally:
             transaction._has_ended = True
             reader.release()
+
         aborted = transaction
         await asyncio.sleep(pause)

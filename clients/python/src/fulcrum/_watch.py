@@ -23,7 +23,10 @@ class Watch:
     """An iterator of changes. `async with` starts the watch at once. Otherwise, the first iteration starts it."""
 
     def __init__(self, core: Core, request: kv.WatchRequest, resume_token: bytes) -> None:
-        self._core, self._request, self._owes_complete = core, request, request.include_current
+        self._core = core
+        self._request = request
+        self._owes_complete = request.include_current
+
         # The token is part of the request, so a new stream continues after the last change that was returned.
         self._token: pb.WatchToken = getattr(request, "from")
         if resume_token:
@@ -32,10 +35,13 @@ class Watch:
             except DecodeError:
                 raise InvalidError("the resume token is malformed; use the `resume_token` of a watch") from None
             request.include_current = False
+
         self._changes: Iterator[Change] = iter(())
         self._responses: AsyncGenerator[kv.WatchResponse] | None = None
         self._next: asyncio.Future[kv.WatchResponse] | None = None
-        self._is_taken = self._is_closed = False
+        # Whether the result of `_next` has moved to `_changes`.
+        self._is_taken = False
+        self._is_closed = False
 
     @property
     def resume_token(self) -> bytes:
@@ -46,24 +52,36 @@ class Watch:
         """Returns the next change, or `None` after the timeout or if the watch is closed."""
         deadline = now() + timeout
         while not self._is_closed:
-            if (change := next(self._changes, None)) or not await self._receive(deadline):
+            change = next(self._changes, None)
+            if change:
                 return change
+
+            has_received = await self._receive(deadline)
+            if not has_received:
+                break
         return None
 
     async def _receive(self, deadline: float) -> bool:
         """Waits for the next message. At the deadline, the read continues in the background."""
         responses = self._responses
         # A forked child needs its own stream.
-        if not (responses and self._next and self._next.get_loop() is asyncio.get_running_loop()):
-            responses = self._responses = _responses(self._core, self._request)
+        is_on_this_loop = self._next is not None and self._next.get_loop() is asyncio.get_running_loop()
+        if not responses or not is_on_this_loop:
+            responses = _responses(self._core, self._request)
+            self._responses = responses
             self._next = None
+
         if self._is_taken or not self._next:
-            self._next, self._is_taken = spawn(anext(responses)), False
+            self._next = spawn(anext(responses))
+            self._is_taken = False
         done, _ = await asyncio.wait([self._next], timeout=deadline - now())
         if not done or self._next.cancelled():
             return False
+
+        # A concurrent caller may have taken the same message.
         if not self._is_taken:
-            self._changes, self._is_taken = self._changes_of(self._next.result()), True
+            self._changes = self._changes_of(self._next.result())
+            self._is_taken = True
         return True
 
     def _changes_of(self, response: kv.WatchResponse) -> Iterator[Change]:
@@ -73,6 +91,7 @@ class Watch:
             position = self._token.groups[response.group]
             for row in response.current:
                 yield Change("current", row.key, row.value.value, row.value.version)
+
             for change in response.changes:
                 # With current values, the position advances only after the whole message.
                 if not response.current:
@@ -82,6 +101,7 @@ class Watch:
                 kind: Any = change.WhichOneof("kind")
                 yield Change(kind, change.key, change.put.value, change.put.version or change.deleted or change.expired)
             position.CopyFrom(response.position)
+
         if response.current_complete and self._owes_complete:
             self._owes_complete = False
             yield Change("current_complete")
@@ -89,7 +109,8 @@ class Watch:
     def close(self) -> None:
         """Ends the watch, and any iteration in another thread or task."""
         # The event loop closes a generator that has no references.
-        self._is_closed, self._responses = True, None
+        self._is_closed = True
+        self._responses = None
         if self._next:
             with contextlib.suppress(RuntimeError):
                 self._next.get_loop().call_soon_threadsafe(self._next.cancel)
@@ -112,14 +133,18 @@ class Watch:
 
 
 async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.WatchResponse]:
-    retries, is_first = Retries(core.deadline()), True
+    retries = Retries(core.deadline())
+    is_first = True
     async with Closing(core.stream(WATCH, request, retries)) as responses:
         async for response in responses:
-            if is_start := response.HasField("start"):
+            is_start = response.HasField("start")
+            if is_start:
                 getattr(request, "from").CopyFrom(response.start)
                 request.include_current = False
+
             paused_at = now()
             yield response
+
             # Only the progress of a group shows that a resumed watch works. A slow reader is no failure.
             if is_start and not is_first:
                 retries.deadline += now() - paused_at

@@ -41,10 +41,12 @@ SCAN = Method("Kv/Scan", kv.ScanPage)
 DELETE_RANGE = Method("Kv/DeleteRange", kv.DeleteRangeProgress)
 AWAIT_LOCK = Method("Kv/AwaitLock", kv.AwaitLockResponse)
 WATCH = Method("Kv/Watch", kv.WatchResponse)
+
 TRANSACTION_PIPELINE = Method("Transactions/Pipeline", txn.TransactionPipelineResponse)
 READ = Method("Transactions/Read", txn.TransactionReadResponse, TRANSACTION_PIPELINE, "read")
 COMMIT = Method("Transactions/Commit", txn.CommitResponse, TRANSACTION_PIPELINE, "commit")
 TRANSACTION_OUTCOME = Method("Transactions/GetOutcome", txn.TransactionOutcomeResponse)
+
 CREATE_KEYSPACE = Method("Admin/CreateKeyspace", admin.Keyspace)
 GET_KEYSPACE = Method("Admin/GetKeyspace", admin.Keyspace)
 DROP_KEYSPACE = Method("Admin/DropKeyspace", admin.DropKeyspaceResponse)
@@ -121,13 +123,16 @@ def bounds(options: Range) -> tuple[bytes, bytes, bool]:
 
 
 def condition(options: Condition) -> pb.Condition | None:
-    conditions = [pb.Condition(absent={})] if options.get("if_absent") else []
+    conditions = []
+    if options.get("if_absent"):
+        conditions.append(pb.Condition(absent={}))
     if options.get("if_exists"):
         conditions.append(pb.Condition(exists={}))
     if "if_version" in options:
         conditions.append(pb.Condition(version=int(options["if_version"])))
     if "if_value" in options:
         conditions.append(pb.Condition(value=to_bytes(options["if_value"])))
+
     if len(conditions) > 1:
         raise InvalidError("a write has at most one condition; it was not sent; use a transaction")
     return conditions[0] if conditions else None

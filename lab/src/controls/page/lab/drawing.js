@@ -49,6 +49,7 @@ export function layOut(diagram, room, showsLamport) {
   const rows = steps.map((step, index) => {
     const words = caption(step, diagram);
     const lines = margin && words.major ? wrap(words.text, (margin - 16) / CHARACTER) : [];
+
     const waitUs = step.at_us - (steps[index - 1] ?? step).at_us;
     const pause = waitUs >= PAUSE_US ? PAUSE_HEIGHT : 0;
     const height = Math.max(
@@ -56,18 +57,10 @@ export function layOut(diagram, room, showsLamport) {
       ROW_HEIGHT[step.type],
       lines.length * LINE_HEIGHT + 5,
     );
-    const row = {
-      ...step,
-      ...words,
-      index,
-      lines,
-      waitUs,
-      pause,
-      top,
-      y: top + pause + height / 2 + (step.type === "send" ? 2 : 0),
-    };
-    top += pause + height;
-    row.bottom = top;
+
+    const y = top + pause + height / 2 + (step.type === "send" ? 2 : 0);
+    const row = { ...step, ...words, index, lines, waitUs, pause, top, y, bottom: top + pause + height };
+    top = row.bottom;
     return row;
   });
   return { ...diagram, rows, xs, gap, right, showsLamport, width: Math.floor(right + margin) };

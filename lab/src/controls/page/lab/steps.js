@@ -30,7 +30,11 @@ class StepBuilder {
   votes = new Map();
 
   constructor(messages, groups, options) {
-    Object.assign(this, { messages, groups, options, filter: new MessageFilter(options) });
+    this.messages = messages;
+    this.groups = groups;
+    this.options = options;
+    this.filter = new MessageFilter(options);
+
     for (const { kind, fromLane, epoch, group, entries = [] } of messages.values()) {
       if (kind === "request_vote") this.campaigns.add(`${fromLane}/${epoch}`);
       for (const [at, kind, text] of entries) this.entries.set(`${group}/${at.index}/${at.epoch}`, { kind, text });
@@ -44,7 +48,8 @@ class StepBuilder {
       case "arrived":
         return this.arrive(this.messages.get(event.message), event);
       case "replica":
-        return this.groups.includes(event.group) && this.replica(event);
+        if (this.groups.includes(event.group)) this.replica(event);
+        return;
       case "faults":
         return this.faults(event);
       case "crashed":
@@ -53,9 +58,11 @@ class StepBuilder {
       case "step":
         return this.band(event, { title: event.text });
       case "mark":
-        return this.options.marks && this.text(event);
+        if (this.options.marks) this.text(event);
+        return;
       case "disconnected":
-        return this.options.replication && this.text(event);
+        if (this.options.replication) this.text(event);
+        return;
       case "moment":
         this.momentUs = event.from_us ?? event.at_us;
     }
@@ -129,6 +136,7 @@ class StepBuilder {
     const isGranted = kind === "vote" || (kind === "probe_reply" && text === "yes");
     const candidate = this.world.replicas.get(toLane) ?? {};
     if (!isGranted || !isVoting(candidate) || !candidate.in_sync.some((id) => `n${id}` === from)) return null;
+
     const voters = this.votes.get(toLane) ?? { vote: new Set([toLane]), probe_reply: new Set([toLane]) };
     this.votes.set(toLane, voters);
     return voters[kind].add(fromLane).size;
@@ -187,6 +195,7 @@ class StepBuilder {
       ...steps.flatMap((step) => step.lane ?? []),
     ]);
     used.delete("client");
+
     const lanes = [...used].map((id) => lane(id, shown, names));
     const rank = (party) => rankOf(party, groups, initial.get(party.id)?.role === "primary");
     lanes.sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
