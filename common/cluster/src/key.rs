@@ -1,4 +1,4 @@
-//! The limits of keys, values, writes and ranges.
+//! Checks keys, values, writes and ranges against the [limits](crate::limits), before a request reaches a log.
 
 use crate::limits::{
     MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
@@ -113,6 +113,7 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     {
         return Err(LimitError::ReservedKey);
     }
+
     if op.context.len() > MAX_CONTEXT_BYTES {
         return Err(LimitError::ContextTooLarge(op.context.len()));
     }
@@ -122,6 +123,7 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     if let Condition::ValueIs(value) = &op.condition {
         validate_value(value)?;
     }
+
     if let Mutation::Renew { ttl } = op.mutation
         && (ttl.is_zero() || !matches!(op.condition, Condition::VersionIs(_)))
     {
@@ -132,12 +134,14 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
 
 /// Checks each write of a batch, and the limits of the batch as a whole.
 pub fn validate_writes<'a>(ops: impl Iterator<Item = &'a WriteOp>) -> Result<(), LimitError> {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for op in ops {
         validate_write(op)?;
         count += 1;
         bytes += bytes_of(op);
     }
+
     if count == 0 {
         return Err(LimitError::EmptyBatch);
     }
@@ -155,8 +159,10 @@ pub fn validate_range(range: &KeyRange, partitioning: Partitioning) -> Result<Sl
     if let Some(bound) = [&range.start, &range.end].into_iter().find(|bound| bound.len() > MAX_KEY_BYTES + 1) {
         return Err(LimitError::KeyTooLong(bound.len()));
     }
-    let slot = slot_of_range(range, partitioning).filter(|_| !range.start.is_empty() && range.start <= range.end);
-    slot.ok_or(LimitError::RangeWithoutPartitionKey)
+    if range.start.is_empty() || range.start > range.end {
+        return Err(LimitError::RangeWithoutPartitionKey);
+    }
+    slot_of_range(range, partitioning).ok_or(LimitError::RangeWithoutPartitionKey)
 }
 
 /// Checks the number of ranges in a transaction.

@@ -7,16 +7,19 @@ mod scale;
 pub use alter::Alteration;
 pub use scale::{PlannedMove, Scale, Scaling};
 
-use crate::limits::MAX_TXN_OPS;
-use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
+use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
 use fulcrum_types::codec::millis;
 use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, Slot};
 use serde::{Deserialize, Serialize};
+use std::str::FromStr;
 use std::time::Duration;
 use thiserror::Error;
 
+const DEFAULT_REPLICATION_FACTOR: u32 = 3;
+/// An error quotes at most this many characters of an invalid name.
+pub(crate) const QUOTED_CHARS_MAX: usize = 80;
 /// Maximum number of replicas per group.
 pub const MAX_REPLICATION_FACTOR: u32 = 7;
 /// Maximum number of groups per keyspace.
@@ -60,7 +63,7 @@ pub enum OptionsError {
     },
 }
 
-fn value(option: &'static str, reason: impl Into<String>) -> OptionsError {
+fn invalid_value(option: &'static str, reason: impl Into<String>) -> OptionsError {
     OptionsError::Value { option, reason: reason.into() }
 }
 
@@ -97,19 +100,21 @@ impl Timing {
     fn validate(&self) -> Result<(), OptionsError> {
         for (option, time) in [("heartbeat", self.heartbeat), ("lease", self.lease), ("grace", self.grace)] {
             if time > LONGEST_GRACE {
-                return Err(value(option, format!("use at most {} s", LONGEST_GRACE.as_secs())));
+                return Err(invalid_value(option, format!("use at most {} s", LONGEST_GRACE.as_secs())));
             }
         }
         if self.heartbeat < Duration::from_millis(5) {
-            return Err(value("heartbeat", "use at least 5 ms"));
+            return Err(invalid_value("heartbeat", "use at least 5 ms"));
         }
+
         let ms = |name: &str, time: Duration| format!("{name} = {} ms", time.as_millis());
         if self.heartbeat * 3 > self.lease {
             let reason = "the lease must survive two lost heartbeats; use lease >= 3 x heartbeat";
             return Err(contradiction(ms("heartbeat", self.heartbeat), ms("lease", self.lease), reason));
         }
-        let needed = self.lease + self.lease / 1_000_000 * RATE_DRIFT_PPM;
-        if self.grace <= needed {
+
+        let slowest_lease = self.lease + self.lease / 1_000_000 * RATE_DRIFT_PPM;
+        if self.grace <= slowest_lease {
             let reason =
                 "a backup must not take over before the lease expires on the slowest clock; use grace > 1.01 x lease";
             return Err(contradiction(ms("lease", self.lease), ms("grace", self.grace), reason));
@@ -160,7 +165,7 @@ pub struct KeyspaceOptions {
 
 impl Default for KeyspaceOptions {
     fn default() -> Self {
-        Self::of(Mode::Sync, 3)
+        Self::of(Mode::Sync, DEFAULT_REPLICATION_FACTOR)
     }
 }
 
@@ -168,9 +173,10 @@ impl KeyspaceOptions {
     /// Returns the default options for a mode and a number of replicas.
     #[must_use]
     pub fn of(mode: Mode, replication_factor: u32) -> Self {
-        let (default_level, min_in_sync) =
-            if mode.is_strict() { (Level::Linearizable, majority(replication_factor)) } else { (Level::Session, 1) };
+        let default_level = if mode.is_strict() { Level::Linearizable } else { Level::Session };
+        let min_in_sync = if mode.is_strict() { majority(replication_factor) } else { 1 };
         let quorum = if mode.is_ordered() { 0 } else { majority(replication_factor) };
+
         Self {
             mode,
             replication_factor,
@@ -201,15 +207,33 @@ impl KeyspaceOptions {
 
     /// Rejects options that are out of range or contradict each other.
     pub fn validate(&self) -> Result<(), OptionsError> {
+        self.validate_counts()?;
+        self.validate_default_level()?;
+
+        if self.mode.is_voting() {
+            self.validate_voting()?;
+        }
+        self.validate_leaderless()?;
+
+        if self.delimiter.is_some_and(|delimiter| !delimiter.is_ascii_graphic()) {
+            return Err(invalid_value("delimiter", "use one visible ASCII character"));
+        }
+        self.validate_retentions()?;
+        self.timing.validate()
+    }
+
+    /// Checks the numbers of replicas and groups.
+    fn validate_counts(&self) -> Result<(), OptionsError> {
         if !(1..=MAX_REPLICATION_FACTOR).contains(&self.replication_factor) {
             let reason = format!("{} is out of range; use 1 to {MAX_REPLICATION_FACTOR}", self.replication_factor);
-            return Err(value("replication_factor", reason));
+            return Err(invalid_value("replication_factor", reason));
         }
         if !(1..=MAX_GROUPS).contains(&self.groups) {
-            return Err(value("groups", format!("{} is out of range; use 1 to {MAX_GROUPS}", self.groups)));
+            return Err(invalid_value("groups", format!("{} is out of range; use 1 to {MAX_GROUPS}", self.groups)));
         }
+
         if self.min_in_sync == 0 {
-            return Err(value("min_in_sync", "the count includes the primary; use 1 or more"));
+            return Err(invalid_value("min_in_sync", "the count includes the primary; use 1 or more"));
         }
         if self.min_in_sync > self.replication_factor {
             return Err(contradiction(
@@ -218,6 +242,10 @@ impl KeyspaceOptions {
                 "no write could succeed; use min_in_sync <= replication_factor",
             ));
         }
+        Ok(())
+    }
+
+    fn validate_default_level(&self) -> Result<(), OptionsError> {
         if !self.mode.is_strict() && self.default_level == Level::Linearizable {
             return Err(contradiction(
                 format!("mode = {}", self.mode),
@@ -226,31 +254,29 @@ impl KeyspaceOptions {
             ));
         }
         if matches!(self.default_level, Level::Bounded(bound) if bound.is_zero() || bound > LONGEST_RETENTION) {
-            return Err(value("default_level", "use a bound from 1 ms to 30 days, or use another level"));
+            return Err(invalid_value("default_level", "use a bound from 1 ms to 30 days, or use another level"));
         }
-        if self.mode.is_voting() {
-            self.validate_voting()?;
-        }
-        self.validate_leaderless()?;
-        if self.delimiter.is_some_and(|c| !c.is_ascii_graphic()) {
-            return Err(value("delimiter", "use one visible ASCII character"));
-        }
+        Ok(())
+    }
+
+    fn validate_retentions(&self) -> Result<(), OptionsError> {
         let retentions =
             [("idempotency_retention", self.idempotency_retention), ("tombstone_retention", self.tombstone_retention)];
         for (option, time) in retentions {
             if !(Duration::from_secs(1)..=LONGEST_RETENTION).contains(&time) {
-                return Err(value(option, "out of range; use 1 s to 30 days"));
+                return Err(invalid_value(option, "out of range; use 1 s to 30 days"));
             }
         }
+
         if self.mode.is_strict() && self.tombstone_retention < 2 * MAX_TRANSACTION_AGE {
             let reason = format!(
                 "use at least {} s (twice the maximum transaction age), so that a key version read by a \
                  transaction is not reused",
                 2 * MAX_TRANSACTION_AGE.as_secs()
             );
-            return Err(value("tombstone_retention", reason));
+            return Err(invalid_value("tombstone_retention", reason));
         }
-        self.timing.validate()
+        Ok(())
     }
 
     /// Rejects options that `raft` and `paxos` do not support.
@@ -262,14 +288,17 @@ impl KeyspaceOptions {
                           use fsync = always";
             return Err(contradiction(mode, format!("fsync = {}", self.fsync), reason));
         }
+
         if replicas.is_multiple_of(2) {
-            let (fewer, more) = (replicas - 1, replicas + 1);
+            let fewer = replicas - 1;
+            let more = replicas + 1;
             let reason = format!(
                 "writes need a majority, so {replicas} replicas survive no more failures than {fewer}; use {fewer} or \
                  {more}"
             );
             return Err(contradiction(mode, format!("replication_factor = {replicas}"), reason));
         }
+
         if self.min_in_sync != majority(replicas) {
             let reason = format!("writes always need a majority; omit min_in_sync, or use {}", majority(replicas));
             return Err(contradiction(mode, format!("min_in_sync = {}", self.min_in_sync), reason));
@@ -325,28 +354,20 @@ pub struct KeyspaceSpec {
 impl KeyspaceSpec {
     /// Fills in the defaults and returns the validated options.
     pub fn resolve(&self) -> Result<KeyspaceOptions, OptionsError> {
-        let fsync = match &self.fsync {
-            Some(text) => text.parse().map_err(|reason: String| value("fsync", reason))?,
-            None => Fsync::Always,
-        };
-        let mode = match &self.mode {
-            Some(text) => text.parse().map_err(|reason: String| value("mode", reason))?,
-            None => Mode::Sync,
-        };
-        let defaults = KeyspaceOptions::of(mode, self.replication_factor.unwrap_or(3));
-        let default_level = match &self.default_level {
-            Some(text) => text.parse().map_err(|reason: String| value("default_level", reason))?,
-            None => defaults.default_level,
-        };
-        let delimiter = match self.delimiter.as_deref().map(|text| text.chars().collect::<Vec<_>>()) {
+        let fsync = parse_or("fsync", self.fsync.as_deref(), Fsync::Always)?;
+        let mode = parse_or("mode", self.mode.as_deref(), Mode::Sync)?;
+
+        // The other defaults depend on the mode and the number of replicas.
+        let defaults = KeyspaceOptions::of(mode, self.replication_factor.unwrap_or(DEFAULT_REPLICATION_FACTOR));
+        let default_level = parse_or("default_level", self.default_level.as_deref(), defaults.default_level)?;
+        let delimiter = match &self.delimiter {
+            Some(text) => {
+                Some(text.parse().map_err(|_| invalid_value("delimiter", "use one visible ASCII character"))?)
+            }
             None => None,
-            Some(one) if one.len() == 1 => one.first().copied(),
-            Some(_) => return Err(value("delimiter", "use one visible ASCII character")),
         };
-        let conflicts = match &self.conflicts {
-            Some(text) => text.parse().map_err(|reason: String| value("conflicts", reason))?,
-            None => defaults.conflicts,
-        };
+        let conflicts = parse_or("conflicts", self.conflicts.as_deref(), defaults.conflicts)?;
+
         let options = KeyspaceOptions {
             fsync,
             conflicts,
@@ -367,23 +388,36 @@ impl KeyspaceSpec {
             },
             ..defaults
         };
+
         options.validate()?;
         Ok(options)
     }
 }
 
+/// Parses the text of an option, or returns `default` if the user has omitted the option.
+fn parse_or<T: FromStr<Err = String>>(option: &'static str, text: Option<&str>, default: T) -> Result<T, OptionsError> {
+    match text {
+        Some(text) => text.parse().map_err(|reason: String| invalid_value(option, reason)),
+        None => Ok(default),
+    }
+}
+
 /// Checks the name of a keyspace.
 pub fn validate_name(name: &str) -> Result<(), OptionsError> {
-    let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_' || b == b'-';
-    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(legal) {
+    let is_legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_' || byte == b'-';
+    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_legal) {
         return Ok(());
     }
-    let shown: String = name.chars().take(80).collect();
+
+    let shown: String = name.chars().take(QUOTED_CHARS_MAX).collect();
     let lower = name.to_ascii_lowercase();
     if lower != name && validate_name(&lower).is_ok() {
-        return Err(value("name", format!("'{shown}' contains capital letters, which are not allowed; use '{lower}'")));
+        return Err(invalid_value(
+            "name",
+            format!("'{shown}' contains capital letters, which are not allowed; use '{lower}'"),
+        ));
     }
-    Err(value(
+    Err(invalid_value(
         "name",
         format!("'{shown}' is not a valid name; use 1 to {MAX_NAME_BYTES} of the characters a-z, 0-9, _ and -"),
     ))

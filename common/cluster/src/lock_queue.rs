@@ -55,6 +55,8 @@ pub fn prefix_of(key: &[u8], partitioning: Partitioning) -> Bytes {
         Partitioning::HashTag => ([RESERVED, b"{...}"].concat(), RESERVED.len() + 1),
         Partitioning::Delimiter(delimiter) => ([RESERVED, b"...", &[delimiter]].concat(), RESERVED.len()),
     };
+
+    // Each of the 3 bytes of the tag holds 7 bits of the candidate. Its high bit rules out braces and delimiters.
     for candidate in 0..1_u32 << 21 {
         let tag = [14, 7, 0].map(|shift| (candidate >> shift) as u8 | 0x80);
         prefix[tag_at..tag_at + tag.len()].copy_from_slice(&tag);
@@ -62,6 +64,8 @@ pub fn prefix_of(key: &[u8], partitioning: Partitioning) -> Bytes {
             break;
         }
     }
+
+    // The hash separates the queues of locks that share a slot.
     prefix.extend_from_slice(&xxh3_128(key).to_be_bytes());
     prefix.into()
 }

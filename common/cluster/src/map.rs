@@ -4,26 +4,25 @@
 //! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
 //! `fulcrum_metadata::ClusterStore` commits the changed copy to the metadata store.
 
+mod create;
+mod error;
 mod plan;
 mod removed;
 mod scaling;
 
+pub use create::Unfit;
+pub use error::MapError;
 pub use removed::UnreadableKeyspace;
 pub use scaling::ScaleRequest;
 
-use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
-use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_NODES};
-use crate::placement::{Load, count_machines, place};
-use crate::ring::propose_slots;
-use crate::slot_table::SlotTable;
-use fulcrum_types::{
-    ClusterVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant, Release,
-};
+use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, QUOTED_CHARS_MAX, validate_name};
+use crate::limits::{MAX_LOCATION_BYTES, MAX_NODES};
+use crate::placement::count_machines;
+use fulcrum_types::{ClusterVersion, GroupId, KeyspaceId, MapVersion, NodeId, Participant, Release};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use thiserror::Error;
 
 /// The id of a cluster. Data directories contain it, so that no other cluster opens them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -90,136 +89,6 @@ pub struct ShardGroup {
     pub replicas: Vec<NodeId>,
 }
 
-/// Why a change of the map was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum MapError {
-    /// The options are out of range or contradict each other.
-    #[error(transparent)]
-    Options(#[from] OptionsError),
-    /// A keyspace with this name exists.
-    #[error("a keyspace '{0}' already exists; nothing was created; choose another name or drop it first")]
-    Exists(String),
-    /// A keyspace with this name is being dropped.
-    #[error(
-        "keyspace '{0}' is being dropped; nothing was created; the name is free once `fulcrum keyspace list` no \
-         longer shows it, or after `fulcrum keyspace drop {0} --yes --force`"
-    )]
-    Dropping(String),
-    /// There is no keyspace with this name.
-    #[error("no keyspace '{0}'; see `fulcrum keyspace list`")]
-    NoSuchKeyspace(String),
-    /// There is no node with this id.
-    #[error("{0} is not in the cluster map; see `fulcrum status`")]
-    NoSuchNode(NodeId),
-    /// A running node cannot be removed.
-    #[error(
-        "{0} was not removed because it is running; run `fulcrum node drain {0}`, stop its process, then remove it"
-    )]
-    NodeAlive(NodeId),
-    /// A node that holds replicas cannot be removed.
-    #[error(
-        "{node} was not removed because it still holds replicas (number of groups: {groups}); run \
-         `fulcrum node drain {node}`, then remove it"
-    )]
-    NodeInUse {
-        /// The node.
-        node: NodeId,
-        /// The number of groups that have the node as a replica, in the cluster map or in their configuration.
-        groups: usize,
-    },
-    /// The placement settings are invalid.
-    #[error("{0}")]
-    Placement(String),
-    /// A value is too large for the metadata store, or could not be read back.
-    #[error("{0}; nothing was changed")]
-    Unstorable(String),
-    /// Some processes prevent a newer cluster version.
-    #[error("cluster version {version} was not activated: {reasons}; see `fulcrum status`")]
-    Upgrade {
-        /// The newest version that any process supports.
-        version: ClusterVersion,
-        /// Names the processes.
-        reasons: String,
-    },
-    /// The request concerns a keyspace that this process cannot decode.
-    #[error(transparent)]
-    Unreadable(Box<UnreadableKeyspace>),
-    /// The cluster map is full.
-    #[error("too many {what}: the cluster has {present} and the limit is {limit}; nothing was created; {advice}")]
-    Full {
-        /// The kind of item that exceeds the limit, for example `nodes`.
-        what: &'static str,
-        /// The present number of items.
-        present: usize,
-        /// The maximum number of items.
-        limit: usize,
-        /// How to make room.
-        advice: &'static str,
-    },
-    /// There are fewer nodes than replicas.
-    #[error(
-        "replication_factor = {replication_factor} needs that many nodes on different machines, but only {nodes} are \
-         registered and not drained; nothing was changed; start more nodes or use fewer replicas"
-    )]
-    TooFewNodes {
-        /// The requested number of replicas.
-        replication_factor: u32,
-        /// The number of machines with registered nodes that are not drained.
-        nodes: usize,
-    },
-    /// No node is in the `primary_zone` of a keyspace.
-    #[error("primary_zone: no node is in zone '{zone}'; nothing was changed; {advice}")]
-    UnknownZone {
-        /// The requested zone.
-        zone: String,
-        /// Names the zones that exist.
-        advice: String,
-    },
-    /// Too few nodes are running for the new groups of a scale.
-    #[error(
-        "each new group needs {replication_factor} nodes on different machines, but only {nodes} are running and not \
-         drained; nothing was changed; start more nodes (see `fulcrum status`)"
-    )]
-    TooFewLiveNodes {
-        /// The number of replicas per group.
-        replication_factor: u32,
-        /// The number of machines with nodes that have a lease and are not drained.
-        nodes: usize,
-    },
-    /// A scale is in progress.
-    #[error(
-        "keyspace '{keyspace}' is being scaled to {groups} groups; nothing was changed; wait until the scale ends \
-         (see `fulcrum move list`), or run `fulcrum keyspace scale {keyspace} --cancel`"
-    )]
-    Scaling {
-        /// The name of the keyspace.
-        keyspace: String,
-        /// The number of groups after the scale.
-        groups: u32,
-    },
-    /// The last move of a cancelled scale has not finished yet.
-    #[error(
-        "the scale of keyspace '{0}' is being cancelled; nothing was changed; wait until its last move ends (see \
-         `fulcrum move list`)"
-    )]
-    CancellingScale(String),
-    /// An option change is in progress.
-    #[error(
-        "the options of keyspace '{0}' are being changed; nothing was changed by this request; wait until \
-         `fulcrum keyspace list` no longer shows the change"
-    )]
-    Altering(String),
-}
-
-/// Nodes that should get no replicas of new groups.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unfit {
-    /// Nodes without a lease. They get replicas only if there are too few other nodes.
-    pub dead: BTreeSet<NodeId>,
-    /// Nodes that are being drained. They get no replicas.
-    pub drained: BTreeSet<NodeId>,
-}
-
 /// The cluster map. It serializes only its **head**: the fields that belong to no keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -252,6 +121,7 @@ pub struct ClusterMap {
     unreadable: BTreeMap<KeyspaceId, UnreadableKeyspace>,
     /// The names of dropped keyspaces.
     dropped_names: BTreeSet<String>,
+    /// An index of the keyspaces that are not being dropped.
     #[serde(skip)]
     by_name: BTreeMap<String, KeyspaceId>,
 }
@@ -291,9 +161,10 @@ impl ClusterMap {
 
     /// Takes the version and the head of another map, and keeps the keyspaces.
     pub fn replace_head(&mut self, mut head: Self) {
-        use std::mem::take;
-        (head.keyspaces, head.groups) = (take(&mut self.keyspaces), take(&mut self.groups));
-        (head.unreadable, head.by_name) = (take(&mut self.unreadable), take(&mut self.by_name));
+        head.keyspaces = std::mem::take(&mut self.keyspaces);
+        head.groups = std::mem::take(&mut self.groups);
+        head.unreadable = std::mem::take(&mut self.unreadable);
+        head.by_name = std::mem::take(&mut self.by_name);
         *self = head;
     }
 
@@ -302,11 +173,19 @@ impl ClusterMap {
     pub fn changed_keyspaces(&self, before: &Self) -> BTreeSet<KeyspaceId> {
         let dropped = before.unreadable.keys().filter(|id| !self.unreadable.contains_key(id));
         let mut changed: BTreeSet<KeyspaceId> = dropped.copied().collect();
-        for (one, other) in [(before, self), (self, before)] {
-            let keyspaces = one.keyspaces.iter();
-            changed.extend(keyspaces.filter(|(id, k)| other.keyspaces.get(id) != Some(k)).map(|(id, _)| *id));
-            let groups = one.groups.iter();
-            changed.extend(groups.filter(|(id, g)| other.groups.get(id) != Some(g)).map(|(_, g)| g.keyspace));
+
+        // Comparing in both directions finds additions as well as removals.
+        for (map, other) in [(before, self), (self, before)] {
+            for (id, keyspace) in &map.keyspaces {
+                if other.keyspaces.get(id) != Some(keyspace) {
+                    changed.insert(*id);
+                }
+            }
+            for (id, group) in &map.groups {
+                if other.groups.get(id) != Some(group) {
+                    changed.insert(group.keyspace);
+                }
+            }
         }
         changed
     }
@@ -367,7 +246,7 @@ impl ClusterMap {
     /// Returns the nodes that hold a replica of a group. The result is empty if there is no such group.
     #[must_use]
     pub fn replicas(&self, group: GroupId) -> &[NodeId] {
-        self.groups.get(&group).map_or(&[], |g| &g.replicas)
+        self.groups.get(&group).map_or(&[], |group| &group.replicas)
     }
 
     /// Returns the address of a node.
@@ -395,12 +274,13 @@ impl ClusterMap {
         let Some(zone) = options.primary_zone.as_deref().filter(|zone| !zones.contains(zone)) else {
             return Ok(());
         };
+
         let advice = if zones.is_empty() {
             "start the shard-nodes with --zone, or omit primary_zone".to_owned()
         } else {
             format!("use one of {}", Vec::from_iter(zones).join(", "))
         };
-        Err(MapError::UnknownZone { zone: zone.chars().take(80).collect(), advice })
+        Err(MapError::UnknownZone { zone: zone.chars().take(QUOTED_CHARS_MAX).collect(), advice })
     }
 
     /// Returns the groups of a keyspace, in order.
@@ -435,6 +315,7 @@ impl ClusterMap {
             let reason = format!("a node's address, zone and machine can have at most {MAX_LOCATION_BYTES} bytes each");
             return Err(MapError::Unstorable(reason));
         }
+
         if self.nodes.len() < MAX_NODES || self.nodes.contains_key(&id) {
             return Ok(());
         }
@@ -456,9 +337,9 @@ impl ClusterMap {
         let Some(found) = self.groups.get_mut(&group) else {
             return false;
         };
-        let (keyspace, has_changed) = (found.keyspace, found.replicas != replicas);
-        found.replicas = replicas;
-        if has_changed {
+        if found.replicas != replicas {
+            found.replicas = replicas;
+            let keyspace = found.keyspace;
             self.restart_move_of(keyspace, group);
         }
         true
@@ -476,107 +357,6 @@ impl ClusterMap {
         self.groups.keys().copied().find(|group| group.is_named_by(given))
     }
 
-    /// Adds a keyspace: allocates unused ids, assigns slots and places replicas.
-    pub fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
-        self.add_keyspace_beside(name, options, &Unfit::default())
-    }
-
-    /// Like [`Self::add_keyspace`], but avoids the nodes in `unfit`.
-    pub fn add_keyspace_beside(
-        &mut self,
-        name: &str,
-        options: KeyspaceOptions,
-        unfit: &Unfit,
-    ) -> Result<KeyspaceId, MapError> {
-        validate_name(name)?;
-        options.validate()?;
-        if self.by_name.contains_key(name) {
-            return Err(MapError::Exists(name.to_owned()));
-        }
-        self.check_readable(Some(name))?;
-        if self.dropping_named(name).is_some() {
-            return Err(MapError::Dropping(name.to_owned()));
-        }
-        self.check_room(options.groups as usize)?;
-        self.check_primary_zone(&options)?;
-        let keyspace = self.next_keyspace;
-        let groups = self.add_groups(keyspace, options.groups as usize, &options, unfit)?;
-        let slots = propose_slots(&groups).and_then(SlotTable::new);
-        let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
-        self.next_keyspace = keyspace.next();
-        self.insert_keyspace(Keyspace {
-            id: keyspace,
-            name: name.to_owned(),
-            options,
-            slots,
-            dropping: false,
-            alteration: Default::default(),
-            scaling: Default::default(),
-            version_base: 0,
-        });
-        Ok(keyspace)
-    }
-
-    /// Adds `count` groups with unused ids and places their replicas. After an error, the map is unchanged.
-    fn add_groups(
-        &mut self,
-        keyspace: KeyspaceId,
-        count: usize,
-        options: &KeyspaceOptions,
-        unfit: &Unfit,
-    ) -> Result<Vec<GroupId>, MapError> {
-        let (replication_factor, primary_zone) = (options.replication_factor, options.primary_zone.as_deref());
-        let groups: Vec<GroupId> = (0..count as u64).map(|at| self.next_group.advanced_by(at)).collect();
-        let mut loads = self.loads(unfit);
-        let nodes = self.machines_without(&unfit.drained);
-        let too_few = || MapError::TooFewNodes { replication_factor, nodes };
-        let mut placed = Vec::with_capacity(count);
-        for group in &groups {
-            let replicas = place(*group, replication_factor as usize, primary_zone, &mut loads).ok_or_else(too_few)?;
-            placed.push((*group, ShardGroup { keyspace, replicas }));
-        }
-        self.next_group = self.next_group.advanced_by(count as u64);
-        self.groups.extend(placed);
-        Ok(groups)
-    }
-
-    /// Returns the configuration with which a new group starts. It includes the keyspace's last mode change.
-    ///
-    /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. The configuration lists the
-    /// preferred primary at that position.
-    #[must_use]
-    pub fn first_configuration(&self, group: GroupId) -> GroupConfiguration {
-        let mut replicas = self.replicas(group).to_vec();
-        let places = u64::try_from(replicas.len()).unwrap_or(1).max(1);
-        replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
-        GroupConfiguration {
-            replicas,
-            mode_change: (self.keyspace_of(group)).and_then(|found| found.alteration.mode_change),
-            ..GroupConfiguration::default()
-        }
-    }
-
-    /// Returns the nodes that are drained or not among the `live` ones.
-    pub fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>) -> Unfit {
-        Unfit {
-            dead: self.nodes.keys().copied().filter(|node| !live.contains(node)).collect(),
-            drained: drained.clone(),
-        }
-    }
-
-    /// Returns an error if the map has no room for another keyspace with this many groups.
-    fn check_room(&self, groups: usize) -> Result<(), MapError> {
-        let advice = "drop keyspaces that are not needed, or create this one with fewer groups (--groups)";
-        let counts = [
-            ("keyspaces", self.keyspaces.len(), 1, MAX_KEYSPACES),
-            ("groups in all keyspaces", self.groups.len(), groups, MAX_CLUSTER_GROUPS),
-        ];
-        match counts.into_iter().find(|(_, present, more, limit)| present + more > *limit) {
-            None => Ok(()),
-            Some((what, present, _, limit)) => Err(MapError::Full { what, present, limit, advice }),
-        }
-    }
-
     fn dropping_named(&self, name: &str) -> Option<KeyspaceId> {
         let found = self.dropping_keyspaces().find(|keyspace| keyspace.name == name);
         found.map(|keyspace| keyspace.id)
@@ -586,8 +366,10 @@ impl ClusterMap {
     /// The name stays reserved until [`Self::finish_drop`], so that a repeated drop cannot remove a new keyspace with
     /// the same name.
     pub fn begin_drop(&mut self, name: &str) -> Result<KeyspaceId, MapError> {
-        let id = self.dropping_named(name).or_else(|| self.by_name.remove(name));
-        let id = id.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?;
+        let id = match self.dropping_named(name) {
+            Some(id) => id,
+            None => self.by_name.remove(name).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?,
+        };
         if let Some(keyspace) = self.keyspaces.get_mut(&id) {
             Arc::make_mut(keyspace).dropping = true;
         }
@@ -620,6 +402,7 @@ impl ClusterMap {
         if self.keyspaces.remove(&id).is_none() {
             return;
         }
+
         // Remove the entry of `by_name` by id, because the name may already belong to a newer keyspace. Map changes are
         // applied one by one, so the newer keyspace can be inserted before this one is removed.
         self.by_name.retain(|_, named| *named != id);
@@ -638,34 +421,6 @@ impl ClusterMap {
             self.by_name.insert(keyspace.name.clone(), keyspace.id);
         }
         self.keyspaces.insert(keyspace.id, Arc::new(keyspace));
-    }
-
-    fn loads(&self, unfit: &Unfit) -> BTreeMap<NodeId, Load> {
-        let mut loads: BTreeMap<NodeId, Load> = self
-            .nodes
-            .iter()
-            .filter(|(id, _)| !unfit.drained.contains(id))
-            .map(|(id, info)| {
-                (
-                    *id,
-                    Load {
-                        zone: info.zone.clone(),
-                        machine: info.machine.clone(),
-                        unfit: unfit.dead.contains(id),
-                        ..Load::default()
-                    },
-                )
-            })
-            .collect();
-        for (_, group) in self.groups.iter().filter(|(id, _)| !self.is_retired(**id)) {
-            for (at, node) in group.replicas.iter().enumerate() {
-                if let Some(load) = loads.get_mut(node) {
-                    load.replicas += 1;
-                    load.firsts += usize::from(at == 0);
-                }
-            }
-        }
-        loads
     }
 }
 

@@ -39,6 +39,8 @@ impl Partitioning {
         if let Partitioning::Delimiter(delimiter) = self {
             return position(0, delimiter).filter(|at| *at > 0).map(|at| 0..at);
         }
+
+        // An empty pair of braces is no hash tag, so the search continues after it.
         let mut from = 0;
         loop {
             let start = position(from, b'{')? + 1;
@@ -55,9 +57,14 @@ impl Partitioning {
 /// prefix that contains a whole partition key, such as `order/{1001}/`.
 #[must_use]
 pub fn slot_of_range(range: &KeyRange, partitioning: Partitioning) -> Option<Slot> {
-    let partition = partitioning.partition_prefix(&range.start);
-    let partition = partition.map_or_else(|| KeyRange::key(&range.start), KeyRange::prefix);
-    (!range.end.is_empty() && range.end <= partition.end).then(|| slot_of(&range.start, partitioning))
+    let partition = match partitioning.partition_prefix(&range.start) {
+        Some(prefix) => KeyRange::prefix(prefix),
+        None => KeyRange::key(&range.start),
+    };
+    if range.end.is_empty() || range.end > partition.end {
+        return None;
+    }
+    Some(slot_of(&range.start, partitioning))
 }
 
 /// Returns the slot of `key`.

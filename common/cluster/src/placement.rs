@@ -76,6 +76,7 @@ mod turn;
 mod weights;
 
 pub use assessment::{Assessment, Draining, Rebuild, assess};
+pub(crate) use choose::count_replicas;
 pub use choose::{Load, count_machines, place};
 pub use cluster_state::{ClusterState, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, Usage};
 pub use core::Placement;

@@ -86,18 +86,17 @@ impl FromStr for Grant {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (scope, right) = text.rsplit_once(':').filter(|(scope, _)| !scope.is_empty()).ok_or_else(|| {
-            format!("'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'")
-        })?;
-        Ok(Self { scope: Scope::of(scope), right: right.parse()? })
+        match text.rsplit_once(':') {
+            Some((scope, right)) if !scope.is_empty() => Ok(Self { scope: Scope::of(scope), right: right.parse()? }),
+            _ => Err(format!("'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'")),
+        }
     }
 }
 
 /// Whether the grants include `right` in the keyspace with this name, or in all keyspaces (`*`).
 #[must_use]
 pub fn allows(grants: &[Grant], keyspace: &str, right: Right) -> bool {
-    let does = |grant: &Grant| grant.scope.covers(keyspace) && grant.right.covers(right);
-    grants.iter().any(does)
+    grants.iter().any(|grant| grant.scope.covers(keyspace) && grant.right.covers(right))
 }
 
 /// Checks that the grants include `right` in the keyspace with this name, or in all keyspaces (`*`).
@@ -108,6 +107,7 @@ pub fn authorize(grants: &[Grant], keyspace: &str, right: Right) -> Result<(), R
     if allows(grants, keyspace, right) {
         return Ok(());
     }
+
     // The client chooses the keyspace name, and the name appears in logs. Truncate it and escape control characters.
     let shown = keyspace.chars().take(MAX_NAME_BYTES).flat_map(char::escape_debug);
     Err(RequestError::Denied { scope: shown.collect(), right })

@@ -11,6 +11,7 @@ use consistent_hash_ring::{Ring, RingBuilder};
 use fulcrum_types::{GroupId, SLOTS};
 use std::hash::{BuildHasher, Hasher};
 
+/// Number of points that each group has on the ring.
 const VNODES: usize = 256;
 /// Domain separator that keeps the hash of a slot distinct from the hash of the group with the same number.
 const SLOT_DOMAIN: u64 = 0x51_07_00_00_00_00_00_00;
@@ -80,9 +81,11 @@ pub fn propose_slots(groups: &[GroupId]) -> Option<Vec<GroupId>> {
     if sorted.is_empty() {
         return None;
     }
+
     let ring: Ring<u64, StableBuildHasher> =
         RingBuilder::new(StableBuildHasher).vnodes(VNODES).nodes_iter(sorted.iter().map(|g| g.0)).build();
     let bound = load_bound(sorted.len());
+
     let mut load = vec![0usize; sorted.len()];
     let mut table = Vec::with_capacity(usize::from(SLOTS));
     for slot in 0..u64::from(SLOTS) {
@@ -93,6 +96,7 @@ pub fn propose_slots(groups: &[GroupId]) -> Option<Vec<GroupId>> {
     Some(table)
 }
 
+/// Hashes `slot` until the ring returns a group below `bound`. Returns the position of that group in `groups`.
 fn first_with_room(
     ring: &Ring<u64, StableBuildHasher>,
     groups: &[GroupId],

@@ -1,4 +1,6 @@
-//! The group of each slot of a keyspace.
+//! The table that assigns each slot of a keyspace to a group. Every request is routed by it.
+//!
+//! A table never changes, so all copies of a cluster map share it. A slot move creates a new table.
 
 use fulcrum_types::{GroupId, SLOTS, Slot, SlotSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -21,7 +23,7 @@ impl PartialEq for SlotTable {
 }
 
 impl SlotTable {
-    fn of(groups: Vec<GroupId>) -> Self {
+    fn new_unchecked(groups: Vec<GroupId>) -> Self {
         Self { groups: groups.into(), sets: Arc::default() }
     }
 
@@ -29,7 +31,7 @@ impl SlotTable {
     /// slot.
     #[must_use]
     pub fn new(groups: Vec<GroupId>) -> Option<Self> {
-        (groups.len() == usize::from(SLOTS)).then(|| Self::of(groups))
+        (groups.len() == usize::from(SLOTS)).then(|| Self::new_unchecked(groups))
     }
 
     /// Creates a table from ranges `(first slot, number of slots, group)`. Returns `None` unless they cover every slot
@@ -95,8 +97,10 @@ impl SlotTable {
     #[must_use]
     pub fn assigned(&self, slots: SlotSet, group: GroupId) -> Self {
         let mut groups = self.groups.to_vec();
-        slots.iter().for_each(|slot| groups[usize::from(slot.0)] = group);
-        Self::of(groups)
+        for slot in slots.iter() {
+            groups[usize::from(slot.0)] = group;
+        }
+        Self::new_unchecked(groups)
     }
 }
 

@@ -65,8 +65,11 @@ impl VersionVector {
     /// The vector includes every write of every actor below this id.
     #[must_use]
     pub fn retired_below(&self) -> DataId {
-        let special = self.entries.iter().rev().take_while(|dot| dot.actor >= RETIRED).last();
-        DataId(special.filter(|dot| dot.actor == RETIRED).map_or(0, |dot| dot.counter))
+        // The entries are sorted, so the special one is at or near the end.
+        match self.entries.iter().rev().find(|dot| dot.actor <= RETIRED) {
+            Some(dot) if dot.actor == RETIRED => DataId(dot.counter),
+            _ => DataId::ZERO,
+        }
     }
 
     /// Includes every write of every actor below `actor`.
@@ -84,6 +87,7 @@ impl VersionVector {
         if self.covers(dot) {
             return;
         }
+
         match self.position(dot.actor) {
             Ok(at) => self.entries[at].counter = dot.counter,
             Err(at) => self.entries.insert(at, dot),
@@ -153,6 +157,7 @@ impl FromIterator<Dot> for VersionVector {
         let mut entries: Vec<Dot> = dots.into_iter().filter(|dot| dot.counter > 0).collect();
         entries.sort_unstable_by_key(|dot| (dot.actor, std::cmp::Reverse(dot.counter)));
         entries.dedup_by_key(|dot| dot.actor);
+
         let mut vector = Self { entries };
         vector.drop_retired();
         vector

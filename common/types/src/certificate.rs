@@ -15,13 +15,17 @@
 use crate::configuration::Member;
 use crate::ids::Epoch;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// The combined reports of all replicas of a group about the group's epochs.
 #[derive(Clone, Debug, Default)]
 pub struct LossReports {
+    /// The epochs that a replica has reported as empty.
     empty: BTreeSet<Epoch>,
+    /// The winner of each election.
     won: BTreeMap<Epoch, Member>,
-    never_led: Vec<(Member, Epoch, Epoch)>,
+    /// Members, and the epochs in which they never served as primary.
+    never_led: Vec<(Member, RangeInclusive<Epoch>)>,
     /// Maps each epoch whose primary has reported its lost writes to the newest epoch that it reported against. A
     /// report against an epoch lists the primary's entries that are missing from that epoch's history.
     reported: BTreeMap<Epoch, Epoch>,
@@ -41,7 +45,7 @@ impl LossReports {
 
     /// Records that `member` never served as primary in the epochs `first` through `last`.
     pub fn never_led(&mut self, member: Member, first: Epoch, last: Epoch) {
-        self.never_led.push((member, first, last));
+        self.never_led.push((member, first..=last));
     }
 
     /// Records that the primary of `epoch` has reported which of its entries are missing from the history of epoch
@@ -79,11 +83,11 @@ impl LossReports {
     }
 
     fn is_empty_epoch(&self, epoch: Epoch) -> bool {
-        let never_led = |winner: &Member| {
-            let mut reports = self.never_led.iter();
-            reports.any(|(member, first, last)| member == winner && (*first..=*last).contains(&epoch))
-        };
-        self.empty.contains(&epoch) || self.won.get(&epoch).is_some_and(never_led)
+        if self.empty.contains(&epoch) {
+            return true;
+        }
+        let Some(winner) = self.won.get(&epoch) else { return false };
+        self.never_led.iter().any(|(member, epochs)| member == winner && epochs.contains(&epoch))
     }
 }
 

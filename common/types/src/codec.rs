@@ -149,9 +149,14 @@ pub fn sharing<T>(input: &Bytes, decode: impl FnOnce(&[u8]) -> T) -> T {
 /// For `#[serde(deserialize_with)]`: decodes a byte string that can be large. Within [`sharing`], it needs no copy.
 pub fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let bytes = <&[u8]>::deserialize(from)?;
-    let slice_of = |input: &Bytes| input.as_ptr_range().contains(&bytes.as_ptr()).then(|| input.slice_ref(bytes));
-    let slice = if bytes.len() < SHARED_MIN { None } else { INPUT.with_borrow(slice_of) };
-    Ok(slice.unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
+    if bytes.len() < SHARED_MIN {
+        return Ok(Bytes::copy_from_slice(bytes));
+    }
+
+    Ok(INPUT.with_borrow(|input| {
+        let is_within_input = input.as_ptr_range().contains(&bytes.as_ptr());
+        if is_within_input { input.slice_ref(bytes) } else { Bytes::copy_from_slice(bytes) }
+    }))
 }
 
 /// Removes a value from the start of `rest`.
@@ -172,7 +177,8 @@ pub fn checked<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
     is_valid: impl FnOnce(&T) -> bool,
 ) -> Result<T, D::Error> {
-    Some(T::deserialize(from)?).filter(is_valid).ok_or_else(|| D::Error::custom("a value is out of range"))
+    let value = T::deserialize(from)?;
+    if is_valid(&value) { Ok(value) } else { Err(D::Error::custom("a value is out of range")) }
 }
 
 /// For `#[serde(deserialize_with)]`: rejects an empty list.

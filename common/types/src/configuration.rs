@@ -24,8 +24,7 @@ impl Member {
     /// Creates a member from its node and data id.
     #[must_use]
     pub fn new(node: impl Into<NodeId>, data: impl Into<DataId>) -> Self {
-        let (node, data) = (node.into(), data.into());
-        Self { node, data }
+        Self { node: node.into(), data: data.into() }
     }
 }
 
@@ -111,7 +110,7 @@ impl GroupConfiguration {
     /// Whether `node` is in the in-sync set, regardless of its data id.
     #[must_use]
     pub fn is_in_sync(&self, node: NodeId) -> bool {
-        self.in_sync.iter().any(|m| m.node == node)
+        self.in_sync.iter().any(|member| member.node == node)
     }
 
     /// Whether this member, with this data id, is in the in-sync set.
@@ -154,6 +153,6 @@ impl GroupConfiguration {
     /// The primary, with the data id that the in-sync set lists.
     #[must_use]
     pub fn listed_primary(&self) -> Option<Member> {
-        self.in_sync.iter().find(|m| Some(m.node) == self.primary).copied()
+        self.in_sync.iter().find(|member| Some(member.node) == self.primary).copied()
     }
 }

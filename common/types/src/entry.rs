@@ -6,6 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// Approximate size of an entry without its payload.
+const ENTRY_HEADER_BYTES: usize = 32;
+
 /// Epoch and index of a log entry. Two logs that contain the same position also agree on every entry before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LogPosition {
@@ -19,8 +22,7 @@ impl LogPosition {
     /// The position with this epoch and index.
     #[must_use]
     pub fn new(epoch: impl Into<Epoch>, index: impl Into<Index>) -> Self {
-        let (epoch, index) = (epoch.into(), index.into());
-        Self { epoch, index }
+        Self { epoch: epoch.into(), index: index.into() }
     }
 }
 
@@ -45,7 +47,7 @@ impl Payload {
     pub fn len(&self) -> usize {
         match self {
             Payload::Noop => 0,
-            Payload::Command(b) => b.len(),
+            Payload::Command(command) => command.len(),
         }
     }
 
@@ -71,6 +73,6 @@ impl Entry {
     /// Approximate size in a message or in the log, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        self.payload.len() + 32
+        self.payload.len() + ENTRY_HEADER_BYTES
     }
 }

@@ -249,6 +249,7 @@ impl RequestError {
             RequestError::WrongGroup { .. } | RequestError::NotPrimary { .. } | RequestError::CannotServe { .. } => {
                 ErrorAction::Redirect
             }
+
             RequestError::NotReady
             | RequestError::Fenced
             | RequestError::NotEnoughReplicas { .. }
@@ -263,6 +264,7 @@ impl RequestError {
             | RequestError::Stopped { .. }
             | RequestError::ReceiptViolated { .. }
             | RequestError::Unreachable { .. } => ErrorAction::Retry,
+
             RequestError::HistoryLost { .. }
             | RequestError::Compacted { .. }
             | RequestError::BackupCutExpired { .. }
@@ -278,6 +280,7 @@ impl RequestError {
             | RequestError::Unauthenticated
             | RequestError::Denied { .. }
             | RequestError::OutcomeExpired => ErrorAction::FixRequest,
+
             RequestError::Aborted { cause, .. } if cause.is_worth_a_retry() => ErrorAction::RestartTransaction,
             RequestError::Aborted { .. } => ErrorAction::FixRequest,
             RequestError::Unknown { .. } | RequestError::Unfinished { .. } => ErrorAction::CheckOutcome,
@@ -327,9 +330,7 @@ impl RequestError {
             RequestError::Unreachable { .. } => "UNREACHABLE",
         }
     }
-}
 
-impl RequestError {
     /// Returns only the cause of the error, for embedding in another error's message. The outer error states whether
     /// the request was applied and what to do next.
     #[must_use]
@@ -456,7 +457,7 @@ impl fmt::Display for Cause<'_> {
 /// Says what failed, whether the request was applied, and what to do next.
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let next = match self {
+        let advice = match self {
             // In these variants, `reason` is already the complete message.
             RequestError::Invalid { reason }
             | RequestError::Unreachable { reason }
@@ -474,6 +475,7 @@ impl fmt::Display for RequestError {
                     Cause(self)
                 );
             }
+
             RequestError::WrongGroup { .. } => "the request was not applied; refresh the cluster map and retry",
             RequestError::NotPrimary { .. } => "the request was not applied; if retries fail, see `fulcrum status`",
             RequestError::SlotMoving => "the request was not applied; retry (see `fulcrum move list` if retries fail)",
@@ -546,7 +548,8 @@ impl fmt::Display for RequestError {
             RequestError::Denied { .. } => "the request was not applied; ask an operator to grant this right",
             RequestError::ReceiptViolated { .. } => "retry, and report this error to an operator",
         };
-        write!(f, "{}; {next}", Cause(self))
+
+        write!(f, "{}; {advice}", Cause(self))
     }
 }
 

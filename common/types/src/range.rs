@@ -115,8 +115,10 @@ impl KeyRange {
     #[must_use]
     pub fn intersect(self, other: Self) -> Self {
         let start = self.start.max(other.start);
-        let end = [self.end, other.end].into_iter().filter(|end| !end.is_empty()).min();
-        Self { end: end.map(|end| end.max(start.clone())).unwrap_or_default(), start }
+        match [self.end, other.end].into_iter().filter(|end| !end.is_empty()).min() {
+            Some(end) => Self { end: end.max(start.clone()), start },
+            None => Self { start, end: Bytes::new() },
+        }
     }
 
     /// Whether `key` is in the range.

@@ -12,53 +12,47 @@ use bytes::Bytes;
 /// Size of the fixed fields of one key, row, write or change.
 const ITEM_BYTES: usize = 64;
 
-fn total<T>(items: &[T], bytes: impl Fn(&T) -> usize) -> usize {
+/// The size of a list: the fixed fields of each item, plus its `bytes`.
+fn list_bytes<T>(items: &[T], bytes: impl Fn(&T) -> usize) -> usize {
     items.iter().map(|item| ITEM_BYTES + bytes(item)).sum()
 }
 
-fn of_value(value: Option<&Versioned>) -> usize {
+fn value_bytes(value: Option<&Versioned>) -> usize {
     value.map_or(0, |value| value.value.len())
 }
 
-fn of_row((key, value): &(Bytes, Versioned)) -> usize {
+fn row_bytes((key, value): &(Bytes, Versioned)) -> usize {
     key.len() + value.value.len()
 }
 
-fn of_siblings(siblings: &Siblings) -> usize {
-    siblings.context.len() + total(&siblings.values, |sibling| sibling.value.len())
+fn siblings_bytes(siblings: &Siblings) -> usize {
+    siblings.context.len() + list_bytes(&siblings.values, |sibling| sibling.value.len())
 }
 
-fn of_change(change: &Change) -> usize {
-    match &change.kind {
-        ChangeKind::Put(value) => change.key.len() + value.value.len(),
-        ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => change.key.len(),
-    }
-}
-
-fn of_mutation(mutation: &Mutation) -> usize {
+fn mutation_bytes(mutation: &Mutation) -> usize {
     mutation.value().map_or(0, Bytes::len)
 }
 
-fn of_condition(condition: &Condition) -> usize {
+fn condition_bytes(condition: &Condition) -> usize {
     match condition {
         Condition::ValueIs(value) => value.len(),
         _ => 0,
     }
 }
 
-fn of_write(op: &WriteOp) -> usize {
-    op.key.len() + op.context.len() + of_mutation(&op.mutation) + of_condition(&op.condition)
+fn write_bytes(op: &WriteOp) -> usize {
+    op.key.len() + op.context.len() + mutation_bytes(&op.mutation) + condition_bytes(&op.condition)
 }
 
-fn of_range(range: &KeyRange) -> usize {
+fn range_bytes(range: &KeyRange) -> usize {
     range.start.len() + range.end.len()
 }
 
-fn of_part(part: &Part) -> usize {
-    total(&part.reads, |read| read.key.len())
-        + total(&part.ranges, |check| of_range(&check.range))
-        + total(&part.conditions, |one| one.key.len() + of_condition(&one.condition))
-        + total(&part.writes, |write| write.key.len() + of_mutation(&write.mutation))
+fn part_bytes(part: &Part) -> usize {
+    list_bytes(&part.reads, |read| read.key.len())
+        + list_bytes(&part.ranges, |check| range_bytes(&check.range))
+        + list_bytes(&part.conditions, |check| check.key.len() + condition_bytes(&check.condition))
+        + list_bytes(&part.writes, |write| write.key.len() + mutation_bytes(&write.mutation))
 }
 
 impl Operation {
@@ -67,14 +61,16 @@ impl Operation {
     pub fn bytes(&self) -> usize {
         match self {
             Operation::Read(read) => match &read.query {
-                Query::Get { keys, .. } => total(keys, Bytes::len) + size_of::<crate::Dot>() * read.seen_clock.len(),
+                Query::Get { keys, .. } => {
+                    list_bytes(keys, Bytes::len) + size_of::<crate::Dot>() * read.seen_clock.len()
+                }
                 _ => size_of::<crate::Dot>() * read.seen_clock.len(),
             },
-            Operation::Write(requests) => requests.iter().map(|request| total(&request.ops, of_write)).sum(),
-            Operation::Transaction(TransactionOperation::Transact(request)) => of_part(&request.part),
-            Operation::Transaction(TransactionOperation::Prepare(request)) => of_part(&request.part),
+            Operation::Write(requests) => requests.iter().map(|request| list_bytes(&request.ops, write_bytes)).sum(),
+            Operation::Transaction(TransactionOperation::Transact(request)) => part_bytes(&request.part),
+            Operation::Transaction(TransactionOperation::Prepare(request)) => part_bytes(&request.part),
             Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
-                total(keys, Bytes::len) + total(ranges, |query| of_range(&query.range))
+                list_bytes(keys, Bytes::len) + list_bytes(ranges, |query| range_bytes(&query.range))
             }
             _ => 0,
         }
@@ -87,16 +83,18 @@ impl Answer {
     #[must_use]
     pub fn read_bytes(&self) -> usize {
         match self {
-            Answer::Values(values) => total(values, |value| of_value(value.as_ref())),
-            Answer::Rows { rows, .. } => total(rows, of_row),
-            Answer::Objects(objects) => total(objects, of_siblings),
-            Answer::ObjectRows { rows, .. } => total(rows, |(key, siblings)| key.len() + of_siblings(siblings)),
-            Answer::Changes { changes, .. } => total(changes, of_change),
+            Answer::Values(values) => list_bytes(values, |value| value_bytes(value.as_ref())),
+            Answer::Rows { rows, .. } => list_bytes(rows, row_bytes),
+            Answer::Objects(objects) => list_bytes(objects, siblings_bytes),
+            Answer::ObjectRows { rows, .. } => list_bytes(rows, |(key, siblings)| key.len() + siblings_bytes(siblings)),
+            Answer::Changes { changes, .. } => list_bytes(changes, Change::bytes),
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
-                total(&found.observed, |observed| of_value(observed.value.as_ref()))
-                    + total(&found.ranges, |range| of_range(&range.check.range) + total(&range.rows, of_row))
+                list_bytes(&found.observed, |observed| value_bytes(observed.value.as_ref()))
+                    + list_bytes(&found.ranges, |range| {
+                        range_bytes(&range.check.range) + list_bytes(&range.rows, row_bytes)
+                    })
             }
-            Answer::Cut(CutAnswer::Page(page)) => total(&page.rows, of_row),
+            Answer::Cut(CutAnswer::Page(page)) => list_bytes(&page.rows, row_bytes),
             _ => 0,
         }
     }
@@ -111,6 +109,7 @@ impl Answer {
             Answer::ObjectRows { rows, .. } => {
                 rows.iter_mut().flat_map(|(key, siblings)| sibling_strings(siblings).chain([key])).for_each(visit);
             }
+
             Answer::Changes { changes, .. } => {
                 for change in changes {
                     visit(&mut change.key);
@@ -119,10 +118,14 @@ impl Answer {
                     }
                 }
             }
+
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
-                found.observed.iter_mut().flat_map(|one| &mut one.value).for_each(|found| visit(&mut found.value));
+                for versioned in found.observed.iter_mut().flat_map(|observed| &mut observed.value) {
+                    visit(&mut versioned.value);
+                }
                 found.ranges.iter_mut().flat_map(|range| &mut range.rows).flat_map(row_strings).for_each(visit);
             }
+
             Answer::Cut(CutAnswer::Page(page)) => {
                 let intents = page.intents.iter_mut().flat_map(|intent| &mut intent.becomes);
                 page.rows.iter_mut().flat_map(row_strings).chain(intents.map(|put| &mut put.value)).for_each(visit);

@@ -5,7 +5,11 @@
 
 use std::fmt;
 
+/// The format version that Fulcrum writes.
 const VERSION: &str = "00";
+/// The standard forbids this version.
+const INVALID_VERSION: &str = "ff";
+/// The flag of a trace that is recorded.
 const SAMPLED: u8 = 1;
 /// Trace id, span id and flags.
 const BYTES: usize = 16 + 8 + 1;
@@ -32,20 +36,17 @@ impl TraceContext {
     /// fields and ignores the rest, as the W3C standard requires.
     #[must_use]
     pub fn from_traceparent(text: &str) -> Option<Self> {
-        let (version, rest) = text.trim().split_once('-')?;
-        let mut fields = rest.splitn(4, '-');
-        let (trace, span, flags) = (fields.next()?, fields.next()?, fields.next()?);
-        let hex = |text: &str, digits| {
-            let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-            text.len() == digits && text.bytes().all(is_digit)
-        };
-        let known = hex(version, 2) && version != "ff" && (version != VERSION || fields.next().is_none());
-        if !known || !hex(trace, 32) || !hex(span, 16) || !hex(flags, 2) {
+        let mut fields = text.trim().split('-');
+        let version = hex_field(fields.next()?, 2)?;
+        let trace = u128::from_str_radix(hex_field(fields.next()?, 32)?, 16).ok()?;
+        let span = u64::from_str_radix(hex_field(fields.next()?, 16)?, 16).ok()?;
+        let flags = u8::from_str_radix(hex_field(fields.next()?, 2)?, 16).ok()?;
+
+        let has_more_fields = fields.next().is_some();
+        if version == INVALID_VERSION || (version == VERSION && has_more_fields) {
             return None;
         }
-        let sampled = u8::from_str_radix(flags, 16).ok()? & SAMPLED != 0;
-        let (trace, span) = (u128::from_str_radix(trace, 16).ok()?, u64::from_str_radix(span, 16).ok()?);
-        Self::new(trace, span, sampled)
+        Self::new(trace, span, flags & SAMPLED != 0)
     }
 
     /// Parses the output of [`TraceContext::to_bytes`]. Returns `None` for malformed input.
@@ -79,10 +80,16 @@ impl TraceContext {
     }
 }
 
+/// Returns `text` if it consists of exactly this many lowercase hexadecimal digits.
+fn hex_field(text: &str, digits: usize) -> Option<&str> {
+    let is_hex = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    (is_hex && text.len() == digits).then_some(text)
+}
+
 /// Writes the value of a `traceparent` header.
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let flags = u8::from(self.sampled);
+        let flags = if self.sampled { SAMPLED } else { 0 };
         write!(f, "{VERSION}-{:032x}-{:016x}-{flags:02x}", self.trace, self.span)
     }
 }

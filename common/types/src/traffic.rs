@@ -48,6 +48,8 @@ impl Traffic {
         let mut hot_slots: Vec<_> = slots.into_iter().filter(|(_, rate)| *rate != Rate::default()).collect();
         hot_slots.sort_unstable_by_key(|(slot, rate)| (Reverse(rate.bytes), *slot));
         let by_bytes: Vec<Slot> = hot_slots.iter().take(HOT_SLOTS).map(|(slot, _)| *slot).collect();
+
+        // A slot stays if it is among the hottest by either measure.
         hot_slots.sort_by_key(|(_, rate)| Reverse(rate.requests));
         let ranked = hot_slots.into_iter().enumerate();
         let kept = ranked.filter(|(rank, (slot, _))| *rank < HOT_SLOTS || by_bytes.contains(slot));

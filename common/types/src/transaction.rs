@@ -38,8 +38,7 @@ impl TransactionId {
     /// The id with these parts.
     #[must_use]
     pub fn new(begun_at_ms: u64, client: impl Into<ClientId>, sequence: impl Into<Sequence>) -> Self {
-        let (client, sequence) = (client.into(), sequence.into());
-        Self { begun_at_ms, client, sequence }
+        Self { begun_at_ms, client: client.into(), sequence: sequence.into() }
     }
 }
 
@@ -54,12 +53,12 @@ impl FromStr for TransactionId {
 
     /// Parses the output of `Display`.
     fn from_str(s: &str) -> Result<Self, String> {
-        let wrong = || format!("'{s}' is not a transaction id; use three numbers, for example 1764073860123-7-42");
-        let mut numbers = s.split('-').map(|part| part.parse::<u64>().map_err(|_| wrong()));
-        let mut next = || numbers.next().unwrap_or_else(|| Err(wrong()));
+        let malformed = || format!("'{s}' is not a transaction id; use three numbers, for example 1764073860123-7-42");
+        let mut numbers = s.split('-').map(|part| part.parse::<u64>().map_err(|_| malformed()));
+        let mut next = || numbers.next().unwrap_or_else(|| Err(malformed()));
         let id = TransactionId::new(next()?, next()?, next()?);
         if numbers.next().is_some() {
-            return Err(wrong());
+            return Err(malformed());
         }
         Ok(id)
     }
@@ -89,8 +88,7 @@ impl Participant {
     /// Creates a participant from its keyspace and group.
     #[must_use]
     pub fn new(keyspace: impl Into<KeyspaceId>, group: impl Into<GroupId>) -> Self {
-        let (keyspace, group) = (keyspace.into(), group.into());
-        Self { keyspace, group }
+        Self { keyspace: keyspace.into(), group: group.into() }
     }
 }
 
@@ -145,8 +143,7 @@ impl KeyWrite {
     /// Creates a write from its key and mutation.
     #[must_use]
     pub fn new(key: impl Into<Bytes>, mutation: Mutation) -> Self {
-        let key = key.into();
-        Self { key, mutation }
+        Self { key: key.into(), mutation }
     }
 }
 

@@ -150,8 +150,7 @@ impl WatchPosition {
     /// Whether the watch reports changes of `key`, which is in `slot`.
     #[must_use]
     pub fn has_loaded(&self, key: &[u8], slot: Slot) -> bool {
-        let mut loading = self.loading.iter();
-        loading.all(|(through, slots)| key <= through.as_ref() || !slots.contains(slot))
+        self.loading.iter().all(|(through, slots)| key <= through.as_ref() || !slots.contains(slot))
     }
 
     /// Records that the initial state of `slots` was sent through the key `through`.
@@ -211,6 +210,7 @@ impl std::error::Error for NotAToken {}
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "w1;{};", self.map_version.0)?;
+
         for (at, (group, position)) in self.groups.iter().enumerate() {
             let comma = if at == 0 { "" } else { "," };
             let LogPosition { epoch, index } = position.cursor.position;
@@ -225,7 +225,11 @@ impl fmt::Display for WatchToken {
                 }
             }
         }
-        self.slot.map_or(Ok(()), |slot| write!(f, ";{}", slot.0))
+
+        if let Some(slot) = self.slot {
+            write!(f, ";{}", slot.0)?;
+        }
+        Ok(())
     }
 }
 
@@ -243,6 +247,7 @@ fn parse(text: &str) -> Option<WatchToken> {
         Some((groups, slot)) => (groups, Some(Slot(slot.parse().ok()?))),
         None => (groups, None),
     };
+
     let groups = groups.split(',').filter(|group| !group.is_empty());
     Some(WatchToken {
         map_version: MapVersion(map_version.parse().ok()?),
@@ -251,11 +256,13 @@ fn parse(text: &str) -> Option<WatchToken> {
     })
 }
 
+/// Parses `<group>=<epoch>.<index>[+<part>][~<key>:<slots>]...`.
 fn parse_group(text: &str) -> Option<(GroupId, WatchPosition)> {
     let (group, position) = text.split_once('=')?;
     let mut parts = position.split('~');
     let position = parts.next()?;
     let loading = parts.map(parse_loading).collect::<Option<_>>()?;
+
     let (position, part) = match position.split_once('+') {
         Some((position, part)) => (position, Some(part.parse().ok()?)),
         None => (position, None),
@@ -266,6 +273,7 @@ fn parse_group(text: &str) -> Option<(GroupId, WatchPosition)> {
     Some((GroupId(group.parse().ok()?), WatchPosition { cursor, loading }))
 }
 
+/// Parses `<key>[:<slots>]`.
 fn parse_loading(text: &str) -> Option<(Bytes, SlotSet)> {
     match text.split_once(':') {
         Some((through, slots)) => Some((from_hex(through)?, SlotSet::from_bytes(&from_hex(slots)?)?)),

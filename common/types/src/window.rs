@@ -33,8 +33,12 @@ pub fn page_cost(bytes: usize) -> u64 {
 /// The latency of one kind of work when it does not queue.
 #[derive(Clone, Debug, Default)]
 pub struct Baseline {
+    /// `None` before the first response.
     usual: Option<Duration>,
-    lowest: [Duration; 2],
+    /// The lowest latency of the current period.
+    lowest: Duration,
+    /// The lowest latency of the previous period.
+    previous_lowest: Duration,
     next_period: Mono,
 }
 
@@ -46,10 +50,11 @@ impl Baseline {
     pub fn observe(&mut self, now: Mono, latency: Duration, is_unloaded: bool) -> Duration {
         if now >= self.next_period {
             self.next_period = now + PERIOD;
-            self.lowest = [latency, self.usual.map_or(latency, |_| self.lowest[0])];
+            self.previous_lowest = if self.usual.is_some() { self.lowest } else { latency };
+            self.lowest = latency;
         }
-        self.lowest[0] = self.lowest[0].min(latency);
-        let ceiling = 2 * self.lowest[0].min(self.lowest[1]);
+        self.lowest = self.lowest.min(latency);
+        let ceiling = 2 * self.lowest.min(self.previous_lowest);
 
         let mut usual = self.usual.unwrap_or(latency);
         if is_unloaded {
@@ -79,6 +84,7 @@ pub struct Admitted {
 #[derive(Clone, Debug, Default)]
 struct Probe {
     round_began: Mono,
+    /// Whether some work of this round trip has found a short queue.
     was_short: bool,
     /// The gain is 1, halved this many times.
     halvings: u32,
@@ -150,9 +156,11 @@ impl Window {
     /// Counts work as in flight, even if the window is full.
     pub fn admit(&mut self, now: Mono, cost: u64) -> Admitted {
         let ahead = self.in_flight;
-        if ahead >= self.size && now >= self.opens_at() {
+        let is_stalled = ahead >= self.size && now >= self.opens_at();
+        if is_stalled {
             self.size = 2 * ahead;
         }
+
         self.in_flight += cost;
         self.advanced_at = now;
         if self.in_flight >= self.size {
@@ -166,7 +174,9 @@ impl Window {
     pub fn release(&mut self, now: Mono, work: Admitted) {
         self.in_flight -= work.cost;
         self.advanced_at = now;
-        if std::mem::take(&mut self.is_closed) {
+
+        if self.is_closed {
+            self.is_closed = false;
             self.burst_at = now + BURST_WAIT;
         }
         if self.in_flight <= self.size / 5 {

@@ -114,10 +114,11 @@ impl Mutation {
     /// [`WriteOutcome::NotIncremented`], if the value is not a counter or the result would overflow.
     pub fn add_to_counter(value: Option<&[u8]>, by: i64) -> Result<i64, WriteOutcome> {
         let parse = |value| std::str::from_utf8(value).ok()?.parse::<i64>().ok();
-        let counter = value.map_or(Some(0), parse);
-        let counter = counter.ok_or(WriteOutcome::NotIncremented { overflow: false })?;
-        let sum = counter.checked_add(by);
-        sum.ok_or(WriteOutcome::NotIncremented { overflow: true })
+        let counter = match value {
+            Some(value) => parse(value).ok_or(WriteOutcome::NotIncremented { overflow: false })?,
+            None => 0,
+        };
+        counter.checked_add(by).ok_or(WriteOutcome::NotIncremented { overflow: true })
     }
 
     /// The new value. `None` unless the mutation is a put.
@@ -137,12 +138,16 @@ impl Mutation {
             let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
             now_ms.saturating_add(ttl_ms).max(1)
         };
+
         match self {
             Mutation::Put { ttl, .. } => ttl.map_or(0, after),
             Mutation::PutUntil { expires_at_ms, .. } => (*expires_at_ms).max(1),
             Mutation::Delete => 0,
             Mutation::Increment { ttl, .. } => current_ms.unwrap_or_else(|| ttl.map_or(0, after)),
-            Mutation::Renew { ttl } => current_ms.filter(|at| *at != 0).map_or(0, |at| at.max(after(*ttl))),
+            Mutation::Renew { ttl } => match current_ms {
+                None | Some(0) => 0,
+                Some(current_ms) => current_ms.max(after(*ttl)),
+            },
         }
     }
 }

@@ -6,7 +6,7 @@
 //! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change
 //! is complete. The cluster map holds all state, so any router can continue after a crash.
 
-use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
+use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, invalid_value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
 use serde::{Deserialize, Serialize};
 
@@ -27,14 +27,14 @@ pub struct Alteration {
 }
 
 impl KeyspaceSpec {
-    /// Returns `current` with the options of this spec applied. If the spec omits an option and `current` has the
-    /// default value for it, the option takes the default for the new mode and replication factor.
-    fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
+    /// Rejects options that are fixed when the keyspace is created.
+    fn check_changeable(&self, current: &KeyspaceOptions) -> Result<(), OptionsError> {
         let is_other_kind = |mode: Mode| mode.is_ordered() != current.mode.is_ordered();
         if self.mode.as_ref().is_some_and(|mode| mode.parse().is_ok_and(is_other_kind)) {
             let reason = format!("a keyspace cannot change to or from leaderless; {COPY_INSTEAD}");
-            return Err(value("mode", reason));
+            return Err(invalid_value("mode", reason));
         }
+
         let changeable = KeyspaceSpec {
             mode: self.mode.clone(),
             replication_factor: self.replication_factor,
@@ -47,27 +47,43 @@ impl KeyspaceSpec {
         if *self != changeable {
             let reason = "only mode, replication_factor, default_level, min_in_sync, wait_after_restart and \
                           primary_zone can be changed; `fulcrum keyspace scale` changes the number of groups";
-            return Err(value("options", reason));
+            return Err(invalid_value("options", reason));
         }
-        let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
-        let own_level = Some(current.default_level).filter(|level| *level != defaults.default_level);
-        let mode = self.mode.clone().unwrap_or_else(|| current.mode.to_string());
+        Ok(())
+    }
+
+    /// Fills in the options that this spec omits. An option that has its default value in `current` stays omitted, so
+    /// that it takes the default for the new mode and replication factor.
+    fn inheriting_from(&self, current: &KeyspaceOptions) -> Self {
+        let mut spec = self.clone();
+        let mode = spec.mode.get_or_insert_with(|| current.mode.to_string());
         let is_voting = mode.parse().is_ok_and(Mode::is_voting);
-        let own_min = Some(current.min_in_sync).filter(|min| *min != defaults.min_in_sync && !is_voting);
-        let chosen = KeyspaceSpec {
-            mode: Some(mode),
-            replication_factor: self.replication_factor.or(Some(current.replication_factor)),
-            default_level: changeable.default_level.or(own_level.map(|level| level.to_string())),
-            min_in_sync: self.min_in_sync.or(own_min),
-            primary_zone: changeable.primary_zone.or_else(|| current.primary_zone.clone()),
-            ..KeyspaceSpec::default()
+        spec.replication_factor.get_or_insert(current.replication_factor);
+        if spec.primary_zone.is_none() {
+            spec.primary_zone.clone_from(&current.primary_zone);
         }
-        .resolve()?;
+
+        let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
+        if current.default_level != defaults.default_level {
+            spec.default_level.get_or_insert_with(|| current.default_level.to_string());
+        }
+        if current.min_in_sync != defaults.min_in_sync && !is_voting {
+            spec.min_in_sync.get_or_insert(current.min_in_sync);
+        }
+        spec
+    }
+
+    /// Returns `current` with the options of this spec applied.
+    fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
+        self.check_changeable(current)?;
+        let chosen = self.inheriting_from(current).resolve()?;
+
         // Earlier writes may be on only W of the old replicas. Other numbers would let quorum reads miss them.
         if !current.mode.is_ordered() && chosen.replication_factor != current.replication_factor {
             let reason = format!("a leaderless keyspace keeps its replication factor and its quorums; {COPY_INSTEAD}");
-            return Err(value("replication_factor", reason));
+            return Err(invalid_value("replication_factor", reason));
         }
+
         let options = KeyspaceOptions {
             mode: chosen.mode,
             replication_factor: chosen.replication_factor,
@@ -79,7 +95,7 @@ impl KeyspaceSpec {
         };
         options
             .validate()
-            .map_err(|error| value("mode", format!("{error}; only a new keyspace can set this option")))?;
+            .map_err(|error| invalid_value("mode", format!("{error}; only a new keyspace can set this option")))?;
         Ok(options)
     }
 }
@@ -116,9 +132,11 @@ impl Keyspace {
     pub fn begin_alter(&mut self, spec: &KeyspaceSpec) -> Result<(), OptionsError> {
         let target = spec.applied_to(self.target())?;
         let options = &mut self.options;
+
         // This option applies at once, because an operator clears it to end the wait of a group without a primary.
         options.wait_after_restart = target.wait_after_restart;
         options.primary_zone.clone_from(&target.primary_zone);
+
         // The numbers of `sync` and `async` can be invalid in `raft` and `paxos`, so they wait for the new mode.
         if !options.mode.is_voting() || target.mode.is_voting() {
             options.replication_factor = options.replication_factor.min(target.replication_factor);
@@ -127,6 +145,7 @@ impl Keyspace {
         if target.default_level != Level::Linearizable || !options.mode.may_lose_writes() {
             options.default_level = target.default_level;
         }
+
         if *options != target || self.alteration.becoming.is_some() {
             self.alteration.becoming = Some(target);
         }
@@ -136,12 +155,13 @@ impl Keyspace {
     /// Whether the option change must still wait for `group`. This is the case if the group has not changed its mode
     /// yet, or has too few in-sync replicas for the new options.
     fn waits_for(&self, group: &GroupConfiguration) -> bool {
-        let (now, target) = (&self.options, self.target());
+        let current = &self.options;
+        let target = self.target();
         let members = group.replicas.iter().filter(|node| group.is_in_sync(**node)).count();
         let lacks = |old: u32, new: u32| new > old && members < new as usize;
         group.mode_change != self.alteration.mode_change
-            || lacks(now.replication_factor, target.replication_factor)
-            || lacks(now.min_in_sync, target.min_in_sync)
+            || lacks(current.replication_factor, target.replication_factor)
+            || lacks(current.min_in_sync, target.min_in_sync)
     }
 
     /// Takes the next step of the change in progress, if the configurations of the groups allow it. Returns whether the
@@ -150,31 +170,44 @@ impl Keyspace {
         let Some(target) = self.alteration.becoming.clone() else {
             return false;
         };
+
         let from = self.requested_mode();
         let next = if from.can_change_to(target.mode) { target.mode } else { Mode::Sync };
+        let is_waiting = groups.iter().any(|group| self.waits_for(group));
+
+        // No mode change is left to request. The new options apply as soon as all groups provide them.
+        if next == from {
+            if is_waiting {
+                return false;
+            }
+            self.options = target;
+            self.alteration.becoming = None;
+            return true;
+        }
+
         // Start a change from `sync` to another mode only when all groups are ready and every replica is in sync. The
         // reasons: `async` disables transactions, and a group that is still in `async` cannot change to `raft` or
         // `paxos`. A return to the kind of mode that the keyspace still states cancels a change and need not wait.
         let stated = self.options.mode;
         let cancels = next == stated || (next.is_voting() && stated.is_voting());
-        let leaves_sync = from == Mode::Sync && next != from && !cancels;
+        let leaves_sync = from == Mode::Sync && !cancels;
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
-        let waits = groups.iter().any(|group| self.waits_for(group));
-        if (next == from && waits) || (leaves_sync && (waits || !groups.iter().all(is_whole))) {
+        if leaves_sync && (is_waiting || !groups.iter().all(is_whole)) {
             return false;
         }
-        if next == from {
-            self.options = target;
-            self.alteration.becoming = None;
-            return true;
-        }
+
+        self.request_mode(next);
+        true
+    }
+
+    /// Asks the groups to change their mode. A mode that guarantees less applies to clients at once.
+    fn request_mode(&mut self, next: Mode) {
         self.alteration.initial_mode = Some(self.initial_mode());
         let number = ModeChange::number_of(self.alteration.mode_change) + 1;
         self.alteration.mode_change = Some(ModeChange { number, to: next });
         if next.may_lose_writes() {
             self.options.mode = next;
         }
-        true
     }
 }
 

@@ -1,6 +1,6 @@
 //! The options of `leaderless` keyspaces, and the requests that each kind of keyspace accepts.
 
-use super::{Keyspace, KeyspaceOptions, OptionsError, contradiction, value};
+use super::{Keyspace, KeyspaceOptions, OptionsError, contradiction, invalid_value};
 use crate::map::ClusterMap;
 use fulcrum_types::{
     Condition, Conflicts, Feature, GroupId, Level, Mode, Mutation, Operation, Query, ReadRequest, RequestError, WriteOp,
@@ -11,24 +11,27 @@ impl KeyspaceOptions {
     pub(super) fn validate_leaderless(&self) -> Result<(), OptionsError> {
         let mode = || format!("mode = {}", self.mode);
         let only_leaderless = "only leaderless keyspaces have this option; omit it, or use mode = leaderless";
+
         for (option, quorum) in [("write_quorum", self.write_quorum), ("read_quorum", self.read_quorum)] {
-            let named = || format!("{option} = {quorum}");
+            let setting = || format!("{option} = {quorum}");
             if self.mode.is_ordered() && quorum != 0 {
-                return Err(contradiction(mode(), named(), only_leaderless));
+                return Err(contradiction(mode(), setting(), only_leaderless));
             }
             if !self.mode.is_ordered() && quorum == 0 {
-                return Err(value(option, "use 1 or more"));
+                return Err(invalid_value(option, "use 1 or more"));
             }
             if quorum > self.replication_factor {
                 let replicas = format!("replication_factor = {}", self.replication_factor);
                 let reason = format!("no request could succeed; use {option} <= replication_factor");
-                return Err(contradiction(named(), replicas, reason));
+                return Err(contradiction(setting(), replicas, reason));
             }
         }
+
         if self.mode.is_ordered() && self.conflicts != Conflicts::default() {
             let conflicts = format!("conflicts = {}", self.conflicts);
             return Err(contradiction(mode(), conflicts, only_leaderless));
         }
+
         if !self.mode.is_ordered() && self.primary_zone.is_some() {
             let reason = "leaderless groups have no primary, and routers use the nearest replica; omit primary_zone";
             return Err(contradiction(mode(), "primary_zone", reason));
@@ -102,7 +105,9 @@ impl Keyspace {
     pub fn check_operation(&self, operation: &Operation) -> Result<(), RequestError> {
         match operation {
             Operation::Read(read) => self.check_read(read),
-            Operation::Write(requests) => requests.iter().try_for_each(|one| self.check_batch(&one.ops, one.quorum)),
+            Operation::Write(requests) => {
+                requests.iter().try_for_each(|request| self.check_batch(&request.ops, request.quorum))
+            }
             Operation::Outcome { .. } if self.is_leaderless() => Err(needs_order(Feature::OutcomeLookups)),
             Operation::Transaction(_) if self.is_leaderless() => {
                 Err(RequestError::NoTransactions { keyspace: self.name.clone(), mode: Mode::Leaderless })
@@ -122,9 +127,13 @@ impl Keyspace {
             self.reject_if(!op.context.is_empty() && !op.is_restore(), Feature::CausalContexts)?;
             return self.reject_if(quorum != 0, Feature::Quorums);
         }
+
+        // These features need an order of writes.
         self.reject_if(op.condition != Condition::None || op.mutation.at_least().is_some(), Feature::Conditions)?;
         self.reject_if(matches!(op.mutation, Mutation::Increment { ttl: Some(_), .. }), Feature::ExpiringCounters)?;
         options.check_quorum("write_quorum", quorum, options.write_quorum)?;
+
+        // A keyspace holds either only counters or none.
         let advice = match (&op.mutation, options.conflicts == Conflicts::Counter) {
             (Mutation::Put { .. } | Mutation::PutUntil { .. }, true) => "use an increment or a delete",
             (Mutation::Increment { .. }, false) => {
@@ -132,7 +141,8 @@ impl Keyspace {
             }
             _ => return Ok(()),
         };
-        let (name, conflicts) = (&self.name, options.conflicts);
+        let name = &self.name;
+        let conflicts = options.conflicts;
         let reason = format!("keyspace '{name}' has conflicts = {conflicts}; the write was not applied; {advice}");
         Err(RequestError::Invalid { reason })
     }
@@ -147,8 +157,11 @@ impl Keyspace {
 
     fn check_read(&self, read: &ReadRequest) -> Result<(), RequestError> {
         let options = &self.options;
+        if options.mode.is_ordered() {
+            return self.reject_if(read.quorum != 0, Feature::Quorums);
+        }
+
         match read.query {
-            _ if options.mode.is_ordered() => self.reject_if(read.quorum != 0, Feature::Quorums),
             Query::Current(_) | Query::Changes(_) => Err(needs_order(Feature::Watches)),
             Query::Get { .. } | Query::Scan(_) => {
                 options.check_quorum("read_quorum", read.quorum, options.read_quorum_at(read.level))
@@ -167,8 +180,7 @@ impl Keyspace {
 }
 
 fn needs_order(feature: Feature) -> RequestError {
-    let mode = Mode::Leaderless;
-    RequestError::NotInMode { feature, mode }
+    RequestError::NotInMode { feature, mode: Mode::Leaderless }
 }
 
 impl ClusterMap {

@@ -67,7 +67,7 @@ impl Scaling {
     /// The scale in progress.
     #[must_use]
     pub fn running(&self) -> Option<&Scale> {
-        self.scale.as_ref().filter(|_| self.current.is_some())
+        if self.current.is_some() { self.scale.as_ref() } else { None }
     }
 
     /// The last move of a group that has decided a batch or has finished. [`MoveId::ZERO`] if there is none.
@@ -78,25 +78,28 @@ impl Scaling {
 
     /// Starts the first unfinished move of the scale, if there is one.
     pub(crate) fn start_move(&mut self) {
-        let next = self.scale.as_ref().and_then(|scale| scale.moves.first());
-        self.current = next.map(|next| SlotMove {
-            id: self.newest_move.next(),
+        let Some(next) = self.scale.as_ref().and_then(|scale| scale.moves.first()) else {
+            self.current = None;
+            return;
+        };
+
+        self.newest_move = self.newest_move.next();
+        self.current = Some(SlotMove {
+            id: self.newest_move,
             from: next.from,
             to: next.to,
             remaining: next.slots,
             ..SlotMove::default()
         });
-        self.newest_move = self.current.as_ref().map_or(self.newest_move, |started| started.id);
     }
 
     /// Cancels the move in progress and drops the later ones. Returns whether that has changed anything.
     pub(crate) fn cancel(&mut self) -> bool {
-        let (Some(_), Some(scale)) = (&self.current, &mut self.scale) else {
-            return false;
-        };
-        if scale.cancelled {
+        let Some(scale) = &mut self.scale else { return false };
+        if self.current.is_none() || scale.cancelled {
             return false;
         }
+
         scale.cancelled = true;
         scale.moves.truncate(1);
         self.cancel_move();
@@ -106,7 +109,8 @@ impl Scaling {
     /// Cancels only the move in progress. A later move copies its remaining slots again.
     pub(crate) fn cancel_move(&mut self) {
         if let Some(record) = &mut self.current {
-            (record.cancelled, record.sealed) = (true, SlotSet::EMPTY);
+            record.cancelled = true;
+            record.sealed = SlotSet::EMPTY;
             record.round += 1;
         }
     }
@@ -116,7 +120,11 @@ impl Keyspace {
     /// The move in progress, as its driver needs it. `None` if there is none, or if the keyspace was dropped.
     #[must_use]
     pub fn assignment(&self) -> Option<MoveAssignment> {
-        let record = self.scaling.current.clone().filter(|_| !self.dropping)?;
+        if self.dropping {
+            return None;
+        }
+
+        let record = self.scaling.current.clone()?;
         Some(MoveAssignment {
             source_slots: self.slots.set_of(record.from),
             destination_slots: self.slots.set_of(record.to),
@@ -137,10 +145,10 @@ impl Keyspace {
     /// whether the change was valid.
     pub(crate) fn change_move(&mut self, change: &MoveChange, groups: &[GroupId]) -> bool {
         let scaling = &mut self.scaling;
-        let (Some(record), Some(scale)) = (&mut scaling.current, &mut scaling.scale) else {
-            return false;
-        };
+        let Some(record) = &mut scaling.current else { return false };
+        let Some(scale) = &mut scaling.scale else { return false };
         let both_groups = [(record.from, record.id), (record.to, record.id)];
+
         match change {
             MoveChange::Claim { driver } => record.driver = *driver,
             MoveChange::Cancel => record.cancelled = true,
@@ -148,7 +156,8 @@ impl Keyspace {
                 if record.cancelled || !slots.is_subset(&record.remaining) {
                     return false;
                 }
-                (record.round, record.sealed) = (record.round + 1, **slots);
+                record.round += 1;
+                record.sealed = **slots;
                 return true;
             }
             MoveChange::Decide(seal) => {
@@ -174,7 +183,10 @@ impl Keyspace {
                 return true;
             }
         }
-        (record.round, record.sealed) = (record.round + 1, SlotSet::EMPTY);
+
+        // A seal is valid only in its own round.
+        record.round += 1;
+        record.sealed = SlotSet::EMPTY;
         true
     }
 
@@ -182,11 +194,13 @@ impl Keyspace {
     fn continue_scale(&mut self, groups: &[GroupId]) {
         let scaling = &mut self.scaling;
         scaling.start_move();
+
         let Some(scale) = &scaling.scale else { return };
         let awaits_slots = |group: GroupId| scale.moves.iter().any(|planned| planned.to == group);
         let (retired, kept): (Vec<GroupId>, Vec<GroupId>) =
             groups.iter().partition(|group| self.slots.set_of(**group).is_empty() && !awaits_slots(**group));
         scaling.retired.extend(retired);
+
         if scale.moves.is_empty() {
             self.options.groups = kept.len() as u32;
             scaling.uneven = scale.cancelled && (scaling.uneven || scale.slots_moved > 0);

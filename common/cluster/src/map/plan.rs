@@ -14,49 +14,71 @@ use std::hash::BuildHasher;
 /// Number of slots of each group.
 type Counts = BTreeMap<GroupId, usize>;
 
-/// Returns the moves after which exactly `groups` own slots. With `level`, the moves also even out the groups that have
+/// Returns the moves after which exactly `groups` own slots. With `even_out`, they also balance the groups that have
 /// slots before and after.
-pub(super) fn plan(table: &SlotTable, groups: &[GroupId], level: bool, traffic: &Traffic) -> Vec<PlannedMove> {
+pub(super) fn plan(table: &SlotTable, groups: &[GroupId], even_out: bool, traffic: &Traffic) -> Vec<PlannedMove> {
     let mut before = Counts::new();
     for slot in (0..SLOTS).map(Slot) {
         *before.entry(table.group_of(slot)).or_default() += 1;
     }
-    let after = shares(&before, groups, level);
+    let after = shares(&before, groups, even_out);
+
     let mut chooser = SlotChooser::new(&before, &after);
     chooser.spread_hot_slots(table, traffic);
-    in_order(chooser.fill(table), before)
+    order_by_benefit(chooser.fill(table), before)
 }
 
 /// Returns the number of slots that each of `groups` owns after the scale.
-fn shares(before: &Counts, groups: &[GroupId], level: bool) -> Counts {
+fn shares(before: &Counts, groups: &[GroupId], even_out: bool) -> Counts {
     let owned = |group: &GroupId| (*group, before.get(group).copied().unwrap_or(0));
     let mut after: Counts = groups.iter().map(owned).collect();
+
+    // The slots of leaving groups go to the emptiest groups.
     for _ in after.values().sum::<usize>()..usize::from(SLOTS) {
         if let Some(emptiest) = after.values_mut().min() {
             *emptiest += 1;
         }
     }
+
+    // The fullest group then gives up one slot at a time, while that evens out the groups.
     let share = usize::from(SLOTS) / groups.len().max(1);
     loop {
-        let fullest = after.iter().max_by_key(|(_, count)| **count);
+        let Some((&fullest, &most)) = after.iter().max_by_key(|(_, count)| **count) else { return after };
+
         // A share is rounded down. With many new groups, the remainder is too much for the old ones.
-        let is_overloaded = fullest.is_some_and(|(_, count)| *count > load_bound(groups.len()));
+        let is_overloaded = most > load_bound(groups.len());
         let may_receive = |(group, count): &(&GroupId, &usize)| {
-            level || (!before.contains_key(group) && (**count < share || is_overloaded))
+            even_out || (!before.contains_key(group) && (**count < share || is_overloaded))
         };
-        let emptiest = after.iter().filter(may_receive).min_by_key(|(_, count)| **count);
-        match emptiest.zip(fullest) {
-            Some(((&to, &few), (&from, &many))) if few + 1 < many => after.extend([(to, few + 1), (from, many - 1)]),
-            _ => return after,
+        let Some((&emptiest, &fewest)) = after.iter().filter(may_receive).min_by_key(|(_, count)| **count) else {
+            return after;
+        };
+        if fewest + 1 >= most {
+            return after;
         }
+
+        after.insert(emptiest, fewest + 1);
+        after.insert(fullest, most - 1);
     }
+}
+
+/// Returns how many more slots each group has in `counts` than in `baseline`, or 0 if it has fewer.
+fn excess(counts: &Counts, baseline: &Counts) -> Counts {
+    let baseline_of = |group: &GroupId| baseline.get(group).copied().unwrap_or(0);
+    counts.iter().map(|(group, count)| (*group, count.saturating_sub(baseline_of(group)))).collect()
+}
+
+/// Returns the share of `rate` in all requests plus its share in all bytes, in parts per million.
+fn relative_load(rate: Rate, total: Rate) -> u128 {
+    let share = |part: u64, whole: u64| u128::from(part) * 1_000_000 / u128::from(whole.max(1));
+    share(rate.requests, total.requests) + share(rate.bytes, total.bytes)
 }
 
 /// Chooses the new owner of each slot.
 struct SlotChooser {
     /// For each old and new owner, the number of slots that are still to be chosen. Both owners are the same group for
     /// slots that stay.
-    open: BTreeMap<(GroupId, GroupId), usize>,
+    quota: BTreeMap<(GroupId, GroupId), usize>,
     /// The new owners that have been chosen.
     chosen: BTreeMap<Slot, GroupId>,
 }
@@ -64,34 +86,30 @@ struct SlotChooser {
 impl SlotChooser {
     /// Pairs the largest surplus with the largest deficit, until none is left.
     fn new(before: &Counts, after: &Counts) -> Self {
-        let excess = |of: &Counts, over: &Counts| -> Counts {
-            let less = |group: &GroupId| over.get(group).copied().unwrap_or(0);
-            let excess = of.iter().map(|(group, count)| (*group, count.saturating_sub(less(group))));
-            excess.collect()
-        };
-        let (mut surplus, mut deficit) = (excess(before, after), excess(after, before));
+        let mut surplus = excess(before, after);
+        let mut deficit = excess(after, before);
         let staying = excess(before, &surplus).into_iter();
-        let mut open: BTreeMap<_, _> = staying.map(|(group, count)| ((group, group), count)).collect();
+        let mut quota: BTreeMap<_, _> = staying.map(|(group, count)| ((group, group), count)).collect();
+
         while let Some((from, given)) = surplus.iter_mut().max_by_key(|(_, count)| **count)
             && let Some((to, taken)) = deficit.iter_mut().max_by_key(|(_, count)| **count)
             && *given > 0
             && *taken > 0
         {
             let count = (*given).min(*taken);
-            open.insert((*from, *to), count);
+            quota.insert((*from, *to), count);
             *given -= count;
             *taken -= count;
         }
-        let chosen = BTreeMap::new();
-        Self { open, chosen }
+        Self { quota, chosen: BTreeMap::new() }
     }
 
     /// Gives a slot of `from` to the possible owner with the lowest `cost`. Returns that owner.
     fn choose<C: Ord>(&mut self, slot: Slot, from: GroupId, cost: impl Fn(GroupId) -> C) -> GroupId {
-        let owners = self.open.range_mut((from, GroupId::ZERO)..=(from, GroupId(u64::MAX)));
-        let best = owners.filter(|(_, open)| **open > 0).min_by_key(|((_, to), _)| (cost(*to), *to != from));
-        let Some(((_, to), open)) = best else { return from };
-        *open -= 1;
+        let owners = self.quota.range_mut((from, GroupId::ZERO)..=(from, GroupId(u64::MAX)));
+        let best = owners.filter(|(_, quota)| **quota > 0).min_by_key(|((_, to), _)| (cost(*to), *to != from));
+        let Some(((_, to), quota)) = best else { return from };
+        *quota -= 1;
         self.chosen.insert(slot, *to);
         *to
     }
@@ -99,20 +117,24 @@ impl SlotChooser {
     /// Gives each hot slot to the possible owner with the least load so far, beginning with the hottest slot. Separates
     /// the two hottest slots of a group if they have more than one possible owner.
     fn spread_hot_slots(&mut self, table: &SlotTable, traffic: &Traffic) {
-        let share = |part: u64, total: u64| u128::from(part) * 1_000_000 / u128::from(total.max(1));
-        let load = |rate: Rate| share(rate.requests, traffic.total.requests) + share(rate.bytes, traffic.total.bytes);
+        let load = |rate| relative_load(rate, traffic.total);
         let mut hot = traffic.hot_slots.clone();
         hot.sort_by_key(|(_, rate)| Reverse(load(*rate)));
+
         // After a move, both the old and the new owner can report a slot.
         let mut listed = BTreeSet::new();
         hot.retain(|(slot, _)| slot.0 < SLOTS && listed.insert(*slot));
+
         let mut loads: BTreeMap<GroupId, u128> = BTreeMap::new();
         let mut owners: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
         for (slot, rate) in hot {
             let from = table.group_of(slot);
-            let hotter = owners.entry(from).or_default();
-            let to = self.choose(slot, from, |to| (*hotter == [to], loads.get(&to).copied()));
-            hotter.push(to);
+            let owners_of_hotter = owners.entry(from).or_default();
+            let to = self.choose(slot, from, |to| {
+                let joins_two_hottest = *owners_of_hotter == [to];
+                (joins_two_hottest, loads.get(&to).copied())
+            });
+            owners_of_hotter.push(to);
             *loads.entry(to).or_default() += load(rate);
         }
     }
@@ -121,21 +143,26 @@ impl SlotChooser {
     fn fill(mut self, table: &SlotTable) -> Vec<PlannedMove> {
         let mut slots: Vec<Slot> = (0..SLOTS).map(Slot).collect();
         slots.sort_by_cached_key(|slot| StableBuildHasher.hash_one(u64::from(slot.0)));
+
         let mut moves: BTreeMap<(GroupId, GroupId), SlotSet> = BTreeMap::new();
         for slot in slots {
-            let (from, chosen) = (table.group_of(slot), self.chosen.get(&slot).copied());
-            let to = chosen.unwrap_or_else(|| self.choose(slot, from, |to| to));
+            let from = table.group_of(slot);
+            let to = match self.chosen.get(&slot) {
+                Some(owner) => *owner,
+                None => self.choose(slot, from, |to| to),
+            };
             if to != from {
                 moves.entry((from, to)).or_default().insert(slot);
             }
         }
+
         let planned = |((from, to), slots)| PlannedMove { from, to, slots };
         moves.into_iter().map(planned).collect()
     }
 }
 
 /// Orders the moves so that each one evens out the largest difference between a source and its destination.
-fn in_order(mut moves: Vec<PlannedMove>, mut counts: Counts) -> Vec<PlannedMove> {
+fn order_by_benefit(mut moves: Vec<PlannedMove>, mut counts: Counts) -> Vec<PlannedMove> {
     let mut ordered = Vec::with_capacity(moves.len());
     loop {
         let owned = |group: GroupId| counts.get(&group).map_or(0, |count| count.cast_signed());
@@ -143,6 +170,7 @@ fn in_order(mut moves: Vec<PlannedMove>, mut counts: Counts) -> Vec<PlannedMove>
         let Some(best) = (0..moves.len()).max_by_key(|at| benefit(&moves[*at])) else {
             return ordered;
         };
+
         let next = moves.remove(best);
         *counts.entry(next.from).or_default() -= next.slots.len();
         *counts.entry(next.to).or_default() += next.slots.len();

@@ -35,8 +35,11 @@ impl ClusterMap {
 
     /// Drops the unreadable keyspace with this name, unless a readable one has the name. Returns its id and its groups.
     pub fn drop_unreadable(&mut self, name: &str) -> Option<(KeyspaceId, Vec<GroupId>)> {
-        let mut named = self.unreadable.iter().filter(|(_, found)| found.name == name);
-        let id = *named.next().filter(|_| self.keyspace_by_name(name).is_none())?.0;
+        if self.keyspace_by_name(name).is_some() {
+            return None;
+        }
+
+        let (&id, _) = self.unreadable.iter().find(|(_, keyspace)| keyspace.name == name)?;
         let UnreadableKeyspace { name, mut groups, .. } = self.unreadable.remove(&id)?;
         self.note_dropped(name);
         groups.retain(|group| !self.groups.contains_key(group));
@@ -50,9 +53,10 @@ impl ClusterMap {
 
     /// Fails if the keyspace with this name is unreadable. Without a name, fails if any keyspace is.
     pub fn check_readable(&self, name: Option<&str>) -> Result<(), MapError> {
-        let mut all = self.unreadable.values();
-        let found = all.find(|found| name.is_none_or(|name| found.name == name));
-        found.map_or(Ok(()), |found| Err(MapError::Unreadable(Box::new(found.clone()))))
+        match self.unreadable.values().find(|keyspace| name.is_none_or(|name| keyspace.name == name)) {
+            Some(keyspace) => Err(MapError::Unreadable(Box::new(keyspace.clone()))),
+            None => Ok(()),
+        }
     }
 
     /// The error for a request that names a keyspace which [`Self::keyspace_by_name`] does not find.
@@ -83,11 +87,9 @@ impl ClusterMap {
     /// in doubt.
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
-        let run = self.drained.range(..=group).next_back();
-        run.is_some_and(|(first, length)| {
-            let offset = group.number().saturating_sub(first.number());
-            offset < *length && first.advanced_by(offset) == group
-        })
+        let Some((first, length)) = self.drained.range(..=group).next_back() else { return false };
+        let offset = group.number().saturating_sub(first.number());
+        offset < *length && first.advanced_by(offset) == group
     }
 
     /// Records that a scale has emptied and removed a group.

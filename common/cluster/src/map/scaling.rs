@@ -3,8 +3,7 @@
 use super::plan::plan;
 use super::{ClusterMap, MapError, Unfit};
 use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS, PlannedMove, Scale};
-use crate::limits::MAX_CLUSTER_GROUPS;
-use crate::limits::MAX_TXN_OPS;
+use crate::limits::{MAX_CLUSTER_GROUPS, MAX_TXN_OPS};
 use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
 use std::sync::Arc;
 
@@ -51,6 +50,8 @@ impl ClusterMap {
         let mut keyspace = Keyspace::clone(found.ok_or_else(|| MapError::NoSuchKeyspace(id.to_string()))?);
         let wanted = KeyspaceOptions { groups: request.groups, ..keyspace.options.clone() };
         wanted.validate()?;
+
+        // A repeated request succeeds. Any other change in progress must end first.
         let running = keyspace.scaling.running();
         if running.is_some_and(|scale| scale.to_groups == request.groups && !scale.cancelled) {
             return Ok(None);
@@ -59,6 +60,7 @@ impl ClusterMap {
         if keyspace.alteration.becoming.is_some() {
             return Err(MapError::Altering(keyspace.name));
         }
+
         let kept: Vec<GroupId> = self.active_groups_of(id).take(request.groups as usize).collect();
         let added = self.add_empty_groups(&keyspace, request.groups as usize - kept.len(), &request.unfit)?;
         let groups = [&kept[..], &added].concat();
@@ -66,6 +68,7 @@ impl ClusterMap {
         if moves.is_empty() {
             return Ok(None);
         }
+
         keyspace.start_scale(request, moves);
         self.insert_keyspace(keyspace);
         Ok(Some(added))
@@ -76,14 +79,16 @@ impl ClusterMap {
         if count == 0 {
             return Ok(Vec::new());
         }
-        let check = |what, present: usize, limit: usize, advice| {
+
+        let check_room = |what, present: usize, limit: usize, advice| {
             if present + count <= limit { Ok(()) } else { Err(MapError::Full { what, present, limit, advice }) }
         };
         let advice = "drop unused keyspaces, or choose a smaller --groups";
-        check("groups in all keyspaces", self.groups.len(), MAX_CLUSTER_GROUPS, advice)?;
-        let (what, present) = ("active and retired groups in this keyspace", self.groups_of(keyspace.id));
+        check_room("groups in all keyspaces", self.groups.len(), MAX_CLUSTER_GROUPS, advice)?;
+        let present = self.groups_of(keyspace.id).count();
         let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
-        check(what, present.count(), MAX_GROUPS_WITH_RETIRED, advice)?;
+        check_room("active and retired groups in this keyspace", present, MAX_GROUPS_WITH_RETIRED, advice)?;
+
         let replication_factor = keyspace.options.replication_factor;
         let nodes = self.machines_without(&(&unfit.dead | &unfit.drained));
         if nodes < replication_factor as usize {
@@ -95,18 +100,19 @@ impl ClusterMap {
     /// Cancels the scale in progress. Slots that have moved stay in their new groups. The scale ends when the driver
     /// has finished the current move. Returns whether the map has changed.
     pub fn cancel_scale(&mut self, id: KeyspaceId) -> bool {
-        self.keyspace_mut(id).is_some_and(|keyspace| keyspace.scaling.cancel())
+        let Some(keyspace) = self.keyspace_mut(id) else { return false };
+        keyspace.scaling.cancel()
     }
 
     /// Applies a driver's change to the move `id`, if that move is in progress and in `round`. Returns whether the map
     /// has changed.
     pub fn change_move(&mut self, keyspace: KeyspaceId, id: MoveId, round: u64, change: &MoveChange) -> bool {
         let groups: Vec<GroupId> = self.active_groups_of(keyspace).collect();
-        self.keyspace_mut(keyspace).is_some_and(|keyspace| {
-            let current = keyspace.scaling.current.as_ref();
-            current.is_some_and(|record| (record.id, record.round) == (id, round))
-                && keyspace.change_move(change, &groups)
-        })
+        let Some(keyspace) = self.keyspace_mut(keyspace) else { return false };
+        match &keyspace.scaling.current {
+            Some(record) if record.id == id && record.round == round => keyspace.change_move(change, &groups),
+            _ => false,
+        }
     }
 
     /// Removes a retired group, and records it as [drained](Self::is_drained). All participants must have resolved the
@@ -119,6 +125,7 @@ impl ClusterMap {
         if !keyspace.scaling.retired.remove(&group) {
             return false;
         }
+
         keyspace.scaling.last_moves.remove(&group);
         self.groups.remove(&group);
         self.note_drained(group);

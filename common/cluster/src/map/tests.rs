@@ -1,6 +1,8 @@
 //! Tests of the cluster map.
 
 use super::*;
+use crate::SlotTable;
+use crate::ring::propose_slots;
 use fulcrum_types::Mode;
 
 fn map(nodes: u64) -> ClusterMap {

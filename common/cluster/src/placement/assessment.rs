@@ -49,59 +49,72 @@ pub struct Draining {
 /// Summarises a cluster state.
 #[must_use]
 pub fn assess(cluster_state: &ClusterState) -> Assessment {
-    let zones: BTreeSet<&str> = cluster_state.nodes.values().filter_map(|n| n.zone.as_deref()).collect();
-    let mut found = Assessment {
+    let zones: BTreeSet<&str> = cluster_state.nodes.values().filter_map(|node| node.zone.as_deref()).collect();
+    let mut assessment = Assessment {
         zones: zones.len(),
-        wanted: cluster_state.groups.values().map(|g| g.wanted).max().unwrap_or(0),
+        wanted: cluster_state.groups.values().map(|group| group.wanted).max().unwrap_or(0),
         ..Assessment::default()
     };
-    let drained = cluster_state.nodes.iter().filter(|(_, n)| n.draining);
-    found.draining = drained.map(|(id, _)| (*id, Draining::default())).collect();
+    let drained = cluster_state.nodes.iter().filter(|(_, node)| node.draining);
+    assessment.draining = drained.map(|(id, _)| (*id, Draining::default())).collect();
+
     for (id, group) in &cluster_state.groups {
         if living_members(cluster_state, group).count() < group.wanted {
-            found.under_replicated.push(*id);
+            assessment.under_replicated.push(*id);
         }
         let rebuilt = rebuilds_of(cluster_state, group).map(|node| Rebuild { group: *id, node });
-        found.rebuilds.extend(rebuilt);
+        assessment.rebuilds.extend(rebuilt);
+
+        // These faults of the layout matter when a zone or a machine fails.
         if is_narrow(cluster_state, group, zones.len()) {
-            found.narrow.push(*id);
+            assessment.narrow.push(*id);
         }
         if cluster_state.lacks_machines(group) {
-            found.sharing_machine.push(*id);
+            assessment.sharing_machine.push(*id);
         }
         if is_concentrated(cluster_state, group) {
-            found.concentrated.push(*id);
+            assessment.concentrated.push(*id);
         }
         if cluster_state.misplaced_primary(group).is_some() {
-            found.outside_primary_zone.push(*id);
+            assessment.outside_primary_zone.push(*id);
         }
-        for (node, left) in &mut found.draining {
-            left.replicas += usize::from(group.involves(*node));
-            left.primaries += usize::from(group.configuration.primary == Some(*node));
+
+        for (node, remaining) in &mut assessment.draining {
+            if group.involves(*node) {
+                remaining.replicas += 1;
+            }
+            if group.configuration.primary == Some(*node) {
+                remaining.primaries += 1;
+            }
         }
     }
-    found
+    assessment
 }
 
 /// In-sync replicas on nodes with a valid lease.
 pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
-    let members = group.configuration.in_sync.iter().map(|m| m.node);
+    let members = group.configuration.in_sync.iter().map(|member| member.node);
     members.filter(|node| cluster_state.is_alive(*node) && group.configuration.replicas.contains(node))
 }
 
 /// Replicas that are not in sync, on nodes with a valid lease.
 pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
-    let c = &group.configuration;
-    c.replicas.iter().copied().filter(|node| !c.is_in_sync(*node) && cluster_state.is_alive(*node))
+    let configuration = &group.configuration;
+    configuration
+        .replicas
+        .iter()
+        .copied()
+        .filter(|node| !configuration.is_in_sync(*node) && cluster_state.is_alive(*node))
 }
 
 /// Returns the learners that are being rebuilt to replace other replicas. A learner counts only while the group has
 /// more replicas than its keyspace requires.
 pub(crate) fn rebuilds_of(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
-    let more = group.configuration.replicas.len() > group.wanted;
-    learners(cluster_state, group).filter(move |node| more && !cluster_state.is_draining(*node))
+    let has_surplus = group.configuration.replicas.len() > group.wanted;
+    learners(cluster_state, group).filter(move |node| has_surplus && !cluster_state.is_draining(*node))
 }
 
+/// Whether the replicas are in fewer zones than a cluster with this number of `zones` allows.
 fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> bool {
     let replicas = &group.configuration.replicas;
     let named: Vec<&str> = replicas.iter().filter_map(|node| cluster_state.zone(*node)).collect();

@@ -19,17 +19,25 @@ pub(crate) struct Shift {
     pub(crate) to: NodeId,
 }
 
-/// Orders relocations: by the gain in zones, then by the gain in balance. Among equals a backup ranks higher, because it
-/// needs no transfer of the primary role.
-type Rank = (usize, Option<i64>, bool);
+/// Orders relocations by their benefit. The fields are compared in this order, and a higher rank is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// How much wider the group is spread over zones.
+    zone_gain: usize,
+    /// See [`Totals::gain`].
+    balance_gain: Option<i64>,
+    /// A backup is preferred, because it needs no transfer of the primary role.
+    moves_backup: bool,
+}
 
+/// The part of placement that evens out the nodes. It keeps its measurements and relocations between steps.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Balancer {
     weights: Weights,
     /// The relocations in progress.
     pub(crate) relocations: BTreeMap<GroupId, Shift>,
     /// Live nodes that are not draining.
-    fit: BTreeSet<NodeId>,
+    fit_nodes: BTreeSet<NodeId>,
     /// Since when the cluster has been healthy and unbalanced, with the same fit nodes.
     stable_since: Option<Mono>,
     /// Whether the last step found a useful relocation, or one was in progress.
@@ -40,16 +48,20 @@ impl Balancer {
     /// Records the measurements. Forgets relocations that are complete, were not applied or involve an unfit node.
     pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.weights.observe(now, cluster_state);
-        let nodes = cluster_state.nodes.iter().filter(|(_, n)| n.alive && !n.draining);
-        let fit: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
-        if fit != self.fit {
-            (self.fit, self.stable_since) = (fit, None);
+
+        let nodes = cluster_state.nodes.iter().filter(|(_, node)| node.alive && !node.draining);
+        let fit_nodes: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
+        if fit_nodes != self.fit_nodes {
+            self.fit_nodes = fit_nodes;
+            self.stable_since = None;
         }
+
         self.relocations.retain(|id, shift| {
             cluster_state.groups.get(id).is_some_and(|group| {
                 let replicas = &group.configuration.replicas;
                 let running = replicas.contains(&shift.from) && replicas.contains(&shift.to);
-                let healthy = replicas.len() == group.wanted + 1 && replicas.iter().all(|n| self.fit.contains(n));
+                let healthy =
+                    replicas.len() == group.wanted + 1 && replicas.iter().all(|node| self.fit_nodes.contains(node));
                 let staying = replicas.iter().copied().filter(|node| *node != shift.from);
                 let apart = cluster_state.machines(staying) == group.wanted;
                 running && healthy && apart && cluster_state.settings.relocates()
@@ -72,9 +84,12 @@ impl Balancer {
             self.stable_since = None;
             return Vec::new();
         }
-        if now.since(*self.stable_since.get_or_insert(now)) < cluster_state.settings.rebalance_after {
+
+        let stable_since = *self.stable_since.get_or_insert(now);
+        if now.since(stable_since) < cluster_state.settings.rebalance_after {
             return Vec::new();
         }
+
         let groups = cluster_state.groups.values();
         let mut receiving: BTreeSet<NodeId> = groups.flat_map(|group| learners(cluster_state, group)).collect();
         let mut started = Vec::new();
@@ -82,8 +97,9 @@ impl Balancer {
         while let Some(shift) = next
             && started.len() < room
             && !busy.contains(&shift.group)
-            && receiving.insert(shift.to)
+            && !receiving.contains(&shift.to)
         {
+            receiving.insert(shift.to);
             self.relocations.insert(shift.group, shift);
             started.push(shift);
             next = self.best_relocation(cluster_state);
@@ -95,11 +111,11 @@ impl Balancer {
     /// Relocations do not count.
     fn is_healthy(&self, cluster_state: &ClusterState) -> bool {
         cluster_state.groups.iter().all(|(id, group)| {
-            let c = &group.configuration;
+            let configuration = &group.configuration;
             let learner = self.relocations.get(id).map(|shift| shift.to);
-            let others = || c.replicas.iter().filter(|node| Some(**node) != learner);
-            let in_sync = others().all(|node| self.fit.contains(node) && c.is_in_sync(*node));
-            (c.primary.is_some() || group.is_leaderless()) && in_sync && others().count() == group.wanted
+            let others = || configuration.replicas.iter().filter(|node| Some(**node) != learner);
+            let in_sync = others().all(|node| self.fit_nodes.contains(node) && configuration.is_in_sync(*node));
+            (configuration.primary.is_some() || group.is_leaderless()) && in_sync && others().count() == group.wanted
         })
     }
 
@@ -109,20 +125,24 @@ impl Balancer {
         if !cluster_state.settings.relocates() {
             return None;
         }
+
         let mut totals = Totals::default();
         for (id, group) in &cluster_state.groups {
-            let leaves = self.relocations.get(id).map(|shift| shift.from);
-            for node in group.configuration.replicas.iter().filter(|n| Some(**n) != leaves) {
+            let replaced = self.relocations.get(id).map(|shift| shift.from);
+            for node in group.configuration.replicas.iter().filter(|node| Some(**node) != replaced) {
                 totals.add(*node, self.weights.of_replica(*id));
             }
         }
-        let (loads, lightest) = (cluster_state.loads(), totals.lightest(self.fit.iter().copied())?);
-        let groups = cluster_state
+
+        let loads = cluster_state.loads();
+        let lightest = totals.lightest(self.fit_nodes.iter().copied())?;
+        cluster_state
             .groups
             .iter()
-            .filter(|(id, group)| self.is_free(**id, group) && !cluster_state.lacks_machines(group));
-        let best = groups.filter_map(|(id, _)| self.best_of_group(cluster_state, &loads, &totals, lightest, *id));
-        best.max().map(|(_, Reverse(shift))| shift)
+            .filter(|(id, group)| self.is_free(**id, group) && !cluster_state.lacks_machines(group))
+            .filter_map(|(id, _)| self.best_of_group(cluster_state, &loads, &totals, lightest, *id))
+            .max()
+            .map(|(_, Reverse(shift))| shift)
     }
 
     /// Returns the best relocation within one group.
@@ -134,23 +154,34 @@ impl Balancer {
         lightest: NodeId,
         id: GroupId,
     ) -> Option<(Rank, Reverse<Shift>)> {
-        let (group, weight) = (&cluster_state.groups[&id], self.weights.of_replica(id));
-        let (c, primary_zone) = (&group.configuration, group.primary_zone.as_deref());
+        let group = &cluster_state.groups[&id];
+        let weight = self.weights.of_replica(id);
+        let configuration = &group.configuration;
+        let primary_zone = group.primary_zone.as_deref();
+
         let mut best = None;
-        for from in c.replicas.iter().copied().filter(|node| self.fit.contains(node)) {
-            let others: Vec<NodeId> = c.replicas.iter().copied().filter(|node| *node != from).collect();
-            let crowded = crowding(primary_zone, loads, &others, from);
-            if crowded == 0 && totals.gain(weight, from, lightest).is_none() {
+        for from in configuration.replicas.iter().copied().filter(|node| self.fit_nodes.contains(node)) {
+            let others: Vec<NodeId> = configuration.replicas.iter().copied().filter(|node| *node != from).collect();
+            let crowding_before = crowding(primary_zone, loads, &others, from);
+
+            // If not even the lightest node improves the balance, no node does.
+            if crowding_before == 0 && totals.gain(weight, from, lightest).is_none() {
                 continue;
             }
-            for to in self.fit.iter().copied().filter(|to| !shares_machine(loads, &others, *to)) {
+
+            for to in self.fit_nodes.iter().copied().filter(|to| !shares_machine(loads, &others, *to)) {
                 let gain = totals.gain(weight, from, to);
-                if (gain.is_none() && crowded == 0) || group.involves(to) || !cluster_state.measured.fits(id, to) {
+                let is_useless = gain.is_none() && crowding_before == 0;
+                if is_useless || group.involves(to) || !cluster_state.measured.fits(id, to) {
                     continue;
                 }
-                let wider = crowded.checked_sub(crowding(primary_zone, loads, &others, to));
-                if let Some(wider) = wider.filter(|wider| *wider > 0 || gain.is_some()) {
-                    let rank = (wider, gain, c.primary != Some(from));
+
+                let Some(zone_gain) = crowding_before.checked_sub(crowding(primary_zone, loads, &others, to)) else {
+                    continue;
+                };
+                if zone_gain > 0 || gain.is_some() {
+                    let rank =
+                        Rank { zone_gain, balance_gain: gain, moves_backup: configuration.primary != Some(from) };
                     best = best.max(Some((rank, Reverse(Shift { group: id, from, to }))));
                 }
             }
@@ -177,11 +208,13 @@ impl Balancer {
                 let in_zone = |node: NodeId| cluster_state.is_in_primary_zone(group, node);
                 // A primary that will return to its zone must not take a detour.
                 let will_return = !in_zone(from) && living_members(cluster_state, group).any(in_zone);
-                let may_lead = |to: &NodeId| self.fit.contains(to) && in_zone(*to) == in_zone(from) && !will_return;
+                let may_lead =
+                    |to: &NodeId| self.fit_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return;
                 let successors = living_members(cluster_state, group).filter(may_lead);
                 shifts.extend(successors.map(|to| Shift { group: *id, from, to }));
             }
         }
+
         let ranked = shifts.into_iter().filter_map(|shift| {
             let gain = totals.gain(self.weights.of_primary(shift.group), shift.from, shift.to)?;
             Some((gain, Reverse(shift.group), shift))

@@ -9,8 +9,10 @@
 //!
 //! A group with a primary zone gets one replica and its first primary in that zone, if a healthy node is there.
 
+use crate::ring::StableHasher;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher;
 
 /// The load of a node: its numbers of replicas and primaries, its zone and its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub struct Load {
     pub replicas: usize,
     /// Number of groups whose primary is on this node. Includes new groups that list this node first, because the first
     /// replica becomes the primary.
-    pub firsts: usize,
+    pub primaries: usize,
 }
 
 /// Chooses `count` nodes for `group` and counts the new replicas in `loads`. Returns `None` if `loads` has fewer than
@@ -40,37 +42,48 @@ pub fn place(
     if count == 0 || loads.len() < count {
         return None;
     }
+
     let mut chosen: Vec<NodeId> = Vec::with_capacity(count);
     for _ in 0..count {
-        let node = best(group, primary_zone, loads, &chosen, |node| !chosen.contains(&node))?;
+        let node = best_node(group, primary_zone, loads, &chosen, |node| !chosen.contains(&node))?;
         chosen.push(node);
     }
+
+    // The future primary goes to the front.
     let first = (0..count).min_by_key(|at| {
         let load = &loads[&chosen[*at]];
-        (load.unfit, primary_zone.is_some() && load.zone.as_deref() != primary_zone, load.firsts, *at)
+        let is_outside_zone = primary_zone.is_some() && load.zone.as_deref() != primary_zone;
+        (load.unfit, is_outside_zone, load.primaries, *at)
     })?;
     chosen.swap(0, first);
-    for (at, node) in chosen.iter().enumerate() {
-        let load = loads.entry(*node).or_default();
-        load.replicas += 1;
-        load.firsts += usize::from(at == 0);
-    }
+
+    count_replicas(loads, &chosen);
     Some(chosen)
 }
 
-/// Returns the best node for another replica of `group`. `beside` lists the nodes that already have a replica. `may`
-/// filters the candidates.
-pub(crate) fn best(
+/// Adds the replicas of one group to the loads of their nodes. The first replica counts as the primary.
+pub(crate) fn count_replicas(loads: &mut BTreeMap<NodeId, Load>, replicas: &[NodeId]) {
+    for (position, node) in replicas.iter().enumerate() {
+        let Some(load) = loads.get_mut(node) else { continue };
+        load.replicas += 1;
+        if position == 0 {
+            load.primaries += 1;
+        }
+    }
+}
+
+/// Returns the best eligible node for another replica of `group`. `beside` lists the nodes that already have a replica.
+pub(crate) fn best_node(
     group: GroupId,
     primary_zone: Option<&str>,
     loads: &BTreeMap<NodeId, Load>,
     beside: &[NodeId],
-    may: impl Fn(NodeId) -> bool,
+    is_eligible: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let candidates = loads.iter().filter(|(node, _)| may(**node) && !shares_machine(loads, beside, **node));
+    let candidates = loads.iter().filter(|(node, _)| is_eligible(**node) && !shares_machine(loads, beside, **node));
     let best = candidates.min_by_key(|(node, load)| {
         let crowding = crowding(primary_zone, loads, beside, **node);
-        (load.unfit, crowding, load.replicas, load.firsts, weight(group, **node))
+        (load.unfit, crowding, load.replicas, load.primaries, rendezvous_hash(group, **node))
     });
     best.map(|(node, _)| *node)
 }
@@ -99,7 +112,8 @@ pub(crate) fn crowding(
     let own = zone(&node);
     let lacks_primary_zone =
         primary_zone.is_some() && own != primary_zone && beside.iter().all(|other| zone(other) != primary_zone);
-    beside.iter().filter(|other| own.is_some() && zone(other) == own).count() + usize::from(lacks_primary_zone)
+    let neighbours = beside.iter().filter(|other| own.is_some() && zone(other) == own).count();
+    if lacks_primary_zone { neighbours + 1 } else { neighbours }
 }
 
 /// Number of occurrences of each zone.
@@ -111,21 +125,12 @@ pub(crate) fn zone_counts<'a>(zones: impl IntoIterator<Item = &'a str>) -> BTree
     counts
 }
 
-/// Rendezvous hash.
-fn weight(group: GroupId, node: NodeId) -> u64 {
-    let mut hash = 0;
-    for word in [group.0, node.0] {
-        hash = mix(u64::wrapping_add(hash, 0x9e37_79b9_7f4a_7c15) ^ word ^ (8 << 59));
-    }
-    mix(hash)
-}
-
-/// A bijective mixing function that spreads even consecutive numbers well. It is David Stafford's variant 13 of the
-/// MurmurHash3 finaliser.
-const fn mix(mut x: u64) -> u64 {
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
+/// Gives each group its own fixed order of the nodes.
+fn rendezvous_hash(group: GroupId, node: NodeId) -> u64 {
+    let mut hasher = StableHasher::default();
+    hasher.write_u64(group.0);
+    hasher.write_u64(node.0);
+    hasher.finish()
 }
 
 #[cfg(test)]
@@ -155,7 +160,7 @@ mod tests {
                 most - least
             };
             assert!(spread(|l| l.replicas) <= 1, "{n} nodes, {groups} groups: {loads:?}");
-            assert!(spread(|l| l.firsts) <= 1, "{n} nodes, {groups} groups: {loads:?}");
+            assert!(spread(|l| l.primaries) <= 1, "{n} nodes, {groups} groups: {loads:?}");
         }
     }
 
@@ -184,7 +189,7 @@ mod tests {
         for group in 1..=20 {
             place(GroupId(group), 3, Some("z2"), &mut loads).unwrap();
         }
-        assert_eq!((loads[&NodeId(2)].firsts, loads[&NodeId(7)].firsts), (10, 10));
+        assert_eq!((loads[&NodeId(2)].primaries, loads[&NodeId(7)].primaries), (10, 10));
         for node in [2, 7] {
             loads.get_mut(&NodeId(node)).unwrap().unfit = true;
         }

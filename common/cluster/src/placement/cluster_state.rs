@@ -128,12 +128,14 @@ impl PlacementTimeouts {
                     .into(),
             );
         }
+
         if self.rebuilds == 0 {
             return Err("rebuilds: with 0, lost replicas are never replaced; use 1 or more".into());
         }
         if self.rebuilds > 10_000 {
             return Err("rebuilds: use at most 10000".into());
         }
+
         for (setting, time) in [
             ("rebuild_after", self.rebuild_after),
             ("rebalance_interval", self.rebalance_interval),
@@ -175,13 +177,13 @@ impl ClusterState {
     /// Whether the node is known and its lease is valid.
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|n| n.alive)
+        self.nodes.get(&node).is_some_and(|entry| entry.alive)
     }
 
     /// Whether the node is known and an operator is draining it.
     #[must_use]
     pub fn is_draining(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|n| n.draining)
+        self.nodes.get(&node).is_some_and(|entry| entry.draining)
     }
 
     /// The node's zone, if it names one.
@@ -215,18 +217,21 @@ impl ClusterState {
     /// Number of replicas and primaries on each node.
     #[must_use]
     pub fn loads(&self) -> BTreeMap<NodeId, Load> {
-        let fresh = |n: &NodeEntry| Load {
-            zone: n.zone.clone(),
-            machine: n.machine.clone(),
-            unfit: !n.alive || n.draining,
+        let empty_load = |entry: &NodeEntry| Load {
+            zone: entry.zone.clone(),
+            machine: entry.machine.clone(),
+            unfit: !entry.alive || entry.draining,
             ..Load::default()
         };
-        let mut loads: BTreeMap<NodeId, Load> = self.nodes.iter().map(|(id, n)| (*id, fresh(n))).collect();
+        let mut loads: BTreeMap<NodeId, Load> = self.nodes.iter().map(|(id, entry)| (*id, empty_load(entry))).collect();
+
         for group in self.groups.values() {
             for node in &group.configuration.replicas {
                 if let Some(load) = loads.get_mut(node) {
                     load.replicas += 1;
-                    load.firsts += usize::from(group.configuration.primary == Some(*node));
+                    if group.configuration.primary == Some(*node) {
+                        load.primaries += 1;
+                    }
                 }
             }
         }

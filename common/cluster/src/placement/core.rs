@@ -31,17 +31,23 @@ pub struct Placement {
     /// Maximum time between two steps. After a longer gap, placement resets the timers that measure how long each node
     /// has had no lease.
     gap_max: Duration,
-    looked: Option<Mono>,
-    gone: BTreeMap<NodeId, Mono>,
+    last_step: Option<Mono>,
+    /// When each dead node was first seen without a lease.
+    dead_since: BTreeMap<NodeId, Mono>,
+    /// The epoch of each group at the last step.
     epochs: BTreeMap<GroupId, Epoch>,
     /// Time of the last observed failover of any group.
-    failed_over: Option<Mono>,
+    last_failover: Option<Mono>,
+    /// When each running rebuild was first seen.
     rebuilding: BTreeMap<Rebuild, Mono>,
+    /// The rebuilds that the last step found complete.
     rebuilt: Vec<Rebuild>,
     /// When each group last had a failover, a failed transfer, or no member in its primary zone.
     unsettled: BTreeMap<GroupId, Mono>,
+    /// The transfers of the primary role that are in progress.
     transfers: BTreeMap<GroupId, Transfer>,
-    next_move: Mono,
+    /// The earliest time for the next transfer that balances the primaries.
+    next_transfer: Mono,
     rebuild_blocked: Option<RebuildBlocked>,
     balancer: Balancer,
 }
@@ -53,15 +59,15 @@ impl Placement {
     pub fn new(gap_max: Duration) -> Self {
         Self {
             gap_max,
-            looked: None,
-            gone: BTreeMap::new(),
+            last_step: None,
+            dead_since: BTreeMap::new(),
             epochs: BTreeMap::new(),
-            failed_over: None,
+            last_failover: None,
             rebuilding: BTreeMap::new(),
             rebuilt: Vec::new(),
             unsettled: BTreeMap::new(),
             transfers: BTreeMap::new(),
-            next_move: Mono::default(),
+            next_transfer: Mono::default(),
             rebuild_blocked: None,
             balancer: Balancer::default(),
         }
@@ -88,51 +94,62 @@ impl Placement {
     /// Evaluates a cluster state and returns the necessary changes. If the caller does not carry out a change, a later
     /// step returns it again.
     pub fn step(&mut self, now: Mono, cluster_state: &ClusterState, effects: &mut Vec<Effect>) {
-        self.note_nodes(now, cluster_state);
-        self.note_epochs(now, cluster_state);
-        self.note_rebuilds(now, cluster_state);
+        self.observe_nodes(now, cluster_state);
+        self.observe_epochs(now, cluster_state);
+        self.end_transfers(now, cluster_state);
+        self.observe_rebuilds(now, cluster_state);
         self.balancer.observe(now, cluster_state);
+
+        // A step changes each group at most once, so repairs come before balancing.
         let relocations = self.balancer.relocations.clone();
-        let mut turn = Turn::new(self.lost(now, cluster_state), relocations, cluster_state);
+        let mut turn = Turn::new(self.lost_nodes(now, cluster_state), relocations, cluster_state);
         turn.release(effects);
         turn.remove(effects);
         self.rebuild(now, &mut turn, effects);
         self.relocate(now, &mut turn, effects);
         self.hand_over(now, &turn, effects);
         self.return_to_primary_zones(now, &turn, effects);
-        self.looked = Some(now);
+
+        self.last_step = Some(now);
     }
 
     /// Records when each dead node was first seen without a lease. A gap between steps longer than `gap_max` resets
     /// these times.
-    fn note_nodes(&mut self, now: Mono, cluster_state: &ClusterState) {
-        if self.looked.is_none_or(|looked| now.since(looked) > self.gap_max) {
-            self.gone.clear();
+    fn observe_nodes(&mut self, now: Mono, cluster_state: &ClusterState) {
+        if self.last_step.is_none_or(|last_step| now.since(last_step) > self.gap_max) {
+            self.dead_since.clear();
         }
-        self.gone.retain(|node, _| cluster_state.nodes.get(node).is_some_and(|n| !n.alive));
-        for (node, _) in cluster_state.nodes.iter().filter(|(_, n)| !n.alive) {
-            self.gone.entry(*node).or_insert(now);
+        self.dead_since.retain(|node, _| cluster_state.nodes.get(node).is_some_and(|entry| !entry.alive));
+        for (node, _) in cluster_state.nodes.iter().filter(|(_, entry)| !entry.alive) {
+            self.dead_since.entry(*node).or_insert(now);
         }
     }
 
     /// Detects failovers. A new epoch counts as a failover unless placement itself requested the transfer. The first
     /// step counts every group as failed over.
-    fn note_epochs(&mut self, now: Mono, cluster_state: &ClusterState) {
+    fn observe_epochs(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.epochs.retain(|group, _| cluster_state.groups.contains_key(group));
         self.unsettled.retain(|group, _| cluster_state.groups.contains_key(group));
+
         for (id, group) in &cluster_state.groups {
-            let c = &group.configuration;
-            let moved = self.transfers.get(id).is_some_and(|transfer| Some(transfer.to) == c.primary);
-            let before = self.epochs.insert(*id, c.epoch);
-            if before == Some(c.epoch) || moved {
+            let configuration = &group.configuration;
+            let was_requested =
+                self.transfers.get(id).is_some_and(|transfer| Some(transfer.to) == configuration.primary);
+            let before = self.epochs.insert(*id, configuration.epoch);
+            if before == Some(configuration.epoch) || was_requested {
                 continue;
             }
-            self.failed_over = Some(now);
+
+            self.last_failover = Some(now);
             // The first election of a new group shows no fault.
-            if self.looked.is_none() || before.is_some_and(|epoch| epoch > Epoch::ZERO) {
+            if self.last_step.is_none() || before.is_some_and(|epoch| epoch > Epoch::ZERO) {
                 self.unsettled.insert(*id, now);
             }
         }
+    }
+
+    /// Forgets the transfers that have completed or timed out.
+    fn end_transfers(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.transfers.retain(|id, transfer| {
             let primary = cluster_state.groups.get(id).and_then(|group| group.configuration.primary);
             let is_pending = primary.is_some_and(|primary| primary != transfer.to);
@@ -144,17 +161,19 @@ impl Placement {
         });
     }
 
-    fn note_rebuilds(&mut self, now: Mono, cluster_state: &ClusterState) {
-        let running = cluster_state.groups.iter().flat_map(|(group, entry)| {
-            let rebuilt = rebuilds_of(cluster_state, entry);
-            rebuilt.map(|node| Rebuild { group: *group, node })
-        });
-        let running: BTreeSet<Rebuild> = running.collect();
-        let in_sync = |r: &&Rebuild| {
-            let entry = cluster_state.groups.get(&r.group);
-            entry.is_some_and(|entry| entry.configuration.is_in_sync(r.node))
+    /// Records which rebuilds have started or completed since the last step.
+    fn observe_rebuilds(&mut self, now: Mono, cluster_state: &ClusterState) {
+        let mut running = BTreeSet::new();
+        for (id, group) in &cluster_state.groups {
+            running.extend(rebuilds_of(cluster_state, group).map(|node| Rebuild { group: *id, node }));
+        }
+
+        let in_sync = |rebuild: &&Rebuild| {
+            let entry = cluster_state.groups.get(&rebuild.group);
+            entry.is_some_and(|entry| entry.configuration.is_in_sync(rebuild.node))
         };
         self.rebuilt = self.rebuilding.keys().filter(in_sync).copied().collect();
+
         self.rebuilding.retain(|rebuild, _| running.contains(rebuild));
         for rebuild in running {
             self.rebuilding.entry(rebuild).or_insert(now);
@@ -162,20 +181,23 @@ impl Placement {
     }
 
     /// Returns the nodes that have had no lease for `rebuild_after`.
-    fn lost(&self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<NodeId> {
-        let long = |since: &Mono| now.since(*since) >= cluster_state.settings.rebuild_after;
-        let gone = self.gone.iter().filter(|(_, since)| long(since));
-        gone.map(|(node, _)| *node).collect()
+    fn lost_nodes(&self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<NodeId> {
+        let rebuild_after = cluster_state.settings.rebuild_after;
+        self.dead_since.iter().filter(|(_, since)| now.since(**since) >= rebuild_after).map(|(node, _)| *node).collect()
     }
 
+    /// Starts rebuilds, and records what blocks the others.
     fn rebuild(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
         self.rebuild_blocked = turn.too_many_gone();
         if self.rebuild_blocked.is_some() {
             return;
         }
+
         let no_room = turn.rebuild(self.room(now, turn), effects);
-        let no_room = (!no_room.is_empty()).then_some(RebuildBlocked::NoRoom { groups: no_room });
-        self.rebuild_blocked = turn.only_copies().or(no_room);
+        self.rebuild_blocked = turn.only_copies();
+        if self.rebuild_blocked.is_none() && !no_room.is_empty() {
+            self.rebuild_blocked = Some(RebuildBlocked::NoRoom { groups: no_room });
+        }
     }
 
     /// How many more rebuilds or relocations may start.
@@ -189,14 +211,14 @@ impl Placement {
     fn relocate(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
         let calm = self.is_cooled_down(now, turn) && self.transfers.is_empty();
         let room = if calm { self.room(now, turn) } else { 0 };
-        for shift in self.balancer.relocate(now, turn.cluster_state, &turn.touched, room) {
+        for shift in self.balancer.relocate(now, turn.cluster_state, &turn.changed_groups, room) {
             turn.add(shift.group, shift.to, Reason::Rebalance, effects);
         }
     }
 
     fn is_cooled_down(&self, now: Mono, turn: &Turn) -> bool {
         let cooldown = turn.cluster_state.settings.failover_cooldown;
-        self.failed_over.is_none_or(|at| now.since(at) >= cooldown)
+        self.last_failover.is_none_or(|at| now.since(at) >= cooldown)
     }
 
     /// Starts a primary transfer, unless one is already in progress. Moving primaries off draining nodes takes priority
@@ -205,9 +227,12 @@ impl Placement {
         if !self.transfers.is_empty() {
             return;
         }
-        let may_balance = self.may_balance(now, turn);
-        let balancing = || may_balance.then(|| self.balancer.best_transfer(turn.cluster_state))?;
-        if let Some(shift) = turn.primary_that_must_go().or_else(balancing) {
+
+        let mut shift = turn.primary_that_must_go();
+        if shift.is_none() && self.may_balance(now, turn) {
+            shift = self.balancer.best_transfer(turn.cluster_state);
+        }
+        if let Some(shift) = shift {
             self.transfer(now, turn, shift, effects);
         }
     }
@@ -222,9 +247,10 @@ impl Placement {
                 self.unsettled.insert(*id, now);
                 continue;
             };
+
             let cooldown = cluster_state.settings.failover_cooldown;
             let is_settled = self.unsettled.get(id).is_none_or(|at| now.since(*at) >= cooldown);
-            let is_free = !self.transfers.contains_key(id) && !turn.touched.contains(id);
+            let is_free = !self.transfers.contains_key(id) && !turn.changed_groups.contains(id);
             if is_settled && is_free && cluster_state.is_alive(from) && self.transfers.len() < ZONE_TRANSFERS_MAX {
                 self.transfer(now, turn, Shift { group: *id, from, to }, effects);
             }
@@ -233,7 +259,7 @@ impl Placement {
 
     fn transfer(&mut self, now: Mono, turn: &Turn, Shift { group, from, to }: Shift, effects: &mut Vec<Effect>) {
         self.transfers.insert(group, Transfer { to, since: now });
-        self.next_move = now + turn.cluster_state.settings.rebalance_interval;
+        self.next_transfer = now + turn.cluster_state.settings.rebalance_interval;
         effects.push(Effect::HandOver { group, from, to });
     }
 
@@ -242,6 +268,6 @@ impl Placement {
     /// transfer.
     fn may_balance(&self, now: Mono, turn: &Turn) -> bool {
         let enabled = !turn.cluster_state.settings.rebalance_interval.is_zero();
-        enabled && self.is_cooled_down(now, turn) && turn.is_quiet() && now >= self.next_move
+        enabled && self.is_cooled_down(now, turn) && turn.is_quiet() && now >= self.next_transfer
     }
 }

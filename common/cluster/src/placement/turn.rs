@@ -1,8 +1,10 @@
 //! Decides which replicas to add, remove or release in one step, and which primaries must leave their nodes.
+//!
+//! [`Placement`](super::Placement) creates one [`Turn`] per step, and keeps all timers itself.
 
 use crate::placement::assessment::{learners, living_members};
 use crate::placement::balance::Shift;
-use crate::placement::choose::{Load, best, crowding, shares_machine, zone_counts};
+use crate::placement::choose::{Load, best_node, crowding, shares_machine, zone_counts};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::effect::{Effect, Reason, RebuildBlocked};
 use fulcrum_types::{GroupId, NodeId};
@@ -10,7 +12,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of replicas that a group may have beyond its replication factor. The limit holds even if more nodes
 /// die during a rebuild.
-const MORE_AT_MOST: usize = 2;
+const EXTRA_REPLICAS_MAX: usize = 2;
+
+/// Orders the removable replicas of a group. The fields are compared in this order, and the highest rank goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RemovalRank {
+    is_leaving: bool,
+    is_dead: bool,
+    is_learner: bool,
+    /// False for the only replica in the group's primary zone.
+    keeps_primary_zone: bool,
+    replicas_in_zone: usize,
+    replicas_on_node: usize,
+    node: NodeId,
+}
 
 /// Working state of one placement step: the nodes whose replicas must move, and the decisions made so far.
 pub(crate) struct Turn<'a> {
@@ -22,7 +37,7 @@ pub(crate) struct Turn<'a> {
     relocations: BTreeMap<GroupId, Shift>,
     loads: BTreeMap<NodeId, Load>,
     /// Groups that this step already changes. Further changes to them wait for the next step.
-    pub(crate) touched: BTreeSet<GroupId>,
+    pub(crate) changed_groups: BTreeSet<GroupId>,
 }
 
 impl<'a> Turn<'a> {
@@ -39,10 +54,11 @@ impl<'a> Turn<'a> {
             lost,
             relocations,
             loads: cluster_state.loads(),
-            touched: BTreeSet::new(),
+            changed_groups: BTreeSet::new(),
         }
     }
 
+    /// Requests new lists of nodes for a group.
     fn place(
         &mut self,
         id: GroupId,
@@ -51,7 +67,7 @@ impl<'a> Turn<'a> {
         reason: Reason,
         effects: &mut Vec<Effect>,
     ) {
-        self.touched.insert(id);
+        self.changed_groups.insert(id);
         effects.push(Effect::Place {
             group: id,
             expected: self.cluster_state.groups[&id].configuration.store_version(),
@@ -64,18 +80,18 @@ impl<'a> Turn<'a> {
     /// Adds a learner to a group.
     pub(crate) fn add(&mut self, id: GroupId, node: NodeId, reason: Reason, effects: &mut Vec<Effect>) {
         let group = &self.cluster_state.groups[&id];
-        let with = |nodes: &[NodeId]| nodes.iter().copied().chain([node]).collect();
-        self.place(id, with(&group.placed), with(&group.configuration.replicas), reason, effects);
+        let with_learner = |nodes: &[NodeId]| nodes.iter().copied().chain([node]).collect();
+        self.place(id, with_learner(&group.placed), with_learner(&group.configuration.replicas), reason, effects);
     }
 
     /// Lets nodes delete a group's data once they are neither replicas of the group nor in its in-sync set.
     pub(crate) fn release(&mut self, effects: &mut Vec<Effect>) {
         for (id, group) in &self.cluster_state.groups {
-            let c = &group.configuration;
-            let kept = |node: &NodeId| c.replicas.contains(node) || c.is_in_sync(*node);
+            let configuration = &group.configuration;
+            let kept = |node: &NodeId| configuration.replicas.contains(node) || configuration.is_in_sync(*node);
             let placed: Vec<NodeId> = group.placed.iter().copied().filter(kept).collect();
             if placed.len() < group.placed.len() {
-                self.place(*id, placed, c.replicas.clone(), Reason::Release, effects);
+                self.place(*id, placed, configuration.replicas.clone(), Reason::Release, effects);
             }
         }
     }
@@ -83,20 +99,24 @@ impl<'a> Turn<'a> {
     /// Removes replicas that are not needed, at most one per group and step.
     pub(crate) fn remove(&mut self, effects: &mut Vec<Effect>) {
         for (id, group) in &self.cluster_state.groups {
-            if self.touched.contains(id) {
+            if self.changed_groups.contains(id) {
                 continue;
             }
-            let abandoned = self.abandoned(group);
-            let removable = abandoned.or_else(|| self.needless(*id, group));
-            let Some(node) = removable.or_else(|| self.in_the_way(group)) else {
+            let abandoned = self.abandoned_member(group);
+            let removable = abandoned.or_else(|| self.surplus_replica(*id, group));
+            let Some(node) = removable.or_else(|| self.blocking_replica(group)) else {
                 continue;
             };
-            let c = &group.configuration;
-            let replicas: Vec<NodeId> = c.replicas.iter().copied().filter(|n| *n != node).collect();
+
+            let configuration = &group.configuration;
+            let replicas: Vec<NodeId> = configuration.replicas.iter().copied().filter(|other| *other != node).collect();
+
             // With W = 1, a leaderless member can have the only copy of a write. It hands over, and then removes itself.
             let is_evicted = abandoned.is_some() || group.write_quorum.is_some_and(|quorum| quorum > 1);
-            let goes = |n: &NodeId| *n == node && (is_evicted || !c.is_in_sync(*n));
-            let placed = group.placed.iter().copied().filter(|n| !goes(n)).collect();
+            let mut placed = group.placed.clone();
+            if is_evicted || !configuration.is_in_sync(node) {
+                placed.retain(|other| *other != node);
+            }
             self.place(*id, placed, replicas, Reason::Remove, effects);
         }
     }
@@ -105,29 +125,38 @@ impl<'a> Turn<'a> {
     /// [a duplicate](Self::is_duplicate), or if at least `wanted` other replicas are in sync on live nodes that are not
     /// draining. During a relocation, only the replica that it replaces qualifies. [Needed members](Self::needed_dead)
     /// never qualify.
-    fn needless(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
-        let c = &group.configuration;
-        if c.replicas.len() <= group.wanted || (c.primary.is_none() && !group.is_leaderless()) {
+    fn surplus_replica(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
+        let configuration = &group.configuration;
+        if configuration.replicas.len() <= group.wanted || (configuration.primary.is_none() && !group.is_leaderless()) {
             return None;
         }
-        let zones = zone_counts(c.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
-        let whole_without = |node: NodeId| {
-            let staying = living_members(self.cluster_state, group).filter(|n| *n != node && !self.leaving.contains(n));
-            self.are_enough(group, &Vec::from_iter(staying), node)
-        };
+
         let needed = self.needed_dead(group);
-        let is_spare = |node| whole_without(node) || self.is_replaced(group, node) || self.is_duplicate(group, node);
-        let can_leave = |node| !needed.contains(&node) && is_spare(node);
         let relocated = self.relocations.get(&id).map(|shift| shift.from);
-        let candidates = c.replicas.iter().copied().filter(|node| relocated.is_none_or(|from| from == *node));
-        let candidates = candidates.filter(|node| Some(*node) != c.primary && can_leave(*node));
-        candidates.max_by_key(|node| {
-            let crowded = self.cluster_state.zone(*node).and_then(|zone| zones.get(zone)).copied();
-            let (gone, leaving) = (!self.cluster_state.is_alive(*node), self.leaving.contains(node));
-            let load = self.loads.get(node).map_or(0, |load| load.replicas);
-            let is_needed_in_zone = crowded == Some(1) && self.cluster_state.is_in_primary_zone(group, *node);
-            (leaving, gone, !c.is_in_sync(*node), !is_needed_in_zone, crowded.unwrap_or(0), load, *node)
+        let candidates =
+            configuration.replicas.iter().copied().filter(|node| relocated.is_none_or(|from| from == *node)).filter(
+                |node| Some(*node) != configuration.primary && !needed.contains(node) && self.is_spare(group, *node),
+            );
+
+        let zones = zone_counts(configuration.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
+        candidates.max_by_key(|&node| {
+            let replicas_in_zone = self.cluster_state.zone(node).map_or(0, |zone| zones[zone]);
+            RemovalRank {
+                is_leaving: self.leaving.contains(&node),
+                is_dead: !self.cluster_state.is_alive(node),
+                is_learner: !configuration.is_in_sync(node),
+                keeps_primary_zone: replicas_in_zone > 1 || !self.cluster_state.is_in_primary_zone(group, node),
+                replicas_in_zone,
+                replicas_on_node: self.loads.get(&node).map_or(0, |load| load.replicas),
+                node,
+            }
         })
+    }
+
+    /// Whether the group can do without its replica on `node`.
+    fn is_spare(&self, group: &GroupEntry, node: NodeId) -> bool {
+        let others: Vec<NodeId> = self.successors(group, node).collect();
+        self.are_enough(group, &others, node) || self.is_replaced(group, node) || self.is_duplicate(group, node)
     }
 
     /// Whether the member on `node` shares its machine with a member that stays, and no learner can complete the group.
@@ -137,8 +166,8 @@ impl<'a> Turn<'a> {
         if group.is_voting() || group.is_leaderless() || learners(self.cluster_state, group).next().is_some() {
             return false;
         }
-        let others = living_members(self.cluster_state, group).filter(|n| *n != node && !self.leaving.contains(n));
-        group.configuration.is_in_sync(node) && shares_machine(&self.loads, &Vec::from_iter(others), node)
+        let others: Vec<NodeId> = self.successors(group, node).collect();
+        group.configuration.is_in_sync(node) && shares_machine(&self.loads, &others, node)
     }
 
     /// Whether the replicas on `nodes` suffice without the one on `removed`, by their number and by their machines.
@@ -153,16 +182,18 @@ impl<'a> Turn<'a> {
     /// further failures as before the removal. Placement does not wait for the other dead voters to be replaced,
     /// because the group would only keep an even number of voters for longer.
     fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
-        let c = &group.configuration;
-        if !group.is_voting() || !self.leaving.contains(&node) || !c.is_in_sync(node) {
+        let configuration = &group.configuration;
+        if !group.is_voting() || !self.leaving.contains(&node) || !configuration.is_in_sync(node) {
             return false;
         }
-        let mut voters: Vec<NodeId> = c.in_sync.iter().map(|m| m.node).collect();
-        voters.retain(|voter| c.replicas.contains(voter));
-        let usual = group.wanted.saturating_sub(1) / 2;
-        let now = self.survivable(&voters).unwrap_or(0).min(usual);
+
+        let mut voters: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
+        voters.retain(|voter| configuration.replicas.contains(voter));
+        let usual_tolerance = group.wanted.saturating_sub(1) / 2;
+        let required_tolerance = self.tolerated_failures(&voters).unwrap_or(0).min(usual_tolerance);
         voters.retain(|voter| *voter != node);
-        self.are_enough(group, &voters, node) && self.survivable(&voters).is_some_and(|left| left >= now)
+        self.are_enough(group, &voters, node)
+            && self.tolerated_failures(&voters).is_some_and(|left| left >= required_tolerance)
     }
 
     /// The dead members of a leaderless group, if they can have the only copies of acknowledged writes. A node without
@@ -178,7 +209,7 @@ impl<'a> Turn<'a> {
 
     /// Finds a member of a leaderless group whose node is lost, and which an operator has given up by a drain. It goes
     /// before its replacement joins, because the learners may be waiting for its data.
-    fn abandoned(&self, group: &GroupEntry) -> Option<NodeId> {
+    fn abandoned_member(&self, group: &GroupEntry) -> Option<NodeId> {
         if !group.is_leaderless() || living_members(self.cluster_state, group).next().is_none() {
             return None;
         }
@@ -187,34 +218,36 @@ impl<'a> Turn<'a> {
     }
 
     /// Finds a lost replica outside the in-sync set, in a group that is too large to get the replacement that it needs.
-    fn in_the_way(&self, group: &GroupEntry) -> Option<NodeId> {
-        let c = &group.configuration;
-        if c.replicas.len() < group.wanted + MORE_AT_MOST || !self.is_short(group) {
+    fn blocking_replica(&self, group: &GroupEntry) -> Option<NodeId> {
+        let configuration = &group.configuration;
+        if configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX || !self.needs_replica(group) {
             return None;
         }
-        let mut replicas = c.replicas.iter().copied();
-        replicas.find(|node| self.lost.contains(node) && !c.is_in_sync(*node))
+        let mut replicas = configuration.replicas.iter().copied();
+        replicas.find(|node| self.lost.contains(node) && !configuration.is_in_sync(*node))
     }
 
     /// The lost nodes whose leaderless replicas stay until the nodes return or are drained.
     pub(crate) fn only_copies(&self) -> Option<RebuildBlocked> {
-        let needed = self.cluster_state.groups.values().flat_map(|g| self.needed_dead(g));
+        let needed = self.cluster_state.groups.values().flat_map(|group| self.needed_dead(group));
         let is_awaited = |node: &NodeId| self.lost.contains(node) && !self.cluster_state.is_draining(*node);
         let nodes: BTreeSet<NodeId> = needed.filter(is_awaited).collect();
         (!nodes.is_empty()).then_some(RebuildBlocked::OnlyCopies { nodes })
     }
 
     /// Number of further failures that these voters can tolerate. `None` if they have no live majority.
-    fn survivable(&self, voters: &[NodeId]) -> Option<usize> {
+    fn tolerated_failures(&self, voters: &[NodeId]) -> Option<usize> {
         let alive = voters.iter().filter(|node| self.cluster_state.is_alive(**node)).count();
         alive.checked_sub(voters.len() / 2 + 1)
     }
 
     /// Detects a large outage. Operators end the block by starting new nodes, or by draining the dead ones.
     pub(crate) fn too_many_gone(&self) -> Option<RebuildBlocked> {
-        let holds = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
+        let holds_replicas = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
         let nodes = self.cluster_state.nodes.iter();
-        let counted = nodes.filter(|(id, node)| node.alive || (!node.draining && holds(id))).map(|(id, _)| *id);
+        let counted =
+            nodes.filter(|(id, node)| node.alive || (!node.draining && holds_replicas(id))).map(|(id, _)| *id);
+
         let of = self.cluster_state.machines(counted.clone());
         let alive = self.cluster_state.machines(counted.filter(|node| self.cluster_state.is_alive(*node)));
         let gone = of - alive;
@@ -227,36 +260,36 @@ impl<'a> Turn<'a> {
     pub(crate) fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
         let mut receiving: BTreeSet<NodeId> =
-            cluster_state.groups.values().flat_map(|g| learners(cluster_state, g)).collect();
-        let mut short: Vec<(usize, GroupId)> = cluster_state
-            .groups
-            .iter()
-            .filter(|(id, group)| self.is_short(group) && !self.touched.contains(id))
-            .filter(|(_, group)| group.configuration.replicas.len() < group.wanted + MORE_AT_MOST)
-            .map(|(id, group)| (living_members(cluster_state, group).count(), *id))
-            .collect();
-        short.sort_unstable();
+            cluster_state.groups.values().flat_map(|group| learners(cluster_state, group)).collect();
+
         let mut no_room = Vec::new();
-        for (living, id) in short {
+        for (living, id) in self.groups_to_rebuild() {
             let group = &cluster_state.groups[&id];
             let staying: Vec<NodeId> = self.staying(group).collect();
             let primary_zone = group.primary_zone.as_deref();
-            let may =
+            let is_eligible =
                 |node: NodeId| cluster_state.is_alive(node) && !self.leaving.contains(&node) && !group.involves(node);
-            let Some(ideal) = best(id, primary_zone, &self.loads, &staying, may) else {
+            let Some(ideal) = best_node(id, primary_zone, &self.loads, &staying, is_eligible) else {
                 no_room.push(id);
                 continue;
             };
+            if room == 0 {
+                continue;
+            }
+
             // Spreading over zones matters more than speed. If all candidates in the best zone are already receiving a
-            // replica, the group waits for one of them.
-            let crowd = |node: NodeId| crowding(primary_zone, &self.loads, &staying, node);
-            // A drain is not urgent, so it also waits for one of the emptiest nodes.
-            let even =
-                |node: NodeId| living < group.wanted || self.loads[&node].replicas == self.loads[&ideal].replicas;
-            let free = |node| may(node) && !receiving.contains(&node) && crowd(node) == crowd(ideal) && even(node);
-            let Some(node) = best(id, primary_zone, &self.loads, &staying, free).filter(|_| room > 0) else {
+            // replica, the group waits for one of them. A drain is not urgent, so it also waits for an emptiest node.
+            let is_urgent = living < group.wanted;
+            let least_crowding = crowding(primary_zone, &self.loads, &staying, ideal);
+            let can_start = |node| {
+                let is_in_best_zone = crowding(primary_zone, &self.loads, &staying, node) == least_crowding;
+                let is_emptiest = self.loads[&node].replicas == self.loads[&ideal].replicas;
+                is_eligible(node) && !receiving.contains(&node) && is_in_best_zone && (is_urgent || is_emptiest)
+            };
+            let Some(node) = best_node(id, primary_zone, &self.loads, &staying, can_start) else {
                 continue;
             };
+
             room -= 1;
             receiving.insert(node);
             if let Some(load) = self.loads.get_mut(&node) {
@@ -265,6 +298,19 @@ impl<'a> Turn<'a> {
             self.add(id, node, Reason::Rebuild, effects);
         }
         no_room
+    }
+
+    /// Returns the groups that need and can take another replica, with their numbers of live members, fewest first.
+    fn groups_to_rebuild(&self) -> Vec<(usize, GroupId)> {
+        let mut groups = Vec::new();
+        for (id, group) in &self.cluster_state.groups {
+            let can_grow = group.configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX;
+            if self.needs_replica(group) && can_grow && !self.changed_groups.contains(id) {
+                groups.push((living_members(self.cluster_state, group).count(), *id));
+            }
+        }
+        groups.sort_unstable();
+        groups
     }
 
     /// Replicas that stay in the group, including those on nodes that have had no lease for less than `rebuild_after`.
@@ -284,28 +330,30 @@ impl<'a> Turn<'a> {
     /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
     /// `raft` and `paxos`, the primary also needs a live majority. In a leaderless group, the live members must have
     /// all writes.
-    fn is_short(&self, group: &GroupEntry) -> bool {
-        let c = &group.configuration;
-        let voters: Vec<NodeId> = c.in_sync.iter().map(|m| m.node).collect();
-        let able = !group.is_voting() || self.survivable(&voters).is_some();
-        let led = able && c.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
-        let has_source = led || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
+    fn needs_replica(&self, group: &GroupEntry) -> bool {
+        let configuration = &group.configuration;
+        let voters: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
+        let can_commit = !group.is_voting() || self.tolerated_failures(&voters).is_some();
+        let has_working_primary =
+            can_commit && configuration.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
+        let has_source =
+            has_working_primary || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
         has_source && self.cluster_state.machines(self.staying(group)) < group.wanted
     }
 
     /// Whether no group is under-replicated and this step changes no group.
     pub(crate) fn is_quiet(&self) -> bool {
-        let whole = |g: &GroupEntry| {
-            living_members(self.cluster_state, g).count() >= g.wanted.min(g.configuration.replicas.len())
+        let is_complete = |group: &GroupEntry| {
+            living_members(self.cluster_state, group).count() >= group.wanted.min(group.configuration.replicas.len())
         };
-        self.touched.is_empty() && self.cluster_state.groups.values().all(whole)
+        self.changed_groups.is_empty() && self.cluster_state.groups.values().all(is_complete)
     }
 
-    fn led(&self, node: NodeId) -> usize {
-        self.loads.get(&node).map_or(0, |load| load.firsts)
+    fn primaries_on(&self, node: NodeId) -> usize {
+        self.loads.get(&node).map_or(0, |load| load.primaries)
     }
 
-    /// In-sync members that can take over the primary role from `from`.
+    /// The live in-sync members that stay, except `from`. They can take over its work.
     fn successors(&self, group: &GroupEntry, from: NodeId) -> impl Iterator<Item = NodeId> {
         living_members(self.cluster_state, group).filter(move |node| *node != from && !self.leaving.contains(node))
     }
@@ -314,14 +362,16 @@ impl<'a> Turn<'a> {
     /// been replaced by a relocation. Another member must be able to take over.
     pub(crate) fn primary_that_must_go(&self) -> Option<Shift> {
         self.cluster_state.groups.iter().find_map(|(id, group)| {
-            let from = group.configuration.primary.filter(|p| self.cluster_state.is_alive(*p))?;
+            let from = group.configuration.primary.filter(|primary| self.cluster_state.is_alive(*primary))?;
             let stays = !self.cluster_state.is_draining(from) && group.configuration.replicas.contains(&from);
             let replaced = |shift: &Shift| shift.from == from && group.configuration.is_in_sync(shift.to);
-            if (stays && !self.relocations.get(id).is_some_and(replaced)) || self.touched.contains(id) {
+            if (stays && !self.relocations.get(id).is_some_and(replaced)) || self.changed_groups.contains(id) {
                 return None;
             }
+
             let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
-            let to = self.successors(group, from).min_by_key(|node| (is_outside(*node), self.led(*node), *node))?;
+            let to =
+                self.successors(group, from).min_by_key(|node| (is_outside(*node), self.primaries_on(*node), *node))?;
             Some(Shift { group: *id, from, to })
         })
     }
@@ -331,6 +381,6 @@ impl<'a> Turn<'a> {
         let replaced = self.relocations.get(&id).map(|shift| shift.from);
         let members = living_members(self.cluster_state, group).filter(|node| Some(*node) != replaced);
         let stays = |node: &NodeId| !self.leaving.contains(node) && self.cluster_state.is_in_primary_zone(group, *node);
-        members.filter(stays).min_by_key(|node| (self.led(*node), *node))
+        members.filter(stays).min_by_key(|node| (self.primaries_on(*node), *node))
     }
 }

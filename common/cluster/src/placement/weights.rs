@@ -46,30 +46,44 @@ pub(crate) struct Weights {
     /// When each group last had a surplus replica. Such groups keep their sustained load for a while.
     changed: BTreeMap<GroupId, Mono>,
     /// The weights of each group's size and load.
-    relative: BTreeMap<GroupId, (i64, i64)>,
+    relative: BTreeMap<GroupId, RelativeUsage>,
+}
+
+/// The size and load of a group, on a scale on which the mean of all groups is [`MEAN_WEIGHT`].
+#[derive(Clone, Copy, Debug, Default)]
+struct RelativeUsage {
+    bytes: i64,
+    load: i64,
 }
 
 impl Weights {
+    /// Records the current measurements. At the end of a period, its lowest measurements become the new weights.
     pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState) {
         if !cluster_state.settings.relocates() {
             *self = Self::default();
             return;
         }
+
         self.changed.retain(|_, at| now.since(*at) < LOAD_RECOVERS_AFTER);
         for (id, group) in &cluster_state.groups {
             let mut usage = cluster_state.measured.groups.get(id).copied().unwrap_or_default();
             if group.configuration.replicas.len() > group.wanted {
                 self.changed.insert(*id, now);
             }
-            if let Some(before) = self.sustained.get(id).filter(|_| self.changed.contains_key(id)) {
+            if self.changed.contains_key(id)
+                && let Some(before) = self.sustained.get(id)
+            {
                 usage.rate = before.rate;
             }
+
             let lowest = self.lowest.entry(*id).or_insert(usage);
             lowest.bytes = lowest.bytes.min(usage.bytes);
             lowest.rate.requests = lowest.rate.requests.min(usage.rate.requests);
             lowest.rate.bytes = lowest.rate.bytes.min(usage.rate.bytes);
         }
-        if now.since(*self.period_start.get_or_insert(now)) >= cluster_state.settings.rebalance_after {
+
+        let period_start = *self.period_start.get_or_insert(now);
+        if now.since(period_start) >= cluster_state.settings.rebalance_after {
             self.period_start = Some(now);
             self.sustained = std::mem::take(&mut self.lowest);
             self.relative = relative(&self.sustained);
@@ -77,12 +91,12 @@ impl Weights {
     }
 
     pub(crate) fn of_replica(&self, group: GroupId) -> Weight {
-        let (bytes, load) = self.relative.get(&group).copied().unwrap_or_default();
-        weight(bytes, load)
+        let usage = self.relative.get(&group).copied().unwrap_or_default();
+        weight(usage.bytes, usage.load)
     }
 
     pub(crate) fn of_primary(&self, group: GroupId) -> Weight {
-        weight(0, self.relative.get(&group).map_or(0, |(_, load)| *load))
+        weight(0, self.relative.get(&group).map_or(0, |usage| usage.load))
     }
 }
 
@@ -90,16 +104,30 @@ fn weight(bytes: i64, load: i64) -> Weight {
     Weight { value: UNIT + bytes + load, noise: (bytes * BYTES_NOISE + load * LOAD_NOISE) / 100 }
 }
 
-fn relative(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, (i64, i64)> {
-    let scale = |measure: fn(&Usage) -> u64, mean_min: u64| {
-        let sum: u128 = groups.values().map(|usage| u128::from(measure(usage))).sum();
-        let mean = (sum / groups.len().max(1) as u128).max(mean_min.into());
-        move |usage: &Usage| i64::try_from(u128::from(measure(usage)) * MEAN_WEIGHT / mean).unwrap_or(0)
-    };
-    let bytes = scale(|usage| usage.bytes, MEAN_BYTES_MIN);
-    let load = scale(|usage| usage.rate.requests.saturating_add(usage.rate.bytes / BYTES_PER_REQUEST), MEAN_LOAD_MIN);
-    let both = groups.iter().map(|(id, usage)| (*id, (bytes(usage), load(usage))));
-    both.collect()
+/// Compares the usage of each group with the mean of all groups.
+fn relative(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, RelativeUsage> {
+    let mean_bytes = mean(groups.values().map(|usage| usage.bytes)).max(MEAN_BYTES_MIN.into());
+    let mean_load = mean(groups.values().map(load_of)).max(MEAN_LOAD_MIN.into());
+    let scale = |value: u64, mean: u128| i64::try_from(u128::from(value) * MEAN_WEIGHT / mean).unwrap_or(0);
+
+    groups
+        .iter()
+        .map(|(id, usage)| {
+            let bytes = scale(usage.bytes, mean_bytes);
+            let load = scale(load_of(usage), mean_load);
+            (*id, RelativeUsage { bytes, load })
+        })
+        .collect()
+}
+
+/// Combines requests and traffic into one number, in requests per second.
+fn load_of(usage: &Usage) -> u64 {
+    usage.rate.requests.saturating_add(usage.rate.bytes / BYTES_PER_REQUEST)
+}
+
+fn mean(values: impl ExactSizeIterator<Item = u64>) -> u128 {
+    let count = values.len().max(1) as u128;
+    values.map(u128::from).sum::<u128>() / count
 }
 
 /// The sum of the weights on each node.
@@ -122,8 +150,11 @@ impl Totals {
     /// without its noise, still outweighs `to` by half a unit.
     pub(crate) fn gain(&self, weight: Weight, from: NodeId, to: NodeId) -> Option<i64> {
         let total = |node| self.0.get(&node).copied().unwrap_or_default();
-        let (from, to) = (total(from), total(to));
-        let excess = from.value - weight.value - to.value;
-        (excess - (from.noise - weight.noise) >= UNIT / 2).then(|| excess.saturating_mul(weight.value))
+        let excess = total(from).value - weight.value - total(to).value;
+        let noise = total(from).noise - weight.noise;
+        if excess - noise < UNIT / 2 {
+            return None;
+        }
+        Some(excess.saturating_mul(weight.value))
     }
 }

@@ -24,6 +24,7 @@ pub struct WatchFrontier {
     pub token: WatchToken,
     /// The slot, if the watch selects one partition key and follows only its group.
     slot: Option<Slot>,
+    /// For each group in which the watch waits, the entry before which it has stopped.
     waiting: BTreeMap<GroupId, (LogPosition, OwnershipChange)>,
 }
 
@@ -31,7 +32,8 @@ impl WatchFrontier {
     /// Starts at `token`. `slot` is set if the watch selects one partition key.
     #[must_use]
     pub fn new(token: WatchToken, slot: Option<Slot>) -> Self {
-        Self { slot: slot.filter(|_| token.groups.len() == 1), token, waiting: BTreeMap::new() }
+        let slot = if token.groups.len() == 1 { slot } else { None };
+        Self { token, slot, waiting: BTreeMap::new() }
     }
 
     /// Records that the watch has reported all changes of `group` before the entry `at`, which changes slot ownership.
@@ -42,6 +44,7 @@ impl WatchFrontier {
         if let Some(slot) = self.slot {
             return vec![self.follow_slot(slot, group, at, &change)];
         }
+
         let source = match change {
             OwnershipChange::Released { .. } => group,
             OwnershipChange::Adopted { from, .. } => from,
@@ -77,14 +80,18 @@ impl WatchFrontier {
         let OwnershipChange::Released { slots, to, adoption, was_last } = change else {
             return None;
         };
+
+        // The destination is ready if it waits at the matching adoption, or if it is new and has no earlier changes.
         let adopted_at = match self.waiting.get(&to) {
             Some((at, OwnershipChange::Adopted { from, .. })) if *from == source => *at,
             None if adoption.position == adoption.first && !self.token.groups.contains_key(&to) => adoption.position,
             _ => return None,
         };
+
         self.waiting.remove(&source);
         self.waiting.remove(&to);
         self.transfer(slots, source, to, adopted_at);
+
         if was_last {
             self.token.groups.remove(&source);
             return Some(vec![to]);
@@ -103,6 +110,7 @@ impl WatchFrontier {
         }
     }
 
+    /// Moves the cursor of `group` past the change of ownership in `entry`.
     fn enter(&mut self, group: GroupId, entry: LogPosition) -> &mut WatchPosition {
         let position = self.token.groups.entry(group).or_default();
         position.cursor = Cursor::within(entry);

@@ -60,6 +60,7 @@ impl From<&Selection> for SelectionHash {
 /// The ids of polls, by their selections.
 #[derive(Debug, Default)]
 pub struct SelectionIndex {
+    /// Pairs of a selection's hash and an id, so that the ids of one hash are adjacent.
     ids: BTreeSet<(u32, u64)>,
     /// The number of prefixes of each length.
     prefix_lengths: BTreeMap<u16, usize>,
@@ -68,9 +69,8 @@ pub struct SelectionIndex {
 impl SelectionIndex {
     /// Adds an id.
     pub fn insert(&mut self, selection: SelectionHash, id: u64) {
-        if self.ids.insert((selection.hash, id))
-            && let Some(length) = selection.prefix_length
-        {
+        let is_new = self.ids.insert((selection.hash, id));
+        if is_new && let Some(length) = selection.prefix_length {
             *self.prefix_lengths.entry(length).or_default() += 1;
         }
     }
@@ -80,10 +80,15 @@ impl SelectionIndex {
         if !self.ids.remove(&(selection.hash, id)) {
             return false;
         }
+
+        // A length that is no longer in use would cost every lookup a hash.
         if let Some(length) = selection.prefix_length
-            && let Some(count @ 2..) = self.prefix_lengths.remove(&length)
+            && let Some(count) = self.prefix_lengths.get_mut(&length)
         {
-            self.prefix_lengths.insert(length, count - 1);
+            *count -= 1;
+            if *count == 0 {
+                self.prefix_lengths.remove(&length);
+            }
         }
         true
     }
@@ -123,6 +128,7 @@ impl FromIterator<SelectionHash> for KeyFilter {
         let mut selections: Vec<_> = selections.into_iter().collect();
         selections.dedup();
         selections.sort_unstable_by_key(|selection| selection.hash);
+
         let mut prefix_lengths = BTreeSet::new();
         prefix_lengths.extend(selections.iter().filter_map(|selection| selection.prefix_length));
         let hashes = selections.iter().flat_map(|selection| selection.hash.to_be_bytes()).collect();

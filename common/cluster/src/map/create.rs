@@ -1,0 +1,155 @@
+//! Adds keyspaces and groups to the cluster map.
+//!
+//! A new keyspace gets unused ids, a slot table from the [ring](crate::ring), and replicas from
+//! [placement](crate::placement). A scale adds its groups in the same way.
+
+use super::{ClusterMap, MapError, ShardGroup};
+use crate::keyspace::{Keyspace, KeyspaceOptions, validate_name};
+use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
+use crate::placement::{Load, count_replicas, place};
+use crate::ring::propose_slots;
+use crate::slot_table::SlotTable;
+use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Nodes that should get no replicas of new groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unfit {
+    /// Nodes without a lease. They get replicas only if there are too few other nodes.
+    pub dead: BTreeSet<NodeId>,
+    /// Nodes that are being drained. They get no replicas.
+    pub drained: BTreeSet<NodeId>,
+}
+
+impl ClusterMap {
+    /// Adds a keyspace: allocates unused ids, assigns slots and places replicas.
+    pub fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
+        self.add_keyspace_beside(name, options, &Unfit::default())
+    }
+
+    /// Like [`Self::add_keyspace`], but avoids the nodes in `unfit`.
+    pub fn add_keyspace_beside(
+        &mut self,
+        name: &str,
+        options: KeyspaceOptions,
+        unfit: &Unfit,
+    ) -> Result<KeyspaceId, MapError> {
+        validate_name(name)?;
+        options.validate()?;
+        if self.by_name.contains_key(name) {
+            return Err(MapError::Exists(name.to_owned()));
+        }
+        self.check_readable(Some(name))?;
+        if self.dropping_named(name).is_some() {
+            return Err(MapError::Dropping(name.to_owned()));
+        }
+        self.check_room(options.groups as usize)?;
+        self.check_primary_zone(&options)?;
+
+        let keyspace = self.next_keyspace;
+        let groups = self.add_groups(keyspace, options.groups as usize, &options, unfit)?;
+        let slots = propose_slots(&groups).and_then(SlotTable::new);
+        let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
+
+        self.next_keyspace = keyspace.next();
+        self.insert_keyspace(Keyspace {
+            id: keyspace,
+            name: name.to_owned(),
+            options,
+            slots,
+            dropping: false,
+            alteration: Default::default(),
+            scaling: Default::default(),
+            version_base: 0,
+        });
+        Ok(keyspace)
+    }
+
+    /// Adds `count` groups with unused ids and places their replicas. After an error, the map is unchanged.
+    pub(super) fn add_groups(
+        &mut self,
+        keyspace: KeyspaceId,
+        count: usize,
+        options: &KeyspaceOptions,
+        unfit: &Unfit,
+    ) -> Result<Vec<GroupId>, MapError> {
+        let replication_factor = options.replication_factor;
+        let primary_zone = options.primary_zone.as_deref();
+        let groups: Vec<GroupId> = (0..count as u64).map(|at| self.next_group.advanced_by(at)).collect();
+
+        let mut loads = self.loads(unfit);
+        let nodes = self.machines_without(&unfit.drained);
+        let too_few = || MapError::TooFewNodes { replication_factor, nodes };
+        let mut placed = Vec::with_capacity(count);
+        for group in &groups {
+            let replicas = place(*group, replication_factor as usize, primary_zone, &mut loads).ok_or_else(too_few)?;
+            placed.push((*group, ShardGroup { keyspace, replicas }));
+        }
+
+        self.next_group = self.next_group.advanced_by(count as u64);
+        self.groups.extend(placed);
+        Ok(groups)
+    }
+
+    /// Returns the configuration with which a new group starts. It includes the keyspace's last mode change.
+    ///
+    /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. The configuration lists the
+    /// preferred primary at that position.
+    #[must_use]
+    pub fn first_configuration(&self, group: GroupId) -> GroupConfiguration {
+        let mut replicas = self.replicas(group).to_vec();
+        let places = u64::try_from(replicas.len()).unwrap_or(1).max(1);
+        replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
+        GroupConfiguration {
+            replicas,
+            mode_change: self.keyspace_of(group).and_then(|keyspace| keyspace.alteration.mode_change),
+            ..GroupConfiguration::default()
+        }
+    }
+
+    /// Returns the nodes that are drained or not among the `live` ones.
+    pub fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>) -> Unfit {
+        Unfit {
+            dead: self.nodes.keys().copied().filter(|node| !live.contains(node)).collect(),
+            drained: drained.clone(),
+        }
+    }
+
+    /// Returns an error if the map has no room for another keyspace with this many groups.
+    fn check_room(&self, groups: usize) -> Result<(), MapError> {
+        let advice = "drop keyspaces that are not needed, or create this one with fewer groups (--groups)";
+        let full = |what, present, limit| MapError::Full { what, present, limit, advice };
+
+        if self.keyspaces.len() >= MAX_KEYSPACES {
+            return Err(full("keyspaces", self.keyspaces.len(), MAX_KEYSPACES));
+        }
+        if self.groups.len() + groups > MAX_CLUSTER_GROUPS {
+            return Err(full("groups in all keyspaces", self.groups.len(), MAX_CLUSTER_GROUPS));
+        }
+        Ok(())
+    }
+
+    /// Returns the load of each node that may receive replicas.
+    fn loads(&self, unfit: &Unfit) -> BTreeMap<NodeId, Load> {
+        let mut loads = BTreeMap::new();
+        for (id, info) in &self.nodes {
+            if unfit.drained.contains(id) {
+                continue;
+            }
+            let load = Load {
+                zone: info.zone.clone(),
+                machine: info.machine.clone(),
+                unfit: unfit.dead.contains(id),
+                ..Load::default()
+            };
+            loads.insert(*id, load);
+        }
+
+        for (id, group) in &self.groups {
+            if !self.is_retired(*id) {
+                count_replicas(&mut loads, &group.replicas);
+            }
+        }
+        loads
+    }
+}
