@@ -1,5 +1,5 @@
 //! Sends the calls of many callers over one stream to a router. Transactions have one such stream. Gets, puts,
-//! deletes and short scans have another. Each [pipeline](crate::pipeline) has its own.
+//! deletes and short scans have up to four. Each [pipeline](crate::pipeline) has its own.
 //!
 //! A separate gRPC call per request would multiply the work of client and server. On a shared stream, calls that arrive
 //! together share messages.
@@ -91,6 +91,11 @@ struct DriverHandle<K: StreamKind> {
 impl<K: StreamKind> CallStream<K> {
     pub(crate) fn new(transport: Transport) -> Self {
         Self { transport, driver: Mutex::new(None), capacity: Capacity::default() }
+    }
+
+    /// Whether [`Self::attempt`] would send a call without waiting for others.
+    pub(crate) fn has_room(&self) -> bool {
+        self.capacity.0.available_permits() > 0
     }
 
     /// Sends a call once and waits for the response. `trace` is the caller's span, if its trace is recorded.

@@ -10,6 +10,10 @@ use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use tokio::runtime::{Handle, Id};
 
+/// Maximum number of streams for calls on keys. Calls to an unavailable group can fill a stream, and the calls to other
+/// groups then need the next one.
+const KEY_STREAMS: usize = 4;
+
 /// The links in use.
 static LINKS: Mutex<Vec<Weak<Link>>> = Mutex::new(Vec::new());
 
@@ -18,7 +22,7 @@ pub(crate) struct Link {
     /// Only clients of this runtime share the link, because its background tasks stop whenever their runtime does.
     runtime: Id,
     pub(crate) transport: Transport,
-    pub(crate) keys: CallStream<KeyCalls>,
+    keys: [CallStream<KeyCalls>; KEY_STREAMS],
     pub(crate) transactions: CallStream<TransactionCalls>,
 }
 
@@ -35,11 +39,17 @@ impl Link {
             }
         }
 
-        let keys = CallStream::new(transport.clone());
+        let keys = std::array::from_fn(|_| CallStream::new(transport.clone()));
         let transactions = CallStream::new(transport.clone());
         let link = Arc::new(Self { runtime, transport, keys, transactions });
         links.push(Arc::downgrade(&link));
         link
+    }
+
+    /// Returns the first stream with room for a call on a key, or else the last stream.
+    pub(crate) fn key_stream(&self) -> &CallStream<KeyCalls> {
+        let [earlier @ .., last] = &self.keys;
+        earlier.iter().find(|stream| stream.has_room()).unwrap_or(last)
     }
 
     /// Whether the caller runs on the runtime that created the link.

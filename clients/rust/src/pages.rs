@@ -135,7 +135,7 @@ impl Pages<v1::ScanPage> {
             return Ok(None);
         }
 
-        let failure = match link.keys.attempt(Op::Scan(request.clone()), self.until, None).await {
+        let failure = match link.key_stream().attempt(Op::Scan(request.clone()), self.until, None).await {
             Ok(Answer::Scan(page)) => return Ok(Some(page)),
             Ok(_) => unexpected_response(),
             Err(failure) => failure,

@@ -4,6 +4,8 @@
 //! request needs neither a task nor a timer. It gets a task only after a failed attempt, and then follows the same
 //! [retry rules](crate::retry) as an ordinary call.
 
+mod order;
+
 use crate::calls::{CallResult, CallStream, Capacity, KeyCalls, QueuedCall, StreamKind, UNANSWERED_MAX};
 use crate::causal::is_wrong_guess;
 use crate::client::{ActiveCall, ClientInner};
@@ -16,6 +18,7 @@ use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::batch::{BatchBuilder, payload_bytes};
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::RequestError;
+use order::{SendOrder, Turn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -27,8 +30,9 @@ const BYTES_PER_CALL: usize = 64 * 1024 * 1024 / UNANSWERED_MAX;
 
 /// A stream for many requests. Clones share it. It ends when the last clone is dropped and all requests are answered.
 ///
-/// The pipeline sends requests in the order of their submission. Later requests can overtake one that needs a retry. At
-/// most 4,096 requests, or 64 MiB of keys and values, are unanswered at a time.
+/// The pipeline sends requests in the order of their submission, and resends those of a broken stream in that order.
+/// Later requests can still overtake one that is rejected and retried, or one that went to another router.
+/// At most 4,096 requests, or 64 MiB of keys and values, are unanswered at a time.
 ///
 /// ```no_run
 /// use fulcrum_client::Client;
@@ -56,12 +60,15 @@ struct PipelineInner {
     streams: Vec<CallStream<KeyCalls>>,
     /// Limits the unanswered requests, including those that wait for a retry.
     capacity: Capacity,
+    order: Arc<SendOrder>,
 }
 
 impl Pipeline {
     pub(crate) fn new(client: Arc<ClientInner>) -> Self {
         let streams = client.routers.transports().map(CallStream::new).collect();
-        Self { inner: Arc::new(PipelineInner { client, streams, capacity: Capacity::default() }) }
+        Self {
+            inner: Arc::new(PipelineInner { client, streams, capacity: Capacity::default(), order: Arc::default() }),
+        }
     }
 
     /// Waits for room, and starts a get or a write of one key. `convert` turns its result into that of the caller.
@@ -75,6 +82,12 @@ impl Pipeline {
         let calls = 1 + payload_bytes(&op) / BYTES_PER_CALL;
         let permit = self.inner.capacity.reserve(calls, until).await.map_err(Error::Request)?;
 
+        let order = &self.inner.order;
+        let position = order.next_position();
+        if order.has_waiting() {
+            order.reserve(position).wait(until).await;
+        }
+
         let client = &self.inner.client;
         let is_write = !matches!(op, Op::Get(_));
         let retries = if is_write { Retries::for_write() } else { Retries::for_read() };
@@ -83,6 +96,7 @@ impl Pipeline {
         let request = Box::new(SubmittedRequest {
             pipeline: self.inner.clone(),
             wire: KeyCalls::request(0, op, 0, span.context()),
+            position,
             guess,
             call: ActiveCall::new(until, retries, span),
             router: client.routers.choose(),
@@ -105,6 +119,8 @@ struct SubmittedRequest<F> {
     pipeline: Arc<PipelineInner>,
     /// Each attempt sets its own id and deadline in this message.
     wire: v1::PipelineOp,
+    /// The position in the [`SendOrder`].
+    position: u64,
     guess: Guess,
     call: ActiveCall,
     /// The router of the current attempt.
@@ -116,12 +132,15 @@ struct SubmittedRequest<F> {
 
 impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F> {
     /// Sends the request again after a pause, unless the failure is final.
-    async fn retry(mut self: Box<Self>, failure: AttemptError) {
+    async fn retry(mut self: Box<Self>, failure: AttemptError, turn: Option<Turn>) {
         let pipeline = self.pipeline.clone();
         let writes = self.wire.op.as_ref().and_then(WriteKinds::of_op);
 
         match self.call.prepare_retry(&pipeline.client, self.router, failure, writes).await {
             Ok(()) => {
+                if let Some(turn) = &turn {
+                    turn.wait(self.call.until()).await;
+                }
                 self.router = pipeline.client.routers.choose();
                 pipeline.streams[self.router.index()].enqueue(self);
             }
@@ -163,8 +182,13 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls
     fn complete(self: Box<Self>, result: CallResult<KeyCalls>) {
         match result {
             Ok(answer) => self.finish(Ok(answer)),
+            // A rejection may concern only one group, so it must not hold back other requests.
+            Err(failure @ AttemptError::Rejected(_)) => {
+                tokio::spawn(self.retry(failure, None));
+            }
             Err(failure) => {
-                tokio::spawn(self.retry(failure));
+                let turn = self.pipeline.order.reserve(self.position);
+                tokio::spawn(self.retry(failure, Some(turn)));
             }
         }
     }

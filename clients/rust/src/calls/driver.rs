@@ -228,6 +228,12 @@ impl<K: StreamKind> Driver<K> {
         for call in self.waiting.drain(..) {
             call.complete(Err(failure.clone()));
         }
+
+        // On the next stream, the queued calls would overtake those that have just failed.
+        for _ in 0..self.queue.len() {
+            let Ok(call) = self.queue.try_recv() else { return };
+            call.complete(Err(failure.clone()));
+        }
     }
 }
 

@@ -34,7 +34,7 @@ macro_rules! on_key_stream {
             if needs_own_call(&self, link, trace) {
                 return attempt_own_call(self, link, until, trace).await;
             }
-            match link.keys.attempt(v1::pipeline_op::Op::$op(self), until, trace).await? {
+            match link.key_stream().attempt(v1::pipeline_op::Op::$op(self), until, trace).await? {
                 v1::pipeline_answer::Answer::$answer(answer) => Ok(answer),
                 _ => Err(unexpected_response()),
             }

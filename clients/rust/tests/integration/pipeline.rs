@@ -102,3 +102,28 @@ async fn a_write_whose_response_is_dropped_is_retried_and_holds_the_low_water_ma
     tokio::time::timeout(Duration::from_secs(10), both_applied).await.unwrap();
     assert!(fake.with(|state| state.writes.iter().all(|key| key.low_water == 1)));
 }
+
+#[tokio::test]
+async fn writes_keep_their_order_after_a_broken_stream() {
+    const WRITES: usize = 200;
+    let (fake, client) = connected().await;
+    let (pipeline, orders) = (client.pipeline(), client.keyspace("k").within(Duration::from_secs(60)));
+    fake.react([Reaction::Vanish]);
+    let mut pending = Vec::new();
+    for n in 0..WRITES {
+        // The second half is submitted while the first half fails and waits for its retry.
+        if n >= WRITES / 2 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        pending.push(orders.put(n.to_string(), "v").submit(&pipeline).await.unwrap());
+    }
+    for written in pending {
+        written.await.unwrap();
+    }
+
+    let arrivals = fake.with(|state| std::mem::take(&mut state.arrivals));
+    assert!(arrivals.len() > WRITES);
+    for (n, op) in arrivals[arrivals.len() - WRITES..].iter().enumerate() {
+        assert!(matches!(op, Op::Put(put) if put.key == n.to_string()), "write {n}");
+    }
+}

@@ -1,7 +1,7 @@
 //! Tests which ordinary calls use the shared stream, and which are sent as unary calls.
 
 use crate::support::{FakeServer, Reaction, connected};
-use fulcrum_client::{Client, Config, RequestError};
+use fulcrum_client::{Client, Config, Keyspace, RequestError};
 use futures::future::join_all;
 use std::time::Duration;
 
@@ -57,27 +57,32 @@ async fn a_unary_write_with_a_lost_response_is_retried_with_the_same_idempotency
     });
 }
 
-#[tokio::test]
-async fn calls_wait_for_room_in_a_full_stream() {
-    const ROOM: usize = 4096;
-    let (fake, client) = connected().await;
-    let orders = client.keyspace("k").within(Duration::from_secs(60));
-    let gets = join_all((0..ROOM + 100).map(|_| orders.get("a").send())).await;
-    assert!(gets.iter().all(Result::is_ok));
-
+/// Sends gets that the server never answers. Their callers stop waiting, but the calls remain in their stream.
+async fn send_stuck_gets(fake: &FakeServer, keyspace: &Keyspace, count: usize) {
     fake.with(|state| state.requests = 0);
-    fake.react((0..ROOM).map(|_| Reaction::Hang));
-    let stuck = join_all((0..ROOM).map(|_| orders.get("a").send()));
+    fake.react((0..count).map(|_| Reaction::Hang));
+    let stuck = join_all((0..count).map(|_| keyspace.get("a").send()));
     let all_arrived = async {
-        while fake.with(|state| state.requests) < ROOM {
+        while fake.with(|state| state.requests) < count {
             tokio::task::yield_now().await;
         }
     };
-    // The callers stop waiting, but the server still has their calls.
     tokio::select! {
         _ = stuck => panic!("the server must not answer"),
         () = all_arrived => {}
     }
+}
+
+#[tokio::test]
+async fn calls_pass_a_stuck_stream_and_wait_only_if_all_streams_are_full() {
+    const ROOM: usize = 4096;
+    let (fake, client) = connected().await;
+    let orders = client.keyspace("k").within(Duration::from_secs(60));
+    send_stuck_gets(&fake, &orders, 3 * ROOM).await;
+    let gets = join_all((0..ROOM + 100).map(|_| orders.get("a").send())).await;
+    assert!(gets.iter().all(Result::is_ok));
+
+    send_stuck_gets(&fake, &orders, ROOM).await;
     let error = orders.put("a", "v").within(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error.request_error(), Some(&RequestError::DeadlineExceeded));
     assert_eq!(fake.with(|state| (state.requests, state.unary_calls)), (ROOM, 0));
