@@ -56,6 +56,7 @@ impl Lab {
         let mut state = lock(&faults.state);
         let was_stopped = state.metadata_stopped;
         change(&mut state);
+
         for (from, to) in self.all_links() {
             match state.links.get(&(from, to)) {
                 None | Some(Link::Open) => faults.network.heal_one_way(from, to),
@@ -63,6 +64,7 @@ impl Lab {
                 Some(Link::Slow(delay)) => faults.network.delay_one_way(from, to, *delay),
             }
         }
+
         faults.zone_network.set_faults(state.zones.clone());
         faults.network.delay_votes(state.late_votes);
         for (node, node_faults) in &faults.nodes {
@@ -70,11 +72,13 @@ impl Lab {
             node_faults.partition_metadata(state.lacks_metadata(*node));
             node_faults.shift_wall_clock(state.clocks.get(node).map_or(0, |seconds| seconds.saturating_mul(1000)));
         }
+
         match (was_stopped, state.metadata_stopped) {
             (false, true) => faults.metadata.stop(),
             (true, false) => faults.metadata.resume(),
             _ => {}
         }
+
         self.recorder().set_faults(state.for_recording(&self.nodes()));
         lock(&faults.history).update(state.labels(&self.nodes()), SystemClock.now().wall_ms);
     }
@@ -110,6 +114,7 @@ impl Lab {
                 "{node} was not restarted, because it must register its new address; let it reach the metadata store"
             )));
         }
+
         let restarted = cluster.restart_node(node).await;
         self.change(|state| {
             state.paused.remove(&node);
@@ -214,10 +219,12 @@ impl Lab {
     pub(crate) fn faults_json(&self) -> Value {
         let state = lock(&self.inner.faults.state);
         let nodes = self.nodes().into_iter().map(|node| {
-            let running = match (state.killed.contains(&node), state.paused.contains(&node)) {
-                (true, _) => "down",
-                (false, true) => "paused",
-                (false, false) => "up",
+            let running = if state.killed.contains(&node) {
+                "down"
+            } else if state.paused.contains(&node) {
+                "paused"
+            } else {
+                "up"
             };
             json!({
                 "id": node.0,
@@ -227,6 +234,7 @@ impl Lab {
                 "metadata": !state.without_metadata.contains(&node),
             })
         });
+
         let links = state.links.iter().map(|((from, to), link)| {
             let delay_ms = match link {
                 Link::Slow(delay) => delay.as_millis(),
@@ -234,10 +242,12 @@ impl Lab {
             };
             json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "delay_ms": delay_ms })
         });
+
         let zones =
             Zone::ALL.map(|zone| json!({ "id": zone, "lost": state.zones.get(&zone) == Some(&ZoneFault::Lost) }));
         let topologies =
             Topology::ALL.map(|id| json!({ "id": id, "round_trips_ms": BTreeMap::from(id.round_trips_ms()) }));
+
         json!({
             "topology": self.topology(),
             "topologies": topologies,

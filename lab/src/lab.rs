@@ -94,6 +94,7 @@ impl Lab {
         let recorder = Recorder::default();
         let recorded = LocalClusterOptions { recorder: Some(recorder.clone()), ..cluster_options(options) };
         let cluster = LocalCluster::start(recorded).await?;
+
         let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
         let admin = Client::connect(setup).await?.admin();
         // A primary that moves for load balancing would look like an effect of a fault.
@@ -102,6 +103,7 @@ impl Lab {
         for (name, mode) in KEYSPACES {
             admin.create_keyspace(name, spec(mode, options.groups)).await?;
         }
+
         let client = connect(cluster.router_address()).await?;
         let lab = Self {
             inner: Arc::new(LabInner {
@@ -115,6 +117,7 @@ impl Lab {
                 cluster: Mutex::new(Some(cluster)),
             }),
         };
+
         lab.settle().await?;
         Ok(lab)
     }

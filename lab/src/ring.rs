@@ -43,6 +43,7 @@ impl Ring {
             add_group(&mut map, &before)?;
         }
         let after = find(&map, name)?;
+
         let place = |key: String| PlacedKey { slot: after.slot_of(key.as_bytes()).0, key };
         Ok(Self {
             groups: after.slots.sets().keys().copied().collect(),

@@ -56,7 +56,8 @@ pub async fn start_lab(nodes: u64) -> Result<Lab, LabError> {
 /// # Errors
 /// The cluster does not recover from a fault, or a request fails although there is no fault.
 pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> Result<Matrix, LabError> {
-    let (near, far) = (lab.client_in(Zone::A).await?, lab.client_in(Zone::C).await?);
+    let near = lab.client_in(Zone::A).await?;
+    let far = lab.client_in(Zone::C).await?;
     let loads = [Workload::start(&near, "item/near"), Workload::start(&far, "item/far")];
     let run = Measurement { lab, near, far, loads };
     let mut modes = run.without_fault(duration).await?;
@@ -66,7 +67,8 @@ pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> R
     let crash = run.during(Fault::CrashWithoutMetadata).await?;
     progress(STEPS);
     for ((figures, partition), crash) in modes.iter_mut().zip(partition).zip(crash) {
-        (figures.partition, figures.crash_without_metadata) = (partition, crash);
+        figures.partition = partition;
+        figures.crash_without_metadata = crash;
     }
     Ok(Matrix { round_trips_ms: TOPOLOGY.round_trips_ms().into(), modes })
 }
@@ -131,7 +133,8 @@ impl Measurement<'_> {
 
     /// Causes a fault and heals it. Returns its effects on each mode.
     async fn during(&self, fault: Fault) -> Result<Vec<FaultFigures>, LabError> {
-        let (lab, prepared) = (self.lab, Instant::now());
+        let lab = self.lab;
+        let prepared = Instant::now();
         self.prepare().await?;
         if fault == Fault::Partition {
             lab.set_zone(Zone::A, Some(ZoneFault::Partitioned));

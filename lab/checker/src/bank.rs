@@ -88,9 +88,9 @@ struct Judge<'a> {
     open: BTreeMap<(u64, usize), Move>,
     /// The time by which each transfer is known to have been applied. This is the time of its acknowledgement, or the
     /// end of a statement whose balances must include the transfer.
-    known: BinaryHeap<Reverse<(u64, usize)>>,
+    applied_by: BinaryHeap<Reverse<(u64, usize)>>,
     /// Unknown-outcome transfers that must have been applied, because a read of all balances shows their effect.
-    shown: HashSet<usize>,
+    observed_unknown: HashSet<usize>,
     report: Report,
 }
 
@@ -100,21 +100,22 @@ impl<'a> Judge<'a> {
             ledger,
             settled: ledger.accounts().iter().map(|a| i128::from(a.opening)).collect(),
             open: BTreeMap::new(),
-            known: BinaryHeap::new(),
-            shown: HashSet::new(),
+            applied_by: BinaryHeap::new(),
+            observed_unknown: HashSet::new(),
             report: Report::default(),
         };
+
         for (place, operation) in ledger.operations().iter().enumerate() {
-            let Some((one, outcome)) = transfer(operation) else {
+            let Some((transfer, outcome)) = as_transfer(operation) else {
                 continue;
             };
             if outcome == TransactionOutcome::Committed {
                 judge.report.transfers += 1;
-                judge.known.extend(operation.returned.map(|end| Reverse((end, place))));
+                judge.applied_by.extend(operation.returned.map(|end| Reverse((end, place))));
             }
             // A transfer from an account to itself changes nothing.
-            if outcome != TransactionOutcome::Failed && one.from != one.to {
-                judge.open.insert((operation.invoked, place), one);
+            if outcome != TransactionOutcome::Failed && transfer.from != transfer.to {
+                judge.open.insert((operation.invoked, place), transfer);
             }
         }
         judge
@@ -126,15 +127,17 @@ impl<'a> Judge<'a> {
         if let Some(why) = self.incomplete(balances) {
             return self.violation("missing account", vec![place], format!("statement #{place} {why}"));
         }
+
         let seen = balances.iter().flatten().map(|balance| i128::from(*balance));
         let difference: Vec<i128> = seen.zip(&self.settled).map(|(seen, settled)| seen - settled).collect();
         let (places, moves): (Vec<usize>, Vec<Move>) =
-            self.open.range(..=(end, usize::MAX)).map(|((_, place), one)| (*place, *one)).unzip();
+            self.open.range(..=(end, usize::MAX)).map(|((_, place), transfer)| (*place, *transfer)).unzip();
         self.report.open_at_most = self.report.open_at_most.max(moves.len());
+
         // If many statements were undecided, the full budget would probably be wasted on the next one too.
         let budget = if self.report.undecided.len() < UNDECIDED_MAX { BUDGET } else { SMALL_BUDGET };
         match choose(&difference, &moves, budget) {
-            Choice::Made(chosen) => self.learn(end, &difference, &places, &moves, &chosen),
+            Choice::Subset(chosen) => self.learn(end, &difference, &places, &moves, &chosen),
             Choice::Impossible => self.unexplained(place, &difference, &moves),
             Choice::Undecided => self.report.undecided.push(format!(
                 "statement #{place}: cannot verify the balances within {budget} search steps; they may or may not \
@@ -146,17 +149,17 @@ impl<'a> Judge<'a> {
 
     /// Applies all transfers that are known to have happened before `begin`.
     fn settle(&mut self, begin: u64) {
-        while let Some(&Reverse((when, place))) = self.known.peek() {
+        while let Some(&Reverse((when, place))) = self.applied_by.peek() {
             if when >= begin {
                 break;
             }
-            self.known.pop();
+            self.applied_by.pop();
             let key = (self.ledger.operations()[place].invoked, place);
             // The transfer may already be included in `settled`: a read of all balances can show its effect before its
             // acknowledgement arrives.
-            if let Some(one) = self.open.remove(&key) {
-                self.settled[one.from] -= one.amount;
-                self.settled[one.to] += one.amount;
+            if let Some(transfer) = self.open.remove(&key) {
+                self.settled[transfer.from] -= transfer.amount;
+                self.settled[transfer.to] += transfer.amount;
             }
         }
     }
@@ -174,14 +177,18 @@ impl<'a> Judge<'a> {
     /// applied by `end`, the time at which the statement ended.
     fn learn(&mut self, end: u64, difference: &[i128], places: &[usize], moves: &[Move], chosen: &[usize]) {
         for &n in chosen {
-            let others: Vec<Move> = moves.iter().enumerate().filter(|(m, _)| *m != n).map(|(_, one)| *one).collect();
+            let others: Vec<Move> =
+                moves.iter().enumerate().filter(|(m, _)| *m != n).map(|(_, transfer)| *transfer).collect();
             if choose(difference, &others, SMALL_BUDGET) != Choice::Impossible {
                 continue;
             }
-            self.known.push(Reverse((end, places[n])));
+
+            self.applied_by.push(Reverse((end, places[n])));
             let is_unknown = self.ledger.operations()[places[n]].returned.is_none();
-            let is_news = is_unknown && self.shown.insert(places[n]);
-            self.report.observed_unknown += usize::from(is_news);
+            if is_unknown {
+                self.observed_unknown.insert(places[n]);
+                self.report.observed_unknown = self.observed_unknown.len();
+            }
         }
     }
 
@@ -190,6 +197,7 @@ impl<'a> Judge<'a> {
             self.report.more += 1;
             return;
         }
+
         let off = difference.iter().enumerate().filter(|(_, off)| **off != 0);
         let mut named: Vec<String> = off.map(|(a, off)| format!("{} by {off:+}", self.ledger.name(a))).collect();
         let accounts = named.len();
@@ -197,6 +205,7 @@ impl<'a> Judge<'a> {
         if accounts > NAMED {
             named.push(format!("{} more", accounts - NAMED));
         }
+
         let total: i128 = difference.iter().sum();
         let facts = format!(
             "the total is off by {total:+}; given the transfers acknowledged earlier, these balances are off: {}; \
@@ -204,6 +213,7 @@ impl<'a> Judge<'a> {
             named.join(", "),
             moves.len()
         );
+
         match self.culprit(place, difference, moves) {
             Some((property, culprit, what)) => {
                 let why = format!("statement #{place} looks as if transfer #{culprit} was {what}: {facts}");
@@ -224,15 +234,17 @@ impl<'a> Judge<'a> {
         let operations = self.ledger.operations();
         let end = operations[place].returned;
         let newest_first = operations.iter().enumerate().rev().filter(|(_, o)| Some(o.invoked) <= end);
-        let transfers = newest_first.filter_map(|(place, o)| transfer(o).map(|(one, outcome)| (place, one, outcome)));
-        let suspects = transfers.filter(|(_, one, _)| one.from != one.to).take(SUSPECTS);
-        for (suspect, one, outcome) in suspects {
+        let transfers =
+            newest_first.filter_map(|(place, o)| as_transfer(o).map(|(transfer, outcome)| (place, transfer, outcome)));
+        let suspects = transfers.filter(|(_, transfer, _)| transfer.from != transfer.to).take(SUSPECTS);
+
+        for (suspect, transfer, outcome) in suspects {
             let is_open = self.open.contains_key(&(operations[suspect].invoked, suspect));
             for &(property, what, source, destination) in possible_errors(is_open, outcome) {
                 let mut otherwise = difference.to_vec();
-                otherwise[one.from] -= source * one.amount;
-                otherwise[one.to] -= destination * one.amount;
-                if matches!(choose(&otherwise, moves, SMALL_BUDGET), Choice::Made(_)) {
+                otherwise[transfer.from] -= source * transfer.amount;
+                otherwise[transfer.to] -= destination * transfer.amount;
+                if matches!(choose(&otherwise, moves, SMALL_BUDGET), Choice::Subset(_)) {
                     return Some((property, suspect, what));
                 }
             }
@@ -274,7 +286,7 @@ const fn possible_errors(is_open: bool, outcome: TransactionOutcome) -> &'static
     }
 }
 
-fn transfer(operation: &BankOperation) -> Option<(Move, TransactionOutcome)> {
+fn as_transfer(operation: &BankOperation) -> Option<(Move, TransactionOutcome)> {
     match operation.call {
         Call::Transfer { from, to, amount, outcome } => {
             let amount = i128::from(amount);

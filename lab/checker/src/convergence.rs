@@ -50,6 +50,7 @@ pub fn check_settled(states: &[ReplicaState]) -> Vec<Violation> {
             *newest = state;
         }
     }
+
     let mut violations = check(states);
     for state in states {
         let ahead = newest[&state.group];

@@ -49,11 +49,13 @@ pub fn check(
 ) -> Report {
     let mut report = Report::default();
     let mut without_log = BTreeSet::new();
+
     for (place, operation) in history.operations().iter().enumerate() {
-        let Some((group, at)) = operation.position().filter(|_| operation.is_written()) else {
+        let Some((group, at)) = operation.written_position() else {
             continue;
         };
         report.acknowledged += 1;
+
         let Some(log) = logs.get(&group) else {
             if without_log.insert(group) {
                 let why = format!("the surviving log of {group} is missing, although the group acknowledged writes");
@@ -64,15 +66,20 @@ pub fn check(
         if log.contains(at) {
             continue;
         }
+
         report.lost.push(place);
-        let named = certificates.lost.contains(&(group, at.epoch, at.index));
-        let why = match mode.may_lose_writes() {
-            false => format!("entry {at} of {group} was acknowledged in a {mode} keyspace, but it is lost"),
-            true if named || certificates.open.contains(&group) => continue,
-            true => format!("entry {at} of {group} was acknowledged, but it is lost and no certificate lists it"),
+        let is_certified =
+            certificates.lost.contains(&(group, at.epoch, at.index)) || certificates.open.contains(&group);
+        let why = if !mode.may_lose_writes() {
+            format!("entry {at} of {group} was acknowledged in a {mode} keyspace, but it is lost")
+        } else if is_certified {
+            continue;
+        } else {
+            format!("entry {at} of {group} was acknowledged, but it is lost and no certificate lists it")
         };
         report.violations.push(Violation::new("durability", vec![place], why).on_key(&operation.key));
     }
+
     report.violations.extend(certified_survivors(logs, certificates));
     report
 }
@@ -119,9 +126,11 @@ pub fn check_final(
         let mut written = false;
         for place in places {
             let operation = &history.operations()[place];
-            let Some(version) = operation.written_version().filter(|_| still_stands(place)) else {
+            let Some(version) = operation.written_version() else { continue };
+            if !still_stands(place) {
                 continue;
-            };
+            }
+
             written = true;
             match held {
                 Seen::Absent if !removals.could_hide(key, version) => report.lost.push(place),
@@ -138,7 +147,10 @@ pub fn check_final(
                 _ => {}
             }
         }
-        report.keys += usize::from(written);
+
+        if written {
+            report.keys += 1;
+        }
     }
     report
 }

@@ -38,10 +38,11 @@ pub struct Observation {
 pub fn check(history: &History) -> Vec<Violation> {
     let mut groups: BTreeMap<GroupId, Vec<(usize, LogPosition)>> = BTreeMap::new();
     for (place, operation) in history.operations().iter().enumerate() {
-        if let Some((group, position)) = operation.position().filter(|_| operation.is_written()) {
+        if let Some((group, position)) = operation.written_position() {
             groups.entry(group).or_default().push((place, position));
         }
     }
+
     let mut violations = Vec::new();
     for (group, acks) in &groups {
         check_primaries(history.operations(), *group, acks, &mut violations);
@@ -72,6 +73,7 @@ fn check_primaries(
             });
         }
     }
+
     for (epoch, acks) in epochs {
         if let Some([first, second, third]) = answered_after_two_nodes(&acks) {
             let why = format!(
@@ -103,6 +105,7 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
     // Holds two sequential acknowledgements from different nodes. If several such pairs exist, the loop keeps the pair
     // that completed first.
     let mut pair: Option<(Ack, Ack)> = None;
+
     for &ack in acks {
         while let Some(earlier) = ended.next_if(|e| e.end < ack.begin) {
             let first = *first.get_or_insert(earlier);
@@ -110,9 +113,11 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
                 from_another.get_or_insert(earlier);
             }
         }
+
         if let Some((first, second)) = pair.filter(|(_, second)| second.end < ack.begin) {
             return Some([first, second, ack]);
         }
+
         let differs = [first, from_another].into_iter().flatten().find(|e| e.node != ack.node);
         if let Some(earlier) = differs
             && pair.is_none_or(|(_, second)| ack.end < second.end)
@@ -137,6 +142,7 @@ fn check_fencing(
     by_end.sort_unstable_by_key(|(end, place, _)| (*end, *place));
     let mut ended = by_end.into_iter().peekable();
     let mut greatest: Option<(LogPosition, usize)> = None;
+
     for &(place, position) in acks {
         let begin = operations[place].invoked;
         while let Some((_, earlier, at)) = ended.next_if(|(end, ..)| *end < begin) {
@@ -144,6 +150,7 @@ fn check_fencing(
                 greatest = Some((at, earlier));
             }
         }
+
         let Some((known, earlier)) = greatest else {
             continue;
         };
@@ -162,19 +169,24 @@ pub fn check_observations(observations: &[Observation]) -> Vec<Violation> {
     let mut epochs: BTreeMap<(NodeId, GroupId), Epoch> = BTreeMap::new();
     let mut primaries: BTreeMap<(GroupId, Epoch), NodeId> = BTreeMap::new();
     let mut violations = Vec::new();
-    for o in observations {
-        let known = epochs.entry((o.node, o.group)).or_default();
-        if o.epoch < *known {
-            let why = format!("{} of {} reported {} after {known}", o.node, o.group, o.epoch);
+    for observation in observations {
+        let known = epochs.entry((observation.node, observation.group)).or_default();
+        if observation.epoch < *known {
+            let why =
+                format!("{} of {} reported {} after {known}", observation.node, observation.group, observation.epoch);
             violations.push(Violation::new("monotonic epochs", Vec::new(), why));
         }
-        *known = (*known).max(o.epoch);
-        if o.role != Role::Primary {
+        *known = (*known).max(observation.epoch);
+
+        if observation.role != Role::Primary {
             continue;
         }
-        let primary = *primaries.entry((o.group, o.epoch)).or_insert(o.node);
-        if primary != o.node {
-            let why = format!("{primary} and {} were both primary of {} in {}", o.node, o.group, o.epoch);
+        let primary = *primaries.entry((observation.group, observation.epoch)).or_insert(observation.node);
+        if primary != observation.node {
+            let why = format!(
+                "{primary} and {} were both primary of {} in {}",
+                observation.node, observation.group, observation.epoch
+            );
             violations.push(Violation::new("one primary per epoch", Vec::new(), why));
         }
     }

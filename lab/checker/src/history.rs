@@ -230,6 +230,11 @@ impl Operation {
         let receipt = self.receipt.as_ref().map(|r| (r.group, r.position));
         receipt.or(self.found_at)
     }
+
+    /// Group and log position, if the operation is an acknowledged write.
+    pub(crate) fn written_position(&self) -> Option<(GroupId, LogPosition)> {
+        if self.is_written() { self.position() } else { None }
+    }
 }
 
 impl fmt::Display for Operation {
@@ -239,6 +244,7 @@ impl fmt::Display for Operation {
             Some(end) => write!(f, "{end}] ")?,
             None => f.write_str("?] ")?,
         }
+
         match &self.call {
             Call::Get(level) => write!(f, "get at {level}")?,
             Call::Put(value) => write!(f, "put {value}")?,
@@ -251,6 +257,7 @@ impl fmt::Display for Operation {
                 }
             }
         }
+
         match &self.outcome {
             Outcome::Read(seen) => write!(f, " -> {seen}")?,
             Outcome::Written { version: Some(v) } => write!(f, " -> written at {v}")?,
@@ -260,6 +267,7 @@ impl fmt::Display for Operation {
             Outcome::Failed => f.write_str(" -> failed")?,
             Outcome::Unknown => f.write_str(" -> unknown")?,
         }
+
         if let Some((group, at)) = self.found_at {
             write!(f, " (looked up in {group}: {at})")?;
         }
@@ -380,6 +388,7 @@ impl History {
             }
             keys[slot].1.push(place);
         }
+
         keys.sort_unstable_by_key(|(key, _)| *key);
         keys
     }

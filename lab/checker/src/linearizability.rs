@@ -28,7 +28,7 @@ use bytes::Bytes;
 use fulcrum_types::Index;
 use prepare::{SharedVersion, prepare};
 use register::State;
-use search::{Ending, Stuck, search};
+use search::{SearchResult, Stuck, search};
 use std::fmt;
 
 /// Maximum number of configurations (partial orderings of the operations) that the search tries for one key. Beyond
@@ -105,11 +105,12 @@ fn check_key(operations: &[Operation], key: &Bytes, places: &[usize], budget: u6
         Ok(prepared) => prepared,
         Err(shared) => return report.violations.push(explain_shared(&shared, key)),
     };
+
     report.operations += prepared.ops.len();
     match search(&prepared, budget) {
-        Ending::Explained => {}
-        Ending::Stuck(stuck) => report.violations.push(explain(operations, key, places, &stuck)),
-        Ending::Exhausted { place } => report.undecided.push(format!(
+        SearchResult::Explained => {}
+        SearchResult::Stuck(stuck) => report.violations.push(explain(operations, key, places, &stuck)),
+        SearchResult::Exhausted { place } => report.undecided.push(format!(
             "key {}: no decision within {budget} configurations, at operation #{place} {}",
             key.escape_ascii(),
             operations[place]
@@ -135,6 +136,7 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
         culprit.returned.unwrap_or(u64::MAX),
         held.join(", or "),
     );
+
     let writers = places.iter().copied().filter(|&p| {
         let operation = &operations[p];
         let Some(written) = operation.call.writes() else {
@@ -144,6 +146,7 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
         let was_read = written.is_some() && written == culprit.seen().and_then(value_of);
         was_read || written.is_some() && stuck.before.iter().any(left_it)
     });
+
     let mut named: Vec<usize> = writers.chain(stuck.open.iter().copied()).collect();
     named.retain(|&place| place != stuck.place);
     named.sort_unstable();

@@ -47,6 +47,7 @@ pub fn check(history: &History, promise: &Promise) -> Report {
         let broken = broken.into_iter().map(|why| Violation::new("receipts", vec![place], why));
         report.violations.extend(broken.map(|v| v.on_key(&operation.key)));
     }
+
     if !promise.mode.may_lose_writes() {
         report.violations.extend(check_freshness(history));
     }
@@ -56,6 +57,7 @@ pub fn check(history: &History, promise: &Promise) -> Report {
 fn write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     let mut broken = Vec::new();
     let holders: BTreeSet<_> = receipt.acknowledged_by.iter().collect();
+
     if receipt.role != Role::Primary {
         broken.push(format!("a {} acknowledged a write", receipt.role));
     }
@@ -68,6 +70,7 @@ fn write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     if !promise.mode.may_lose_writes() && holders.len() < promise.min_in_sync {
         broken.push(format!("acknowledged by {} replicas, but {} are required", holders.len(), promise.min_in_sync));
     }
+
     if receipt.durable && promise.fsync != Fsync::Always {
         broken.push(format!("claims durability although fsync is {}", promise.fsync));
     }
@@ -88,9 +91,11 @@ fn read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec
     if receipt.basis == StalenessBasis::None && receipt.staleness.is_some() {
         broken.push("a staleness bound without a basis".to_owned());
     }
+
     if receipt.achieved != Level::Linearizable || !matches!(operation.call, Call::Get(_)) {
         return broken;
     }
+
     if promise.mode.may_lose_writes() {
         broken.push("a linearizable read in an async keyspace".to_owned());
     }
@@ -108,12 +113,14 @@ fn check_freshness(history: &History) -> Vec<Violation> {
     let operations = history.operations();
     let mut acks: Vec<(u64, GroupId, Index, usize)> = Vec::new();
     for (place, operation) in operations.iter().enumerate() {
-        if let (true, Some(end), Some((group, at))) = (operation.is_written(), operation.returned, operation.position())
+        if let Some(end) = operation.returned
+            && let Some((group, at)) = operation.written_position()
         {
             acks.push((end, group, at.index, place));
         }
     }
     acks.sort_unstable();
+
     let mut ended = acks.into_iter().peekable();
     let mut newest: BTreeMap<GroupId, (Index, usize)> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -122,12 +129,17 @@ fn check_freshness(history: &History) -> Vec<Violation> {
             let known = newest.entry(group).or_insert((index, ack));
             *known = (*known).max((index, ack));
         }
-        let (Some(Level::Linearizable), Some((group, at))) = (operation.read_level(), operation.position()) else {
+
+        if operation.read_level() != Some(Level::Linearizable) {
+            continue;
+        }
+        let Some((group, at)) = operation.position() else {
             continue;
         };
         let Some((index, ack)) = newest.get(&group).filter(|(index, _)| *index > at.index) else {
             continue;
         };
+
         let why = format!(
             "a linearizable read of {group} reflects only {at}, although index {index} had been acknowledged before"
         );

@@ -58,15 +58,21 @@ impl Fact {
     /// # Errors
     /// A row is outside the range, out of order, or beyond the limit.
     pub fn of_range(keys: &[Key], limit: usize, rows: &[(Key, i64)]) -> Result<Vec<Self>, String> {
-        let (mut facts, mut used) = (Vec::new(), 0);
+        let mut facts = Vec::new();
+        let mut used = 0;
         for key in keys {
             if used == limit {
                 break;
             }
-            let value = rows.get(used).filter(|(found, _)| found == key).map(|(_, value)| *value);
-            used += usize::from(value.is_some());
-            facts.push(Self::is(*key, value));
+            match rows.get(used) {
+                Some((row_key, value)) if row_key == key => {
+                    facts.push(Self::is(*key, Some(*value)));
+                    used += 1;
+                }
+                _ => facts.push(Self::is(*key, None)),
+            }
         }
+
         if used < rows.len() {
             return Err(format!("a read of the keys {keys:?} with the limit {limit} returned the rows {rows:?}"));
         }
@@ -74,11 +80,11 @@ impl Fact {
     }
 
     fn fits(&self, value: Option<i64>) -> bool {
-        self.holds
-            == match self.test {
-                Test::Is(expected) => value == expected,
-                Test::AtLeast(least) => value.unwrap_or(0) >= least,
-            }
+        let passes = match self.test {
+            Test::Is(expected) => value == expected,
+            Test::AtLeast(least) => value.unwrap_or(0) >= least,
+        };
+        passes == self.holds
     }
 }
 
@@ -211,8 +217,10 @@ impl<'a> Search<'a> {
     fn new(operations: &'a [Operation], clock_error: u64, validates: bool) -> Self {
         let mut steps = Vec::new();
         for (operation, commit @ Operation { invoked, returned, reads, .. }) in operations.iter().enumerate() {
-            for read in reads.iter().filter(|_| validates && commit.is_validation()) {
-                steps.push(Step { invoked: read.invoked, returned: read.returned, operation, read: Some(read) });
+            if validates && commit.is_validation() {
+                for read in reads {
+                    steps.push(Step { invoked: read.invoked, returned: read.returned, operation, read: Some(read) });
+                }
             }
             steps.push(Step { invoked: *invoked, returned: returned.unwrap_or(NEVER), operation, read: None });
         }
@@ -224,6 +232,7 @@ impl<'a> Search<'a> {
         let mut stack = vec![State { admitted: 0, pending: Vec::new(), cells: vec![EMPTY; keys] }];
         let mut longest = stack[0].clone();
         let mut visited = HashSet::new();
+
         while let Some(mut state) = stack.pop() {
             if self.admit(&mut state) == NEVER {
                 return Verdict::Serializable;
@@ -234,6 +243,7 @@ impl<'a> Search<'a> {
             if visited.len() > BUDGET {
                 return Verdict::Undecided;
             }
+
             for (place, step) in state.pending.iter().enumerate() {
                 let mut next = state.clone();
                 if self.apply(&self.steps[*step], &mut next.cells).is_ok() {
@@ -241,6 +251,7 @@ impl<'a> Search<'a> {
                     stack.push(next);
                 }
             }
+
             if state.admitted - state.pending.len() >= longest.admitted - longest.pending.len() {
                 longest = state;
             }
@@ -263,14 +274,16 @@ impl<'a> Search<'a> {
         if let Some(read) = step.read {
             return read.facts.iter().try_for_each(|fact| observe(&mut cells[fact.key], fact, step, 1));
         }
+
         let operation = &self.operations[step.operation];
-        let released = -i32::from(self.validates && operation.is_validation());
+        let released = if self.validates && operation.is_validation() { -1 } else { 0 };
         for fact in operation.reads.iter().flat_map(|read| &read.facts) {
             observe(&mut cells[fact.key], fact, step, released)?;
         }
         for fact in &operation.facts {
             observe(&mut cells[fact.key], fact, step, 0)?;
         }
+
         let expiry = |ttl: u64| (step.invoked + ttl).saturating_sub(self.clock_error);
         for (key, write) in &operation.writes {
             let cell = &mut cells[*key];
@@ -279,7 +292,8 @@ impl<'a> Search<'a> {
                 _ if cell.readers != 0 => return Err(("validation of reads", *key)),
                 Write::Put { token: Some(token), .. } if token <= cell.token => return Err(("fencing tokens", *key)),
                 Write::Put { value, ttl, token } => {
-                    let (expires, token) = (ttl.map_or(NEVER, expiry), token.unwrap_or(cell.token));
+                    let expires = ttl.map_or(NEVER, expiry);
+                    let token = token.unwrap_or(cell.token);
                     *cell = Cell { value: Some(value), expires, token, ..EMPTY };
                 }
                 Write::Delete => *cell = Cell { token: cell.token, ..EMPTY },
@@ -298,7 +312,8 @@ impl<'a> Search<'a> {
                 violation.property = property;
             }
             violation.operations.push(step.operation);
-            let (cell, operation) = (longest.cells[key], &self.operations[step.operation]);
+            let cell = longest.cells[key];
+            let operation = &self.operations[step.operation];
             violation.explanation += &format!("\n  {property}: key {key} is {cell:?} before {operation:?}");
         }
         violation

@@ -132,6 +132,7 @@ pub fn check(history: &TransactionHistory) -> Report {
     let views = Views::of(transactions, &mut findings);
     let orders = order::orders(&views, &mut findings);
     let graph = Graph::of(transactions.len(), &orders);
+
     let found = cycles::find(&graph, transactions);
     for cycle in &found.cycles {
         let (anomaly, places, why) = explain::explain(cycle, &views, &orders);
@@ -140,6 +141,7 @@ pub fn check(history: &TransactionHistory) -> Report {
     if found.more_late > 0 {
         *findings.counts.entry(Anomaly::RealTime).or_default() += found.more_late;
     }
+
     let mut report = Report {
         keys: views.keys.len(),
         edges: graph.edges.len(),
@@ -148,11 +150,16 @@ pub fn check(history: &TransactionHistory) -> Report {
         undecided: findings.undecided,
         ..Report::default()
     };
+
     let judged = transactions.iter().zip(&views.touches).zip(&views.committed);
     for ((transaction, touches), _) in judged.filter(|(_, committed)| **committed) {
         report.transactions += 1;
-        report.observed_unknown += usize::from(transaction.outcome == TransactionOutcome::Unknown);
-        report.several_keys += usize::from(touches.len() > 1);
+        if transaction.outcome == TransactionOutcome::Unknown {
+            report.observed_unknown += 1;
+        }
+        if touches.len() > 1 {
+            report.several_keys += 1;
+        }
         report.reads += touches.iter().filter(|t| t.read.is_some()).count();
         report.appends += touches.iter().map(|t| t.appended.len()).sum::<usize>();
     }

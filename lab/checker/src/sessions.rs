@@ -34,17 +34,17 @@ pub struct Report {
 
 /// The newest version or position that a session knows, and the operation that returned it.
 #[derive(Clone, Copy, Debug)]
-struct Known<T> {
-    what: T,
+struct HighWaterMark<T> {
+    value: T,
     place: usize,
 }
 
 #[derive(Debug, Default)]
 struct Session<'a> {
-    wrote: HashMap<&'a Bytes, Known<Index>>,
-    read: HashMap<&'a Bytes, Known<Index>>,
-    wrote_in: BTreeMap<GroupId, Known<LogPosition>>,
-    read_in: BTreeMap<GroupId, Known<LogPosition>>,
+    wrote: HashMap<&'a Bytes, HighWaterMark<Index>>,
+    read: HashMap<&'a Bytes, HighWaterMark<Index>>,
+    wrote_in: BTreeMap<GroupId, HighWaterMark<LogPosition>>,
+    read_in: BTreeMap<GroupId, HighWaterMark<LogPosition>>,
 }
 
 /// Checks all sessions. `logs` contains each group's log after all failovers. If a group is missing from `logs`, the
@@ -55,6 +55,7 @@ pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Repor
     for (place, operation) in history.operations().iter().enumerate() {
         clients.entry(operation.client).or_default().push(place);
     }
+
     let checker = Checker { operations: history.operations(), removals: Removals::of(history), logs };
     let mut report = Report::default();
     for places in clients.values() {
@@ -77,6 +78,7 @@ impl<'a> Checker<'a> {
             places.iter().filter_map(|&p| self.operations[p].returned.map(|end| (end, p))).collect();
         by_end.sort_unstable();
         let mut ended = by_end.into_iter().peekable();
+
         let mut session = Session::default();
         for &place in places {
             let begin = self.operations[place].invoked;
@@ -96,13 +98,14 @@ impl<'a> Checker<'a> {
                 ("monotonic reads", session.read.get(&operation.key)),
             ];
             for (name, known) in guarantees {
-                report.violations.extend(known.and_then(|k| self.older(name, place, *k)));
+                report.violations.extend(known.and_then(|k| self.check_version(name, place, *k)));
             }
         } else if operation.is_written() {
             report.writes += 1;
         } else {
             return;
         }
+
         let Some((group, position)) = operation.position() else {
             return;
         };
@@ -113,25 +116,25 @@ impl<'a> Checker<'a> {
         };
         let guarantees = [(after_write, session.wrote_in.get(&group)), (after_read, session.read_in.get(&group))];
         for (name, known) in guarantees {
-            let broken = known.and_then(|k| self.behind(name, place, group, position, *k));
+            let broken = known.and_then(|k| self.check_position(name, place, group, position, *k));
             report.violations.extend(broken);
         }
     }
 
     /// Returns a violation if the read at history index `place` returned an older version of its key than the session
     /// had already seen.
-    fn older(&self, guarantee: &'static str, place: usize, known: Known<Index>) -> Option<Violation> {
+    fn check_version(&self, guarantee: &'static str, place: usize, known: HighWaterMark<Index>) -> Option<Violation> {
         let operation = &self.operations[place];
         let why = match operation.seen()? {
             Seen::Present { version, .. } => {
-                let version = version.filter(|v| *v < known.what)?;
-                format!("returned version {version}, but the session had already seen version {}", known.what)
+                let version = version.filter(|v| *v < known.value)?;
+                format!("returned version {version}, but the session had already seen version {}", known.value)
             }
             Seen::Absent => {
-                if self.removals.may_explain(operation, known.what) {
+                if self.removals.may_explain(operation, known.value) {
                     return None;
                 }
-                let known = known.what;
+                let known = known.value;
                 format!(
                     "returned no value, but the session had seen version {known} and no later deletion explains this"
                 )
@@ -143,23 +146,25 @@ impl<'a> Checker<'a> {
 
     /// Returns a violation if `position` is behind the position that the session has already seen in this group, or if
     /// the log has lost that earlier position.
-    fn behind(
+    fn check_position(
         &self,
         guarantee: &'static str,
         place: usize,
         group: GroupId,
         position: LogPosition,
-        known: Known<LogPosition>,
+        known: HighWaterMark<LogPosition>,
     ) -> Option<Violation> {
-        let seen = known.what;
+        let seen = known.value;
         let order = |p: LogPosition| (p.epoch, p.index);
         let same_position = position == seen && self.operations[place].is_written();
         let goes_back = order(position) < order(seen) || position.index < seen.index || same_position;
         let operations = vec![place, known.place];
+
         if goes_back {
             let why = format!("answered at {position} of {group}, but the session had already seen {seen}");
             return Some(Violation::new(guarantee, operations, why));
         }
+
         let log = self.logs.get(&group)?;
         if log.contains(position) && !log.contains(seen) {
             let why = format!("answered at {position} of {group}, but the log lacks {seen}, which the session saw");
@@ -175,6 +180,7 @@ impl<'a> Session<'a> {
         let seen = operation.seen().and_then(|s| s.version());
         raise(&mut self.wrote, &operation.key, written, place);
         raise(&mut self.read, &operation.key, seen, place);
+
         let Some((group, position)) = operation.position() else {
             return;
         };
@@ -183,21 +189,27 @@ impl<'a> Session<'a> {
             (false, Some(_)) => &mut self.read_in,
             _ => return,
         };
+
         let order = |p: LogPosition| (p.epoch, p.index);
-        let newest = positions.entry(group).or_insert(Known { what: position, place });
-        if order(newest.what) < order(position) {
-            *newest = Known { what: position, place };
+        let newest = positions.entry(group).or_insert(HighWaterMark { value: position, place });
+        if order(newest.value) < order(position) {
+            *newest = HighWaterMark { value: position, place };
         }
     }
 }
 
-fn raise<'a>(known: &mut HashMap<&'a Bytes, Known<Index>>, key: &'a Bytes, version: Option<Index>, place: usize) {
-    let Some(what) = version else {
+fn raise<'a>(
+    known: &mut HashMap<&'a Bytes, HighWaterMark<Index>>,
+    key: &'a Bytes,
+    version: Option<Index>,
+    place: usize,
+) {
+    let Some(value) = version else {
         return;
     };
-    let newest = known.entry(key).or_insert(Known { what, place });
-    if newest.what < what {
-        *newest = Known { what, place };
+    let newest = known.entry(key).or_insert(HighWaterMark { value, place });
+    if newest.value < value {
+        *newest = HighWaterMark { value, place };
     }
 }
 

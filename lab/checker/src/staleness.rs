@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// Statistics of the reads at one consistency level.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Served {
+pub struct LevelStatistics {
     /// Number of checked reads.
     pub reads: usize,
     /// Number of reads that missed a write which was acknowledged before they started.
@@ -46,7 +46,7 @@ pub struct Served {
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Statistics by name of the achieved consistency level.
-    pub levels: BTreeMap<&'static str, Served>,
+    pub levels: BTreeMap<&'static str, LevelStatistics>,
     /// Violations: stated bounds that are below the actual staleness, exceed the requested limit, or are missing.
     pub violations: Vec<Violation>,
 }
@@ -80,6 +80,7 @@ pub fn check_with(
             checker.check_read(place, operation, level, samples, &mut report.violations);
         }
     }
+
     report.levels = samples.into_iter().map(|(level, s)| (level, s.summary())).collect();
     report
 }
@@ -117,12 +118,12 @@ impl<'a> KeyChecker<'a> {
         first_unseen: &'a dyn Fn(&Operation) -> Option<Index>,
     ) -> Self {
         let mut acks = Vec::new();
-        let (mut lost, mut by_position) = (BTreeMap::new(), BTreeMap::new());
+        let mut lost = BTreeMap::new();
+        let mut by_position = BTreeMap::new();
         for &place in places {
             let operation = &operations[place];
-            let (Some(version), Some(end)) = (operation.written_version(), operation.returned) else {
-                continue;
-            };
+            let Some(version) = operation.written_version() else { continue };
+            let Some(end) = operation.returned else { continue };
             match shared_with_survivor(operation, logs) {
                 Some(shared) => {
                     // After a slot move, a group's versions exceed its indices by a constant.
@@ -136,6 +137,7 @@ impl<'a> KeyChecker<'a> {
                 }
             }
         }
+
         let mut by_version: Vec<(Index, u64)> = acks.iter().map(|a| (a.version, a.end)).collect();
         by_version.sort_unstable();
         let mut earliest = u64::MAX;
@@ -143,6 +145,7 @@ impl<'a> KeyChecker<'a> {
             earliest = earliest.min(*end);
             *end = earliest;
         }
+
         acks.sort_unstable_by_key(|a| (a.end, a.version));
         let mut by_end: Vec<(SurvivingWrite, usize)> = Vec::with_capacity(acks.len());
         for ack in acks {
@@ -168,6 +171,7 @@ impl<'a> KeyChecker<'a> {
         };
         let stale_since = self.first_missed(reflected).filter(|end| *end < read.invoked);
         samples.served.push(stale_since.map_or(0, |end| read.invoked - end));
+
         let bound = read.receipt.as_ref().and_then(|r| r.staleness);
         if let Level::Bounded(limit) = level
             && bound.is_none_or(|b| b > limit)
@@ -178,6 +182,7 @@ impl<'a> KeyChecker<'a> {
             };
             violations.push(Violation::new("staleness", vec![place], why).on_key(&read.key));
         }
+
         let Some(bound) = bound.map(nanos) else {
             return;
         };
@@ -186,6 +191,7 @@ impl<'a> KeyChecker<'a> {
         let Some(missed) = self.newest_before(limit).filter(|ack| ack.version > reflected) else {
             return;
         };
+
         let why = format!(
             "the receipt bounds staleness by {:?}, but version {} had been acknowledged {:?} before the read began",
             Duration::from_nanos(bound),
@@ -253,10 +259,10 @@ struct Samples {
 }
 
 impl Samples {
-    fn summary(mut self) -> Served {
+    fn summary(mut self) -> LevelStatistics {
         self.served.sort_unstable();
         self.bounds.sort_unstable();
-        Served {
+        LevelStatistics {
             reads: self.served.len(),
             stale: self.served.iter().filter(|s| **s > 0).count(),
             bounded: self.bounds.len(),

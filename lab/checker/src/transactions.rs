@@ -217,12 +217,15 @@ impl TransactionHistory {
     /// found.
     #[must_use]
     pub fn merge(logs: impl IntoIterator<Item = TransactionLog>) -> Self {
-        let (mut transactions, mut failed, mut lengths) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut transactions = Vec::new();
+        let mut failed = Vec::new();
+        let mut lengths = BTreeMap::new();
         for log in logs {
             transactions.extend(log.transactions);
             failed.extend(log.failed_conditions);
             lengths.extend(log.lengths);
         }
+
         let lists = longest_lists(&transactions);
         let as_reads = failed.into_iter().filter_map(|failed| {
             let FailedCondition { mut transaction, key, found } = failed;
@@ -280,6 +283,7 @@ impl fmt::Display for Transaction {
             Some(end) => write!(f, "{end}]")?,
             None => f.write_str("?]")?,
         }
+
         for (n, step) in self.steps.iter().enumerate() {
             f.write_str(if n == 0 { " " } else { ", " })?;
             match step {
@@ -287,6 +291,7 @@ impl fmt::Display for Transaction {
                 Step::Read { key, seen } => write!(f, "read {key}: {}", List(seen))?,
             }
         }
+
         f.write_str(match self.outcome {
             TransactionOutcome::Committed => " -> committed",
             TransactionOutcome::Failed => " -> failed",

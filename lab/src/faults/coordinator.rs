@@ -44,6 +44,7 @@ impl Lab {
         let Some(address) = lock(&faults.coordinator).take() else {
             return false;
         };
+
         // The kill has no duration, so its span in the history ends at once.
         let mut labels = lock(&faults.state).labels(&self.nodes());
         labels.push("coordinator killed".to_owned());
@@ -58,11 +59,9 @@ impl Lab {
         let client = self.start_coordinator().await?;
         let (keyspace, _) = KEYSPACES[0];
         let transactions = stream::iter(0_u64..).for_each_concurrent(TRANSACTIONS, |number| {
-            let commit = client.commit().put(keyspace, format!("invoice/{number}"), "paid").put(
-                keyspace,
-                format!("payment/{number}"),
-                "booked",
-            );
+            let invoice = format!("invoice/{number}");
+            let payment = format!("payment/{number}");
+            let commit = client.commit().put(keyspace, invoice, "paid").put(keyspace, payment, "booked");
             async {
                 // The pause keeps a transaction that fails at once from blocking the thread.
                 if commit.await.is_err() {
@@ -70,6 +69,7 @@ impl Lab {
                 }
             }
         });
+
         let kill = async {
             tokio::time::sleep(BUSY_FOR).await;
             self.kill_coordinator().await;

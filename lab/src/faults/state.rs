@@ -62,6 +62,7 @@ impl FaultState {
         }));
         labels.extend(self.killed.iter().map(|node| format!("{node} killed")));
         labels.extend(self.paused.iter().map(|node| format!("{node} paused")));
+
         for link in self.links.values().collect::<BTreeSet<_>>() {
             labels.extend(self.link_labels(*link, nodes));
         }
@@ -70,14 +71,20 @@ impl FaultState {
                 labels.push(format!("{node} without metadata store"));
             }
         }
+
         for (node, seconds) in self.clocks.iter().filter(|(_, seconds)| **seconds != 0) {
             labels.push(match seconds % 3600 {
                 0 => format!("clock of {node} {:+} h", seconds / 3600),
                 _ => format!("clock of {node} {seconds:+} s"),
             });
         }
-        labels.extend(self.late_votes.then(|| "votes delayed".to_owned()));
-        labels.extend(self.metadata_stopped.then(|| "metadata store down".to_owned()));
+
+        if self.late_votes {
+            labels.push("votes delayed".to_owned());
+        }
+        if self.metadata_stopped {
+            labels.push("metadata store down".to_owned());
+        }
         labels
     }
 
@@ -96,6 +103,7 @@ impl FaultState {
             Link::Slow(delay) => format!("+{} ms", delay.as_millis()),
             Link::Open | Link::Cut => "cut".to_owned(),
         };
+
         let has = |from: NodeId, to: NodeId| from == to || self.links.get(&(from, to)) == Some(&link);
         let mut single = all_links(nodes);
         if single.iter().all(|(from, to)| has(*from, *to)) {
@@ -104,6 +112,7 @@ impl FaultState {
         if let Some(sides) = two_sides(nodes, has) {
             return vec![format!("links between {sides} {effect}")];
         }
+
         single.retain(|(from, to)| has(*from, *to));
         let mut labels = Vec::new();
         for &node in nodes {
@@ -118,6 +127,7 @@ impl FaultState {
             });
             single.retain(|(from, to)| !(outgoing && *from == node || incoming && *to == node));
         }
+
         single.retain(|(from, to)| from < to || !has(*to, *from));
         if single.len() > LINK_LABELS_MAX {
             labels.push(format!("{} links {effect}", single.len()));
@@ -168,10 +178,13 @@ impl FaultHistory {
             }
         }
         self.0.extend(labels.into_iter().map(|label| FaultSpan { label, from_ms: now_ms, to_ms: None }));
+
         let mut excess = self.0.len().saturating_sub(SPANS_MAX);
         self.0.retain(|span| {
             let dropped = span.to_ms.is_some_and(|to_ms| excess > 0 || to_ms + KEEP_MS < now_ms);
-            excess = excess.saturating_sub(dropped.into());
+            if dropped {
+                excess = excess.saturating_sub(1);
+            }
             !dropped
         });
     }

@@ -63,7 +63,9 @@ impl NodeSlot {
             self.config.zone = Some(zone.to_string());
             self.config.detour = Some(zone_network.detour(zone, false));
         }
-        let (metadata, clock) = (self.faults.clone(), self.faults.clone());
+
+        let metadata = self.faults.clone();
+        let clock = self.faults.clone();
         let running = ShardNode::start_in(self.faults.network(network), self.config.clone(), metadata, clock).await?;
         if let Some(zone_network) = zone_network {
             zone_network.register(running.local_addr(), zone);
@@ -94,9 +96,11 @@ impl LocalCluster {
         if options.topology.is_some() && options.tls.is_on() {
             return Err(StartError::Config("encrypted connections cannot be delayed: omit the topology".to_owned()));
         }
+
         let zone_network = options.topology.map(ZoneNetwork::start).transpose();
         let zone_network =
             zone_network.map_err(|error| StartError::Config(format!("cannot start a thread: {error}")))?;
+
         let (data_dir, temporary) = data_dir(options.data_dir.as_deref())?;
         let metadata = open_metadata(data_dir.join("metadata"), Arc::clone(&clock)).await?;
         metadata.spawn_expiry(EXPIRE_EVERY);
@@ -131,6 +135,7 @@ impl LocalCluster {
             slot.start(&network, zone_network.as_ref()).await?;
             nodes.insert(NodeId(number), slot);
         }
+
         let router = RouterConfig {
             listen: options.listen,
             metrics_listen: options.metrics.address(0)?,
@@ -142,6 +147,7 @@ impl LocalCluster {
         };
         let router = Router::start(router, store.clone(), Arc::clone(&clock)).await?;
         tap_router(options.recorder.as_ref(), &router);
+
         let mut cluster = Self {
             clock,
             metadata,
@@ -159,6 +165,7 @@ impl LocalCluster {
             data_dir,
             _temporary: temporary,
         };
+
         let all: Vec<NodeId> = cluster.nodes.keys().copied().collect();
         cluster.wait_until_known(&all).await?;
         if cluster.zone_network.is_some() {
@@ -339,11 +346,12 @@ impl LocalCluster {
             zone: zone.map(str::to_owned),
             ..slot.config.clone()
         };
+
         let tap = node_tap(self.recorder.as_ref(), node);
         let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock), tap));
-        let running = None;
-        self.nodes.insert(node, NodeSlot { config, faults, running });
-        self.restart_node(node).await.map(|()| node)
+        self.nodes.insert(node, NodeSlot { config, faults, running: None });
+        self.restart_node(node).await?;
+        Ok(node)
     }
 
     /// Restarts a node on its own data. Returns once the cluster map has its new address.
@@ -391,6 +399,7 @@ impl LocalCluster {
         let stops = routers.map(|router| tokio::task::spawn_blocking(move || router.shutdown()));
         // A router's thread has ended or panicked. In both cases, the router no longer runs.
         join_all(stops).await;
+
         let stops = nodes.into_iter().filter_map(|(node, slot)| {
             let running = slot.running?;
             Some(async move { Some((node, running.shutdown_with_all().await.err()?)) })
@@ -413,6 +422,7 @@ impl LocalCluster {
                 }
             }
         });
+
         waited.await.map_err(|_| {
             let within = REGISTER_WITHIN.as_secs();
             StartError::Config(format!(

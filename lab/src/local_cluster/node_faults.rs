@@ -78,7 +78,9 @@ impl Metadata for NodeFaults {
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         let group = PartyTap::configured_group(&ops);
         let outcome = self.store()?.txn(compare, ops).await?;
-        if let Some((tap, group)) = self.tap.as_ref().zip(group) {
+        if let Some(tap) = &self.tap
+            && let Some(group) = group
+        {
             tap.swap_decided(group, &outcome);
         }
         Ok(outcome)

@@ -113,13 +113,16 @@ impl Caller {
         let is_known = |state: &State| state.addresses.contains_key(&address);
         let to =
             self.state.wait_for(is_known).await.map(|state| state.addresses[&address]).map_err(io::Error::other)?;
+
         // The handshake of TCP takes one round trip, and so does a refusal.
         self.travel(to, Instant::now()).await;
         self.travel(to, Instant::now()).await;
         let node = self.handle.spawn(TcpStream::connect(address)).await??;
         node.set_nodelay(true)?;
+
         let (own, end) = tokio::io::duplex(4 * CHUNK_BYTES);
-        let ((from_caller, to_caller), (from_node, to_node)) = (tokio::io::split(end), node.into_split());
+        let (from_caller, to_caller) = tokio::io::split(end);
+        let (from_node, to_node) = node.into_split();
         self.handle.spawn(self.clone().forward(to, from_caller, to_node));
         self.handle.spawn(self.clone().forward(to, from_node, to_caller));
         Ok(own)
@@ -137,6 +140,7 @@ impl Caller {
                 }
             }
         };
+
         let writing = async move {
             while let Some((sent, chunk)) = chunks.recv().await {
                 self.travel(zone, sent).await;
@@ -147,6 +151,7 @@ impl Caller {
             // The receiver may have closed the connection already.
             let _ = to.shutdown().await;
         };
+
         tokio::join!(reading, writing);
     }
 
@@ -163,6 +168,7 @@ impl Caller {
                 };
                 (is_blocked, sent + state.topology.round_trip(self.zone, zone) / 2)
             };
+
             if !is_blocked && due <= Instant::now() {
                 return;
             }

@@ -104,6 +104,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::MoveProbe(_) => content(Kind::Move, "confirm"),
         _ => content(Kind::Other, ""),
     };
+
     vec![Content { epoch: message.header.epoch, ..described }]
 }
 
@@ -116,8 +117,10 @@ fn log_entries(kind: Kind, mut epoch: Epoch, entries: &[Entry]) -> Content {
             Payload::Noop => Content::default(),
             Payload::Command(encoded) => Command::decode(encoded).map(command).unwrap_or_default(),
         };
+
         if entry.traffic >= described.traffic {
-            (described.traffic, described.pairing) = (entry.traffic, Pairing::Awaits(position.index.0));
+            described.traffic = entry.traffic;
+            described.pairing = Pairing::Awaits(position.index.0);
         }
         if entry.traffic == Traffic::Foreground && described.entries.len() < ITEMS {
             described.entries.push((*position, entry.kind, entry.text));
@@ -153,6 +156,7 @@ fn outline(body: &Outline) -> Content {
         Purpose::Repair => (Kind::Repair, Pairing::None),
         Purpose::Compare => return Content::default(),
     };
+
     let equals = |values: &[PortableValue]| match values {
         [] => String::new(),
         _ => format!(" = {}", list(values.iter().map(|value| short(&value.sibling.value)))),
@@ -288,7 +292,8 @@ pub(super) fn swap_outcome(has_won: bool) -> Content {
 }
 
 pub(super) fn replica(at: Party, view: &ReplicaView) -> Replica {
-    let (status, core) = (&view.status, &view.status.core);
+    let status = &view.status;
+    let core = &view.status.core;
     Replica {
         at,
         group: status.group,

@@ -278,7 +278,7 @@ pub(super) enum Event {
 
 /// An event with its time.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Stamped {
+pub(super) struct TimedEvent {
     #[serde(flatten)]
     pub(super) stamp: Stamp,
     #[serde(flatten)]

@@ -1,6 +1,6 @@
 //! The events of one recording in order, within a limit in bytes, and the Lamport clocks of their parties.
 
-use super::event::{Content, Event, Message, MessageId, Party, Stamp, Stamped, Traffic};
+use super::event::{Content, Event, Message, MessageId, Party, Stamp, TimedEvent, Traffic};
 use fulcrum_types::GroupId;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
@@ -22,7 +22,7 @@ pub(super) struct Recording {
     /// `None` while the recording runs.
     ended_us: Option<u64>,
     diagrams: Vec<Vec<GroupId>>,
-    events: Vec<Stamped>,
+    events: Vec<TimedEvent>,
     bytes: usize,
     clocks: HashMap<Party, u64>,
     /// The last counted event of each party, if it was a sending.
@@ -63,7 +63,8 @@ impl Recording {
 
     /// The groups that are being recorded. A group can appear twice.
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.diagrams.iter().flatten().copied().filter(|_| self.ended_us.is_none())
+        let running = if self.ended_us.is_none() { self.diagrams.as_slice() } else { &[] };
+        running.iter().flatten().copied()
     }
 
     pub(super) fn records(&self, group: GroupId) -> bool {
@@ -82,6 +83,7 @@ impl Recording {
         if !is_counted(&content) {
             return self.append(0, Event::Sent { from, to, group, content });
         }
+
         let lamport = self.time_of_broadcast(from, to, &content).unwrap_or_else(|| self.tick(from, 0));
         let id = self.append(lamport, Event::Sent { from, to, group, content })?;
         self.last_sent.insert(from, id);
@@ -91,15 +93,18 @@ impl Recording {
     /// The Lamport time of the party's last event, if it sent the same content to another recipient. All copies of a
     /// broadcast are one event.
     fn time_of_broadcast(&self, from: Party, to: Party, content: &Content) -> Option<u64> {
-        let Stamped { stamp, event } = self.events.get(*self.last_sent.get(&from)?)?;
+        let TimedEvent { stamp, event } = self.events.get(*self.last_sent.get(&from)?)?;
         let Event::Sent { to: other, content: last, .. } = event else { return None };
         let is_copy = (last.kind, last.epoch, &last.text) == (content.kind, content.epoch, &content.text);
         (is_copy && *other != to).then_some(stamp.lamport)
     }
 
     pub(super) fn arrive(&mut self, message: MessageId, is_rejected: bool) {
-        let Some(Stamped { stamp, event: Event::Sent { to, content, .. } }) = self.events.get(message) else { return };
-        let (to, sent_at) = (*to, stamp.lamport);
+        let Some(TimedEvent { stamp, event: Event::Sent { to, content, .. } }) = self.events.get(message) else {
+            return;
+        };
+        let to = *to;
+        let sent_at = stamp.lamport;
         let lamport = if is_counted(content) { self.tick(to, sent_at) } else { 0 };
         self.append(lamport, Event::Arrived { message, is_rejected });
     }
@@ -116,14 +121,16 @@ impl Recording {
         let Event::Sent { from, to, group, content } = &self.events.get(request)?.event else { return None };
         let response =
             Content { traffic: content.traffic, is_read: content.is_read, request: Some(request), ..response };
-        let (requester, responder, group) = (*from, *to, *group);
+        let requester = *from;
+        let responder = *to;
+        let group = *group;
         Some((self.send(responder, requester, group, response)?, requester))
     }
 
     pub(super) fn messages(&self, since: Instant) -> Vec<Message> {
         let since_us = self.micros(since);
         let mut found = BTreeMap::new();
-        for (id, Stamped { stamp, event }) in self.events.iter().enumerate() {
+        for (id, TimedEvent { stamp, event }) in self.events.iter().enumerate() {
             match event {
                 Event::Sent { from, to, group, content } if stamp.at_us >= since_us => {
                     let message = Message {
@@ -141,12 +148,14 @@ impl Recording {
                 }
                 Event::Arrived { message, is_rejected } => {
                     if let Some((_, message)) = found.get_mut(message) {
-                        (message.arrived, message.is_rejected) = (Some(*stamp), *is_rejected);
+                        message.arrived = Some(*stamp);
+                        message.is_rejected = *is_rejected;
                     }
                 }
                 _ => {}
             }
         }
+
         let shown = found.into_values().filter(|(traffic, one)| *traffic == Traffic::Foreground || one.is_rejected);
         shown.map(|(_, message)| message).collect()
     }
@@ -166,7 +175,7 @@ impl Recording {
     }
 
     /// Returns the id of the recording, and up to 2,000 events from the position `from` on.
-    pub(super) fn page(&self, from: usize) -> (u64, Vec<Stamped>) {
+    pub(super) fn page(&self, from: usize) -> (u64, Vec<TimedEvent>) {
         (self.id, self.events.iter().skip(from).take(PAGE_EVENTS).cloned().collect())
     }
 
@@ -189,9 +198,11 @@ impl Recording {
         if self.ended_us.is_some() {
             return None;
         }
-        let event = Stamped { stamp: Stamp { at_us: self.micros(Instant::now()), lamport }, event };
+
+        let event = TimedEvent { stamp: Stamp { at_us: self.micros(Instant::now()), lamport }, event };
         // The length of the JSON stands for the texts and lists of the event.
-        self.bytes += size_of::<Stamped>() + TRACKING_BYTES + serde_json::to_vec(&event).map_or(0, |json| json.len());
+        self.bytes +=
+            size_of::<TimedEvent>() + TRACKING_BYTES + serde_json::to_vec(&event).map_or(0, |json| json.len());
         self.events.push(event);
         if self.bytes >= BYTES_MAX {
             self.finish();

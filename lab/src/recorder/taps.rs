@@ -40,7 +40,8 @@ impl RequestTap for PartyTap {
             return None;
         }
         let message = tracker.request_sent(self.party, to, request.group, request.operation)?;
-        let (shared, recording) = (self.tracker.clone(), tracker.recording.id);
+        let shared = self.tracker.clone();
+        let recording = tracker.recording.id;
         Some(Box::new(move |error: Option<&AttemptError>| {
             let mut tracker = lock(&shared);
             if tracker.recording.id == recording {
@@ -57,6 +58,7 @@ impl Tap for PartyTap {
         if lock(&self.tracker).lacks_state(self.party) {
             self.iteration(node, now);
         }
+
         let mut tracker = lock(&self.tracker);
         match event {
             Event::Peer { from, group, message, .. } => {

@@ -87,8 +87,10 @@ impl Tracker {
         let bodies = describe::message(message).into_iter().map(|body| self.inherit_traffic(route, body));
         let content = bodies.max_by_key(|body| body.traffic).unwrap_or_default();
         let sent = self.recording.send(Party::Node(route.from), Party::Node(route.to), route.group, content);
+
         // A retransmission can equal a dropped message, and must not count as its arrival.
-        if let Some(id) = sent.filter(|_| !self.faults.cut.contains(&(route.from, route.to))) {
+        let is_dropped = self.faults.cut.contains(&(route.from, route.to));
+        if !is_dropped && let Some(id) = sent {
             self.in_flight.entry(fingerprint(route, message)).or_default().push_back(id);
         }
     }
@@ -97,6 +99,7 @@ impl Tracker {
     pub(super) fn message_arrived(&mut self, route: Route, message: &Message, epoch: Epoch) {
         let Some(id) = self.take_in_flight(fingerprint(route, message)) else { return };
         let Some(&Content { kind, traffic, pairing, .. }) = self.recording.content(id) else { return };
+
         // Replicas send these messages to find lagging peers, and the heartbeats of idle groups have no epoch.
         let is_exempt = matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
             || matches!(
@@ -109,7 +112,8 @@ impl Tracker {
                     | Body::Intact
             );
         let is_rejected = !is_exempt && message.header.epoch < epoch;
-        if let (Pairing::Awaits(number), false) = (pairing, is_rejected) {
+
+        if !is_rejected && let Pairing::Awaits(number) = pairing {
             let back = Route { from: route.to, to: route.from, ..route };
             self.awaited.entry(back).or_default().insert(number, traffic);
         }
@@ -162,14 +166,17 @@ impl Tracker {
 
     /// Records the arrival of a request. A request that no tap has seen comes directly from a client.
     pub(super) fn request_arrived(&mut self, node: NodeId, id: RequestId, group: GroupId, operation: &Operation) {
-        let known = self.take_in_flight(fingerprint((node, group), operation));
-        let message = known.or_else(|| {
-            let content = Some(describe::request(operation)).filter(|one| one.traffic == Traffic::Foreground)?;
-            self.recording.send(Party::Client, Party::Node(node), group, content)
-        });
+        let mut message = self.take_in_flight(fingerprint((node, group), operation));
+        if message.is_none() {
+            let content = describe::request(operation);
+            if content.traffic == Traffic::Foreground {
+                message = self.recording.send(Party::Client, Party::Node(node), group, content);
+            }
+        }
         let Some(message) = message else { return };
         self.recording.arrive(message, false);
         self.serving.insert((node, id), message);
+
         let keys = self.keys.entry(group).or_default();
         for op in operation.write_ops().filter(|op| !describe::is_workload(&op.key)) {
             if !keys.contains(&op.key) {

@@ -67,6 +67,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     if moved != at_new || !(KEYS / 5..KEYS / 2).contains(&moved) {
         return Err(Failure::not_shown(format!("{moved} of {KEYS} keys moved, {at_new} of them to {new}")));
     }
+
     let slots = keys.iter().map(|key| slot_of(key.as_bytes(), Partitioning::default()).0);
     let by_modulo = slots.filter(|slot| slot % 2 != slot % 3).count();
     Ok(format!(
@@ -78,15 +79,19 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 /// Waits until the scale has ended. Marks in the diagram how the new group grows.
 async fn follow_scale(stage: &Stage<'_>, new: GroupId) -> Result<(), Failure> {
     let condition = "progress of the scale";
-    let (mut wait, mut slots) = (Wait::new(condition), 0);
+    let mut wait = Wait::new(condition);
+    let mut slots = 0;
     loop {
         let has_ended = stage.lab.client().admin().show_keyspace(KEYSPACE).await?.scaling.is_none();
         let map = stage.lab.map().await?;
         let keyspace = map.keyspace_of(new).ok_or_else(|| Failure::not_shown(format!("{new} was removed")))?;
         let now = keyspace.slots.slots_of(new).count();
         if now > slots {
-            map.replicas(new).iter().for_each(|node| stage.mark(*node, format!("{new} owns {now} slots")));
-            (wait, slots) = (Wait::new(condition), now);
+            for node in map.replicas(new).iter() {
+                stage.mark(*node, format!("{new} owns {now} slots"));
+            }
+            wait = Wait::new(condition);
+            slots = now;
         }
         if has_ended {
             stage.note(format!("{new} has {slots} of 1,024 slots"));

@@ -24,12 +24,15 @@ impl<'a> Accounts<'a> {
     /// Creates the accounts in two new groups with `replicas` replicas each, and gives these groups one diagram.
     pub(super) async fn open(stage: &'a Stage<'a>, replicas: u32) -> Result<Self, Failure> {
         stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(replicas), ..spec(Mode::Raft, 2) }).await?;
-        let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
+
+        let status = stage.lab.settle().await?;
+        let map = stage.lab.map().await?;
         let groups = status.groups.iter().filter(|group| group.keyspace == KEYSPACE);
         let groups: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
         let [(a, primary_a), (b, primary_b), ..] = groups[..] else {
             return Err(Failure::not_shown(format!("{KEYSPACE} has fewer than 2 primaries")));
         };
+
         let keys = [new_key(&map, a, "A"), new_key(&map, b, "B")];
         for key in &keys {
             stage.lab.client().keyspace(KEYSPACE).put(key, OPENING_BALANCE.to_string()).send().await?;
@@ -41,7 +44,8 @@ impl<'a> Accounts<'a> {
 
     /// Sets the balances in one transaction. The group of A is its home group.
     pub(super) async fn commit(&self, client: &Client, balances: [i64; 2]) -> Result<TransactionResult<()>, Error> {
-        let ([a, b], [in_a, in_b]) = (&self.keys, balances.map(|balance| balance.to_string()));
+        let [a, b] = &self.keys;
+        let [in_a, in_b] = balances.map(|balance| balance.to_string());
         client.commit().put(KEYSPACE, a, in_a).put(KEYSPACE, b, in_b).await
     }
 

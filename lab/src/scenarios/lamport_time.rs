@@ -58,11 +58,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     let c = read_and_write(stage, &notes, isolated, "C").await?;
+
     let [at_a, at_b, at_c] = [&a, &b, &c].map(|write| {
         let vector = list([&a, &b, &c].map(|of| write.vector.get(of.actor)));
         format!("time {}, vector [{vector}]", write.lamport)
     });
     let clocks = format!("A has {at_a}. B has {at_b}. C has {at_c}.");
+
     let precedes = |one: &TimedWrite, other: &TimedWrite| other.vector.covers_all(&one.vector);
     if !precedes(&a, &b) || precedes(&b, &a) || a.lamport >= b.lamport {
         return Err(Failure::broken(format!("B has read A, but the clocks do not show it. {clocks}")));
@@ -71,6 +73,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(format!("C was expected to be concurrent and to look earlier. {clocks}")));
     }
     stage.conclude(isolated, format!("C has time {} and B has {}, but C did not cause B", c.lamport, b.lamport));
+
     Ok(format!(
         "{clocks} Lamport time puts C before B, although C was written last. Only the vectors show that neither has \
          seen the other."
@@ -88,7 +91,10 @@ async fn read_and_write(
     let mut vector = clock(&notes.write(node, value, &read.context).await?);
     let dot = vector.actors().next().ok_or_else(|| Failure::not_shown("the receipt of a write has no clock"))?;
     // The clock of a read can have an entry for retired replicas, which stands for no write.
-    clock(&read.receipt).actors().for_each(|dot| vector.observe(dot));
+    for read_dot in clock(&read.receipt).actors() {
+        vector.observe(read_dot);
+    }
+
     let is_request = |message: &Message| message.kind == Kind::Write && message.to == Party::Node(node);
     let request = stage.arrival("the write in the diagram", is_request).await?;
     Ok(TimedWrite { lamport: request.arrived.map_or(0, |stamp| stamp.lamport), vector, actor: dot.actor })

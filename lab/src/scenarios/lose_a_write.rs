@@ -62,10 +62,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         let keys = list(&orders_lost);
         return Err(Failure::broken(format!("orders lost acknowledged writes: {keys}")));
     }
+
     let (feed_total, feed_lost) = read_back(stage, &feed, Mode::Async, last_writes).await?;
     if feed_lost.is_empty() {
         return Err(Failure::not_shown("feed lost no acknowledged write"));
     }
+
     let certified = certified_keys(stage, &before).await?;
     if let Some(key) = feed_lost.iter().find(|key| !certified.contains(*key)) {
         return Err(Failure::broken(format!("feed lost {key}, and no loss certificate lists it")));
@@ -88,6 +90,7 @@ async fn write_and_kill(
     let keys: Vec<String> = (0..LAST_WRITES).map(|_| feed.new_key("post")).collect();
     let order = orders.new_key("order");
     stage.lab.set_links(stage.lab.links_from(node), Link::Cut);
+
     let write_feed_and_kill = async {
         let writes = try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));
         let (receipts, ()) = tokio::join!(writes, sleep(KILL_AFTER));
@@ -96,6 +99,7 @@ async fn write_and_kill(
     };
     let (order_response, receipts) = tokio::join!(orders.write_at(node, &order, "1"), write_feed_and_kill);
     stage.lab.set_links(stage.lab.links_from(node), Link::Open);
+
     for (key, receipt) in keys.iter().zip(receipts?) {
         stage.note(format!("feed acknowledges {key} ({})", words::written(&receipt)));
     }
@@ -120,7 +124,9 @@ async fn read_back(
     keys.extend(acknowledged.map(|sample| sample.key));
     keys.push(target.key.clone());
     let missing = stage.lab.missing(&target.keyspace, &keys).await?;
-    let (keyspace, lost, total) = (&target.keyspace, missing.len(), keys.len());
+    let keyspace = &target.keyspace;
+    let lost = missing.len();
+    let total = keys.len();
     stage.note(format!("{keyspace}: {lost} of {total} acknowledged writes are missing"));
     Ok((total, missing))
 }
@@ -140,6 +146,7 @@ async fn check_certified_are_missing(
             certified.remove(&write.key);
         }
     }
+
     let certified = Vec::from_iter(certified);
     let missing = stage.lab.missing("feed", &certified).await?;
     match certified.iter().find(|key| !missing.contains(key)) {
@@ -159,17 +166,19 @@ async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTr
     let certificates = loop {
         let mut report = stage.lab.client().admin().failover_report(None, true).await?;
         report.certificates.retain(is_new);
-        if report.unreachable.is_empty() && report.certificates.iter().all(|one| one.extent_known) {
+        if report.unreachable.is_empty() && report.certificates.iter().all(|certificate| certificate.extent_known) {
             break report.certificates;
         }
         wait.pause().await?;
     };
-    for one in &certificates {
+
+    for certificate in &certificates {
         stage.note(format!(
             "the loss certificate of {} (epoch {} to {}) lists {} possibly acknowledged writes as lost",
-            one.group, one.old_epoch.0, one.new_epoch.0, one.acknowledged_lost
+            certificate.group, certificate.old_epoch.0, certificate.new_epoch.0, certificate.acknowledged_lost
         ));
     }
+
     let entries = certificates.iter().flat_map(|certificate| &certificate.entries);
     let writes = entries.filter(|entry| entry.acknowledged).flat_map(|entry| &entry.writes);
     Ok(writes.map(|write| String::from_utf8_lossy(&write.key).into()).collect())

@@ -60,7 +60,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     stage.moment();
     let receipt = orders.write_at(new_primary, &orders.key, "2").await?;
-    let (key, receipt) = (&orders.key, words::written(&receipt));
+    let key = &orders.key;
+    let receipt = words::written(&receipt);
     stage.note(format!("{new_primary} changes {key} from 1 to 2 ({receipt})"));
     let got = orders.read_at(node, Level::Eventual, None).await?;
     stage.note(words::read(&got));
@@ -68,6 +69,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(format!("the isolated {node} did not return the old value 1")));
     }
     stage.mark(node, "available, but not consistent");
+
     match orders.read_at(node, Level::Linearizable, None).await {
         Ok(got) => {
             return Err(Failure::broken(format!("while {node} is isolated, a {}", words::read(&got))));
@@ -86,7 +88,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.recover().await?;
-    let (lost, total) = (stage.lab.missing(&feed.keyspace, &acknowledged).await?.len(), acknowledged.len());
+    let lost = stage.lab.missing(&feed.keyspace, &acknowledged).await?.len();
+    let total = acknowledged.len();
     let read_back = format!("{feed} lost {lost} of the {total} writes that {node} acknowledged while it was isolated");
     if lost < total {
         return Err(Failure::not_shown(read_back));
@@ -109,10 +112,13 @@ async fn write_while_isolated(
     cut: Instant,
     allowed: Duration,
 ) -> Result<Vec<String>, Failure> {
-    let (node, mut keys) = (target.primary, Vec::new());
+    let node = target.primary;
+    let mut keys = Vec::new();
     let mut last = None;
+
     let error = loop {
-        let (key, sent) = (target.new_key("y"), cut.elapsed());
+        let key = target.new_key("y");
+        let sent = cut.elapsed();
         match stage.lab.write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN).await {
             Ok(_) if sent >= allowed => {
                 let sent = span(sent);
@@ -127,6 +133,7 @@ async fn write_while_isolated(
         }
         sleep(WRITE_EVERY).await;
     };
+
     let acknowledged = match last {
         Some(last) => format!("writes for {}, until its lease expires", span(last)),
         None => "no write".to_owned(),

@@ -77,6 +77,7 @@ async fn record_and_check(
     let receipt = ledger.write_at(ledger.primary, &ledger.key, VALUE).await?;
     log.end(write, now(), Outcome::Written { version: None }, None);
     stage.note(format!("{} sets {} to {VALUE} ({})", ledger.primary, ledger.key, words::written(&receipt)));
+
     for (node, level) in [(ledger.primary, Level::Linearizable), (backup, level)] {
         // The checker skips weaker reads, because they promise no order. The history therefore claims more for them.
         let read = log.begin(now(), ledger.key.clone().into(), Call::Get(Level::Linearizable));
@@ -87,10 +88,12 @@ async fn record_and_check(
                 ledger.read_at(ledger.primary, level, None).await?
             }
         };
+
         let value = got.value.as_ref().map(|found| ValueId::of(&found.value));
         let seen = value.map_or(Seen::Absent, |value| Seen::Present { value, version: None });
         log.end(read, now(), Outcome::Read(seen), None);
         stage.note(words::read(&got));
     }
+
     Ok(linearizability::check(&History::merge([log])).verdict())
 }

@@ -64,6 +64,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(format!("the write of {old} arrived before the election")));
     }
     stage.conclude(new.replica, "the old write has no effect");
+
     let got = ledger.read_at(new.replica, Level::Linearizable, None).await?;
     stage.note(words::read(&got));
     if words::value(&got) != "3" {

@@ -44,7 +44,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let session = Session::new();
     session.observe(receipt);
     stage.note(format!("the token names index {} of {}", receipt.index.0, receipt.group));
-    let (asked, wait) = (Instant::now(), Wait::new(format!("a session read at {backup}")));
+    let asked = Instant::now();
+    let wait = Wait::new(format!("a session read at {backup}"));
     let mut response = feed.read_at(backup, Level::Session, Some(&session)).await;
     if let Err(error) = &response {
         let code = error.code();
@@ -54,7 +55,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         wait.pause().await?;
         response = feed.read_at(backup, Level::Session, Some(&session)).await;
     }
-    let (got, took) = (response?, span(asked.elapsed()));
+    let got = response?;
+    let took = span(asked.elapsed());
     if words::value(&got) != new.to_string() {
         return Err(Failure::broken(format!("after the client wrote {new}, its {}", words::read(&got))));
     }

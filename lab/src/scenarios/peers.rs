@@ -27,12 +27,15 @@ pub(super) struct Peers<'a> {
 impl<'a> Peers<'a> {
     /// Selects the first group of `keyspace`, and gives it a diagram.
     pub(super) async fn select(stage: &'a Stage<'a>, keyspace: &'static str) -> Result<Self, Failure> {
-        let (status, map) = (stage.lab.settle().await?, stage.lab.map().await?);
+        let status = stage.lab.settle().await?;
+        let map = stage.lab.map().await?;
         let found = status.groups.iter().find(|group| group.keyspace == keyspace && group.in_sync.len() >= 2);
         let found = found.ok_or_else(|| Failure::not_shown(format!("{keyspace} has no group with 2 replicas")))?;
-        let (group, quorum) = (GroupId(found.id), found.write_quorum);
+        let group = GroupId(found.id);
+        let quorum = found.write_quorum;
         let replicas: Vec<NodeId> = found.in_sync.iter().copied().map(NodeId).collect();
-        let (chosen, other) = (replicas[0], replicas[1]);
+        let chosen = replicas[0];
+        let other = replicas[1];
         stage.note(format!("{keyspace}/{group} (leaderless, W = {quorum}) has replicas on {}", list(&replicas)));
         stage.draw(&[group]);
         Ok(Self { chosen, other, key: new_key(&map, group, "x"), replicas, keyspace, stage })
@@ -42,7 +45,8 @@ impl<'a> Peers<'a> {
     pub(super) async fn write(&self, node: NodeId, value: &str, context: &Bytes) -> Result<Receipt, Failure> {
         let put = v1::PutRequest { context: context.clone(), ..put_request(self.keyspace, &self.key, value) };
         let receipt = self.stage.lab.put_at(node, put, REQUEST_WITHIN).await?;
-        let (key, durable) = (&self.key, list(&receipt.acknowledged_by));
+        let key = &self.key;
+        let durable = list(&receipt.acknowledged_by);
         self.stage.note(format!("{node} sets {key} to {value} (receipt: durable on {durable})"));
         Ok(receipt)
     }

@@ -27,7 +27,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
-    let (one, other) = (carts.chosen, carts.other);
+    let one = carts.chosen;
+    let other = carts.other;
     carts.write(one, "tea", &Bytes::new()).await?;
     let before = carts.until_everywhere(&["tea"]).await?;
 

@@ -67,7 +67,9 @@ async fn measure_all(stage: &Stage<'_>, targets: &[Target; 3]) -> Result<[Measur
     let measured: [_; 3] = tokio::try_join!(a, b, c)?.into();
     for (target, writes) in targets.iter().zip(&measured) {
         let (median, receipt) = writes.median();
-        let (median, fastest, receipt) = (span(*median), span(writes.fastest()), words::written(receipt));
+        let median = span(*median);
+        let fastest = span(writes.fastest());
+        let receipt = words::written(receipt);
         stage.note(format!("{target}: fastest {fastest}, median {median} ({receipt})"));
     }
     Ok(measured)

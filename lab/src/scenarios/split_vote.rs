@@ -68,7 +68,8 @@ async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) ->
         if group.epoch > newest {
             newest = group.epoch;
             let candidates = group.replicas.iter().filter(|replica| replica.epoch == newest);
-            let (at, candidates) = (span(killed.elapsed()), list(candidates.map(|replica| NodeId(replica.node))));
+            let at = span(killed.elapsed());
+            let candidates = list(candidates.map(|replica| NodeId(replica.node)));
             stage.note(format!("after {at}: election for epoch {}, begun by {candidates}", newest));
         }
     }

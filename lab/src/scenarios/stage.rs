@@ -24,13 +24,15 @@ pub(super) struct Failure(Outcome);
 impl Failure {
     /// The effect did not occur, or a step failed.
     pub(super) fn not_shown(text: impl Into<String>) -> Self {
-        let (verdict, text) = (Verdict::NotShown, text.into());
+        let verdict = Verdict::NotShown;
+        let text = text.into();
         Self(Outcome { verdict, text })
     }
 
     /// The cluster broke a guarantee.
     pub(super) fn broken(text: impl Into<String>) -> Self {
-        let (verdict, text) = (Verdict::GuaranteeBroken, text.into());
+        let verdict = Verdict::GuaranteeBroken;
+        let text = text.into();
         Self(Outcome { verdict, text })
     }
 }
@@ -62,7 +64,8 @@ impl Wait {
     /// Pauses before the next poll. Fails once the time limit has passed.
     pub(super) async fn pause(&self) -> Result<(), Failure> {
         if Instant::now() >= self.until {
-            let (seconds, condition) = (WAIT_WITHIN.as_secs(), &self.condition);
+            let seconds = WAIT_WITHIN.as_secs();
+            let condition = &self.condition;
             return Err(Failure::not_shown(format!("timed out after {seconds} s without {condition}")));
         }
         sleep(POLL_EVERY).await;
@@ -228,7 +231,8 @@ impl Stage<'_> {
     }
 
     async fn run_script(&self) -> Result<String, Failure> {
-        let (needed, nodes) = (self.scenario.nodes, self.lab.nodes().len());
+        let needed = self.scenario.nodes;
+        let nodes = self.lab.nodes().len();
         if nodes < needed {
             return Err(Failure::not_shown(format!(
                 "the scenario needs {needed} nodes, and the lab has {nodes}; start the lab with --nodes {needed}"

@@ -72,7 +72,8 @@ impl Stage<'_> {
                 self.lab.move_primary(GroupId(group.id), NodeId(*primary)).await?;
             }
         }
-        let (moved, map) = (self.lab.settle().await?, self.lab.map().await?);
+        let moved = self.lab.settle().await?;
+        let map = self.lab.map().await?;
         let mut targets = Vec::new();
         for group in groups {
             let group = moved.groups.iter().find(|moved| moved.id == group.id).unwrap_or(group);
@@ -155,7 +156,8 @@ impl Target {
         level: Level,
         session: Option<&Session>,
     ) -> Result<GetResult, Error> {
-        let (keyspace, key) = (&self.keyspace, &self.key);
+        let keyspace = &self.keyspace;
+        let key = &self.key;
         self.lab.read_at(node, keyspace, key, level, session, REQUEST_WITHIN).await
     }
 
@@ -188,7 +190,8 @@ impl Target {
         let began = Instant::now();
         let receipt = self.write_at_any(&self.backups, &self.new_key(POLL), "1").await?;
         if began.elapsed() > FAILOVER_WITHIN {
-            let (took, limit) = (words::span(began.elapsed()), FAILOVER_WITHIN.as_secs());
+            let took = words::span(began.elapsed());
+            let limit = FAILOVER_WITHIN.as_secs();
             return Err(Failure::not_shown(format!("the failover of {self} took {took}, and the limit is {limit} s")));
         }
         Ok((receipt, since.elapsed()))
@@ -215,13 +218,16 @@ impl Target {
 
     /// Adds a note about the first write that a new primary acknowledged.
     pub(super) fn note_failover(&self, stage: &Stage<'_>, receipt: &Receipt, took: Duration) {
-        let (node, took, receipt) = (receipt.replica, words::span(took), words::written(receipt));
+        let node = receipt.replica;
+        let took = words::span(took);
+        let receipt = words::written(receipt);
         stage.note(format!("{self}: {node} acknowledges a write after {took} ({receipt})"));
     }
 
     /// Tries to write at the former backups for `time`. Each of them must answer that it is not the primary.
     pub(super) async fn stays_without_primary(&self, time: Duration) -> Result<(), Failure> {
-        let (until, key) = (Instant::now() + time, self.new_key(POLL));
+        let until = Instant::now() + time;
+        let key = self.new_key(POLL);
         let wait = Wait::new(format!("answers from the backups of {self}"));
         while Instant::now() < until {
             for node in &self.backups {

@@ -65,7 +65,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.moment_of("a request for the first lock", |message| message.kind == Kind::Prepare).await?;
     let conflicts = younger.retries.get("conflict");
     if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
-        let (older, younger) = (describe(&older), describe(&younger));
+        let older = describe(&older);
+        let younger = describe(&younger);
         return Err(Failure::not_shown(format!("the older transfer {older}, and the younger one {younger}")));
     }
     stage.note(format!("the younger transfer {}", describe(&younger)));
@@ -166,7 +167,8 @@ async fn transfer(transaction: &Transaction, from: &str, to: &str, amount: i64) 
 }
 
 fn describe(result: &TransactionResult<()>) -> String {
-    let (attempt, took) = (result.attempts, span(result.took.committing));
+    let attempt = result.attempts;
+    let took = span(result.took.committing);
     let aborts = if result.retries.is_empty() {
         "no abort".to_owned()
     } else {

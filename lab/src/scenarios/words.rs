@@ -17,7 +17,9 @@ pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
 
 /// Describes the receipt of a write.
 pub(super) fn written(receipt: &Receipt) -> String {
-    let (epoch, index, nodes) = (receipt.epoch.0, receipt.index.0, list(&receipt.acknowledged_by));
+    let epoch = receipt.epoch.0;
+    let index = receipt.index.0;
+    let nodes = list(&receipt.acknowledged_by);
     format!("receipt: epoch {epoch}, index {index}, durable on {nodes}")
 }
 
@@ -35,7 +37,9 @@ pub(super) fn read(got: &GetResult) -> String {
         Some(bound) => format!("at most {} stale", span(bound)),
         None => "staleness unknown".to_owned(),
     };
-    let (level, node, index) = (receipt.achieved, receipt.replica, receipt.index.0);
+    let level = receipt.achieved;
+    let node = receipt.replica;
+    let index = receipt.index.0;
     let value = value(got);
     format!("{level} read at {node} returns {value} (receipt: index {index}, {staleness})")
 }

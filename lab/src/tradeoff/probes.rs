@@ -24,7 +24,8 @@ pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Re
 /// Whether a read by `far` misses a write that `near` has just completed. The news of the commit needs 40 ms to reach
 /// the replica beside `far`.
 pub(super) async fn misses_a_write(near: &Client, far: &Client, keyspace: &str, level: Level) -> Result<bool, Error> {
-    let (writer, reader) = (near.keyspace(keyspace), far.keyspace(keyspace).in_session(&Session::new()).at(level));
+    let writer = near.keyspace(keyspace);
+    let reader = far.keyspace(keyspace).in_session(&Session::new()).at(level);
     for attempt in 0..ATTEMPTS {
         let key = format!("item/{level}/{attempt}");
         writer.put(&key, "new").blind().await?;

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 /// Maximum number of subset sums that `is_reachable` stores for one account. Beyond this limit, `is_reachable` gives up
 /// and assumes that the account's balance difference can be explained.
-const SUMS: usize = 20_000;
+const SUMS_MAX: usize = 20_000;
 
 /// A transfer between two different accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) struct Move {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
     /// A subset of the transfers explains the balance difference. Contains their indices.
-    Made(Vec<usize>),
+    Subset(Vec<usize>),
     /// No subset of the transfers explains the balance difference.
     Impossible,
     /// The search used up its step budget without a result.
@@ -35,13 +35,15 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
     if difference.iter().sum::<i128>() != 0 {
         return Choice::Impossible;
     }
+
     let mut search = ChoiceSearch::new(difference, moves, budget);
-    let open = (0..difference.len()).filter(|&account| difference[account] != 0);
-    if open.into_iter().any(|account| !search.is_reachable(account)) {
+    let mut unbalanced = (0..difference.len()).filter(|&account| difference[account] != 0);
+    if unbalanced.any(|account| !search.is_reachable(account)) {
         return Choice::Impossible;
     }
+
     match search.run() {
-        Some(true) => Choice::Made((0..moves.len()).filter(|&m| search.made[m]).collect()),
+        Some(true) => Choice::Subset((0..moves.len()).filter(|&m| search.included[m]).collect()),
         Some(false) => Choice::Impossible,
         None => Choice::Undecided,
     }
@@ -50,7 +52,7 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
 struct ChoiceSearch<'a> {
     moves: &'a [Move],
     /// For each account, the indices in `moves` of the transfers that involve the account.
-    of: Vec<Vec<usize>>,
+    transfers_of: Vec<Vec<usize>>,
     /// For each account, the part of its balance difference that the chosen transfers do not explain yet.
     missing: Vec<i128>,
     /// For each account, the total amount that can still be added by transfers that the search has not yet included or
@@ -58,7 +60,7 @@ struct ChoiceSearch<'a> {
     can_bring: Vec<i128>,
     can_take: Vec<i128>,
     undecided: Vec<bool>,
-    made: Vec<bool>,
+    included: Vec<bool>,
     budget: u64,
 }
 
@@ -67,19 +69,20 @@ impl<'a> ChoiceSearch<'a> {
         let accounts = difference.len();
         let mut search = ChoiceSearch {
             moves,
-            of: vec![Vec::new(); accounts],
+            transfers_of: vec![Vec::new(); accounts],
             missing: difference.to_vec(),
             can_bring: vec![0; accounts],
             can_take: vec![0; accounts],
             undecided: vec![true; moves.len()],
-            made: vec![false; moves.len()],
+            included: vec![false; moves.len()],
             budget,
         };
-        for (n, one) in moves.iter().enumerate() {
-            search.of[one.from].push(n);
-            search.of[one.to].push(n);
-            search.can_take[one.from] += one.amount;
-            search.can_bring[one.to] += one.amount;
+
+        for (n, transfer) in moves.iter().enumerate() {
+            search.transfers_of[transfer.from].push(n);
+            search.transfers_of[transfer.to].push(n);
+            search.can_take[transfer.from] += transfer.amount;
+            search.can_bring[transfer.to] += transfer.amount;
         }
         search
     }
@@ -87,12 +90,12 @@ impl<'a> ChoiceSearch<'a> {
     /// Whether some subset of this account's transfers produces its balance difference, ignoring all other accounts.
     fn is_reachable(&self, account: usize) -> bool {
         let mut sums = HashSet::from([0]);
-        for &n in &self.of[account] {
-            let one = self.moves[n];
-            let change = if one.to == account { one.amount } else { -one.amount };
+        for &n in &self.transfers_of[account] {
+            let transfer = self.moves[n];
+            let change = if transfer.to == account { transfer.amount } else { -transfer.amount };
             let more: Vec<i128> = sums.iter().map(|sum| sum + change).collect();
             sums.extend(more);
-            if sums.len() > SUMS {
+            if sums.len() > SUMS_MAX {
                 return true;
             }
         }
@@ -108,16 +111,21 @@ impl<'a> ChoiceSearch<'a> {
                 return None;
             }
             self.budget -= 1;
-            let next = self.of[account].iter().copied().find(|n| self.undecided[*n]);
-            let mut goes_on = next.is_some_and(|n| self.decide(n, true));
-            decided.extend(next.map(|n| (n, true)));
-            while !goes_on {
-                let Some((n, made)) = decided.pop() else {
+
+            // Try to include the next transfer of this account.
+            let mut is_feasible = false;
+            if let Some(next) = self.transfers_of[account].iter().copied().find(|n| self.undecided[*n]) {
+                is_feasible = self.decide(next, true);
+                decided.push((next, true));
+            }
+
+            while !is_feasible {
+                let Some((n, included)) = decided.pop() else {
                     return Some(false);
                 };
-                self.take_back(n, made);
-                if made {
-                    goes_on = self.decide(n, false);
+                self.undo(n, included);
+                if included {
+                    is_feasible = self.decide(n, false);
                     decided.push((n, false));
                 }
             }
@@ -128,35 +136,35 @@ impl<'a> ChoiceSearch<'a> {
     /// Returns the account to examine next. Among the accounts whose balance difference is not fully explained, it has
     /// the fewest transfers left to include or exclude.
     fn tightest(&self) -> Option<usize> {
-        let left = |account: &usize| self.of[*account].iter().filter(|n| self.undecided[**n]).count();
+        let left = |account: &usize| self.transfers_of[*account].iter().filter(|n| self.undecided[**n]).count();
         let unbalanced = (0..self.missing.len()).filter(|&account| self.missing[account] != 0);
         unbalanced.min_by_key(left)
     }
 
-    /// Includes transfer `n` in the subset if `make` is true, and otherwise excludes it. Returns whether the remaining
+    /// Includes transfer `n` in the subset if `include` is true, and otherwise excludes it. Returns whether the remaining
     /// transfers might still explain the balance differences of its two accounts.
-    fn decide(&mut self, n: usize, make: bool) -> bool {
-        let one = self.moves[n];
+    fn decide(&mut self, n: usize, include: bool) -> bool {
+        let transfer = self.moves[n];
         self.undecided[n] = false;
-        self.made[n] = make;
-        self.can_take[one.from] -= one.amount;
-        self.can_bring[one.to] -= one.amount;
-        if make {
-            self.missing[one.from] += one.amount;
-            self.missing[one.to] -= one.amount;
+        self.included[n] = include;
+        self.can_take[transfer.from] -= transfer.amount;
+        self.can_bring[transfer.to] -= transfer.amount;
+        if include {
+            self.missing[transfer.from] += transfer.amount;
+            self.missing[transfer.to] -= transfer.amount;
         }
-        self.can_balance(one.from) && self.can_balance(one.to)
+        self.can_balance(transfer.from) && self.can_balance(transfer.to)
     }
 
-    fn take_back(&mut self, n: usize, make: bool) {
-        let one = self.moves[n];
+    fn undo(&mut self, n: usize, include: bool) {
+        let transfer = self.moves[n];
         self.undecided[n] = true;
-        self.made[n] = false;
-        self.can_take[one.from] += one.amount;
-        self.can_bring[one.to] += one.amount;
-        if make {
-            self.missing[one.from] -= one.amount;
-            self.missing[one.to] += one.amount;
+        self.included[n] = false;
+        self.can_take[transfer.from] += transfer.amount;
+        self.can_bring[transfer.to] += transfer.amount;
+        if include {
+            self.missing[transfer.from] -= transfer.amount;
+            self.missing[transfer.to] += transfer.amount;
         }
     }
 

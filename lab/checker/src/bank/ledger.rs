@@ -118,6 +118,7 @@ impl Ledger {
             Call::Statement { .. } => true,
         };
         assert!(operations.iter().all(is_known), "a transfer refers to an unknown account");
+
         operations.sort_by_key(|o| (o.invoked, o.returned.unwrap_or(u64::MAX), o.client));
         Ledger { accounts, operations }
     }

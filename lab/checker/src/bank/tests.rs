@@ -186,7 +186,7 @@ fn a_search_without_budget_is_undecided() {
     let moves: Vec<Move> = (0..60).map(|n| Move { from: n % 3, to: (n + 1) % 3, amount: 2 }).collect();
     assert_eq!(choose(&[1, -1, 0], &moves, 1_000), Choice::Impossible);
     assert_eq!(choose(&[2, -2, 0], &moves, 0), Choice::Undecided);
-    assert!(matches!(choose(&[2, -2, 0], &moves, 1_000), Choice::Made(_)));
+    assert!(matches!(choose(&[2, -2, 0], &moves, 1_000), Choice::Subset(_)));
 }
 
 /// Brute-force reference check. A ledger is correct if some order of all acknowledged transfers, all statements and a
@@ -229,7 +229,7 @@ fn has_an_order_by(operations: &[BankOperation], precedes: Precedes) -> bool {
         }
         false
     }
-    let happens = |o: &&BankOperation| transfer(o).is_none_or(|(_, outcome)| outcome != TransactionOutcome::Failed);
+    let happens = |o: &&BankOperation| as_transfer(o).is_none_or(|(_, outcome)| outcome != TransactionOutcome::Failed);
     let operations: Vec<&BankOperation> = operations.iter().filter(happens).collect();
     extend(&operations, &[100, 100, 100], &mut vec![false; operations.len()], precedes)
 }

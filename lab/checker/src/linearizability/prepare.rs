@@ -21,7 +21,7 @@ pub(super) struct Op {
 }
 
 /// The operations of one key, sorted by their start time.
-pub(super) struct Prepared {
+pub(super) struct KeyHistory {
     pub(super) ops: Vec<Op>,
     /// Versions of the ranked writes (the writes with a known version), in increasing order.
     pub(super) ranked: Vec<Index>,
@@ -32,7 +32,7 @@ pub(super) struct SharedVersion(pub(super) usize, pub(super) usize, pub(super) I
 
 /// Prepares the operations at the history indices `places` for the search. Skips operations that the linearizability
 /// check does not cover.
-pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<Prepared, SharedVersion> {
+pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<KeyHistory, SharedVersion> {
     let mut ops: Vec<Op> = places.iter().filter_map(|&place| op(place, &operations[place])).collect();
     let evidence = Evidence::of(&ops);
     ops.retain(|o| o.deadline.is_some() || evidence.can_matter(&o.action));
@@ -40,7 +40,7 @@ pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<Prep
     let ranked = rank(&mut ops)?;
     merge_unseen_values(&mut ops, &evidence);
     find_twins(&mut ops);
-    Ok(Prepared { ops, ranked })
+    Ok(KeyHistory { ops, ranked })
 }
 
 fn op(place: usize, operation: &Operation) -> Option<Op> {
@@ -51,6 +51,7 @@ fn op(place: usize, operation: &Operation) -> Option<Op> {
         Call::CompareAndSet { condition, value } => (Some(condition), value),
     };
     let written = |version| Action::Write { condition, value, version, rank: None };
+
     let action = match (&operation.call, operation.outcome) {
         (Call::Get(_), Outcome::Read(seen)) => {
             if operation.read_level() != Some(Level::Linearizable) {
@@ -63,15 +64,12 @@ fn op(place: usize, operation: &Operation) -> Option<Op> {
         (_, Outcome::Written { version }) => written(version),
         (_, Outcome::Unknown) => written(None),
     };
-    let may_not_have_happened = operation.outcome == Outcome::Unknown;
-    let deadline = operation.returned.filter(|_| !may_not_have_happened);
-    Some(Op {
-        place,
-        invoked: operation.invoked,
-        deadline: deadline.or((!may_not_have_happened).then_some(u64::MAX)),
-        action,
-        twin: None,
-    })
+
+    let deadline = match operation.outcome {
+        Outcome::Unknown => None,
+        _ => Some(operation.returned.unwrap_or(u64::MAX)),
+    };
+    Some(Op { place, invoked: operation.invoked, deadline, action, twin: None })
 }
 
 /// What the responses reveal about the writes of a key, and which register states the operations require.
@@ -122,6 +120,7 @@ impl Evidence {
                 }
             }
         }
+
         let known = |v: &Index| reported.contains(v) || evidence.versions.contains_key(v);
         evidence.presence |= !required.iter().all(known);
         evidence
@@ -141,7 +140,10 @@ impl Evidence {
             }
             (None, Some(Condition::Absent)) => self.presence = true,
             // The condition may have failed because the key was absent, or because it had any other value or version.
-            (None, _) => (self.presence, self.absence) = (true, true),
+            (None, _) => {
+                self.presence = true;
+                self.absence = true;
+            }
         }
     }
 
@@ -168,6 +170,7 @@ fn attribute_versions(ops: &mut [Op], evidence: &Evidence) {
             _ => {}
         }
     }
+
     for (seen_at, value) in &evidence.versions {
         if reported.contains(seen_at) {
             continue;
@@ -191,12 +194,15 @@ fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
         })
         .collect();
     order.sort_unstable();
+
     for pair in order.windows(2) {
-        if pair[0].0 == pair[1].0 {
-            let (first, second) = (ops[pair[0].1].place, ops[pair[1].1].place);
-            return Err(SharedVersion(first, second, pair[0].0));
+        let (version, first) = pair[0];
+        let (next_version, second) = pair[1];
+        if version == next_version {
+            return Err(SharedVersion(ops[first].place, ops[second].place, version));
         }
     }
+
     for (place, (_, i)) in order.iter().enumerate() {
         if let Action::Write { rank, .. } = &mut ops[*i].action {
             *rank = u32::try_from(place).ok();

@@ -64,11 +64,14 @@ impl State {
     fn observe(self, seen: Option<Seen>, refused: Option<Condition>, ranked: &[Index]) -> Transition {
         let known = match seen {
             None => Some(self),
-            Some(Seen::Absent) => Some(self).filter(|s| s.value.is_none()),
-            Some(Seen::Present { value, version }) => Some(self)
-                .filter(|s| s.value == Some(value))
-                .and_then(|s| version.map_or(Some(s), |v| s.settle(v, ranked))),
+            Some(Seen::Absent) if self.value.is_none() => Some(self),
+            Some(Seen::Present { value, version }) if self.value == Some(value) => match version {
+                Some(version) => self.settle(version, ranked),
+                None => Some(self),
+            },
+            Some(_) => None,
         };
+
         match known {
             None => Transition::Illegal,
             Some(state) if refused.is_some_and(|c| state.surely(c)) => Transition::Illegal,
@@ -83,9 +86,9 @@ impl State {
         }
         Transition::Moves(State {
             value,
-            version: version.filter(|_| value.is_some()),
+            version: if value.is_some() { version } else { None },
             floor: version.unwrap_or(self.floor),
-            rank: self.rank + u32::from(version.is_some()),
+            rank: if version.is_some() { self.rank + 1 } else { self.rank },
         })
     }
 

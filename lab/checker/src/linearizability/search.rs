@@ -22,7 +22,7 @@
 //!   hold. A and B have the same register state and have applied the same acknowledged writes. Every unknown-outcome
 //!   write applied in A is also applied in B. Every read applied in B is also applied in A.
 
-use super::prepare::{Op, Prepared};
+use super::prepare::{KeyHistory, Op};
 use super::register::{Action, State, Transition};
 use crate::history::Seen;
 use std::collections::HashSet;
@@ -38,7 +38,7 @@ pub(super) struct Configuration {
 }
 
 /// The result of a search.
-pub(super) enum Ending {
+pub(super) enum SearchResult {
     /// A valid order exists.
     Explained,
     /// No order explains this operation.
@@ -58,9 +58,10 @@ pub(super) struct Stuck {
 }
 
 /// Searches for a valid order of the operations. Gives up after trying `budget` configurations (partial orderings).
-pub(super) fn search(prepared: &Prepared, budget: u64) -> Ending {
+pub(super) fn search(prepared: &KeyHistory, budget: u64) -> SearchResult {
     let mut searcher = Searcher { prepared, open: Vec::new(), hopeless: None, budget };
     let mut configurations = vec![Configuration::default()];
+
     for event in events(&prepared.ops) {
         let op = match event {
             Event::Begin(op) => {
@@ -69,14 +70,16 @@ pub(super) fn search(prepared: &Prepared, budget: u64) -> Ending {
             }
             Event::End(op) => op,
         };
+
         let place = prepared.ops[op as usize].place;
         let Some(next) = searcher.finish(op, configurations.clone()) else {
-            return Ending::Exhausted { place };
+            return SearchResult::Exhausted { place };
         };
+
         searcher.close(op, &next);
         if next.is_empty() {
             let culprit = searcher.hopeless.unwrap_or(op);
-            return Ending::Stuck(Stuck {
+            return SearchResult::Stuck(Stuck {
                 place: prepared.ops[culprit as usize].place,
                 before: states(configurations),
                 open: searcher.places(),
@@ -84,7 +87,7 @@ pub(super) fn search(prepared: &Prepared, budget: u64) -> Ending {
         }
         configurations = next;
     }
-    Ending::Explained
+    SearchResult::Explained
 }
 
 enum Event {
@@ -114,7 +117,7 @@ fn states(configurations: Vec<Configuration>) -> Vec<State> {
 }
 
 struct Searcher<'a> {
-    prepared: &'a Prepared,
+    prepared: &'a KeyHistory,
     /// Operations that have started and not ended.
     open: Vec<u32>,
     /// An open operation that became impossible in some configuration during the last call of `finish`.
@@ -130,8 +133,9 @@ impl Searcher<'_> {
         let mut visited: HashSet<Configuration> = HashSet::new();
         let mut stack = from;
         self.hopeless = None;
+
         while let Some(mut configuration) = stack.pop() {
-            self.let_silent_ones_take_effect(&mut configuration);
+            self.apply_observations(&mut configuration);
             if let Some(op) = self.hopeless_in(&configuration) {
                 self.hopeless = Some(op);
                 continue;
@@ -141,6 +145,7 @@ impl Searcher<'_> {
                 reached.push(configuration);
                 continue;
             }
+
             self.budget = self.budget.checked_sub(1)?;
             if !visited.is_empty() && visited.contains(&configuration) {
                 continue;
@@ -177,7 +182,7 @@ impl Searcher<'_> {
         }
     }
 
-    fn let_silent_ones_take_effect(&self, configuration: &mut Configuration) {
+    fn apply_observations(&self, configuration: &mut Configuration) {
         for &op in &self.open {
             let observes = matches!(self.op(op).action, Action::Observe { .. });
             if !observes || configuration.done.contains(&op) {
@@ -205,13 +210,13 @@ impl Searcher<'_> {
 
     fn successors(&self, configuration: &Configuration) -> Vec<Configuration> {
         let mut successors = Vec::new();
-        for op in self.untaken(configuration) {
+        for op in self.candidates(configuration) {
             let Transition::Moves(state) = self.step(configuration.state, op) else {
                 continue;
             };
             let next = self.moved(configuration, op, state);
             if self.is_optional(op) {
-                self.serve_the_needy(configuration.state, &next, &mut successors)
+                self.add_enabled_operations(configuration.state, &next, &mut successors)
             } else {
                 successors.push(next)
             }
@@ -221,8 +226,8 @@ impl Searcher<'_> {
 
     /// Adds to `successors` one configuration for each open operation that an optional write (see `is_optional`) has
     /// made legal. `before` is the state before that write, and `after` is the configuration after it.
-    fn serve_the_needy(&self, before: State, after: &Configuration, successors: &mut Vec<Configuration>) {
-        for op in self.untaken(after) {
+    fn add_enabled_operations(&self, before: State, after: &Configuration, successors: &mut Vec<Configuration>) {
+        for op in self.candidates(after) {
             if !matches!(self.step(before, op), Transition::Illegal) {
                 continue;
             }
@@ -230,7 +235,7 @@ impl Searcher<'_> {
                 Transition::Illegal => {}
                 Transition::Moves(state) if self.is_optional(op) => {
                     let next = self.moved(after, op, state);
-                    self.serve_the_needy(after.state, &next, successors);
+                    self.add_enabled_operations(after.state, &next, successors);
                 }
                 Transition::Moves(state) => successors.push(self.moved(after, op, state)),
                 Transition::Silent => successors.push(self.moved(after, op, after.state)),
@@ -239,7 +244,7 @@ impl Searcher<'_> {
     }
 
     /// Open operations that can take effect next.
-    fn untaken<'a>(&'a self, configuration: &'a Configuration) -> impl Iterator<Item = u32> + 'a {
+    fn candidates<'a>(&'a self, configuration: &'a Configuration) -> impl Iterator<Item = u32> + 'a {
         self.open.iter().copied().filter(|&op| {
             let waits_for_twin = (self.op(op).twin).is_some_and(|t| !configuration.spent.contains(&t));
             !waits_for_twin && !self.has_taken_effect(configuration, op)
@@ -284,6 +289,7 @@ fn undominated(mut configurations: Vec<Configuration>, ops: &[Op]) -> Vec<Config
         let order = |c: &Configuration| (c.state, c.spent.len(), usize::MAX - c.done.len());
         order(a).cmp(&order(b)).then_with(|| a.cmp(b))
     });
+
     let mut kept: Vec<Configuration> = Vec::with_capacity(configurations.len());
     for candidate in configurations {
         let mut alike = (kept.iter().rev()).take_while(|k| k.state == candidate.state);

@@ -11,7 +11,7 @@
 //! the dependencies order b before a.
 
 use super::anomaly::Anomaly;
-use super::graph::{Edge, Graph, Kind, Tangles};
+use super::graph::{Components, Edge, Graph, Kind};
 use crate::transactions::Transaction;
 use std::collections::VecDeque;
 
@@ -33,23 +33,23 @@ pub(super) struct Cycle {
 
 /// The result of the search.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct CycleReport {
     pub(super) cycles: Vec<Cycle>,
     /// Number of real-time violations that are only counted and have no entry in `cycles`.
     pub(super) more_late: usize,
 }
 
 /// Returns one cycle for each strongly connected component and for each real-time violation.
-pub(super) fn find(graph: &Graph, transactions: &[Transaction]) -> Found {
+pub(super) fn find(graph: &Graph, transactions: &[Transaction]) -> CycleReport {
     let mut search = CycleSearch::new(graph);
-    let mut found = Found::default();
-    let mut tangled = vec![false; graph.nodes()];
-    let flow = Tangles::of(graph, Kind::FLOW);
-    search.in_tangles(&Tangles::of(graph, Kind::WRITES), Kind::WRITES, &mut tangled, &mut found);
-    search.in_tangles(&flow, Kind::FLOW, &mut tangled, &mut found);
-    let all = Tangles::of(graph, Kind::ALL);
-    search.in_tangles(&all, Kind::ALL, &mut tangled, &mut found);
-    against_real_time(graph, transactions, &all, &tangled, &mut found);
+    let mut found = CycleReport::default();
+    let mut is_on_cycle = vec![false; graph.nodes()];
+    let flow = Components::of(graph, Kind::FLOW);
+    search.report_components(&Components::of(graph, Kind::WRITES), Kind::WRITES, &mut is_on_cycle, &mut found);
+    search.report_components(&flow, Kind::FLOW, &mut is_on_cycle, &mut found);
+    let all = Components::of(graph, Kind::ALL);
+    search.report_components(&all, Kind::ALL, &mut is_on_cycle, &mut found);
+    against_real_time(graph, transactions, &all, &is_on_cycle, &mut found);
     found
 }
 
@@ -71,36 +71,45 @@ impl<'a> CycleSearch<'a> {
     }
 
     /// Reports one cycle for each component. Skips a component if it overlaps one that was already reported.
-    fn in_tangles(&mut self, tangles: &Tangles, kinds: u8, tangled: &mut [bool], found: &mut Found) {
-        for members in tangles.members().iter().filter(|m| m.len() > 1) {
-            let fresh = !members.iter().any(|&node| tangled[node]);
+    fn report_components(
+        &mut self,
+        components: &Components,
+        kinds: u8,
+        is_on_cycle: &mut [bool],
+        found: &mut CycleReport,
+    ) {
+        for members in components.members().iter().filter(|m| m.len() > 1) {
+            let fresh = !members.iter().any(|&node| is_on_cycle[node]);
             for &node in members {
-                tangled[node] = true;
+                is_on_cycle[node] = true;
             }
             if !fresh {
                 continue;
             }
-            let rw = self.rw_within(tangles, members, kinds);
-            let plain = self.with_one_rw(tangles, &rw);
-            let plain = plain.or_else(|| self.with_rw_apart(tangles, &rw));
-            let edges = plain.or_else(|| self.short(tangles, members, kinds));
-            found.cycles.extend(edges.map(|edges| Cycle { anomaly: name(&edges), edges: joined(&edges) }));
+
+            let rw = self.rw_within(components, members, kinds);
+            let plain = self.with_one_rw(components, &rw);
+            let plain = plain.or_else(|| self.with_rw_apart(components, &rw));
+            let edges = plain.or_else(|| self.short(components, members, kinds));
+            found
+                .cycles
+                .extend(edges.map(|edges| Cycle { anomaly: name(&edges), edges: without_helper_nodes(&edges) }));
         }
     }
 
-    fn rw_within(&self, tangles: &Tangles, members: &[usize], kinds: u8) -> Vec<Edge> {
+    fn rw_within(&self, components: &Components, members: &[usize], kinds: u8) -> Vec<Edge> {
         let out = members.iter().flat_map(|&node| self.graph.out(node));
         let edges = out.map(|at| self.graph.edges[at]).filter(|e| e.kind == Kind::Rw);
-        let inside = |e: &Edge| e.kind.is_in(kinds) && tangles.of[e.to] == tangles.of[e.from];
+        let inside = |e: &Edge| e.kind.is_in(kinds) && components.by_node[e.to] == components.by_node[e.from];
         edges.filter(inside).collect()
     }
 
     /// Returns a short cycle through some node of a component. Every node of a component is on a cycle.
-    fn short(&mut self, tangles: &Tangles, members: &[usize], kinds: u8) -> Option<Vec<Edge>> {
+    fn short(&mut self, components: &Components, members: &[usize], kinds: u8) -> Option<Vec<Edge>> {
         let mut best: Option<Vec<Edge>> = None;
         for &start in members.iter().take(STARTS) {
-            let component = tangles.of[start];
-            let inside = |e: &Edge| e.kind.is_in(kinds) && tangles.of[e.to] == component;
+            let component = components.by_node[start];
+            let inside = |e: &Edge| e.kind.is_in(kinds) && components.by_node[e.to] == component;
             let path = self.shortest((start, false), start, |_, e| inside(e).then_some((e.to, false)));
             let shorter = |p: &Vec<Edge>| best.as_ref().is_none_or(|b| p.len() < b.len());
             best = path.filter(shorter).or(best);
@@ -110,10 +119,10 @@ impl<'a> CycleSearch<'a> {
 
     /// Returns the shortest cycle with exactly one rw edge. The one exception is a lost update, which can have two rw
     /// edges: two transactions read the same list and appended elements that no read has seen.
-    fn with_one_rw(&mut self, tangles: &Tangles, rw: &[Edge]) -> Option<Vec<Edge>> {
+    fn with_one_rw(&mut self, components: &Components, rw: &[Edge]) -> Option<Vec<Edge>> {
         let mut best: Option<Vec<Edge>> = None;
         for edge in rw {
-            let inside = |e: &Edge| tangles.of[e.to] == tangles.of[edge.to];
+            let inside = |e: &Edge| components.by_node[e.to] == components.by_node[edge.to];
             let flow = |_, e: &Edge| (inside(e) && e.kind != Kind::Rw).then_some((e.to, false));
             let same_list = (Kind::Rw, edge.from, edge.key, edge.version);
             let rest = match self.graph.find(edge.to, same_list) {
@@ -121,6 +130,7 @@ impl<'a> CycleSearch<'a> {
                 None => self.shortest((edge.to, false), edge.from, flow),
             };
             let cycle = rest.map(|rest| [&[*edge], rest.as_slice()].concat());
+
             // Among equally short cycles, prefer a lost update, because it is the most specific anomaly.
             let rank = |c: &Vec<Edge>| (c.len(), name(c));
             let better = |c: &Vec<Edge>| best.as_ref().is_none_or(|b| rank(c) < rank(b));
@@ -133,9 +143,9 @@ impl<'a> CycleSearch<'a> {
     }
 
     /// Returns a cycle with several rw edges, none of them adjacent.
-    fn with_rw_apart(&mut self, tangles: &Tangles, rw: &[Edge]) -> Option<Vec<Edge>> {
+    fn with_rw_apart(&mut self, components: &Components, rw: &[Edge]) -> Option<Vec<Edge>> {
         for edge in rw {
-            let inside = |e: &Edge| tangles.of[e.to] == tangles.of[edge.to];
+            let inside = |e: &Edge| components.by_node[e.to] == components.by_node[edge.to];
             let apart = |(_, after_rw): PathNode, e: &Edge| match e.kind {
                 _ if !inside(e) => None,
                 Kind::Rw if after_rw || e.to == edge.from => None,
@@ -144,7 +154,7 @@ impl<'a> CycleSearch<'a> {
                 Kind::Ww | Kind::Wr => Some((e.to, false)),
             };
             if let Some(rest) = self.shortest((edge.to, true), edge.from, apart) {
-                return Some(simple([&[*edge], rest.as_slice()].concat()));
+                return Some(first_simple_cycle([&[*edge], rest.as_slice()].concat()));
             }
             if self.budget == 0 {
                 break;
@@ -164,6 +174,7 @@ impl<'a> CycleSearch<'a> {
         self.number += 1;
         let slot = |(node, after_rw): PathNode| 2 * node + usize::from(after_rw);
         let mut open = VecDeque::from([from]);
+
         while let Some(state) = open.pop_front() {
             for at in self.graph.out(state.0) {
                 self.budget = self.budget.saturating_sub(1);
@@ -174,9 +185,10 @@ impl<'a> CycleSearch<'a> {
                 if number == self.number {
                     continue;
                 }
+
                 self.reached[slot(next)] = (self.number, at, state.1);
                 if next == (to, false) {
-                    return Some(self.way_back(from, next));
+                    return Some(self.trace_path(from, next));
                 }
                 open.push_back(next);
             }
@@ -184,7 +196,7 @@ impl<'a> CycleSearch<'a> {
         None
     }
 
-    fn way_back(&self, from: PathNode, to: PathNode) -> Vec<Edge> {
+    fn trace_path(&self, from: PathNode, to: PathNode) -> Vec<Edge> {
         let mut edges = Vec::new();
         let mut state = to;
         loop {
@@ -206,7 +218,7 @@ impl<'a> CycleSearch<'a> {
 /// The path has no adjacent rw edges, and neither has the returned cycle. Cutting out the cycle makes only one new pair
 /// of edges adjacent: its last edge and its first edge. The last edge is never an rw edge, because the search returns
 /// to a node only by another kind of edge.
-fn simple(way: Vec<Edge>) -> Vec<Edge> {
+fn first_simple_cycle(way: Vec<Edge>) -> Vec<Edge> {
     for end in 0..way.len() {
         let begin = way[..=end].iter().position(|e| e.from == way[end].to);
         if let Some(begin) = begin {
@@ -220,23 +232,24 @@ fn simple(way: Vec<Edge>) -> Vec<Edge> {
 pub(super) fn name(edges: &[Edge]) -> Anomaly {
     let rw: Vec<bool> = edges.iter().filter(|e| e.kind != Kind::Unseen).map(|e| e.kind == Kind::Rw).collect();
     let count = rw.iter().filter(|is_rw| **is_rw).count();
-    let behind_each_other = (0..rw.len()).any(|n| rw[n] && rw[(n + 1) % rw.len()]);
+    let has_adjacent_rw = (0..rw.len()).any(|n| rw[n] && rw[(n + 1) % rw.len()]);
     // Classify a cycle on a single key without wr edges as a lost update, even if it has several rw edges. Appends that
     // no read has seen can be in any order, so the cycle is equivalent to one with a single rw edge and some ww edges.
     let writes_one_key = || edges.iter().all(|e| e.key == edges[0].key && e.kind != Kind::Wr);
+
     match count {
         0 if edges.iter().any(|e| e.kind == Kind::Wr) => Anomaly::CircularInformationFlow,
         0 => Anomaly::DirtyWrite,
         _ if writes_one_key() => Anomaly::LostUpdate,
         1 => Anomaly::ReadSkew,
-        _ if behind_each_other => Anomaly::WriteSkew,
+        _ if has_adjacent_rw => Anomaly::WriteSkew,
         _ => Anomaly::LongFork,
     }
 }
 
 /// Removes the per-key helper nodes from a cycle. An rw edge into a helper node and the `Kind::Unseen` edge out of it
 /// become one rw edge.
-fn joined(edges: &[Edge]) -> Vec<Edge> {
+fn without_helper_nodes(edges: &[Edge]) -> Vec<Edge> {
     let first = edges.iter().position(|e| e.kind != Kind::Unseen).unwrap_or(0);
     let mut joined: Vec<Edge> = Vec::with_capacity(edges.len());
     for edge in edges[first..].iter().chain(&edges[..first]) {
@@ -252,20 +265,21 @@ fn joined(edges: &[Edge]) -> Vec<Edge> {
 fn against_real_time(
     graph: &Graph,
     transactions: &[Transaction],
-    tangles: &Tangles,
-    tangled: &[bool],
-    found: &mut Found,
+    components: &Components,
+    is_on_cycle: &[bool],
+    found: &mut CycleReport,
 ) {
-    let latest = latest_begins(graph, transactions, tangles);
+    let latest = latest_begins(graph, transactions, components);
     let is_late = |&place: &usize| {
         let end = transactions[place].returned;
-        !tangled[place] && end.is_some_and(|end| end < latest[tangles.of[place]])
+        !is_on_cycle[place] && end.is_some_and(|end| end < latest[components.by_node[place]])
     };
     let mut late: Vec<usize> = (0..graph.transactions).filter(is_late).collect();
     if late.is_empty() {
         return;
     }
     late.sort_by_key(|&place| transactions[place].returned);
+
     let reversed = graph.reversed();
     let mut search = CycleSearch::new(&reversed);
     let mut shown = vec![false; graph.nodes()];
@@ -277,26 +291,27 @@ fn against_real_time(
             found.more_late += 1;
             continue;
         };
+
         // Mark the transactions of this cycle, so that other violations that involve them are not reported. Leave the
         // transaction that began later unmarked, because it may also have missed the writes of transactions outside
         // this cycle.
         for edge in &edges {
             shown[edge.to] = true;
         }
-        found.cycles.push(Cycle { anomaly: Anomaly::RealTime, edges: joined(&edges) });
+        found.cycles.push(Cycle { anomaly: Anomaly::RealTime, edges: without_helper_nodes(&edges) });
     }
 }
 
 /// Returns one time per strongly connected component: the latest start among its own transactions and all transactions
 /// that must precede the component.
-fn latest_begins(graph: &Graph, transactions: &[Transaction], tangles: &Tangles) -> Vec<u64> {
-    let mut latest = vec![0; tangles.count];
-    for (component, members) in tangles.members().iter().enumerate().rev() {
+fn latest_begins(graph: &Graph, transactions: &[Transaction], components: &Components) -> Vec<u64> {
+    let mut latest = vec![0; components.count];
+    for (component, members) in components.members().iter().enumerate().rev() {
         let begins = members.iter().filter_map(|&node| transactions.get(node)).map(|t| t.invoked);
         let newest = begins.max().unwrap_or(0).max(latest[component]);
         latest[component] = newest;
         for at in members.iter().flat_map(|&node| graph.out(node)) {
-            let to = tangles.of[graph.edges[at].to];
+            let to = components.by_node[graph.edges[at].to];
             latest[to] = latest[to].max(newest);
         }
     }
@@ -312,7 +327,7 @@ impl CycleSearch<'_> {
         let mut open = VecDeque::from([place]);
         while let Some(node) = open.pop_front() {
             if is_goal(node) {
-                let mut way = self.way_back((place, false), (node, false));
+                let mut way = self.trace_path((place, false), (node, false));
                 way.reverse();
                 let turn = |e: Edge| Edge { from: e.to, to: e.from, ..e };
                 return Some(way.into_iter().map(turn).collect());

@@ -20,6 +20,7 @@ pub(super) fn explain(cycle: &Cycle, views: &Views<'_>, orders: &[Order<'_>]) ->
             anomaly = Anomaly::LostAppend;
         }
     }
+
     let around: Vec<String> = places.iter().chain(places.first()).map(|p| format!("#{p}")).collect();
     (anomaly, places, format!("{}: {}", around.join(" -> "), lines.join("; ")))
 }
@@ -33,6 +34,7 @@ fn line(edge: &Edge, views: &Views<'_>, order: &Order<'_>) -> String {
     let next = order.elements.get(version).copied().or_else(unseen);
     let next = next.map_or("more".to_owned(), |e| e.to_string());
     let seen = if version < order.elements.len() { "" } else { ", which no read has seen" };
+
     match edge.kind {
         Kind::Ww => {
             let before = newest.map_or("an element".to_owned(), |e| e.to_string());

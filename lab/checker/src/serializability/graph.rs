@@ -107,6 +107,7 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
     let mut add = |from, to, kind, version| {
         edges.push(Edge { from, to, kind, key, version });
     };
+
     for version in 1..last {
         add(order.writers[version - 1], order.writers[version], Kind::Ww, version);
     }
@@ -116,6 +117,7 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
         }
         add(hub, writer, Kind::Unseen, last);
     }
+
     let unobserved: HashSet<usize> = order.unobserved.iter().map(|(writer, _)| *writer).collect();
     let mut both = Vec::new();
     for &(reader, version) in &order.reads {
@@ -129,6 +131,7 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
             None => {}
         }
     }
+
     // The transactions in `both` read the longest list and also appended an element that no read has seen. Give them
     // direct rw edges, because a path through the key's helper node would make each transaction depend on itself. Any
     // two of these transactions already form a cycle, so edges from the first two are enough.
@@ -141,21 +144,24 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
 
 /// The strongly connected components of a graph.
 #[derive(Debug)]
-pub(super) struct Tangles {
+pub(super) struct Components {
     /// The component of each node. Edges between components lead from higher to lower numbers.
-    pub(super) of: Vec<usize>,
+    pub(super) by_node: Vec<usize>,
     pub(super) count: usize,
 }
 
-impl Tangles {
+impl Components {
     /// Computes the components for edges of these kinds, by Tarjan's algorithm without recursion.
     pub(super) fn of(graph: &Graph, kinds: u8) -> Self {
         const UNSEEN: usize = usize::MAX;
         let nodes = graph.nodes();
-        let mut found = Tangles { of: vec![UNSEEN; nodes], count: 0 };
-        let (mut index, mut low) = (vec![UNSEEN; nodes], vec![0; nodes]);
-        let (mut stack, mut path) = (Vec::new(), Vec::new());
+        let mut found = Components { by_node: vec![UNSEEN; nodes], count: 0 };
+        let mut index = vec![UNSEEN; nodes];
+        let mut low = vec![0; nodes];
+        let mut stack = Vec::new();
+        let mut path = Vec::new();
         let mut next = 0;
+
         for root in 0..nodes {
             if index[root] == UNSEEN {
                 path.push((root, graph.out(root)));
@@ -163,19 +169,23 @@ impl Tangles {
             while let Some((node, rest)) = path.last_mut() {
                 let node = *node;
                 if index[node] == UNSEEN {
-                    (index[node], low[node]) = (next, next);
+                    index[node] = next;
+                    low[node] = next;
                     next += 1;
                     stack.push(node);
                 }
+
                 let edge = rest.find(|&e| graph.edges[e].kind.is_in(kinds));
                 if let Some(to) = edge.map(|e| graph.edges[e].to) {
-                    match (index[to] == UNSEEN, found.of[to] == UNSEEN) {
-                        (true, _) => path.push((to, graph.out(to))),
-                        (false, true) => low[node] = low[node].min(index[to]),
-                        (false, false) => {}
+                    if index[to] == UNSEEN {
+                        path.push((to, graph.out(to)));
+                    } else if found.by_node[to] == UNSEEN {
+                        // The node has no component yet, so it is still on the stack.
+                        low[node] = low[node].min(index[to]);
                     }
                     continue;
                 }
+
                 path.pop();
                 if let Some((parent, _)) = path.last() {
                     low[*parent] = low[*parent].min(low[node]);
@@ -190,7 +200,7 @@ impl Tangles {
 
     fn close(&mut self, root: usize, stack: &mut Vec<usize>) {
         while let Some(member) = stack.pop() {
-            self.of[member] = self.count;
+            self.by_node[member] = self.count;
             if member == root {
                 break;
             }
@@ -201,7 +211,7 @@ impl Tangles {
     /// The nodes of each component, by component number.
     pub(super) fn members(&self) -> Vec<Vec<usize>> {
         let mut members = vec![Vec::new(); self.count];
-        for (node, &component) in self.of.iter().enumerate() {
+        for (node, &component) in self.by_node.iter().enumerate() {
             members[component].push(node);
         }
         members

@@ -48,6 +48,7 @@ pub(super) fn orders<'a>(views: &'a Views<'a>, findings: &mut Findings) -> Vec<O
             }
         }
     }
+
     let judge = |(key, uses): (usize, &Uses<'a>)| {
         if views.ambiguous.contains(&key) { Order::default() } else { KeyJudge { key, views, findings }.order(uses) }
     };
@@ -71,6 +72,7 @@ impl<'a> KeyJudge<'a, '_> {
                 ..Order::default()
             };
         };
+
         let mut reads = Vec::with_capacity(lists.len());
         for (reader, list) in &lists {
             if elements.starts_with(list) {
@@ -79,6 +81,7 @@ impl<'a> KeyJudge<'a, '_> {
                 self.incompatible((witness, &elements), (*reader, list))
             }
         }
+
         let writers: Vec<usize> = elements.iter().map(|e| self.views.writers[&(self.key, *e)]).collect();
         self.intermediate_reads(uses, &elements, &writers, &reads);
         let unobserved = self.judge_appends(uses, &elements);
@@ -97,6 +100,7 @@ impl<'a> KeyJudge<'a, '_> {
         {
             clean = list;
         }
+
         let lists = reads.iter().map(|&(reader, list)| {
             if clean.starts_with(list) {
                 (reader, Cow::Borrowed(list))
@@ -122,6 +126,7 @@ impl<'a> KeyJudge<'a, '_> {
                 Some(&writer) if !seen.insert(element) => Some((Anomaly::DuplicateAppend, Some(writer))),
                 Some(_) => None,
             };
+
             match wrong {
                 None => possible.push(element),
                 Some((anomaly, writer)) if reported.insert(element) => {
@@ -130,6 +135,7 @@ impl<'a> KeyJudge<'a, '_> {
                 Some(_) => {}
             }
         }
+
         if possible.len() == list.len() { Cow::Borrowed(list) } else { Cow::Owned(possible) }
     }
 
@@ -172,6 +178,7 @@ impl<'a> KeyJudge<'a, '_> {
         if not_last.is_empty() {
             return;
         }
+
         for &(reader, version) in reads {
             let Some(last) = version.checked_sub(1).map(|at| elements[at]) else {
                 continue;
@@ -197,6 +204,7 @@ impl<'a> KeyJudge<'a, '_> {
                     missing.get_or_insert(element);
                     continue;
                 };
+
                 if let Some(lost) = missing {
                     let why = format!(
                         "no list contains {lost}, although #{writer} appended it before {element}, which is visible"
@@ -209,6 +217,7 @@ impl<'a> KeyJudge<'a, '_> {
                 }
                 newest = newest.max(Some((place, element)));
             }
+
             unobserved.extend(missing.map(|element| (writer, element)));
         }
         unobserved

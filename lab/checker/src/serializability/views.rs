@@ -45,6 +45,7 @@ impl<'a> Views<'a> {
             committed: Vec::new(),
             ambiguous: HashSet::new(),
         };
+
         for (place, transaction) in transactions.iter().enumerate() {
             let touches = touches(&transaction.steps, |key| {
                 let number = *numbers.entry(key).or_insert(views.keys.len());
@@ -53,6 +54,7 @@ impl<'a> Views<'a> {
                 }
                 number
             });
+
             for touch in &touches {
                 for &element in &touch.appended {
                     let Some(other) = views.writers.insert((touch.key, element), place) else {
@@ -67,8 +69,9 @@ impl<'a> Views<'a> {
             }
             views.touches.push(touches);
         }
+
         views.settle_unknown(transactions);
-        views.judge_each_alone(findings);
+        views.check_internal_consistency(findings);
         views
     }
 
@@ -77,18 +80,20 @@ impl<'a> Views<'a> {
         let acknowledged = |t: &Transaction| t.outcome == TransactionOutcome::Committed;
         self.committed = transactions.iter().map(acknowledged).collect();
         let mut open: Vec<usize> = (0..transactions.len()).filter(|&t| self.committed[t]).collect();
+
         // For each key, the longest list that the loop has processed so far. The loop skips lists that are a prefix of
         // this list, as most are.
-        let mut looked_at: Vec<&[Element]> = vec![&[]; self.keys.len()];
+        let mut longest_processed: Vec<&[Element]> = vec![&[]; self.keys.len()];
         while let Some(reader) = open.pop() {
             for touch in &self.touches[reader] {
                 let list = touch.read.unwrap_or(&[]);
-                let known = &mut looked_at[touch.key];
+                let known = &mut longest_processed[touch.key];
                 if known.starts_with(list) || self.ambiguous.contains(&touch.key) {
                     continue;
                 }
-                let news = list.strip_prefix(*known).unwrap_or(list);
-                for element in news {
+
+                let new_elements = list.strip_prefix(*known).unwrap_or(list);
+                for element in new_elements {
                     let Some(&writer) = self.writers.get(&(touch.key, *element)) else {
                         continue;
                     };
@@ -97,6 +102,7 @@ impl<'a> Views<'a> {
                         open.push(writer);
                     }
                 }
+
                 if known.len() < list.len() {
                     *known = list;
                 }
@@ -105,7 +111,7 @@ impl<'a> Views<'a> {
     }
 
     /// Reports transactions that contradict themselves, and ignores the affected reads.
-    fn judge_each_alone(&mut self, findings: &mut Findings) {
+    fn check_internal_consistency(&mut self, findings: &mut Findings) {
         for (place, touches) in self.touches.iter_mut().enumerate() {
             if !self.committed[place] {
                 continue;
@@ -150,6 +156,7 @@ impl<'a> Touch<'a> {
             self.inconsistency.get_or_insert(why);
             return;
         };
+
         match self.read {
             Some(before) if before != outside => {
                 let why = format!("read {} and later {}", List(before), List(outside));
