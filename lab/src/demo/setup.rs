@@ -101,9 +101,8 @@ impl Demo<'_> {
         for ((key, value), item) in batch.into_iter().zip(written.items) {
             let ticket = log.begin(began, key.clone(), Call::Put(ValueId::of(&value)));
             if let Ok(WriteOutcome::Applied { version, .. }) = item {
-                let index = Index(version.0);
-                let facts = facts_of_record(&written.receipts, keyspace.group_of(&key), index);
-                log.end(ticket, ended, Outcome::Written { version: Some(index) }, facts);
+                let (outcome, facts) = applied_record(&written.receipts, keyspace.group_of(&key), Index(version.0));
+                log.end(ticket, ended, outcome, facts);
                 continue;
             }
 
@@ -118,16 +117,48 @@ impl Demo<'_> {
     }
 }
 
-/// Derives the facts of one record of a batch. All records of a group share one receipt, but each has its own index.
-fn facts_of_record(receipts: &[Receipt], group: GroupId, index: Index) -> Option<Facts> {
-    let mut facts = Facts::from(receipts.iter().find(|receipt| receipt.group == group)?);
-    facts.position.index = index;
-    Some(facts)
+/// Returns the outcome and the facts of an applied record. All records of a group share one log entry and its receipt.
+///
+/// The version is not the index of that entry. A retry returns the version of the first attempt, with the receipt of a
+/// later entry, which can belong to a later epoch.
+fn applied_record(receipts: &[Receipt], group: GroupId, version: Index) -> (Outcome, Option<Facts>) {
+    let receipt = receipts.iter().find(|receipt| receipt.group == group);
+    (Outcome::Written { version: Some(version) }, receipt.map(Facts::from))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_types::{Epoch, Level, LogPosition, MapVersion, NodeId, Role, StalenessBasis};
+
+    #[test]
+    fn a_record_that_is_retried_after_a_failover_keeps_the_position_of_its_receipt() {
+        let retry = Receipt {
+            mode: Mode::Sync,
+            asked: Level::Linearizable,
+            achieved: Level::Linearizable,
+            lowered: None,
+            group: GroupId(7),
+            replica: NodeId(2),
+            zone: None,
+            role: Role::Primary,
+            epoch: Epoch(2),
+            index: Index(70),
+            acknowledged_by: vec![NodeId(2), NodeId(3)],
+            durable: true,
+            staleness: None,
+            basis: StalenessBasis::None,
+            map_version: MapVersion(1),
+            rounds: 1,
+            elapsed: Duration::ZERO,
+            quorum: None,
+        };
+
+        // With the position 66@e2, all entries of epoch 1 from index 66 on would count as lost.
+        let (outcome, facts) = applied_record(&[retry], GroupId(7), Index(66));
+        assert_eq!(outcome, Outcome::Written { version: Some(Index(66)) });
+        assert_eq!(facts.unwrap().position, LogPosition::new(Epoch(2), Index(70)));
+    }
 
     #[test]
     fn the_data_set_has_many_records_with_distinct_keys_and_json_values() {
