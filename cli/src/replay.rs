@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 use fulcrum_client::{Certificate, IdempotencyKey, LostEntry};
-use fulcrum_types::{Condition, LogPosition, Mutation, Version, Versioned, WriteOp};
+use fulcrum_types::{Condition, LogPosition, Mutation, Version, VersionedValue, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ impl LostKey {
     ///
     /// `now_ms` is the cluster's time. `tombstones` is how long the keyspace keeps tombstones.
     #[must_use]
-    pub fn action(&self, present: Option<&Versioned>, now_ms: u64, tombstones: Duration) -> ReplayAction {
+    pub fn action(&self, present: Option<&VersionedValue>, now_ms: u64, tombstones: Duration) -> ReplayAction {
         if present.is_some_and(|value| value.version > self.common) {
             return ReplayAction::WrittenSince;
         }
@@ -132,7 +132,7 @@ impl LostKey {
         let after = self.writes.iter().fold(before.clone(), apply_write);
 
         // Lost renewals alone are not replayed. A put would change the version, which the lease's holder relies on.
-        let version = |value: &Option<Versioned>| value.as_ref().map(|value| value.version);
+        let version = |value: &Option<VersionedValue>| value.as_ref().map(|value| value.version);
         let action = match after {
             after if version(&after) == version(&before) => return ReplayAction::Same,
             None => ReplayAction::Delete,
@@ -148,12 +148,12 @@ impl LostKey {
     }
 }
 
-fn unexpired(value: Option<Versioned>, at_ms: u64) -> Option<Versioned> {
+fn unexpired(value: Option<VersionedValue>, at_ms: u64) -> Option<VersionedValue> {
     value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > at_ms)
 }
 
 /// Returns the value after a write, as a group's state machine would compute it.
-fn apply_write(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned> {
+fn apply_write(value: Option<VersionedValue>, write: &LostWrite) -> Option<VersionedValue> {
     let current = unexpired(value.clone(), write.time_ms);
     if !holds(&write.op.condition, current.as_ref()) {
         return value;
@@ -161,7 +161,7 @@ fn apply_write(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned>
 
     let mutation = &write.op.mutation;
     let expires_at_ms = mutation.expires_at_ms(write.time_ms, current.as_ref().map(|current| current.expires_at_ms));
-    let written = |value| Versioned { value, version: write.version, expires_at_ms };
+    let written = |value| VersionedValue { value, version: write.version, expires_at_ms };
     match *mutation {
         Mutation::Increment { by, at_least, .. } => {
             match Mutation::add_to_counter(current.as_ref().map(|current| &current.value[..]), by) {
@@ -169,12 +169,12 @@ fn apply_write(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned>
                 _ => value,
             }
         }
-        Mutation::Renew { .. } => current.map(|current| Versioned { expires_at_ms, ..current }),
+        Mutation::Renew { .. } => current.map(|current| VersionedValue { expires_at_ms, ..current }),
         _ => mutation.value().cloned().map(written),
     }
 }
 
-fn holds(condition: &Condition, current: Option<&Versioned>) -> bool {
+fn holds(condition: &Condition, current: Option<&VersionedValue>) -> bool {
     match condition {
         Condition::None => true,
         Condition::Absent => current.is_none(),
@@ -246,13 +246,13 @@ mod tests {
         }
     }
 
-    fn value(value: &'static str, version: u64) -> Versioned {
-        Versioned { value: value.into(), version: Version(version), expires_at_ms: 0 }
+    fn value(value: &'static str, version: u64) -> VersionedValue {
+        VersionedValue { value: value.into(), version: Version(version), expires_at_ms: 0 }
     }
 
     fn action(
         writes: Vec<(Option<IdempotencyKey>, WriteOp)>,
-        present: Option<&Versioned>,
+        present: Option<&VersionedValue>,
         now_ms: u64,
     ) -> ReplayAction {
         let entries = writes.into_iter().map(|(key, op)| (key, vec![op])).collect();
@@ -323,7 +323,7 @@ mod tests {
         let add = |by| (None, op(Condition::None, Mutation::Increment { by, ttl: Some(ttl), at_least: Some(0) }));
         let created = ReplayAction::Put { value: "1".into(), expires_at_ms: 11_000 };
         assert_eq!(action(vec![add(2), add(-3), add(-1)], None, 5000), created);
-        let lock = Versioned { expires_at_ms: 1_500, ..value("holder", 7) };
+        let lock = VersionedValue { expires_at_ms: 1_500, ..value("holder", 7) };
         let lost = vec![(None, WriteOp::renew("k", Version(7), ttl)), (None, op(Condition::Absent, set("next", None)))];
         assert_eq!(action(lost, Some(&lock), 1_200), ReplayAction::Same);
     }

@@ -2,7 +2,7 @@
 
 use crate::effects::Effects;
 use crate::event::Event;
-use fulcrum_api::Clock;
+use fulcrum_os::Clock;
 use fulcrum_two_phase::{Coordinate, Effect, Input, TwoPhase};
 use std::sync::Arc;
 use std::time::Duration;

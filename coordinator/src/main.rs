@@ -4,7 +4,7 @@ mod settings;
 
 use crate::settings::{CoordinatorArguments, CoordinatorSettings};
 use clap::Parser;
-use fulcrum_api::SystemClock;
+use fulcrum_os::SystemClock;
 use fulcrum_server::config::load;
 use fulcrum_server::process::{ExitReason, Signals, announce, run, waiting};
 use std::process::ExitCode;

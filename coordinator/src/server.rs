@@ -1,9 +1,9 @@
 //! Starts a stand-alone coordinator. A router serves the same API in its own process.
 
 use crate::service::TransactionsService;
-use fulcrum_api::Clock;
 use fulcrum_api::wire::v1::transactions_server::TransactionsServer;
 use fulcrum_metadata::{ClusterStore, StartError};
+use fulcrum_os::Clock;
 use fulcrum_server::auth::AuthenticationCheck;
 use fulcrum_server::server::{Server, ServerConfig, ServerContext};
 use fulcrum_server::tls::Port;
@@ -29,7 +29,6 @@ pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::SystemClock;
     use fulcrum_api::wire::batch::TransactionPipelineRequest;
     use fulcrum_api::wire::status::{error_from_status, error_from_wire};
     use fulcrum_api::wire::v1;
@@ -39,6 +38,7 @@ mod tests {
     use fulcrum_cluster::ClusterId;
     use fulcrum_cluster::limits::MAX_BATCH_OPS;
     use fulcrum_metadata::EmbeddedMetadata;
+    use fulcrum_os::SystemClock;
     use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;

@@ -16,7 +16,7 @@ use crate::scenarios::{self, Report};
 use crate::{lock, tradeoff};
 use access::LabKey;
 use axum::http::StatusCode;
-use fulcrum_api::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_router::console::assets::Asset;
 use fulcrum_router::console::reply::HttpError;
 use fulcrum_router::console::{Console, ConsoleOptions, Extension, RunningConsole};

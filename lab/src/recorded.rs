@@ -23,8 +23,8 @@ pub use client::{ClientRecords, OperationKind, PlacedKey, RecordingClient, Sampl
 
 use crate::ycsb::random_stream;
 use fastrand::Rng;
-use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Error, KeyspaceSpec};
+use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::{ClientId, Mode};
 use std::collections::BTreeMap;
 use std::fmt::Display;

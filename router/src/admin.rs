@@ -27,10 +27,10 @@ mod visible;
 
 use crate::dispatch::Dispatch;
 use drops::KeyspaceDrops;
-use fulcrum_api::Clock;
 use fulcrum_api::wire::{internal, map, status, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError};
 use fulcrum_metadata::{ClusterStore, StoreError};
+use fulcrum_os::Clock;
 use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::Guard;
 use fulcrum_server::lifecycle::Lifecycle;

@@ -4,7 +4,7 @@ mod arguments;
 
 use crate::arguments::{RouterArguments, RouterSettings};
 use clap::Parser;
-use fulcrum_api::SystemClock;
+use fulcrum_os::SystemClock;
 use fulcrum_router::Router;
 use fulcrum_router::console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_server::config::load;

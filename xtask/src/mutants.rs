@@ -69,7 +69,7 @@ impl Mutants {
         let (mut folder, mut file, mut active) = ("", String::new(), None);
         for (index, line) in text.lines().enumerate() {
             let origin = format!("{FOLDER}/{part}.txt:{}", index + 1);
-            let (keyword, text) = line.split_once(' ').unwrap_or((line, ""));
+            let (keyword, text) = line.trim_start().split_once(' ').unwrap_or((line.trim(), ""));
             let is_new = self.bugs.iter().all(|bug| bug.name != text);
             match (keyword, self.bugs.last_mut()) {
                 ("" | "#", _) => {}

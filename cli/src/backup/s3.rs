@@ -5,7 +5,7 @@
 
 use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
 use bytes::Bytes;
-use fulcrum_api::entropy::random_u64;
+use fulcrum_os::entropy::random_u64;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;

@@ -8,7 +8,7 @@ use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, OrFail};
 use crate::output_file;
 use fulcrum_api::tls::check_server_name;
-use fulcrum_api::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_server::tls::TlsConfig;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -5,8 +5,8 @@ use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::render::{Table, span, visible, words};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Error, Grant, TokenInfo};
+use fulcrum_os::{Clock, SystemClock};
 use serde_json::json;
 use std::time::Duration;
 

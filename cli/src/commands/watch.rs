@@ -7,7 +7,7 @@ use crate::render::{Paint, bytes_field, json_line, latency, shorten, visible, wi
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_api::wire::types::micros;
-use fulcrum_client::{ChangeKind, Versioned, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};
+use fulcrum_client::{ChangeKind, VersionedValue, Watch, WatchEvent, WatchEvents, WatchProgress, WatchToken};
 use fulcrum_types::{GroupId, Version};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
@@ -92,7 +92,7 @@ fn print_resume_hint(context: &Context, token: &WatchToken) -> Result<(), CliErr
 }
 
 fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -> Value {
-    let add_value = |object: &mut Value, value: &Versioned| {
+    let add_value = |object: &mut Value, value: &VersionedValue| {
         object["version"] = json!(value.version);
         object["expires_at_ms"] = json!(value.expires_at_ms);
         bytes_field(object, "value", &value.value, encoding);
@@ -212,7 +212,8 @@ mod tests {
 
     #[test]
     fn a_change_is_one_line() {
-        let put = event(ChangeKind::Put(Versioned { value: "v\tw".into(), version: Version(17), expires_at_ms: 0 }));
+        let put =
+            event(ChangeKind::Put(VersionedValue { value: "v\tw".into(), version: Version(17), expires_at_ms: 0 }));
         let shown = line(&put, None, Encoding::Text, Paint::plain());
         assert_eq!(shown, "g3               17  put      k\\n = v\\tw  (version 17)\n");
         let narrow = line(&put, None, Encoding::Text, Paint::plain().fitting(60));

@@ -183,7 +183,7 @@ mod tests {
     fn a_receipt_line_states_level_replica_and_cost() {
         assert_eq!(
             read_receipt_line(&read()),
-            "linearizable read, n2 of g3 (primary, epoch 4), index 17, up to date (lease), 0 rounds in 120us"
+            "linearizable read, n2 of g3 (primary, epoch 4), index 17, up to date (lease), 0 rounds in 120µs"
         );
         let stale = Receipt {
             asked: Level::Bounded(Duration::from_millis(500)),
@@ -197,12 +197,12 @@ mod tests {
         };
         assert_eq!(
             read_receipt_line(&stale),
-            "eventual read (lowered from bounded:500ms by lag), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700ms stale (heartbeat_ack), 0 rounds in 120us"
+            "eventual read (lowered from bounded:500ms by lag), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700ms stale (heartbeat_ack), 0 rounds in 120µs"
         );
         let write = Receipt { acknowledged_by: vec![NodeId(1), NodeId(2)], durable: true, rounds: 1, ..read() };
         assert_eq!(
             write_receipt_line(&write),
-            "sync write, durable on n1+n2, n2 of g3 (primary, epoch 4), index 17, 1 round in 120us"
+            "sync write, durable on n1+n2, n2 of g3 (primary, epoch 4), index 17, 1 round in 120µs"
         );
     }
 
@@ -222,11 +222,11 @@ mod tests {
         };
         assert_eq!(
             read_receipt_line(&receipt),
-            "session read from n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, up to date (quorum), 0 rounds in 120us"
+            "session read from n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, up to date (quorum), 0 rounds in 120µs"
         );
         assert_eq!(
             write_receipt_line(&receipt),
-            "leaderless write, durable on n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, 0 rounds in 120us"
+            "leaderless write, durable on n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, 0 rounds in 120µs"
         );
     }
 

@@ -2,9 +2,9 @@
 
 use crate::backup_trouble::until;
 use crate::support::{DevProcess, begin, fulcrum, text};
-use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_test_support::wait::TIMEOUT;
 use fulcrum_types::{NodeId, Now, Version};
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use fulcrum_api::wire::leaderless::siblings_from_wire;
 use fulcrum_api::wire::v1::batch_get_response::item::Result as ReadItem;
 use fulcrum_api::wire::v1::batch_write_response::item::Result as WriteItem;
 use fulcrum_api::wire::{Malformed, status, v1};
-use fulcrum_types::{IdempotencyKey, Receipt, RequestError, Sibling, Siblings, Version, Versioned, WriteOutcome};
+use fulcrum_types::{IdempotencyKey, Receipt, RequestError, Sibling, Siblings, Version, VersionedValue, WriteOutcome};
 use std::sync::Arc;
 
 /// Response to a get.
@@ -16,7 +16,7 @@ pub struct GetResult {
     /// The key.
     pub key: Bytes,
     /// The value. `None` if the key has no value. Its version is 0 in a leaderless keyspace.
-    pub value: Option<Versioned>,
+    pub value: Option<VersionedValue>,
     /// Wall clock of the leaderless replica that accepted the value, in milliseconds since the Unix epoch. Otherwise 0.
     pub written_at_ms: u64,
     /// The causal context that covers the value. Empty in an ordered keyspace.
@@ -65,7 +65,7 @@ impl SiblingsResult {
             Err(Error::Conflict(conflict)) => return Ok(*conflict),
             Err(error) => return Err(error),
         };
-        let Some(Versioned { value, version, expires_at_ms }) = value else {
+        let Some(VersionedValue { value, version, expires_at_ms }) = value else {
             return Ok(Self { key, values: Vec::new(), context, version: None, receipt });
         };
 
@@ -158,7 +158,7 @@ impl WriteResult {
 #[derive(Clone, Debug)]
 pub struct BatchGetResult {
     /// One item per requested key, in the same order: its value, `None`, or why the key could not be read.
-    pub items: Vec<Result<Option<Versioned>, RequestError>>,
+    pub items: Vec<Result<Option<VersionedValue>, RequestError>>,
     /// One receipt per group.
     pub receipts: Vec<Receipt>,
 }

@@ -11,9 +11,9 @@ use crate::retry::Retries;
 use crate::rpc;
 use crate::scan::Row;
 use bytes::Bytes;
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::{Malformed, v1};
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::{CutId, GroupId, KeyspaceId, LogPosition, MapVersion};
 use std::time::Duration;
 

@@ -12,7 +12,7 @@
 //! - The clock that measures the age of an id keeps running while the machine is suspended. If an id still gets too
 //!   old, the groups reject it, and the client requests a new one.
 
-use fulcrum_api::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_types::{ClientId, IdempotencyKey, Mono, Sequence, TransactionId};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -134,7 +134,7 @@ pub use fulcrum_types::{
     GroupId, IdempotencyKey, InDoubt, Level, ListInDoubt, LoweredBy, Mode, Mutation, NodeId,
     Pending as PendingTransaction, QuorumReceipt, RangeRead, Rate, Receipt, RequestError, Right, Role, SessionToken,
     Sibling, Siblings, StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome,
-    Version, Versioned, WatchPosition, WatchToken, WriteOp, WriteOutcome,
+    Version, VersionedValue, WatchPosition, WatchToken, WriteOp, WriteOutcome,
 };
 
 /// Compiles the examples in the guides as doctests.

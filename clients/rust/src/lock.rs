@@ -14,7 +14,7 @@ use bytes::Bytes;
 use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1;
-use fulcrum_types::{ErrorAction, Level, RequestError, Version, Versioned};
+use fulcrum_types::{ErrorAction, Level, RequestError, Version, VersionedValue};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -229,13 +229,13 @@ impl Keyspace {
     ///
     /// # Errors
     /// As for [`Get::send`](crate::Get::send).
-    pub async fn leader(&self, key: impl IntoBytes) -> Result<Option<Versioned>, Error> {
+    pub async fn leader(&self, key: impl IntoBytes) -> Result<Option<VersionedValue>, Error> {
         Ok(self.get(key).at(Level::Linearizable).send().await?.value)
     }
 
     /// Returns the current [leader](Keyspace::leader), and then the leader after each change. A slow reader skips
     /// leaders that are no longer current. The stream ends only with an error, as a [watch](crate::Watch) does.
-    pub fn observe_leader(&self, key: impl IntoBytes) -> BoxStream<'static, Result<Option<Versioned>, Error>> {
+    pub fn observe_leader(&self, key: impl IntoBytes) -> BoxStream<'static, Result<Option<VersionedValue>, Error>> {
         let key = key.into_bytes();
         let events = self.watch().key(&key).events();
         let observer = LeaderObserver { keyspace: self.clone(), key, events, has_reported: false, last_token: None };
@@ -255,7 +255,7 @@ struct LeaderObserver {
 
 impl LeaderObserver {
     /// Waits until the leader differs from the last report. Returns it with the observer, as `try_unfold` requires.
-    async fn next(mut self) -> Result<Option<(Option<Versioned>, Self)>, Error> {
+    async fn next(mut self) -> Result<Option<(Option<VersionedValue>, Self)>, Error> {
         while let Some(event) = self.events.try_next().await? {
             // The first event proves that the watch reports all changes after the read below.
             if self.has_reported && !matches!(event, WatchEvent::Change { .. }) {

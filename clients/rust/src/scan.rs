@@ -16,7 +16,7 @@ use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::{Malformed, v1};
-use fulcrum_types::{Level, Receipt, Versioned};
+use fulcrum_types::{Level, Receipt, VersionedValue};
 use futures::stream::{self, Stream, TryStreamExt};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -81,7 +81,7 @@ pub struct Row {
     /// The key.
     pub key: Bytes,
     /// The value.
-    pub value: Versioned,
+    pub value: VersionedValue,
     /// Number of rows with this key. It exceeds 1 only in a leaderless keyspace.
     pub siblings: u32,
     /// The causal context that covers all siblings of the key. Empty in an ordered keyspace.

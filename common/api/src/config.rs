@@ -73,6 +73,11 @@ pub mod duration {
             return Err(format!("'{text}' is not a duration; use for example 250ms, 2s, 1m30s, 12h or 7d"));
         };
 
+        // The library reads `5M` as five months, but the user probably means minutes.
+        if text.contains('M') {
+            return Err(format!("'{text}' is ambiguous; write m for minutes, or d for days"));
+        }
+
         // The API carries milliseconds. A time to live of 500us would become 0, which means "never expires".
         match u64::try_from(time.as_millis()) {
             Ok(millis) if Duration::from_millis(millis) == time => Ok(time),

@@ -4,7 +4,6 @@
 //! - [`tls`] encrypts a client's connections. [`secret`] is the text form of tokens.
 //! - [`in_flight_table`] tracks requests in flight.
 //! - [`sockets`] opens ports. [`trace`] records spans.
-//! - [`clock`] and [`entropy`]: the only sources of real time and randomness.
 //! - [`config`] and [`error`]: the forms of settings, and the text of errors.
 
 pub mod config;
@@ -15,5 +14,3 @@ pub mod sockets;
 pub mod tls;
 pub mod trace;
 pub mod wire;
-
-pub use fulcrum_os::{Clock, ManualClock, SystemClock, clock, entropy};

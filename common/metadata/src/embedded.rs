@@ -16,8 +16,8 @@ use super::{
 };
 use crate::error::StartError;
 use async_trait::async_trait;
-use fulcrum_api::clock::Clock;
 use fulcrum_cluster::map::ClusterId;
+use fulcrum_os::clock::Clock;
 use futures::stream::{self, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use std::path::Path;

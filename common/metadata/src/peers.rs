@@ -24,10 +24,10 @@ pub use service::MetadataPeerService;
 
 use super::GuardedMetadata;
 use super::rollback::Stamp;
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::metadata_peer_client::MetadataPeerClient;
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse, ReadCopyRequest};
+use fulcrum_os::entropy::random_u64;
 use futures::future::join_all;
 use relay::Route;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use super::format::encode;
 use super::{ClusterStore, Op, StoreError};
-use fulcrum_api::entropy::random_u64;
 use fulcrum_cluster::map::{ClusterMap, MapError, ScaleRequest};
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
 use std::sync::Arc;
 

@@ -82,7 +82,7 @@ fn lock(directory: &Path) -> Result<File, StartError> {
 }
 
 fn create(directory: &Path, expected: Option<&ClusterId>) -> Result<(ClusterId, MetadataSnapshot), StartError> {
-    let cluster_id = expected.cloned().unwrap_or_else(|| ClusterId::of_number(fulcrum_api::entropy::random_u64()));
+    let cluster_id = expected.cloned().unwrap_or_else(|| ClusterId::of_number(fulcrum_os::entropy::random_u64()));
     let snapshot = MetadataState::new().snapshot();
     checked_file::replace(directory, NAME, &encode(&cluster_id, &snapshot))
         .map_err(|error| StartError::file("create", &directory.join(NAME), error))?;

@@ -11,8 +11,8 @@ mod upgrade;
 
 use super::conformance::{delete, leased, next, put, succeeded};
 use super::*;
-use fulcrum_api::clock::ManualClock;
 use fulcrum_cluster::map::ClusterId;
+use fulcrum_os::clock::ManualClock;
 use futures::StreamExt;
 use std::path::Path;
 use std::sync::Arc;

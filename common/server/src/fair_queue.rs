@@ -24,7 +24,7 @@ pub use cost::{answer_cost, reply_cost};
 
 use cost::{Class, Work};
 use foldhash::fast::RandomState;
-use fulcrum_types::window::{Admitted, TARGET_DELAY};
+use fulcrum_types::window::{TARGET_DELAY, WindowPermit};
 use fulcrum_types::{KeyspaceId, Mono, NodeId, Operation};
 use lane::Lane;
 use std::collections::{HashMap, VecDeque};
@@ -53,7 +53,7 @@ pub struct Ticket {
     work: Work,
     arrived: Mono,
     /// `None` until the request starts.
-    admitted: Option<Admitted>,
+    admitted: Option<WindowPermit>,
 }
 
 impl Ticket {

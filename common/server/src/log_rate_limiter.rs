@@ -46,7 +46,7 @@ impl LogRateLimiter {
     }
 }
 
-/// Separate limits for several kinds of lines: 20 lines of each kind per 10 s. It needs no [`Clock`](fulcrum_api::Clock).
+/// Separate limits for several kinds of lines: 20 lines of each kind per 10 s. It needs no [`Clock`](fulcrum_os::Clock).
 #[derive(Debug)]
 pub struct LogRateLimiters {
     began: Instant,

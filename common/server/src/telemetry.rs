@@ -4,9 +4,9 @@
 //! dropped, and the log says so once. A slow or missing collector does not affect the service.
 
 use fulcrum_api::config::{ConfigError, Validate, invalid};
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::trace::{self, FinishedSpan, Recorder, Sink, SpanSide, Value};
 use fulcrum_metadata::error::StartError;
+use fulcrum_os::entropy::random_u64;
 use opentelemetry::trace::{Event, SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceState};
 use opentelemetry::{InstrumentationScope, KeyValue};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig};

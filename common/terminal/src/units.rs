@@ -3,9 +3,6 @@
 use bytesize::ByteSize;
 use std::time::Duration;
 
-/// Latencies below this limit are shown with microseconds.
-const PRECISE_BELOW: Duration = Duration::from_millis(100);
-
 /// Formats an integer with thousands separators.
 #[must_use]
 pub fn count(number: u64) -> String {
@@ -43,13 +40,15 @@ pub fn rate(events: u64, elapsed: Duration) -> String {
     if rate < 10.0 { format!("{rate:.1}") } else { count(rate.round() as u64) }
 }
 
-/// Formats a short duration: `47us`, `2ms 740us` or `456ms`.
+/// Formats a short duration with one unit, so that a column of latencies is easy to compare: `47µs` or `2.74ms`.
 #[must_use]
 pub fn latency(time: Duration) -> String {
-    if time >= PRECISE_BELOW {
-        return span(time);
-    }
-    humantime::format_duration(Duration::from_micros(time.subsec_micros().into())).to_string()
+    let decimals = match time.as_millis() {
+        0 | 100..1000 => 0,
+        1..10 | 1000..10_000 => 2,
+        _ => 1,
+    };
+    format!("{time:.decimals$?}")
 }
 
 /// Formats a duration with its two largest units, down to milliseconds: `1s 812ms` or `3h 20m`.
@@ -94,7 +93,7 @@ mod tests {
         );
         let us = [0, 999, 1_000, 1_234, 45_678, 456_789, 1_500_000, 12_345_678];
         let shown = us.map(|us| latency(Duration::from_micros(us))).join("; ");
-        assert_eq!(shown, "0s; 999us; 1ms; 1ms 234us; 45ms 678us; 456ms; 1s 500ms; 12s 345ms");
+        assert_eq!(shown, "0ns; 999µs; 1.00ms; 1.23ms; 45.7ms; 456ms; 1.50s; 12.3s");
         assert_eq!(span(Duration::from_millis(812)), "812ms");
         assert_eq!(span(Duration::from_millis(61_812)), "1m 1s");
         assert_eq!(rate(50_000, Duration::from_secs(20)), "2,500");

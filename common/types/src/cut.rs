@@ -13,7 +13,7 @@ use crate::entry::LogPosition;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use crate::transaction::{Fingerprint, Participant, TransactionId};
-use crate::write::Versioned;
+use crate::write::VersionedValue;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -148,7 +148,7 @@ pub enum CutAnswer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPage {
     /// Committed values, without the effect of any intents.
-    pub rows: Vec<(Bytes, Versioned)>,
+    pub rows: Vec<(Bytes, VersionedValue)>,
     /// Intents on keys in this page's key range.
     pub intents: Vec<CutIntent>,
     /// Start key of the next page. `None` on the last page.
@@ -170,7 +170,7 @@ pub struct CutIntent {
     pub home: Participant,
     /// The key's value if the transaction is committed. `None` if the transaction deletes the key or the value has
     /// expired.
-    pub becomes: Option<Versioned>,
+    pub becomes: Option<VersionedValue>,
 }
 
 /// State of a transaction in the home group's pinned snapshot. It resolves the transaction's intents in the snapshots

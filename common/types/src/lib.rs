@@ -91,11 +91,11 @@ pub use transaction::{
     Vote,
 };
 pub use transaction_request::{
-    Checked, CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, ListInDoubt, Locking, NamedKey,
+    CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking, NamedKey,
     OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
 pub use watch::{
     Change, ChangeKind, Cursor, KeyFilter, NotAToken, Selection, SelectionHash, SelectionIndex, WatchFrontier,
     WatchPosition, WatchToken,
 };
-pub use write::{Condition, Mutation, Version, Versioned, WriteOp, WriteOutcome};
+pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};

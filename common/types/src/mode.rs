@@ -133,7 +133,8 @@ impl FromStr for Level {
 
 /// Parses a staleness bound. It must be whole milliseconds, because the API and `Display` have no smaller unit.
 fn bound(text: &str) -> Option<Duration> {
-    let time = humantime::parse_duration(text).ok()?;
+    // The library would read `5M` as five months.
+    let time = humantime::parse_duration(&text.to_ascii_lowercase()).ok()?;
     time.subsec_nanos().is_multiple_of(1_000_000).then_some(time)
 }
 

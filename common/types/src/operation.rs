@@ -13,7 +13,7 @@ use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use crate::transaction::{TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, Cursor, Selection};
-use crate::write::{Versioned, WriteOp, WriteOutcome};
+use crate::write::{VersionedValue, WriteOp, WriteOutcome};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -258,11 +258,11 @@ impl GroupRequest<&Operation> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// For [`Query::Get`]: the value of each key, or `None`.
-    Values(Vec<Option<Versioned>>),
+    Values(Vec<Option<VersionedValue>>),
     /// For [`Query::Scan`] and [`Query::Current`].
     Rows {
         /// In the direction of the scan.
-        rows: Vec<(Bytes, Versioned)>,
+        rows: Vec<(Bytes, VersionedValue)>,
         /// The [boundary](crate::range) at which the page ends, or `None` if it covers the whole range. A replica
         /// limits its work for one page, so even a page without rows can have more after it.
         next: Option<Bytes>,

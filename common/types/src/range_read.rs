@@ -2,7 +2,7 @@
 
 use crate::codec;
 use crate::range::{Direction, KeyRange};
-use crate::write::{Version, Versioned};
+use crate::write::{Version, VersionedValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ impl RangeRead {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeRows {
     /// The rows, in the requested direction.
-    pub rows: Vec<(Bytes, Versioned)>,
+    pub rows: Vec<(Bytes, VersionedValue)>,
     /// An encoded [`RangeCheck`]. The client returns it with the commit, and never decodes it.
     pub check: Bytes,
 }
@@ -55,7 +55,7 @@ pub struct RangeQuery {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedRange {
     /// The rows, in the requested direction.
-    pub rows: Vec<(Bytes, Versioned)>,
+    pub rows: Vec<(Bytes, VersionedValue)>,
     /// Detects later changes.
     pub check: RangeCheck,
 }

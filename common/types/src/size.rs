@@ -6,7 +6,7 @@ use crate::operation::{Answer, Operation, Query};
 use crate::range::KeyRange;
 use crate::transaction::{Part, TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, ChangeKind};
-use crate::write::{Condition, Mutation, Versioned, WriteOp};
+use crate::write::{Condition, Mutation, VersionedValue, WriteOp};
 use bytes::Bytes;
 
 /// Size of the fixed fields of one key, row, write or change.
@@ -17,11 +17,11 @@ fn list_bytes<T>(items: &[T], bytes: impl Fn(&T) -> usize) -> usize {
     items.iter().map(|item| ITEM_BYTES + bytes(item)).sum()
 }
 
-fn value_bytes(value: Option<&Versioned>) -> usize {
+fn value_bytes(value: Option<&VersionedValue>) -> usize {
     value.map_or(0, |value| value.value.len())
 }
 
-fn row_bytes((key, value): &(Bytes, Versioned)) -> usize {
+fn row_bytes((key, value): &(Bytes, VersionedValue)) -> usize {
     key.len() + value.value.len()
 }
 
@@ -135,7 +135,7 @@ impl Answer {
     }
 }
 
-fn row_strings((key, found): &mut (Bytes, Versioned)) -> [&mut Bytes; 2] {
+fn row_strings((key, found): &mut (Bytes, VersionedValue)) -> [&mut Bytes; 2] {
     [key, &mut found.value]
 }
 

@@ -11,7 +11,7 @@
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::range_read::{ObservedRange, RangeCheck, RangeQuery};
-use crate::write::{Condition, Mutation, Version, Versioned};
+use crate::write::{Condition, Mutation, Version, VersionedValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -99,7 +99,7 @@ pub struct Observed {
     /// Version of the key's last write, deletes included. 0 if no write is recorded.
     pub version: Version,
     /// The value, if the key has one.
-    pub value: Option<Versioned>,
+    pub value: Option<VersionedValue>,
 }
 
 impl Observed {

@@ -24,7 +24,7 @@ pub struct InKeyspace<T> {
 }
 
 /// A read that must still be valid at commit.
-pub type Checked = InKeyspace<ReadCheck>;
+pub type KeyspaceReadCheck = InKeyspace<ReadCheck>;
 
 /// A key with its keyspace's name.
 pub type NamedKey = InKeyspace<Bytes>;
@@ -79,7 +79,7 @@ pub struct CommitRequest {
     /// Id of the first attempt, which determines the priority.
     pub priority: Priority,
     /// Reads that must still be valid.
-    pub reads: Vec<Checked>,
+    pub reads: Vec<KeyspaceReadCheck>,
     /// The [`RangeRows::check`] of each range read that must still be valid.
     pub ranges: Vec<InKeyspace<Bytes>>,
     /// Conditions, including those of the writes.

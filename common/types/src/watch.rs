@@ -14,7 +14,7 @@ use crate::ids::{GroupId, MapVersion, Slot};
 use crate::range::KeyRange;
 use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
-use crate::write::{Version, Versioned};
+use crate::write::{Version, VersionedValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -86,7 +86,7 @@ impl Cursor {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeKind {
     /// The key was set.
-    Put(Versioned),
+    Put(VersionedValue),
     /// The key was deleted. It had a value before.
     Delete {
         /// Version of the tombstone.

@@ -72,7 +72,7 @@ impl Baseline {
 
 /// Work that a [`Window`] has admitted.
 #[derive(Clone, Copy, Debug)]
-pub struct Admitted {
+pub struct WindowPermit {
     at: Mono,
     cost: u64,
     /// The work that was in flight before.
@@ -154,7 +154,7 @@ impl Window {
     }
 
     /// Counts work as in flight, even if the window is full.
-    pub fn admit(&mut self, now: Mono, cost: u64) -> Admitted {
+    pub fn admit(&mut self, now: Mono, cost: u64) -> WindowPermit {
         let ahead = self.in_flight;
         let is_stalled = ahead >= self.size && now >= self.opens_at();
         if is_stalled {
@@ -167,11 +167,11 @@ impl Window {
             self.full_at = Some(now);
             self.is_closed = true;
         }
-        Admitted { at: now, cost, ahead }
+        WindowPermit { at: now, cost, ahead }
     }
 
     /// Ends work, whatever its outcome was.
-    pub fn release(&mut self, now: Mono, work: Admitted) {
+    pub fn release(&mut self, now: Mono, work: WindowPermit) {
         self.in_flight -= work.cost;
         self.advanced_at = now;
 
@@ -186,7 +186,7 @@ impl Window {
 
     /// Learns from work that has just succeeded, and returns its queueing delay. In one round trip, the window at most
     /// doubles or halves.
-    pub fn adapt(&mut self, now: Mono, work: Admitted, baseline: &mut Baseline, target: Duration) -> Duration {
+    pub fn adapt(&mut self, now: Mono, work: WindowPermit, baseline: &mut Baseline, target: Duration) -> Duration {
         let latency = now.since(work.at);
         self.usual = baseline.observe(now, latency, work.ahead < WINDOW_MIN);
         let allowed = self.usual + target;

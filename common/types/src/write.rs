@@ -20,7 +20,7 @@ impl Version {
 
 /// A value with its version and expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Versioned {
+pub struct VersionedValue {
     /// The value.
     pub value: Bytes,
     /// Version of the write that set the value.

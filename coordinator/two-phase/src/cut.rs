@@ -23,7 +23,7 @@
 use bytes::Bytes;
 use fulcrum_types::{
     Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, Participant, RequestError,
-    SlotSet, TransactionId, Versioned,
+    SlotSet, TransactionId, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -228,12 +228,12 @@ impl Verdicts {
     ///
     /// # Errors
     /// The outcome of a transaction is not known.
-    pub fn settle(&self, page: CutPage) -> Result<Vec<(Bytes, Versioned)>, SettleError> {
+    pub fn settle(&self, page: CutPage) -> Result<Vec<(Bytes, VersionedValue)>, SettleError> {
         if page.intents.is_empty() {
             return Ok(page.rows);
         }
 
-        let mut rows: BTreeMap<Bytes, Versioned> = page.rows.into_iter().collect();
+        let mut rows: BTreeMap<Bytes, VersionedValue> = page.rows.into_iter().collect();
         for intent in page.intents {
             let CutIntent { id, home, .. } = intent;
             match self.known.get(&id) {
@@ -324,8 +324,8 @@ mod tests {
         TransactionId { sequence: Sequence(number), ..TransactionId::default() }
     }
 
-    fn value(text: &'static str) -> Versioned {
-        Versioned { value: text.into(), version: Version(1), expires_at_ms: 0 }
+    fn value(text: &'static str) -> VersionedValue {
+        VersionedValue { value: text.into(), version: Version(1), expires_at_ms: 0 }
     }
 
     fn intent(key: &'static str, number: u64, home: u64, becomes: Option<&'static str>) -> CutIntent {

@@ -7,7 +7,7 @@
 //!
 //! [`check_final`] checks the data instead of the log. It needs a read of every key after all faults have ended.
 
-use crate::history::{History, Seen};
+use crate::history::{History, ObservedValue};
 use crate::removals::Removals;
 use crate::survival::SurvivingLog;
 use crate::violation::Violation;
@@ -116,13 +116,13 @@ pub struct FinalReport {
 #[must_use]
 pub fn check_final(
     history: &History,
-    finals: &BTreeMap<Bytes, Seen>,
+    finals: &BTreeMap<Bytes, ObservedValue>,
     still_stands: impl Fn(usize) -> bool,
 ) -> FinalReport {
     let removals = Removals::of(history);
     let mut report = FinalReport::default();
     for (key, places) in history.by_key() {
-        let held = finals.get(key).copied().unwrap_or(Seen::Absent);
+        let held = finals.get(key).copied().unwrap_or(ObservedValue::Absent);
         let mut written = false;
         for place in places {
             let operation = &history.operations()[place];
@@ -133,11 +133,11 @@ pub fn check_final(
 
             written = true;
             match held {
-                Seen::Absent if !removals.could_hide(key, version) => report.lost.push(place),
-                Seen::Present { version: now, .. } if now.is_some_and(|now| now < version) => {
+                ObservedValue::Absent if !removals.could_hide(key, version) => report.lost.push(place),
+                ObservedValue::Present { version: now, .. } if now.is_some_and(|now| now < version) => {
                     report.lost.push(place);
                 }
-                Seen::Present { version: now, value }
+                ObservedValue::Present { version: now, value }
                     if now == Some(version) && operation.call.writes() != Some(Some(value)) =>
                 {
                     let why = format!("the value is {held}, but another value was acknowledged at version {version}");
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(report.violations.len(), 1);
     }
 
-    fn finals(seen: Seen) -> BTreeMap<Bytes, Seen> {
+    fn finals(seen: ObservedValue) -> BTreeMap<Bytes, ObservedValue> {
         [(Bytes::from_static(b"k"), seen)].into()
     }
 
@@ -230,7 +230,7 @@ mod tests {
         assert!(lost(present(3, 9)).is_empty(), "the write with an unknown outcome took effect");
         let newest = |place: &usize| history_version(&wrote, *place) == Some(Index(6));
         assert!(matches!(lost(present(1, 5)).as_slice(), [place] if newest(place)));
-        assert_eq!(lost(Seen::Absent).len(), 2);
+        assert_eq!(lost(ObservedValue::Absent).len(), 2);
         let already_known = |place| history_version(&wrote, place) != Some(Index(6));
         assert!(check_final(&wrote, &finals(present(1, 5)), already_known).lost.is_empty());
     }
@@ -243,11 +243,11 @@ mod tests {
     fn a_final_read_reveals_altered_values_and_lost_deletions() {
         let wrote = [put((0, 10), 1, 5), delete((20, 30), 6)];
         let judge = |seen| check_final(&history(wrote.clone()), &finals(seen), |_| true);
-        assert!(judge(Seen::Absent).lost.is_empty());
+        assert!(judge(ObservedValue::Absent).lost.is_empty());
         assert_eq!(judge(present(1, 5)).lost, [1], "the deletion is lost");
         assert_eq!(judge(present(9, 6)).altered.len(), 1);
         let unknown = op((20, 0), Call::Delete, Outcome::Unknown);
         let maybe = history([wrote[0].clone(), unknown]);
-        assert!(check_final(&maybe, &finals(Seen::Absent), |_| true).lost.is_empty());
+        assert!(check_final(&maybe, &finals(ObservedValue::Absent), |_| true).lost.is_empty());
     }
 }

@@ -78,7 +78,7 @@ impl Call {
 
 /// The state of a key, as a client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Seen {
+pub enum ObservedValue {
     /// The key had no value.
     Absent,
     /// The key had a value.
@@ -90,13 +90,13 @@ pub enum Seen {
     },
 }
 
-impl Seen {
+impl ObservedValue {
     /// The version of the value, if there was one and the response contained its version.
     #[must_use]
     pub const fn version(&self) -> Option<Index> {
         match self {
-            Seen::Absent => None,
-            Seen::Present { version, .. } => *version,
+            ObservedValue::Absent => None,
+            ObservedValue::Present { version, .. } => *version,
         }
     }
 }
@@ -105,7 +105,7 @@ impl Seen {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Result of a read.
-    Read(Seen),
+    Read(ObservedValue),
     /// The write was applied.
     Written {
         /// Version of the write, if the response contained it.
@@ -114,7 +114,7 @@ pub enum Outcome {
     /// The condition of a compare-and-set did not hold, so nothing was written.
     Mismatch {
         /// The state of the key, if the response contained it.
-        seen: Option<Seen>,
+        seen: Option<ObservedValue>,
     },
     /// The operation was not applied and never will be.
     Failed,
@@ -192,7 +192,7 @@ impl Operation {
 
     /// The state of the key that the operation observed.
     #[must_use]
-    pub const fn seen(&self) -> Option<Seen> {
+    pub const fn seen(&self) -> Option<ObservedValue> {
         match self.outcome {
             Outcome::Read(seen) => Some(seen),
             Outcome::Mismatch { seen } => seen,
@@ -278,12 +278,12 @@ impl fmt::Display for Operation {
     }
 }
 
-impl fmt::Display for Seen {
+impl fmt::Display for ObservedValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Seen::Absent => f.write_str("absent"),
-            Seen::Present { value, version: Some(v) } => write!(f, "{value} at {v}"),
-            Seen::Present { value, version: None } => write!(f, "{value}"),
+            ObservedValue::Absent => f.write_str("absent"),
+            ObservedValue::Present { value, version: Some(v) } => write!(f, "{value} at {v}"),
+            ObservedValue::Present { value, version: None } => write!(f, "{value}"),
         }
     }
 }

@@ -53,7 +53,7 @@ pub mod staleness;
 mod removals;
 mod survival;
 
-pub use history::{Call, ClientLog, Condition, Facts, History, Operation, Outcome, Seen, ValueId};
+pub use history::{Call, ClientLog, Condition, Facts, History, ObservedValue, Operation, Outcome, ValueId};
 pub use survival::SurvivingLog;
 pub use transactions::{
     Element, Step, Transaction, TransactionHistory, TransactionKey, TransactionLog, TransactionOutcome,

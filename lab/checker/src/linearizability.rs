@@ -22,7 +22,7 @@ mod brute_force;
 #[cfg(test)]
 mod tests;
 
-use crate::history::{History, Operation, Seen, ValueId};
+use crate::history::{History, ObservedValue, Operation, ValueId};
 use crate::violation::Violation;
 use bytes::Bytes;
 use fulcrum_types::Index;
@@ -156,10 +156,10 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
     Violation::new(PROPERTY, named, why).on_key(key)
 }
 
-fn value_of(seen: Seen) -> Option<ValueId> {
+fn value_of(seen: ObservedValue) -> Option<ValueId> {
     match seen {
-        Seen::Absent => None,
-        Seen::Present { value, .. } => Some(value),
+        ObservedValue::Absent => None,
+        ObservedValue::Present { value, .. } => Some(value),
     }
 }
 

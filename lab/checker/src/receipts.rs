@@ -151,7 +151,7 @@ fn check_freshness(history: &History) -> Vec<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Condition, Outcome, Seen};
+    use crate::history::{Condition, ObservedValue, Outcome};
     use crate::testing::*;
     use fulcrum_types::NodeId;
     use std::time::Duration;
@@ -169,7 +169,7 @@ mod tests {
     }
 
     fn read(level: Level) -> Operation {
-        get_at(level, (0, 10), Seen::Absent).receipt(1, 5)
+        get_at(level, (0, 10), ObservedValue::Absent).receipt(1, 5)
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_linearizable_read_that_misses_an_acknowledged_write_of_its_group_is_found() {
-        let behind = get((20, 30), Seen::Absent).on("other").receipt(1, 4);
+        let behind = get((20, 30), ObservedValue::Absent).on("other").receipt(1, 4);
         let report = check(&history([write(), behind.clone()]), &PROMISE);
         assert_eq!(report.violations[0].operations, [1, 0]);
         let overlapping = Operation { invoked: 10, ..behind };

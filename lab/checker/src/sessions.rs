@@ -11,7 +11,7 @@
 //!   entries which the session has seen. After the error `HISTORY_LOST`, the workload must start a new session,
 //!   which the history records as another client.
 
-use crate::history::{History, Operation, Seen};
+use crate::history::{History, ObservedValue, Operation};
 use crate::removals::Removals;
 use crate::survival::SurvivingLog;
 use crate::violation::Violation;
@@ -126,11 +126,11 @@ impl<'a> Checker<'a> {
     fn check_version(&self, guarantee: &'static str, place: usize, known: HighWaterMark<Index>) -> Option<Violation> {
         let operation = &self.operations[place];
         let why = match operation.seen()? {
-            Seen::Present { version, .. } => {
+            ObservedValue::Present { version, .. } => {
                 let version = version.filter(|v| *v < known.value)?;
                 format!("returned version {version}, but the session had already seen version {}", known.value)
             }
-            Seen::Absent => {
+            ObservedValue::Absent => {
                 if self.removals.may_explain(operation, known.value) {
                     return None;
                 }
@@ -225,7 +225,7 @@ mod tests {
         report.violations.iter().map(|v| v.property).collect()
     }
 
-    fn session_get(times: (u64, u64), seen: Seen) -> Operation {
+    fn session_get(times: (u64, u64), seen: ObservedValue) -> Operation {
         get_at(Level::Session, times, seen)
     }
 
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_missing_value_needs_a_deletion() {
-        let vanished = [session_get((0, 10), present(1, 5)), session_get((20, 30), Seen::Absent)];
+        let vanished = [session_get((0, 10), present(1, 5)), session_get((20, 30), ObservedValue::Absent)];
         let with = |removal: Operation| broken(vanished.iter().cloned().chain([removal.by(2)]));
         assert_eq!(broken(vanished.clone()), ["monotonic reads"]);
         assert_eq!(with(delete((0, 1), 4)), ["monotonic reads"], "the deletion is older than the value");
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn a_read_from_a_replica_that_is_behind_the_session_is_found() {
         let wrote = put((0, 10), 1, 8).receipt(1, 8);
-        let read = session_get((20, 30), Seen::Absent).on("other").receipt(1, 7);
+        let read = session_get((20, 30), ObservedValue::Absent).on("other").receipt(1, 7);
         assert_eq!(broken([wrote, read]), ["read your writes"]);
     }
 

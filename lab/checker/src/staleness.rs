@@ -13,7 +13,7 @@
 //! stale. If a read returned a lost write, the checker treats it as a read at the last index that the old primary's log
 //! shares with the surviving log.
 
-use crate::history::{History, Operation, Seen, ValueId};
+use crate::history::{History, ObservedValue, Operation, ValueId};
 use crate::removals::Removals;
 use crate::survival::SurvivingLog;
 use crate::violation::Violation;
@@ -205,11 +205,11 @@ impl<'a> KeyChecker<'a> {
     /// this version.
     fn reflected(&self, read: &Operation) -> Option<Index> {
         match read.seen()? {
-            Seen::Present { value, version } => {
+            ObservedValue::Present { value, version } => {
                 let version = version?;
                 Some(self.lost.get(&(version, Some(value))).copied().unwrap_or(version))
             }
-            Seen::Absent => {
+            ObservedValue::Absent => {
                 let applied = (self.first_unseen)(read).map(Index::prev);
                 let applied = applied.or_else(|| self.applied_version(read));
                 Some(self.removals.newest_for(read).min(applied.unwrap_or(Index(u64::MAX))))
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn a_missing_value_is_as_recent_as_the_newest_visible_deletion() {
         let read = |index| {
-            let read = get_at(Level::Eventual, (100, 110), Seen::Absent).receipt(1, index);
+            let read = get_at(Level::Eventual, (100, 110), ObservedValue::Absent).receipt(1, index);
             read.with(|r| r.staleness = Some(Duration::ZERO))
         };
         let removed = [put((0, 10), 1, 5), delete((20, 40), 6)];
@@ -379,7 +379,7 @@ mod tests {
             put((105, 200), 2, 1_009).receipt(1, 9),
         ];
         let violations = |index| {
-            let read = get_at(Level::Eventual, (100, 110), Seen::Absent).receipt(1, index);
+            let read = get_at(Level::Eventual, (100, 110), ObservedValue::Absent).receipt(1, index);
             let read = read.with(|r| r.staleness = Some(Duration::ZERO));
             judge(writes.iter().cloned().chain([read])).violations.len()
         };

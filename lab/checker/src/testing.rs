@@ -1,6 +1,6 @@
 //! Shorthand to write histories in tests.
 
-use crate::history::{Call, Condition, Facts, History, Operation, Outcome, Seen, ValueId};
+use crate::history::{Call, Condition, Facts, History, ObservedValue, Operation, Outcome, ValueId};
 use crate::transactions::{Element, Step, Transaction, TransactionKey, TransactionOutcome};
 use bytes::Bytes;
 use fulcrum_types::{ClientId, GroupId, Index, KeyspaceId, Level, LogPosition, NodeId, Role, StalenessBasis};
@@ -23,8 +23,8 @@ pub(crate) fn written(version: u64) -> Outcome {
     Outcome::Written { version: Some(Index(version)) }
 }
 
-pub(crate) fn present(value: u64, version: u64) -> Seen {
-    Seen::Present { value: ValueId(value), version: Some(Index(version)) }
+pub(crate) fn present(value: u64, version: u64) -> ObservedValue {
+    ObservedValue::Present { value: ValueId(value), version: Some(Index(version)) }
 }
 
 pub(crate) fn put(times: (u64, u64), value: u64, version: u64) -> Operation {
@@ -44,11 +44,11 @@ pub(crate) fn cas(times: (u64, u64), condition: Condition, value: u64, outcome: 
     op(times, Call::CompareAndSet { condition, value }, outcome)
 }
 
-pub(crate) fn get(times: (u64, u64), seen: Seen) -> Operation {
+pub(crate) fn get(times: (u64, u64), seen: ObservedValue) -> Operation {
     get_at(Level::Linearizable, times, seen)
 }
 
-pub(crate) fn get_at(level: Level, times: (u64, u64), seen: Seen) -> Operation {
+pub(crate) fn get_at(level: Level, times: (u64, u64), seen: ObservedValue) -> Operation {
     op(times, Call::Get(level), Outcome::Read(seen))
 }
 

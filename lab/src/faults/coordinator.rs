@@ -2,8 +2,8 @@
 
 use crate::lab::{KEYSPACES, Lab, LabError, connect};
 use crate::lock;
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::Client;
+use fulcrum_os::{Clock, SystemClock};
 use futures::StreamExt;
 use futures::stream;
 use std::net::SocketAddr;

@@ -2,11 +2,11 @@
 
 use crate::recorder::PartyTap;
 use async_trait::async_trait;
-use fulcrum_api::clock::Clock;
 use fulcrum_metadata::{
     Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
     WatchError, WatchStream,
 };
+use fulcrum_os::clock::Clock;
 use fulcrum_shard_node::Network;
 use fulcrum_types::Now;
 use futures::StreamExt;

@@ -5,9 +5,9 @@
 
 use super::{Failures, LoadContext, between, now};
 use bytes::Bytes;
-use fulcrum_checker::{Call, ClientLog, Condition, Facts, History, Outcome, Seen, ValueId};
+use fulcrum_checker::{Call, ClientLog, Condition, Facts, History, ObservedValue, Outcome, ValueId};
 use fulcrum_client::{Error, GetResult, Keyspace, Session, WriteResult};
-use fulcrum_types::{GroupId, Index, Level, NodeId, Receipt, RequestError, Version, Versioned};
+use fulcrum_types::{GroupId, Index, Level, NodeId, Receipt, RequestError, Version, VersionedValue};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -250,7 +250,7 @@ fn outcome_of_write(written: &WriteResult) -> Outcome {
         return Outcome::Written { version };
     }
     // A failed compare-and-set returns the key's version but not its value, so it observes only an absent key.
-    Outcome::Mismatch { seen: version.is_none().then_some(Seen::Absent) }
+    Outcome::Mismatch { seen: version.is_none().then_some(ObservedValue::Absent) }
 }
 
 /// Returns the outcome of a write that returned an error.
@@ -259,9 +259,11 @@ pub(crate) fn outcome_of_failure(error: &Error) -> Outcome {
 }
 
 /// Converts the result of a read for the checkers.
-pub(super) fn seen(value: Option<&Versioned>) -> Seen {
+pub(super) fn seen(value: Option<&VersionedValue>) -> ObservedValue {
     match value {
-        Some(found) => Seen::Present { value: ValueId::of(&found.value), version: Some(Index(found.version.0)) },
-        None => Seen::Absent,
+        Some(found) => {
+            ObservedValue::Present { value: ValueId::of(&found.value), version: Some(Index(found.version.0)) }
+        }
+        None => ObservedValue::Absent,
     }
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use evidence::{losses, surviving_logs};
 use fulcrum_checker::receipts::{self, Promise};
 use fulcrum_checker::{
-    History, Seen, SurvivingLog, Violation, durability, epochs, linearizability, sessions, staleness,
+    History, ObservedValue, SurvivingLog, Violation, durability, epochs, linearizability, sessions, staleness,
 };
 use fulcrum_client::{Certificate, Client, Range};
 use fulcrum_terminal::count;
@@ -104,7 +104,7 @@ pub struct KeyspaceChecks {
 ///
 /// # Errors
 /// The keyspace could not be read completely.
-pub async fn final_reads(client: &Client, name: &str, mode: Mode) -> Result<BTreeMap<Bytes, Seen>> {
+pub async fn final_reads(client: &Client, name: &str, mode: Mode) -> Result<BTreeMap<Bytes, ObservedValue>> {
     let mut level = Level::Linearizable;
     if mode.may_lose_writes() {
         level = Level::Bounded(BOUND);
@@ -123,7 +123,7 @@ pub fn keyspace(
     name: &str,
     mode: Mode,
     history: &History,
-    finals: &BTreeMap<Bytes, Seen>,
+    finals: &BTreeMap<Bytes, ObservedValue>,
     health: &ClusterHealth,
 ) -> KeyspaceChecks {
     let certificates: Vec<&Certificate> =
@@ -178,7 +178,12 @@ fn check_staleness(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) ->
 
 /// `lost` holds the indexes of the lost writes in the history. An `async` keyspace may lose writes, so this check
 /// ignores them there. In the other modes, a lost write fails both the durability check and this one.
-fn check_final_values(history: &History, mode: Mode, finals: &BTreeMap<Bytes, Seen>, lost: &BTreeSet<usize>) -> Check {
+fn check_final_values(
+    history: &History,
+    mode: Mode,
+    finals: &BTreeMap<Bytes, ObservedValue>,
+    lost: &BTreeSet<usize>,
+) -> Check {
     let must_survive = |index| !(mode.may_lose_writes() && lost.contains(&index));
     let report = durability::check_final(history, finals, must_survive);
 

@@ -8,7 +8,7 @@
 
 use super::judge::Check;
 use bytes::Bytes;
-use fulcrum_client::{Change, ChangeKind, Condition, Mutation, Version, Versioned, WriteOp, WriteOutcome};
+use fulcrum_client::{Change, ChangeKind, Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
 
 /// Size of a value that the ledger creates.
 const VALUE_BYTES: usize = 100;
@@ -136,7 +136,7 @@ impl Ledger {
     }
 
     /// Checks a read that must see the last acknowledged write of a key.
-    pub fn check_read(&mut self, number: usize, found: Option<&Versioned>) {
+    pub fn check_read(&mut self, number: usize, found: Option<&VersionedValue>) {
         let state = self.keys[number];
         let is_correct = match found {
             None => !state.has_value || state.pending == Some(WriteKind::DeleteIfVersion),
@@ -152,7 +152,7 @@ impl Ledger {
     }
 
     /// Checks the next row of the final scan.
-    pub fn check_row(&mut self, key: &[u8], found: &Versioned) {
+    pub fn check_row(&mut self, key: &[u8], found: &VersionedValue) {
         match self.number_of(key) {
             Some(number) if number >= self.next_row => {
                 self.skip_rows_before(number);
@@ -237,8 +237,8 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn stored(ledger: &Ledger, number: usize, generation: u32, version: u64) -> Versioned {
-        Versioned { value: ledger.value(number, generation), version: Version(version), expires_at_ms: 0 }
+    fn stored(ledger: &Ledger, number: usize, generation: u32, version: u64) -> VersionedValue {
+        VersionedValue { value: ledger.value(number, generation), version: Version(version), expires_at_ms: 0 }
     }
 
     /// Writes key 1 of 3 twice, with these versions. Then passes the generations to the watch, and the rows to the

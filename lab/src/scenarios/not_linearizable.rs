@@ -7,7 +7,7 @@ use super::{Chapter, Scenario};
 use crate::Link;
 use crate::recorded::now;
 use fulcrum_checker::linearizability::{self, Verdict};
-use fulcrum_checker::{Call, ClientLog, History, Outcome, Seen, ValueId};
+use fulcrum_checker::{Call, ClientLog, History, ObservedValue, Outcome, ValueId};
 use fulcrum_types::{ClientId, Level, NodeId, Role};
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ async fn record_and_check(
         };
 
         let value = got.value.as_ref().map(|found| ValueId::of(&found.value));
-        let seen = value.map_or(Seen::Absent, |value| Seen::Present { value, version: None });
+        let seen = value.map_or(ObservedValue::Absent, |value| ObservedValue::Present { value, version: None });
         log.end(read, now(), Outcome::Read(seen), None);
         stage.note(words::read(&got));
     }

@@ -79,10 +79,10 @@ async fn end_old_seals(store: &ClusterStore, map: &ClusterMap, known: &Seals) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::ManualClock;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_metadata::EmbeddedMetadata;
+    use fulcrum_os::ManualClock;
     use fulcrum_types::{Mode, NodeId, Traffic};
 
     #[tokio::test(start_paused = true)]

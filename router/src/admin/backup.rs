@@ -20,12 +20,12 @@ pub(crate) use metadata::follow_verified;
 
 use crate::admin::{invalid, store_error};
 use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
-use fulcrum_api::Clock;
 use fulcrum_api::wire::backup::cut_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
 use fulcrum_metadata::ClusterStore;
+use fulcrum_os::Clock;
 use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::Verb;
 use fulcrum_server::pools::Account;

@@ -11,9 +11,9 @@
 //!    their ids to the map's `drained` list. A participant that is still in doubt and finds its home group in that list
 //!    knows that the transaction was not committed, and aborts it.
 
-use fulcrum_api::entropy::random_u64;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StoreError};
+use fulcrum_os::entropy::random_u64;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutOperation, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER, Participant,
@@ -159,10 +159,10 @@ impl KeyspaceDrops {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::SystemClock;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_metadata::EmbeddedMetadata;
+    use fulcrum_os::SystemClock;
     use fulcrum_types::{Answered, Mode, NodeId};
 
     struct SilentGroups;

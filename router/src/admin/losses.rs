@@ -256,10 +256,10 @@ fn keyspace_of<'a>(map: &'a ClusterMap, copies: &Copies, group: GroupId) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::ManualClock;
     use fulcrum_cluster::map::{ClusterId, UnreadableKeyspace};
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_metadata::EmbeddedMetadata;
+    use fulcrum_os::ManualClock;
     use fulcrum_types::{Mode, NodeId};
     use std::time::Duration;
 

@@ -73,13 +73,13 @@ async fn remove(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::ManualClock;
     use fulcrum_api::wire::internal::GroupLosses;
     use fulcrum_api::wire::v1::failover_report_response::Certificate;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_metadata::{ClusterStore, Revision};
+    use fulcrum_os::ManualClock;
     use fulcrum_server::routing::GroupClient;
     use fulcrum_server::routing::RoutingTable;
     use fulcrum_types::{

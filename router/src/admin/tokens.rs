@@ -2,11 +2,11 @@
 //! of it by watching the metadata store.
 
 use crate::admin::{AdminService, invalid, store_error};
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::secret::{Secret, TokenId};
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::rights::Grant;
 use fulcrum_metadata::TokenRecord;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::RequestError;
 use tonic::Status;
 

@@ -4,8 +4,8 @@
 //! mark is the lowest sequence number still in flight. Groups accept an id with a mark for at least 30 minutes after it
 //! was issued, so the router takes a new id long before that.
 
-use fulcrum_api::clock::Clock;
-use fulcrum_api::entropy::random_u64;
+use fulcrum_os::clock::Clock;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::{ClientId, IdempotencyKey, Operation, Sequence, WriteRequest};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

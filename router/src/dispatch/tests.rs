@@ -1,10 +1,10 @@
 //! Tests of requests that end, or change their group, without a shard-node.
 
 use super::*;
-use fulcrum_api::SystemClock;
 use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
+use fulcrum_os::SystemClock;
 use fulcrum_server::routing::{AttemptError, RequestOwner};
 use fulcrum_types::{
     Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query,

@@ -26,7 +26,7 @@ use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{RequestKind, into_answer};
 use fulcrum_types::{
     Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
-    Receipt, RequestError, ScanQuery, Selection, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    Receipt, RequestError, ScanQuery, Selection, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use futures::FutureExt;
 use queues::QueueId;
@@ -224,7 +224,7 @@ impl Waiter {
     }
 
     /// Returns the key of the newest entry that is older than the client's own.
-    fn predecessor(&self, mut entries: Vec<(Bytes, Versioned)>) -> Option<Bytes> {
+    fn predecessor(&self, mut entries: Vec<(Bytes, VersionedValue)>) -> Option<Bytes> {
         entries.retain(|(key, _)| *key != self.entry_key);
         if let Some(own) = self.entry {
             entries.retain(|(_, entry)| entry.version < own.version);
@@ -301,7 +301,7 @@ impl Waiter {
     }
 
     /// Reads the first keys of a range in the lock's slot.
-    async fn read(&self, range: KeyRange, limit: u32) -> Result<(Vec<(Bytes, Versioned)>, Receipt), RequestError> {
+    async fn read(&self, range: KeyRange, limit: u32) -> Result<(Vec<(Bytes, VersionedValue)>, Receipt), RequestError> {
         let scan = ScanQuery { keys_only: true, ..ScanQuery::new(range, limit, limit * ROW_BYTES) };
         let mut read = ReadRequest::new(Level::Linearizable, Query::Scan(scan));
         read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.key)).collect()));

@@ -26,9 +26,9 @@ pub(crate) use run::durability;
 use failover::Failover;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{
-    Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadAnswer, ReadId, ReadWanted, Replica, Restored,
+    Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadAnswer, ReadId, ReadWanted, Replica, RestoredState,
 };
-use fulcrum_storage::{Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
+use fulcrum_storage::{AnnotatedEntry, Generation, GroupStore, LogBase, OpenedGroup, StorageError};
 use fulcrum_types::{
     BootId, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
 };
@@ -85,7 +85,7 @@ pub(crate) struct LogStart {
     pub(crate) reverted: bool,
     /// The node could not compare its disk version with the metadata store yet.
     pub(crate) unchecked: bool,
-    /// See [`Restored::dropped_tail`].
+    /// See [`RestoredState::dropped_tail`].
     pub(crate) dropped_tail: u64,
     /// Index of the last entry that was applied to the stored state.
     pub(crate) applied: Index,
@@ -127,7 +127,7 @@ impl ReplicatedLog {
         opened: OpenedGroup,
         start: &LogStart,
         now: Now,
-        make_core: impl FnOnce(Restored) -> Box<dyn Replica + Send>,
+        make_core: impl FnOnce(RestoredState) -> Box<dyn Replica + Send>,
     ) -> Self {
         let OpenedGroup { storage, hard_state, base, log, evicted } = opened;
         let starts = hard_state.as_ref().map_or(&[][..], |state| &state.epoch_starts);
@@ -136,7 +136,7 @@ impl ReplicatedLog {
         let unapplied: VecDeque<Entry> = log.iter().filter(is_unapplied).cloned().collect();
         let reverted_from = hard_state.as_ref().map_or(DataId::ZERO, |state| state.reverted_from);
 
-        let core = make_core(Restored {
+        let core = make_core(RestoredState {
             boot: start.boot,
             data: start.data,
             reverted: start.reverted,
@@ -350,7 +350,7 @@ impl ReplicatedLog {
         io: &'a NodeIo,
         first: Index,
         last: Index,
-    ) -> Result<impl Iterator<Item = Result<Noted, StorageError>> + use<'a>, StorageError> {
+    ) -> Result<impl Iterator<Item = Result<AnnotatedEntry, StorageError>> + use<'a>, StorageError> {
         self.store.entries(&io.store, first, last)
     }
 

@@ -44,7 +44,7 @@ use crate::kv::{Forgotten, Tick};
 use crate::log::ReplicaFault;
 use disk_version::DiskVersion;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
-use fulcrum_replication::{Input, Message, Options, Replica, Restored};
+use fulcrum_replication::{Input, Message, Options, Replica, RestoredState};
 use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, Space, StorageError, Store};
 use fulcrum_types::{Answered, BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
 use hosted::HostedReplica;
@@ -52,7 +52,7 @@ use quiescence::Quiescence;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Creates the protocol core of a replica.
-pub type Cores = Box<dyn Fn(Options, Restored, Now) -> Box<dyn Replica + Send> + Send>;
+pub type Cores = Box<dyn Fn(Options, RestoredState, Now) -> Box<dyn Replica + Send> + Send>;
 
 /// Boot parameters of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

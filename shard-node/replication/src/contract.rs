@@ -11,7 +11,7 @@ mod status;
 
 pub use effect::{Divergence, Effect, LogChange, ProposalError, ReadAnswer, ReadError, ReadPermit};
 pub use input::{
-    CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, Restored, SnapshotChunk, SnapshotMeta,
+    CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState, SnapshotChunk, SnapshotMeta,
     TransferId,
 };
 pub use message::{Header, Message};

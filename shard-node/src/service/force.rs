@@ -86,7 +86,7 @@ fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<Nod
 mod tests {
     use super::*;
     use fulcrum_replication::ordered::OrderedReplica;
-    use fulcrum_replication::{Options, ProbedReplica, Replica, Restored};
+    use fulcrum_replication::{Options, ProbedReplica, Replica, RestoredState};
     use fulcrum_types::{BootId, DataId, Index, Mode, Mono, Now, ReplicatedTime};
 
     fn member(node: u64, data: u64) -> Member {
@@ -100,7 +100,7 @@ mod tests {
     /// Returns the status of n3, a learner in a group on n1, n2 and n3. Only n2 has reported its log.
     fn learner(in_sync: Vec<Member>, n2_ends_at: u64) -> Status {
         let now = Now { mono: Mono(1), wall_ms: 1 };
-        let restored = Restored {
+        let restored = RestoredState {
             boot: BootId(1),
             data: DataId(3),
             reverted: false,

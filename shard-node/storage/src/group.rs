@@ -34,13 +34,13 @@ pub struct OpenedGroup {
     pub base: LogBase,
     /// The retained log, without gaps.
     pub log: Vec<Entry>,
-    /// See [`fulcrum_replication::Restored::evicted`].
+    /// See [`fulcrum_replication::RestoredState::evicted`].
     pub evicted: Vec<(Index, usize)>,
 }
 
 /// What remains of a group that is removed from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum KeptRecords {
     /// Keep the loss certificates, because the group still exists on other nodes.
     Certificates,
     /// Keep nothing, because the group was deleted from the cluster.
@@ -129,14 +129,14 @@ impl GroupStore {
     /// Returns the group in the same state as if it were opened on an empty disk.
     pub fn reset(store: &mut Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
         let is_intact = certificates::certificates(store, group).is_ok();
-        Self::remove(store, group, if is_intact { Kept::Certificates } else { Kept::Nothing });
+        Self::remove(store, group, if is_intact { KeptRecords::Certificates } else { KeptRecords::Nothing });
         Self::open(store, group)
     }
 
     /// Removes all records of a group, except those that `kept` names. It reads nothing.
-    pub fn remove(store: &mut Store, group: GroupId, kept: Kept) {
+    pub fn remove(store: &mut Store, group: GroupId, kept: KeptRecords) {
         for space in Space::ALL {
-            let is_kept = space == Space::Certificates && kept == Kept::Certificates;
+            let is_kept = space == Space::Certificates && kept == KeptRecords::Certificates;
             if !is_kept {
                 store.clear(space, group_range(group));
             }

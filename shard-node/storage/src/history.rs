@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// A log entry and its annotation, if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Noted {
+pub struct AnnotatedEntry {
     /// The entry.
     pub entry: Entry,
     /// The annotation that the state machine wrote for the entry.
@@ -64,13 +64,13 @@ impl GroupStore {
         store: &'a Store,
         first: Index,
         last: Index,
-    ) -> Result<impl Iterator<Item = Result<Noted, StorageError>> + use<'a>, StorageError> {
+    ) -> Result<impl Iterator<Item = Result<AnnotatedEntry, StorageError>> + use<'a>, StorageError> {
         let mut annotations: BTreeMap<Index, Bytes> = annotations::annotations(store, self.group(), first, last)?;
         let entries = self.log.entries(store, first, last)?;
         Ok(entries.map(move |entry| {
             let entry = entry?;
             let annotation = annotations.remove(&entry.position.index);
-            Ok(Noted { entry, annotation })
+            Ok(AnnotatedEntry { entry, annotation })
         }))
     }
 }

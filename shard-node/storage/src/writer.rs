@@ -142,7 +142,7 @@ fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Mainten
     if has_dropped_tail {
         tracing::warn!(
             "dropped an unreadable write at the end of the journal, which is normal after a power loss; \
-             the replicas compare their logs with those of their peers bytes_before they take part in an election"
+             the replicas compare their logs with those of their peers before they take part in an election"
         );
         // The checkpoint stores this record before the journal is emptied, so no later crash can hide the loss.
         note_dropped_tail(&mut changes, entropy::random_u64());

@@ -15,8 +15,8 @@ use fulcrum_test_support::cluster::{Cluster, Member};
 use fulcrum_test_support::process::Signal;
 use fulcrum_test_support::wait::until;
 
-use crate::cluster::repair;
 use super::prometheus::Prometheus;
+use crate::cluster::repair;
 use crate::process::{self, Background, succeeds};
 
 const SYNC: &str = "check-sync";

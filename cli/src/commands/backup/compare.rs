@@ -12,7 +12,7 @@ use crate::exit::CliError;
 use crate::outage::retry;
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
-use fulcrum_client::{Client, Keyspace, Row, Versioned};
+use fulcrum_client::{Client, Keyspace, Row, VersionedValue};
 use fulcrum_types::Version;
 use futures::{Stream, TryStreamExt, stream};
 use serde::Serialize;
@@ -83,7 +83,7 @@ impl Differences {
         self.add_example(key, "is not in the backup");
     }
 
-    fn in_both(&mut self, record: &KeyValueRecord, found: &Versioned, continued: Option<Version>) {
+    fn in_both(&mut self, record: &KeyValueRecord, found: &VersionedValue, continued: Option<Version>) {
         let has_same_expiry = record.expires_at_ms == found.expires_at_ms;
         if record.value == found.value && has_same_expiry {
             self.same += 1;

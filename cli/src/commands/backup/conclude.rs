@@ -6,8 +6,8 @@ use crate::backup::storage::Directory;
 use crate::backup::{Manifest, series, writer};
 use crate::context::{note, show_plan};
 use crate::exit::{CliError, OrFail};
-use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::Client;
+use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 
 /// Reads a new backup back, and records it in the cluster if it has all keyspaces. `began` is its start.

@@ -24,9 +24,9 @@ use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, Numbered
 use crate::outage::{OUTAGE, retry};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible, words};
 use crate::stop_signals::StopSignals;
-use fulcrum_api::clock::{Clock, SystemClock};
 use fulcrum_client::{Admin, Client, Error, PlacementChange, v1};
 use fulcrum_cluster::restore_progress::Field;
+use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Version;
 use serde_json::{Value, json};
 use std::cell::Cell;

@@ -1,7 +1,7 @@
 //! Results of transactions and snapshots.
 
 use bytes::Bytes;
-use fulcrum_types::{Receipt, TransactionId, TransactionValues, Version, Versioned};
+use fulcrum_types::{Receipt, TransactionId, TransactionValues, Version, VersionedValue};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -65,9 +65,9 @@ pub struct PhaseTimes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// One item per requested key, in the same order. `None` if the key had no value.
-    pub values: Vec<Option<Versioned>>,
+    pub values: Vec<Option<VersionedValue>>,
     /// The keys and values of each requested range, in the same order.
-    pub ranges: Vec<Vec<(Bytes, Versioned)>>,
+    pub ranges: Vec<Vec<(Bytes, VersionedValue)>>,
     /// One receipt per group.
     pub receipts: Vec<Receipt>,
 }

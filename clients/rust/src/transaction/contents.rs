@@ -9,13 +9,13 @@ use crate::error::Error;
 use bytes::Bytes;
 use fulcrum_types::{
     CommitRequest, Condition, InKeyspace, KeyCondition, KeyRange, KeyWrite, Mutation, NamedKey, Observed, Priority,
-    RangeRead, Receipt, SessionToken, TransactionId, TransactionValues, Version, Versioned,
+    RangeRead, Receipt, SessionToken, TransactionId, TransactionValues, Version, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Keys with their values.
-pub(super) type Rows = Vec<(Bytes, Versioned)>;
+pub(super) type Rows = Vec<(Bytes, VersionedValue)>;
 
 /// The reads, conditions and writes of one attempt.
 #[derive(Default)]
@@ -75,14 +75,14 @@ impl AttemptContents {
     }
 
     /// Like [`Self::value`], with the version.
-    pub(super) fn versioned(&mut self, key: &NamedKey) -> Result<Option<Versioned>, Error> {
+    pub(super) fn versioned(&mut self, key: &NamedKey) -> Result<Option<VersionedValue>, Error> {
         let stored = self.reads.get(key).and_then(|observed| observed.value.clone());
         self.value_over(key, stored)
     }
 
     /// Returns the rows that the transaction sees in a range whose rows before the transaction are `stored`.
     pub(super) fn rows_over(&mut self, keyspace: &str, range: &KeyRange, stored: Rows) -> Result<Rows, Error> {
-        let mut rows: BTreeMap<Bytes, Versioned> = stored.into_iter().collect();
+        let mut rows: BTreeMap<Bytes, VersionedValue> = stored.into_iter().collect();
         for key in self.written_in(keyspace, range) {
             let stored = rows.remove(&key.what);
             if let Some(value) = self.value_over(&key, stored)? {
@@ -93,7 +93,7 @@ impl AttemptContents {
     }
 
     /// Applies the buffered write of a key to its stored value. A written value has version 0 and no expiry.
-    fn value_over(&mut self, key: &NamedKey, stored: Option<Versioned>) -> Result<Option<Versioned>, Error> {
+    fn value_over(&mut self, key: &NamedKey, stored: Option<VersionedValue>) -> Result<Option<VersionedValue>, Error> {
         let value = match self.mutation(key) {
             None => return Ok(stored),
             Some(&Mutation::Increment { by, .. }) => match increment::add(stored.as_ref().map(|old| &old.value), by) {
@@ -105,7 +105,7 @@ impl AttemptContents {
             },
             Some(mutation) => mutation.value().cloned(),
         };
-        Ok(value.map(|value| Versioned { value, version: Version(0), expires_at_ms: 0 }))
+        Ok(value.map(|value| VersionedValue { value, version: Version(0), expires_at_ms: 0 }))
     }
 }
 

@@ -100,7 +100,7 @@ pub(super) fn combine(earlier: &Mutation, later: Mutation, read: Option<&Observe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Version, Versioned};
+    use fulcrum_types::{Version, VersionedValue};
 
     const SECOND: Option<Duration> = Some(Duration::from_secs(1));
     const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
@@ -135,7 +135,7 @@ mod tests {
     fn an_overwritten_bound_is_checked_against_the_read_value() {
         let overwrite = |read| combine(&increment(-1, None, Some(0)), Mutation::Delete, read);
         let version = Version(1);
-        let one = Observed { version, value: Some(Versioned { value: "1".into(), version, expires_at_ms: 0 }) };
+        let one = Observed { version, value: Some(VersionedValue { value: "1".into(), version, expires_at_ms: 0 }) };
         let absent = Observed { version, value: None };
         assert_eq!(overwrite(Some(&one)).unwrap(), CombinedWrite { mutation: Mutation::Delete, bounds_hold: true });
         assert_eq!(overwrite(Some(&absent)).unwrap(), CombinedWrite { mutation: Mutation::Delete, bounds_hold: false });

@@ -4,7 +4,7 @@ use crate::support::{Reaction, connected};
 use fulcrum_api::wire::v1;
 use fulcrum_client::{Error, ErrorAction, RequestError, WatchEvent, WatchPosition, WatchToken};
 use fulcrum_types::{
-    Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, ReplicatedTime, SlotSet, Version, Versioned,
+    Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, ReplicatedTime, SlotSet, Version, VersionedValue,
 };
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn reported(index: u64, puts: u32) -> v1::WatchResponse {
         ordinal,
         time: ReplicatedTime(9),
         key: "a".into(),
-        kind: ChangeKind::Put(Versioned {
+        kind: ChangeKind::Put(VersionedValue {
             value: format!("{index}.{ordinal}").into(),
             version: Version(index),
             expires_at_ms: 0,

@@ -7,7 +7,7 @@
 use super::explain::own_certificate;
 use super::pem;
 use crate::config::{ConfigError, invalid};
-use crate::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;

@@ -1,7 +1,7 @@
 //! Assigns span ids, decides which requests start a trace, and passes completed spans to the exporter.
 
 use super::{FinishedSpan, Span, SpanSide};
-use crate::entropy::random_u64;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::TraceContext;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! Open spans, which still collect data, and the records of completed spans.
 
 use super::{Recorder, follow};
-use crate::clock::Anchor;
+use fulcrum_os::clock::Anchor;
 use fulcrum_types::{RequestError, TraceContext};
 use std::borrow::Cow;
 use std::time::SystemTime;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use fulcrum_cluster::key::validate_write;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_types::{
-    Answer, GroupId, IdempotencyKey, Mutation, Operation, RequestError, SessionToken, Siblings, Versioned, WriteOp,
-    WriteOutcome, WriteRequest,
+    Answer, GroupId, IdempotencyKey, Mutation, Operation, RequestError, SessionToken, Siblings, VersionedValue,
+    WriteOp, WriteOutcome, WriteRequest,
 };
 
 /// A decoded put, delete or increment.
@@ -110,8 +110,8 @@ pub struct KeyValues {
     pub context: Bytes,
 }
 
-impl From<Option<Versioned>> for KeyValues {
-    fn from(value: Option<Versioned>) -> Self {
+impl From<Option<VersionedValue>> for KeyValues {
+    fn from(value: Option<VersionedValue>) -> Self {
         Self { value: value.map(Into::into), ..Self::default() }
     }
 }

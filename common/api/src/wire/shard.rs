@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_keys_and_values_of_a_read_travel_beside_its_result() {
-        let value = Versioned { value: "secret".into(), version: Version(3), expires_at_ms: 0 };
+        let value = VersionedValue { value: "secret".into(), version: Version(3), expires_at_ms: 0 };
         let sibling = Sibling { value: "secret".into(), ..Sibling::default() };
         let object = Siblings { values: vec![sibling.clone(), sibling], context: "secret".into() };
         let rows = vec![("secret".into(), value.clone())];

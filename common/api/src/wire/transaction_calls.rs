@@ -416,7 +416,7 @@ mod tests {
     use bytes::Bytes;
     use fulcrum_types::{
         AbortCause, Epoch, Index, Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Observed, Pending, Role,
-        StalenessBasis, TransactionInfo, Versioned,
+        StalenessBasis, TransactionInfo, VersionedValue,
     };
     use std::fmt::Debug;
     use std::time::Duration;
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn responses_survive_a_round_trip() {
-        let value = Versioned { value: key(), version: Version(1), expires_at_ms: 2 };
+        let value = VersionedValue { value: key(), version: Version(1), expires_at_ms: 2 };
         let seen = |value| Observed { version: Version(1), value };
         survives::<_, v1::TransactionReadResponse>(TransactionValues {
             observed: vec![seen(Some(value.clone())), seen(None)],

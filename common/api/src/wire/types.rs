@@ -6,7 +6,8 @@ use bytes::Bytes;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
     ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, Level, LogPosition, LoweredBy, MapVersion, Mode,
-    Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, Versioned, WriteOp, WriteOutcome,
+    Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, VersionedValue, WriteOp,
+    WriteOutcome,
 };
 use std::time::Duration;
 
@@ -335,13 +336,13 @@ pub fn condition(wire: Option<v1::Condition>) -> Condition {
     }
 }
 
-impl From<Versioned> for v1::Value {
-    fn from(value: Versioned) -> Self {
+impl From<VersionedValue> for v1::Value {
+    fn from(value: VersionedValue) -> Self {
         Self { value: value.value, version: value.version.0, expires_at_ms: value.expires_at_ms, written_at_ms: 0 }
     }
 }
 
-impl From<v1::Value> for Versioned {
+impl From<v1::Value> for VersionedValue {
     fn from(wire: v1::Value) -> Self {
         Self { value: wire.value, version: Version(wire.version), expires_at_ms: wire.expires_at_ms }
     }

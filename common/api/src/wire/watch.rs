@@ -104,7 +104,7 @@ impl TryFrom<v1::Change> for Change {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use fulcrum_types::{LogPosition, Versioned};
+    use fulcrum_types::{LogPosition, VersionedValue};
 
     fn position(index: u64) -> LogPosition {
         LogPosition::new(3, index)
@@ -112,7 +112,7 @@ mod tests {
 
     fn changes() -> Vec<Change> {
         let kinds = [
-            ChangeKind::Put(Versioned { value: Bytes::from_static(b"v"), version: Version(7), expires_at_ms: 9 }),
+            ChangeKind::Put(VersionedValue { value: Bytes::from_static(b"v"), version: Version(7), expires_at_ms: 9 }),
             ChangeKind::Delete { version: Version(7) },
             ChangeKind::Expire { version: Version(4) },
         ];

@@ -10,7 +10,7 @@ use crate::conformance::{Subject, next, put, succeeded};
 use crate::etcd::{EtcdConfig, EtcdMetadata};
 use crate::{Metadata, Op, Revision, WatchError};
 use async_trait::async_trait;
-use fulcrum_api::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::etcd::Etcd;
 use fulcrum_types::Mono;
 use futures::StreamExt;

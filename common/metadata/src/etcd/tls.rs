@@ -9,7 +9,7 @@ use etcd_client::{Certificate, Identity, TlsOptions};
 use fulcrum_api::config::{ConfigError, invalid};
 use fulcrum_api::error::chain_of;
 use fulcrum_api::tls::pem::{CERTIFICATE, KEY, certificates, read};
-use fulcrum_api::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use tonic::transport::Endpoint;
 
 /// TLS options for a connection. `None` if the connection is not encrypted.

@@ -8,8 +8,8 @@ use crate::{
     WatchStream,
 };
 use async_trait::async_trait;
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::wire::internal::{RelayWatchRequest, Relayed};
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::codec;
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;

@@ -6,10 +6,10 @@ use crate::{
     Revision, TxnOutcome, WatchStream, store_file,
 };
 use async_trait::async_trait;
-use fulcrum_api::ManualClock;
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeerServer;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::{ClusterId, NodeInfo};
+use fulcrum_os::ManualClock;
 use fulcrum_types::{Mode, NodeId};
 use futures::StreamExt;
 use std::path::Path;

@@ -4,7 +4,7 @@ use super::guard::GuardState;
 use super::saved::mark_revision;
 use super::{count, file, revision_of};
 use crate::{Compare, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use fulcrum_api::entropy::random_u64;
+use fulcrum_os::entropy::random_u64;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -10,7 +10,7 @@ use super::copy::StoreCopy;
 use super::{Keys, find, revision_of};
 use crate::{Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use bytes::Bytes;
-use fulcrum_api::entropy::random_u64;
+use fulcrum_os::entropy::random_u64;
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u32 = 1;

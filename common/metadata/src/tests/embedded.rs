@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::conformance::Subject;
-use fulcrum_api::clock::Clock;
+use fulcrum_os::clock::Clock;
 use fulcrum_types::Mono;
 use tempfile::TempDir;
 

@@ -1,7 +1,7 @@
 //! Audit entries of actions that succeed, fail, are rejected, are abandoned by their client, or cannot be logged.
 
 use super::*;
-use fulcrum_api::SystemClock;
+use fulcrum_os::SystemClock;
 use serde_json::json;
 use std::path::Path;
 

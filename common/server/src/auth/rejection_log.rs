@@ -5,8 +5,8 @@
 
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::metrics::Metrics;
-use fulcrum_api::clock::Clock;
 use fulcrum_api::secret::TokenId;
+use fulcrum_os::clock::Clock;
 use fulcrum_types::RequestError;
 use parking_lot::Mutex;
 use prometheus::IntCounterVec;

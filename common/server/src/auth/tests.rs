@@ -4,12 +4,12 @@
 use super::*;
 use crate::metrics::Metrics;
 use bytes::Bytes;
-use fulcrum_api::ManualClock;
 use fulcrum_api::secret::TokenId;
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_cluster::rights::Scope;
 use fulcrum_metadata::Revision;
 use fulcrum_metadata::{TokenRecord, TokenTable};
+use fulcrum_os::ManualClock;
 use fulcrum_types::{Now, RequestError, Right};
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;

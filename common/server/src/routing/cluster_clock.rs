@@ -8,9 +8,9 @@
 //! The same polls measure the round-trip time to each node.
 
 use super::{Backends, RoutingTable};
-use fulcrum_api::Clock;
 use fulcrum_api::wire::internal::GroupTimesRequest;
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
+use fulcrum_os::Clock;
 use fulcrum_types::{Mono, NodeId, Now};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -169,7 +169,7 @@ impl ClusterClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::ManualClock;
+    use fulcrum_os::ManualClock;
 
     const HOUR_MS: u64 = 3_600_000;
     const WALL_MS: u64 = 1_800_000_000_000;

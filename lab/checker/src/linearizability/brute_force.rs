@@ -1,7 +1,7 @@
 //! A brute-force linearizability check, for histories of a few operations. It tries every order of every subset that
 //! contains all operations known to have taken effect. It shares no code with the real checker.
 
-use crate::history::{Call, Condition, Operation, Outcome, Seen, ValueId};
+use crate::history::{Call, Condition, ObservedValue, Operation, Outcome, ValueId};
 use fulcrum_types::Index;
 
 /// Whether the operations have a legal order. All must be on one key and at level `linearizable`.
@@ -80,10 +80,12 @@ fn is_legal(order: &[&Operation]) -> bool {
     known.windows(2).all(|pair| pair[0] < pair[1])
 }
 
-fn matches(seen: Seen, value: Option<ValueId>, versions: &mut [Option<Index>]) -> bool {
+fn matches(seen: ObservedValue, value: Option<ValueId>, versions: &mut [Option<Index>]) -> bool {
     match seen {
-        Seen::Absent => value.is_none(),
-        Seen::Present { value: v, version } => value == Some(v) && version.is_none_or(|version| fix(versions, version)),
+        ObservedValue::Absent => value.is_none(),
+        ObservedValue::Present { value: v, version } => {
+            value == Some(v) && version.is_none_or(|version| fix(versions, version))
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! operations that cannot affect the result.
 
 use super::register::Action;
-use crate::history::{Call, Condition, Operation, Outcome, Seen, ValueId};
+use crate::history::{Call, Condition, ObservedValue, Operation, Outcome, ValueId};
 use fulcrum_types::{Index, Level};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,13 +126,13 @@ impl Evidence {
         evidence
     }
 
-    fn observe(&mut self, seen: Option<Seen>, refused: Option<Condition>) {
+    fn observe(&mut self, seen: Option<ObservedValue>, refused: Option<Condition>) {
         if let Some(Condition::ValueIs(value)) = refused {
             self.values.insert(value);
         }
         match (seen, refused) {
-            (Some(Seen::Absent), _) | (None, Some(Condition::Exists)) => self.absence = true,
-            (Some(Seen::Present { value, version }), _) => {
+            (Some(ObservedValue::Absent), _) | (None, Some(Condition::Exists)) => self.absence = true,
+            (Some(ObservedValue::Present { value, version }), _) => {
                 self.values.insert(value);
                 if let Some(version) = version {
                     self.versions.insert(version, value);

@@ -3,7 +3,7 @@
 //! Each write of a key must have a greater version than the previous one. Most responses contain a version. If a
 //! write's response does not, its version stays unknown until another response determines it.
 
-use crate::history::{Condition, Seen, ValueId};
+use crate::history::{Condition, ObservedValue, ValueId};
 use fulcrum_types::Index;
 
 /// The state of the register between two operations.
@@ -23,7 +23,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Action {
     /// Observes the register and changes nothing: a read, or a compare-and-set whose condition did not hold.
-    Observe { seen: Option<Seen>, refused: Option<Condition> },
+    Observe { seen: Option<ObservedValue>, refused: Option<Condition> },
     /// Changes the register.
     Write {
         condition: Option<Condition>,
@@ -61,11 +61,11 @@ impl State {
         }
     }
 
-    fn observe(self, seen: Option<Seen>, refused: Option<Condition>, ranked: &[Index]) -> Transition {
+    fn observe(self, seen: Option<ObservedValue>, refused: Option<Condition>, ranked: &[Index]) -> Transition {
         let known = match seen {
             None => Some(self),
-            Some(Seen::Absent) if self.value.is_none() => Some(self),
-            Some(Seen::Present { value, version }) if self.value == Some(value) => match version {
+            Some(ObservedValue::Absent) if self.value.is_none() => Some(self),
+            Some(ObservedValue::Present { value, version }) if self.value == Some(value) => match version {
                 Some(version) => self.settle(version, ranked),
                 None => Some(self),
             },

@@ -24,7 +24,7 @@
 
 use super::prepare::{KeyHistory, Op};
 use super::register::{Action, State, Transition};
-use crate::history::Seen;
+use crate::history::ObservedValue;
 use std::collections::HashSet;
 
 /// One way in which the operations so far can have taken effect.
@@ -201,7 +201,7 @@ impl Searcher<'_> {
         let too_late = |version| version <= state.floor && state.version != Some(version);
         let mut open = self.open.iter().copied();
         open.find(|&op| match self.op(op).action {
-            Action::Observe { seen: Some(Seen::Present { version: Some(v), .. }), .. } => {
+            Action::Observe { seen: Some(ObservedValue::Present { version: Some(v), .. }), .. } => {
                 too_late(v) && !configuration.done.contains(&op)
             }
             _ => false,

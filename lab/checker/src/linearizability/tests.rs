@@ -2,7 +2,7 @@
 //! random histories.
 
 use super::*;
-use crate::history::{Call, Condition, Outcome, Seen, ValueId};
+use crate::history::{Call, Condition, ObservedValue, Outcome, ValueId};
 use crate::testing::*;
 use fastrand::Rng;
 use fulcrum_types::Level;
@@ -50,7 +50,7 @@ fn two_successes_of_create_if_absent_are_found() {
 fn a_read_of_a_failed_write_is_found() {
     let failed = op((0, 10), Call::Put(ValueId(1)), Outcome::Failed);
     assert!(!is_linearizable([failed.clone(), get((20, 30), present(1, 5))]));
-    assert!(is_linearizable([failed, get((20, 30), Seen::Absent)]));
+    assert!(is_linearizable([failed, get((20, 30), ObservedValue::Absent)]));
 }
 
 #[test]
@@ -110,10 +110,10 @@ fn an_unknown_write_has_only_one_version() {
 #[test]
 fn an_unknown_delete_explains_a_missing_value_only_once() {
     let unknown_delete = op((0, 0), Call::Delete, Outcome::Unknown).by(9);
-    let vanishes = [put((10, 20), 1, 5), get((30, 40), Seen::Absent)];
+    let vanishes = [put((10, 20), 1, 5), get((30, 40), ObservedValue::Absent)];
     assert!(!is_linearizable(vanishes.clone()));
     assert!(is_linearizable(vanishes.clone().into_iter().chain([unknown_delete.clone()])));
-    let twice = [put((50, 60), 2, 8), get((70, 80), Seen::Absent)];
+    let twice = [put((50, 60), 2, 8), get((70, 80), ObservedValue::Absent)];
     let once_only = vanishes.clone().into_iter().chain(twice.clone()).chain([unknown_delete.clone()]);
     assert!(!is_linearizable(once_only));
     let two = vanishes.into_iter().chain(twice).chain([unknown_delete.clone(), unknown_delete]);
@@ -126,12 +126,12 @@ fn a_failed_condition_must_match_the_state_of_the_key() {
     let wrote = put((0, 10), 1, 5);
     assert!(!is_linearizable([wrote.clone(), refused(None)]), "the condition held");
     assert!(is_linearizable([wrote.clone(), put((0, 10), 2, 6), refused(None)]));
-    assert!(!is_linearizable([wrote, put((0, 10), 2, 6), refused(Some(Seen::Absent))]));
+    assert!(!is_linearizable([wrote, put((0, 10), 2, 6), refused(Some(ObservedValue::Absent))]));
 }
 
 #[test]
 fn weaker_reads_are_not_checked() {
-    let eventual = get_at(Level::Eventual, (40, 50), Seen::Absent);
+    let eventual = get_at(Level::Eventual, (40, 50), ObservedValue::Absent);
     assert!(is_linearizable([put((0, 10), 1, 5), eventual]));
 }
 
@@ -145,7 +145,7 @@ fn a_search_that_exceeds_its_budget_is_undecided() {
     let without_versions =
         |i: u64| Operation { outcome: Outcome::Written { version: None }, ..put((0, 100), i, 0).by(i) };
     let writes = (1..=24).map(without_versions);
-    let reads = [op((200, 210), Call::Get(Level::Linearizable), Outcome::Read(Seen::Absent))];
+    let reads = [op((200, 210), Call::Get(Level::Linearizable), Outcome::Read(ObservedValue::Absent))];
     let report = check_within(&history(writes.chain(reads)), 1_000);
     assert!(matches!(report.verdict(), Verdict::Undecided { .. }));
 }
@@ -208,8 +208,8 @@ impl Atomic {
         }
     }
 
-    fn seen(&self) -> Seen {
-        self.state.map_or(Seen::Absent, |(value, version)| Seen::Present {
+    fn seen(&self) -> ObservedValue {
+        self.state.map_or(ObservedValue::Absent, |(value, version)| ObservedValue::Present {
             value: ValueId(value),
             version: self.versions.then_some(Index(version)),
         })
@@ -244,9 +244,9 @@ impl Atomic {
         let value = 1 + self.rng.u64(..4);
         let version = 1 + self.rng.u64(..10);
         let other = if self.rng.u64(..4) == 0 {
-            Seen::Absent
+            ObservedValue::Absent
         } else {
-            Seen::Present { value: ValueId(value), version: self.versions.then_some(Index(version)) }
+            ObservedValue::Present { value: ValueId(value), version: self.versions.then_some(Index(version)) }
         };
         let outcome = &mut operations[at].outcome;
         match outcome {

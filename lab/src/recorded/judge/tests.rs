@@ -48,17 +48,19 @@ fn three_writes(second_index: u64, third_index: u64) -> ClientLog {
     log
 }
 
-fn finals(of: &[u64]) -> BTreeMap<Bytes, Seen> {
+fn finals(of: &[u64]) -> BTreeMap<Bytes, ObservedValue> {
     let versions = BTreeMap::from([(10, 5), (30, 6), (50, 7)]);
     let one = |at: &u64| {
-        let seen =
-            Seen::Present { value: ValueId::of(format!("value {at}").as_bytes()), version: Some(Index(versions[at])) };
+        let seen = ObservedValue::Present {
+            value: ValueId::of(format!("value {at}").as_bytes()),
+            version: Some(Index(versions[at])),
+        };
         (Bytes::from(format!("key {at}")), seen)
     };
     of.iter().map(one).collect()
 }
 
-fn judged(history: &History, finals: BTreeMap<Bytes, Seen>) -> KeyspaceChecks {
+fn judged(history: &History, finals: BTreeMap<Bytes, ObservedValue>) -> KeyspaceChecks {
     let health = ClusterHealth { status: status(), certificates: Vec::new(), problem: None, took: Duration::ZERO };
     keyspace("k", Mode::Sync, history, &finals, &health)
 }
@@ -92,7 +94,7 @@ fn a_lost_write_is_found_in_the_log_and_in_the_final_values() {
 fn a_stale_read_is_not_linearizable() {
     let mut reader = ClientLog::new(ClientId(2));
     let ticket = reader.begin(100, "key 50".into(), Call::Get(Level::Linearizable));
-    reader.end(ticket, 110, Outcome::Read(Seen::Absent), None);
+    reader.end(ticket, 110, Outcome::Read(ObservedValue::Absent), None);
     let history = History::merge([three_writes(6, 7), reader]);
     let judged = judged(&history, finals(&[10, 30, 50]));
     assert!(broken(&judged).contains(&"linearizable"), "{judged:?}");

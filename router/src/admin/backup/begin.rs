@@ -9,10 +9,10 @@ use super::{
     send_all, to_status,
 };
 use crate::admin::invalid;
-use fulcrum_api::entropy::random_u64;
 use fulcrum_api::wire::backup::points_to_wire;
 use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_os::entropy::random_u64;
 use fulcrum_server::routing::GroupClient;
 use fulcrum_two_phase::cut::{CutAttempt, CutError, is_partition};
 use fulcrum_types::{Cut, CutId, CutOperation, CutStep, GroupId, Participant, RequestError};

@@ -59,7 +59,7 @@ impl CutReader {
     }
 
     /// Replaces intents by their values if their transactions were committed before the cut. Drops all other intents.
-    async fn settle(&self, page: CutPage) -> Result<Vec<(bytes::Bytes, fulcrum_types::Versioned)>, RequestError> {
+    async fn settle(&self, page: CutPage) -> Result<Vec<(bytes::Bytes, fulcrum_types::VersionedValue)>, RequestError> {
         let mut verdicts = Verdicts::default();
         let missing = verdicts.missing(&self.cut, &page, MAX_TRANSACTION_KEYS);
 

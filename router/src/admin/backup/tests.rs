@@ -1,10 +1,10 @@
 //! Tests of cuts with fake groups that answer, return errors or do not respond.
 
 use super::*;
-use fulcrum_api::SystemClock;
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
 use fulcrum_metadata::EmbeddedMetadata;
+use fulcrum_os::SystemClock;
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_types::{
     Answered, CutId, CutIntent, CutPage, Epoch, Fingerprint, Index, Level, MapVersion, Mode, NodeId, Receipt, Role,

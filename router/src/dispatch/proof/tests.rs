@@ -4,13 +4,13 @@ use super::*;
 use crate::dispatch::Dispatch;
 use crate::dispatch::key_issuer::KeyIssuer;
 use crate::metrics::Metrics;
-use fulcrum_api::SystemClock;
 use fulcrum_api::wire::batch::{BatchBuilder, PassthroughMetadata, RequestBatch, ResponseBatch};
 use fulcrum_api::wire::internal::shard_server::{Shard, ShardServer};
 use fulcrum_api::wire::shard::request_from_wire;
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
+use fulcrum_os::SystemClock;
 use fulcrum_server::routing::{Backends, RequestKind, RoutingTable};
 use fulcrum_types::{
     Answer, Answered, Epoch, MapVersion, Mode, Mutation, Query, Receipt, RecordedOutcome, RequestError, WriteOp,

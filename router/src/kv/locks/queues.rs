@@ -1,7 +1,7 @@
 //! Orders the clients that wait for each lock at this router, and limits their number.
 
 use bytes::Bytes;
-use fulcrum_api::entropy::random_u64;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_types::KeyspaceId;
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -3,8 +3,8 @@
 use super::submission::round_deadline;
 use super::*;
 use crate::dispatch::tests::dispatch;
-use fulcrum_api::SystemClock;
 use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_os::SystemClock;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::routing::ClusterClock;
 use std::time::Duration;

@@ -336,7 +336,7 @@ fn open_groups(buffers: &BTreeMap<GroupId, Buffer>, direction: Direction) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Slot, Version, Versioned};
+    use fulcrum_types::{Slot, Version, VersionedValue};
 
     const MIB: usize = 1024 * 1024;
 
@@ -406,7 +406,7 @@ mod tests {
                 if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
                     return (rows, Some(self.direction.before(&self.key(number))));
                 }
-                let value = Versioned { value: self.value.clone(), version: Version(1), expires_at_ms: 0 };
+                let value = VersionedValue { value: self.value.clone(), version: Version(1), expires_at_ms: 0 };
                 rows.extend((number >= self.deleted).then(|| (self.key(number), Some(value).into())));
             }
             (rows, None)

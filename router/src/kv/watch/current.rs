@@ -27,7 +27,7 @@ use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::range::successor;
 use fulcrum_types::{
     Answer, Cursor, KeyRange, Level, LogPosition, Query, ReadRequest, ReplicatedTime, RequestError, ScanQuery,
-    Selection, SlotSet, Versioned,
+    Selection, SlotSet, VersionedValue,
 };
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ const PAGE_BYTES: u32 = 512 * 1024;
 /// The rows of some slots after their last key sent, as of one log entry.
 pub(super) struct CurrentPage {
     slots: SlotSet,
-    rows: Vec<(Bytes, Versioned)>,
+    rows: Vec<(Bytes, VersionedValue)>,
     /// The last key that the page covers. `None` if it covers the rest of the selection.
     through: Option<Bytes>,
     origin: Origin,

@@ -319,7 +319,7 @@ impl WatchTask {
 fn next_report(interval: Duration, groups: usize) -> Instant {
     static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
     let spread = (interval - PROGRESS_MIN) / 4;
-    let random_permille = (fulcrum_api::entropy::random_u64() % 1_000) as u32;
+    let random_permille = (fulcrum_os::entropy::random_u64() % 1_000) as u32;
     let due = Instant::now() + interval - spread / 1_000 * random_permille;
     if spread < PROGRESS_TICK {
         return due;

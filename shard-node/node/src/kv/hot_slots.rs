@@ -12,7 +12,7 @@ use super::replica::LocalReplica;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use fulcrum_types::{
-    Answer, Mono, Mutation, Part, Query, Rate, Slot, Traffic, TransactionAnswer, Versioned, WriteRequest,
+    Answer, Mono, Mutation, Part, Query, Rate, Slot, Traffic, TransactionAnswer, VersionedValue, WriteRequest,
 };
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -215,7 +215,7 @@ impl RequestMeter<'_> {
         }
     }
 
-    fn count_value(&self, key: &[u8], found: Option<&Versioned>) {
+    fn count_value(&self, key: &[u8], found: Option<&VersionedValue>) {
         self.count_key(key, found.map_or(0, |found| found.value.len()));
     }
 

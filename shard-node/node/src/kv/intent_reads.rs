@@ -35,7 +35,7 @@ use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Answer, Answered, Now, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId,
-    TransactionState, Verdict, Versioned,
+    TransactionState, Verdict, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -162,16 +162,16 @@ fn merge_intents(answer: &mut Answer, kind: &ReadKind, committed: Vec<FoundInten
 
 /// Merges committed intents into the rows of a scan.
 fn merge_rows(
-    rows: &mut Vec<(Bytes, Versioned)>,
+    rows: &mut Vec<(Bytes, VersionedValue)>,
     next: &mut Option<Bytes>,
     scan: &ScanQuery,
     committed: Vec<FoundIntent>,
 ) {
-    let mut merged: BTreeMap<Bytes, Versioned> = std::mem::take(rows).into_iter().collect();
+    let mut merged: BTreeMap<Bytes, VersionedValue> = std::mem::take(rows).into_iter().collect();
     for FoundIntent { target, intent } in committed {
         let IntentTarget::Row(key) = target else { continue };
         match intent.becomes.value {
-            Some(value) if scan.keys_only => merged.insert(key, Versioned { value: Bytes::new(), ..value }),
+            Some(value) if scan.keys_only => merged.insert(key, VersionedValue { value: Bytes::new(), ..value }),
             Some(value) => merged.insert(key, value),
             None => merged.remove(&key),
         };

@@ -30,7 +30,7 @@ use crate::leaderless::LeaderlessService;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::HardState;
-use fulcrum_storage::{GroupStore, Kept};
+use fulcrum_storage::{GroupStore, KeptRecords};
 use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
 
 /// Where a replica belongs.
@@ -145,10 +145,10 @@ impl Node {
     /// Deletes a group's data, in one batch. The loss certificates stay while the group exists.
     fn delete_data(&mut self, group: GroupId) {
         let exists = self.context.map.as_ref().is_some_and(|map| may_exist(map, group));
-        let kept = if exists { Kept::Certificates } else { Kept::Nothing };
+        let kept = if exists { KeptRecords::Certificates } else { KeptRecords::Nothing };
         match kept {
-            Kept::Certificates => self.certified.insert(group),
-            Kept::Nothing => self.certified.remove(&group),
+            KeptRecords::Certificates => self.certified.insert(group),
+            KeptRecords::Nothing => self.certified.remove(&group),
         };
         GroupStore::remove(&mut self.context.io.store, group, kept);
     }

@@ -55,7 +55,7 @@ pub struct TransferId(pub u64);
 
 /// Everything that the runner found on disk when the replica started.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub struct RestoredState {
     /// Identifies this incarnation of the node process.
     pub boot: BootId,
     /// Identity of the data. If acknowledged data may be missing, the runner must pass a new id (rule "data id").
@@ -236,7 +236,7 @@ pub enum Input {
         /// The new value of [`super::Options::wait_after_restart`].
         wait_after_restart: bool,
     },
-    /// The runner has made the check that [`Restored::unchecked`] postponed.
+    /// The runner has made the check that [`RestoredState::unchecked`] postponed.
     DiskChecked {
         /// Whether the disk has reverted to an older copy.
         reverted: bool,

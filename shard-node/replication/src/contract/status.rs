@@ -32,7 +32,7 @@ pub struct HardState {
     /// The data id that this replica gave up because its disk had reverted to an older copy, or 0. If all members of
     /// the in-sync set gave up their ids, the replica with the most advanced log becomes primary.
     pub reverted_from: DataId,
-    /// The [`super::Restored::dropped_tail`] after which the log was last known to be complete. While the two differ,
+    /// The [`super::RestoredState::dropped_tail`] after which the log was last known to be complete. While the two differ,
     /// the replica may lack entries that it has acknowledged.
     pub checked_tail: u64,
     /// The last epoch in which this replica stepped down as primary, and the highest index that it may have

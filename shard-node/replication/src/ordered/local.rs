@@ -18,7 +18,9 @@ use super::log::Log;
 use super::replicated_time::GroupTime;
 use super::snapshot::Transfers;
 use super::wall::WallClocks;
-use crate::contract::{Effect, HardState, Header, LogChange, Message, Options, Restored, SnapshotMeta, TransferId};
+use crate::contract::{
+    Effect, HardState, Header, LogChange, Message, Options, RestoredState, SnapshotMeta, TransferId,
+};
 use durability::Durability;
 use epochs::EpochClaims;
 use fulcrum_types::{
@@ -78,7 +80,7 @@ impl Envelope {
 
 impl LocalState {
     /// Restores the state from what the runner has found on disk.
-    pub(super) fn restore(options: Options, mut restored: Restored, now: Now) -> Self {
+    pub(super) fn restore(options: Options, mut restored: RestoredState, now: Now) -> Self {
         let restart = Restart::new(&restored, now.mono);
         let hard = restart::take_hard_state(&options, &mut restored);
 

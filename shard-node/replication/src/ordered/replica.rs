@@ -10,7 +10,7 @@ mod voting;
 use super::backup::Backup;
 use super::local::LocalState;
 use super::primary::{Primary, reject_proposals};
-use crate::contract::{Effect, Idle, Input, Options, ProposalError, Replica, Restored, Status};
+use crate::contract::{Effect, Idle, Input, Options, ProposalError, Replica, RestoredState, Status};
 use fulcrum_types::{Index, Mono, NodeId, Now, ReplicatedTime, Role, WriteId};
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl OrderedReplica {
     /// Creates a replica from what is on disk. It does not know the promises of earlier incarnations, so it may have to
     /// wait before it campaigns (rule "lasting promises").
     #[must_use]
-    pub fn new(options: Options, restored: Restored, now: Now) -> Self {
+    pub fn new(options: Options, restored: RestoredState, now: Now) -> Self {
         let local = LocalState::restore(options, restored, now);
         let backup = Backup::after_start(&local, now.mono);
         Self { local, primary: None, backup }

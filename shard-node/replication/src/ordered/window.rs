@@ -1,7 +1,7 @@
 //! Flow control for snapshots and evicted entries, with the scheduler's [window](fulcrum_types::window).
 
 use fulcrum_types::Mono;
-use fulcrum_types::window::{Admitted, Baseline, TARGET_DELAY, WINDOW_MIN, Window};
+use fulcrum_types::window::{Baseline, TARGET_DELAY, WINDOW_MIN, Window, WindowPermit};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) struct TransferWindow {
 struct SentMessage {
     number: u64,
     bytes: usize,
-    admitted: Admitted,
+    admitted: WindowPermit,
 }
 
 impl TransferWindow {

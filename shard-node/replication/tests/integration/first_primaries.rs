@@ -1,7 +1,7 @@
 //! Checks that new groups do not all get the same node as first primary.
 
 use fulcrum_replication::ordered::OrderedReplica;
-use fulcrum_replication::{Effect, Input, Options, Replica, Restored};
+use fulcrum_replication::{Effect, Input, Options, Replica, RestoredState};
 use fulcrum_types::{
     BootId, ConfigVersion, DataId, GroupConfiguration, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now,
     ReplicatedTime,
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 fn new_replica(group: GroupId, node: NodeId) -> OrderedReplica {
-    let restored = Restored {
+    let restored = RestoredState {
         boot: BootId(node.0),
         data: DataId(node.0),
         reverted: false,

@@ -90,7 +90,7 @@ fn filled() -> (TempDir, Store, Receiver<BatchDone>) {
 fn an_idle_store_frees_the_space_of_removed_deleted_and_shrunken_records() {
     type Free = fn(&mut Store);
     let frees: [(Free, usize); 3] = [
-        (|store| GroupStore::remove(store, GONE, Kept::Nothing), 0),
+        (|store| GroupStore::remove(store, GONE, KeptRecords::Nothing), 0),
         (|store| (0..RECORDS).for_each(|record| store.delete(Space::State, key(GONE, record))), 0),
         (|store| (0..RECORDS).for_each(|record| store.put(Space::State, key(GONE, record), "small".into())), 1),
     ];
@@ -135,7 +135,7 @@ fn a_pin_survives_merges_and_crashes_until_it_is_released() {
         let (found, state) = store.pins(GONE).pop().unwrap();
         assert!(found == id && content(&state) == expected);
     }
-    GroupStore::remove(&mut store, GONE, Kept::Nothing);
+    GroupStore::remove(&mut store, GONE, KeptRecords::Nothing);
     settle(&mut store, &done);
     eventually(&mut store, |_| tables(directory.path()) < 3 * GROUP_BYTES);
     drop(store);
@@ -177,7 +177,7 @@ fn an_unused_file_shrinks_before_it_is_freed_unless_it_has_another_link() {
     std::fs::hard_link(path, directory.path().join("copy")).unwrap();
     let length = linked.metadata().unwrap().len();
     drop(pinned);
-    GROUPS.into_iter().for_each(|group| GroupStore::remove(&mut store, group, Kept::Nothing));
+    GROUPS.into_iter().for_each(|group| GroupStore::remove(&mut store, group, KeptRecords::Nothing));
     settle(&mut store, &done);
     eventually(&mut store, |_| tables(directory.path()) == 0 && plain.metadata().unwrap().len() == 0);
     assert!(length > 0 && linked.metadata().unwrap().len() == length);

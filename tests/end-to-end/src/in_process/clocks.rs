@@ -1,8 +1,8 @@
 //! Wrong and corrected wall clocks. Clients must still be able to write.
 
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Client, Config, Error, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_router::{Router, RouterConfig};
 use fulcrum_types::{NodeId, Now};
 use std::net::SocketAddr;

@@ -2,7 +2,6 @@
 
 use crate::in_process::support::start;
 use bytes::Bytes;
-use fulcrum_api::entropy::random_u64;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Session, WriteOp};
 use fulcrum_cluster::{ClusterMap, SlotTable};
 use fulcrum_lab::local_cluster::LocalCluster;
@@ -10,6 +9,7 @@ use fulcrum_lab::recorded::LoadContext;
 use fulcrum_lab::recorded::bank::{Account, Bank, Statement, TransactionLimits};
 use fulcrum_lab::recorded::ledger::{Ledger, WriteKind};
 use fulcrum_metadata::ClusterEvent;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_test_support::eventually;
 use fulcrum_types::{GroupId, NodeId, SLOTS, Slot, SlotMove};
 use futures::future::try_join_all;

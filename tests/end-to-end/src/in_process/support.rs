@@ -5,10 +5,10 @@ use bytes::Bytes;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_client::{Client, Config, KeyspaceSpec};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::eventually;
 use fulcrum_types::{
     ClientId, CommitOutcome, CommitRequest, Committed, Condition, GroupId, InDoubt, InKeyspace, KeyCondition, KeyWrite,

@@ -7,8 +7,8 @@ mod starving_read;
 
 use crate::in_process::support::*;
 use async_trait::async_trait;
-use fulcrum_api::SystemClock;
 use fulcrum_coordinator::{Coordinator, Metrics};
+use fulcrum_os::SystemClock;
 use fulcrum_server::metrics::Metrics as Registry;
 use fulcrum_server::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient, follow};
 use fulcrum_types::*;

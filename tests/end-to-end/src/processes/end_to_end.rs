@@ -4,8 +4,8 @@ use crate::processes::support::{ROUTER, World, announced, ended, now, probe, pro
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_metadata::Metadata;
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::etcd::Etcd;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::Signal;

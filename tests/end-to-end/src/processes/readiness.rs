@@ -8,7 +8,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
-use fulcrum_api::{Clock, SystemClock};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::process::{Process, Signal};

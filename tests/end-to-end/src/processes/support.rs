@@ -2,8 +2,8 @@
 
 pub mod handshake;
 
-use fulcrum_api::{Clock, SystemClock};
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
+use fulcrum_os::{Clock, SystemClock};
 use fulcrum_test_support::certificates::Signed;
 use fulcrum_test_support::cluster::{Cluster, Member, NO_ETCD, ServerConfig, built_programs};
 use fulcrum_test_support::etcd::Etcd;

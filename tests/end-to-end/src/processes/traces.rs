@@ -3,7 +3,7 @@
 mod collector;
 
 use super::support::{TIMEOUT, World};
-use collector::{Collector, Seen};
+use collector::{Collector, ObservedValue};
 use fulcrum_api::trace::{self, SpanSide};
 use fulcrum_client::{Client, Config, Error, Level, Range, TraceContext, WatchEvent};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
@@ -93,7 +93,7 @@ const WAIT: &str = "fulcrum-shard-node wait";
 
 /// Waits until trace `id` has exactly the expected spans. `names` lists each as service, span name and count. Returns
 /// all spans of the trace.
-async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) -> Vec<Seen> {
+async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) -> Vec<ObservedValue> {
     let wanted: BTreeMap<String, usize> =
         names.iter().map(|(service, name, count)| (format!("{service} {name}"), *count)).collect();
     let counted = || {
@@ -109,19 +109,19 @@ async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) ->
     collector.trace(id)
 }
 
-fn all<'a>(spans: &'a [Seen], service: &str, name: &str) -> Vec<&'a Seen> {
+fn all<'a>(spans: &'a [ObservedValue], service: &str, name: &str) -> Vec<&'a ObservedValue> {
     let named = format!("{service} {name}");
     spans.iter().filter(|seen| seen.named() == named).collect()
 }
 
-fn one<'a>(spans: &'a [Seen], service: &str, name: &str) -> &'a Seen {
+fn one<'a>(spans: &'a [ObservedValue], service: &str, name: &str) -> &'a ObservedValue {
     let found = all(spans, service, name);
     assert_eq!(found.len(), 1, "{service} {name}");
     found[0]
 }
 
 /// Checks that each span is a child of the previous one, and begins and ends while that parent is open.
-fn chain(spans: &[&Seen]) {
+fn chain(spans: &[&ObservedValue]) {
     for pair in spans.windows(2) {
         let (parent, child) = (pair[0], pair[1]);
         assert!(child.is_child_of(parent), "{} is not a child of {}", child.named(), parent.named());
@@ -129,12 +129,12 @@ fn chain(spans: &[&Seen]) {
     }
 }
 
-fn replicate<'a>(spans: &'a [Seen], write: &Seen) -> Option<&'a Seen> {
+fn replicate<'a>(spans: &'a [ObservedValue], write: &ObservedValue) -> Option<&'a ObservedValue> {
     all(spans, NODE, "replicate").into_iter().find(|span| span.is_child_of(write))
 }
 
 /// Returns the backups' spans for a write.
-fn appends<'a>(spans: &'a [Seen], write: &Seen) -> Vec<&'a Seen> {
+fn appends<'a>(spans: &'a [ObservedValue], write: &ObservedValue) -> Vec<&'a ObservedValue> {
     let Some(replicate) = replicate(spans, write) else {
         return Vec::new();
     };
@@ -144,7 +144,7 @@ fn appends<'a>(spans: &'a [Seen], write: &Seen) -> Vec<&'a Seen> {
 
 /// Checks the span tree of a write. `write` must be a child of `asked_by`, and its `replicate` span must have `append`
 /// spans from two backups on other nodes.
-fn written(spans: &[Seen], asked_by: &Seen, write: &Seen) {
+fn written(spans: &[ObservedValue], asked_by: &ObservedValue, write: &ObservedValue) {
     chain(&[asked_by, write]);
     let replicate = replicate(spans, write).unwrap();
     chain(&[write, replicate]);
@@ -155,12 +155,12 @@ fn written(spans: &[Seen], asked_by: &Seen, write: &Seen) {
     assert_eq!(nodes, ["n1", "n2", "n3"]);
     for append in appends {
         chain(&[replicate, append]);
-        let index = |seen: &Seen| seen.attribute("fulcrum.index").unwrap();
+        let index = |seen: &ObservedValue| seen.attribute("fulcrum.index").unwrap();
         assert_eq!(index(append), index(write));
     }
     for part in ["queue", "propose", "fsync", "apply"] {
         let parts = all(spans, NODE, part).into_iter();
-        let parts: Vec<&Seen> = parts.filter(|span| span.is_child_of(write)).collect();
+        let parts: Vec<&ObservedValue> = parts.filter(|span| span.is_child_of(write)).collect();
         assert_eq!(parts.len(), 1, "{part}");
         chain(&[write, parts[0]]);
     }

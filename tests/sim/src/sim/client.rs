@@ -9,7 +9,7 @@ use super::rng::Rng;
 use super::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use bytes::Bytes;
 use fulcrum_checker::history::Ticket;
-use fulcrum_checker::{Call, ClientLog, Condition as Required, Facts, Outcome, Seen, ValueId};
+use fulcrum_checker::{Call, ClientLog, Condition as Required, Facts, ObservedValue, Outcome, ValueId};
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
@@ -437,7 +437,7 @@ impl Lane {
                 {
                     self.known.insert(keys[0].clone(), (v.version, v.value.clone()));
                 }
-                Outcome::Read(value.map_or(Seen::Absent, |v| Seen::Present {
+                Outcome::Read(value.map_or(ObservedValue::Absent, |v| ObservedValue::Present {
                     value: ValueId::of(&v.value),
                     version: Some(Index(v.version.0)),
                 }))

@@ -8,7 +8,7 @@ use super::plan::Plan;
 use super::time::{MS, SEC, Time};
 use super::world::World;
 use bytes::Bytes;
-use fulcrum_checker::{History, Outcome, Seen};
+use fulcrum_checker::{History, ObservedValue, Outcome};
 use fulcrum_types::GroupId;
 use std::time::Duration;
 
@@ -64,5 +64,5 @@ fn is_there(world: &mut World, group: GroupId, key: &Bytes, due: Time) -> bool {
         lane.begin_read(now, until, group, key.clone(), level);
     };
     let outcome = world.insist("progress (a read of a value with a time to live)", due, read);
-    matches!(outcome, Some(Outcome::Read(Seen::Present { .. })))
+    matches!(outcome, Some(Outcome::Read(ObservedValue::Present { .. })))
 }

@@ -8,8 +8,8 @@ use super::world::RunFailure;
 use bytes::Bytes;
 use fulcrum_checker::durability::Certificates;
 use fulcrum_checker::{
-    History, Operation, Seen, SurvivingLog, Violation, convergence, durability, epochs, linearizability, receipts,
-    sessions, staleness,
+    History, ObservedValue, Operation, SurvivingLog, Violation, convergence, durability, epochs, linearizability,
+    receipts, sessions, staleness,
 };
 use fulcrum_types::{GroupId, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ pub struct Evidence<'a> {
     /// The operations of the clients and their responses.
     pub history: History,
     /// The final value of each key.
-    pub finals: BTreeMap<Bytes, Seen>,
+    pub finals: BTreeMap<Bytes, ObservedValue>,
     /// The data on each replica's disk.
     pub disks: BTreeMap<(GroupId, NodeId), Inspection>,
     /// The primary of each group.

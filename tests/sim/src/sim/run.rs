@@ -12,7 +12,7 @@ use super::time::{MS, SEC, Time};
 use super::transactions;
 use super::world::{RunFailure, SimulationEvent, World};
 use bytes::Bytes;
-use fulcrum_checker::{History, Outcome, Seen};
+use fulcrum_checker::{History, ObservedValue, Outcome};
 use fulcrum_types::{Fsync, GroupId, Level, Mode, NodeId};
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -154,7 +154,7 @@ fn is_client_write(event: &SimulationEvent) -> bool {
     matches!(event, SimulationEvent::Request { request, .. } if request.operation.write_ops().next().is_some())
 }
 
-fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
+fn conclude(world: &mut World, finals: BTreeMap<Bytes, ObservedValue>) -> u64 {
     if world.plan.fsync != Fsync::Always {
         // The checkers examine the disks, so wait until everything is synced.
         world.run_until(world.now + 3 * SEC);
@@ -230,7 +230,7 @@ impl World {
     }
 
     /// Reads the newest value of every key.
-    fn read_all(&mut self, due: Time) -> BTreeMap<Bytes, Seen> {
+    fn read_all(&mut self, due: Time) -> BTreeMap<Bytes, ObservedValue> {
         let level = self.strongest_level();
         let mut finals = BTreeMap::new();
         for (group, key) in self.all_keys() {

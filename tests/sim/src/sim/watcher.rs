@@ -9,7 +9,7 @@ use super::judge::Evidence;
 use super::rng::Rng;
 use super::time::Time;
 use bytes::Bytes;
-use fulcrum_checker::{Outcome, Seen, SurvivingLog, ValueId};
+use fulcrum_checker::{ObservedValue, Outcome, SurvivingLog, ValueId};
 use fulcrum_types::{
     Answer, Answered, Change, ChangeKind, ChangesQuery, Cursor, GroupId, GroupRequest, Index, KeyspaceId, Level,
     MapVersion, NodeId, Operation, Query, ReadRequest, RequestError, Selection,
@@ -225,12 +225,14 @@ impl Watcher {
         if self.began_after > Index::ZERO {
             return Ok(());
         }
-        let mut state: BTreeMap<&Bytes, Seen> = BTreeMap::new();
+        let mut state: BTreeMap<&Bytes, ObservedValue> = BTreeMap::new();
         for change in &self.reported {
             match &change.kind {
                 ChangeKind::Put(value) => {
-                    let seen =
-                        Seen::Present { value: ValueId::of(&value.value), version: Some(Index(value.version.0)) };
+                    let seen = ObservedValue::Present {
+                        value: ValueId::of(&value.value),
+                        version: Some(Index(value.version.0)),
+                    };
                     state.insert(&change.key, seen);
                 }
                 ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => {
@@ -245,8 +247,8 @@ impl Watcher {
         }
         let groups = evidence.plan.groups.iter().filter(|plan| plan.group == self.group);
         for key in groups.flat_map(|plan| &plan.keys) {
-            let played = state.get(key).copied().unwrap_or(Seen::Absent);
-            let found = evidence.finals.get(key).copied().unwrap_or(Seen::Absent);
+            let played = state.get(key).copied().unwrap_or(ObservedValue::Absent);
+            let found = evidence.finals.get(key).copied().unwrap_or(ObservedValue::Absent);
             if played != found {
                 return Err(format!(
                     "{}: {key:?} is {played:?} according to the watch, but reads return {found:?}",

@@ -9,7 +9,7 @@ use fulcrum_api::wire::{status, v1};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, Condition, GroupId, InDoubt, InKeyspace,
     ListInDoubt, NamedKey, Observed, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest,
-    TransactionId, TransactionOutcome, TransactionRead, TransactionValues, Version, Versioned,
+    TransactionId, TransactionOutcome, TransactionRead, TransactionValues, Version, VersionedValue,
 };
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -54,7 +54,7 @@ impl FakeTransactions {
 
     fn store(&mut self, key: NamedKey, value: Option<bytes::Bytes>) {
         let version = Version(self.version);
-        let value = value.map(|value| Versioned { value, version, expires_at_ms: 0 });
+        let value = value.map(|value| VersionedValue { value, version, expires_at_ms: 0 });
         self.values.insert(key, Observed { version, value });
     }
 
@@ -121,7 +121,7 @@ impl FakeTransactions {
     }
 }
 
-fn holds(condition: &Condition, now: Option<&Versioned>) -> bool {
+fn holds(condition: &Condition, now: Option<&VersionedValue>) -> bool {
     match condition {
         Condition::None => true,
         Condition::Absent => now.is_none(),

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, CommittedPart, Condition, Decide, Decision, Fingerprint, IntentSeen, KeyRange, Observations, Observed,
     ObservedRange, Part, Participant, PrepareRequest, Priority, RangeCheck, ReadCheck, RequestError, Resolution,
-    Resolved, Transact, TransactionAnswer, TransactionId, TransactionState, Validation, Verdict, Version, Versioned,
-    Vote,
+    Resolved, Transact, TransactionAnswer, TransactionId, TransactionState, Validation, Verdict, Version,
+    VersionedValue, Vote,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -384,7 +384,7 @@ impl Group {
 }
 
 pub fn observed(version: Version, value: Option<Bytes>) -> Observed {
-    let value = value.map(|value| Versioned { value, version, expires_at_ms: 0 });
+    let value = value.map(|value| VersionedValue { value, version, expires_at_ms: 0 });
     Observed { version, value }
 }
 

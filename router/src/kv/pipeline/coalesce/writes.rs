@@ -62,7 +62,7 @@ mod tests {
     use crate::kv::pipeline::coalesce::testing::keyspace;
     use crate::kv::pipeline::coalesce::{Coalescer, Remainder, split};
     use bytes::Bytes;
-    use fulcrum_api::SystemClock;
+    use fulcrum_os::SystemClock;
     use fulcrum_types::{ClientId, IdempotencyKey, LogPosition, Mutation, Sequence, SessionToken, WriteOp};
     use std::collections::{HashMap, HashSet};
     use std::time::Duration;

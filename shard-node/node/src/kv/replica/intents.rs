@@ -5,7 +5,7 @@ use crate::kv::read_table::{FoundIntent, IntentTarget, Read, ReadKind, Transacti
 use crate::kv::state_machine::Intent;
 use bytes::Bytes;
 use fulcrum_storage::{StorageError, Store};
-use fulcrum_types::{Answer, Level, Observed, Query, RangeQuery, ScanQuery, TransactionAnswer, Versioned};
+use fulcrum_types::{Answer, Level, Observed, Query, RangeQuery, ScanQuery, TransactionAnswer, VersionedValue};
 
 /// Maximum number of intents per scan. A scan that reaches the limit ends at the last of these intents.
 pub(crate) const INTENTS_PER_SCAN: usize = 1_024;
@@ -82,7 +82,7 @@ impl LocalReplica {
         &self,
         store: &Store,
         scan: &ScanQuery,
-        rows: &mut Vec<(Bytes, Versioned)>,
+        rows: &mut Vec<(Bytes, VersionedValue)>,
         next: &mut Option<Bytes>,
     ) -> Result<Vec<FoundIntent>, StorageError> {
         let direction = scan.direction;

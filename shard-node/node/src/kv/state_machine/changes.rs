@@ -8,15 +8,15 @@ use super::annotation::{CommittedWrite, EntryAnnotation};
 use super::value::{Content, ValueRecord};
 use super::{Command, VersionBases};
 use bytes::Bytes;
-use fulcrum_storage::Noted;
+use fulcrum_storage::AnnotatedEntry;
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{Change, ChangeKind, Entry, OwnershipChange, Payload, Version, Versioned, WriteOp};
+use fulcrum_types::{Change, ChangeKind, Entry, OwnershipChange, Payload, Version, VersionedValue, WriteOp};
 
 /// Returns the changes of an applied entry, in order.
 ///
 /// # Errors
 /// The entry or its annotation is damaged.
-pub fn changes_of(annotated: &Noted, bases: &VersionBases) -> Result<Vec<Change>, Malformed> {
+pub fn changes_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<Vec<Change>, Malformed> {
     let entry = &annotated.entry;
     let annotation = annotated.annotation.as_deref().map(codec::decode).transpose()?;
     let annotation: EntryAnnotation = annotation.unwrap_or_default();
@@ -41,7 +41,7 @@ pub fn changes_of(annotated: &Noted, bases: &VersionBases) -> Result<Vec<Change>
 ///
 /// # Errors
 /// The entry's annotation is damaged.
-pub fn ownership_change_of(annotated: &Noted) -> Result<Option<OwnershipChange>, Malformed> {
+pub fn ownership_change_of(annotated: &AnnotatedEntry) -> Result<Option<OwnershipChange>, Malformed> {
     let ownership = move_annotation(annotated)?.and_then(|annotation| annotation.ownership);
     Ok(ownership.map(|change| *change))
 }
@@ -51,12 +51,12 @@ pub fn ownership_change_of(annotated: &Noted) -> Result<Option<OwnershipChange>,
 ///
 /// # Errors
 /// The annotation is damaged.
-pub fn resets_slots(annotated: &Noted) -> Result<bool, Malformed> {
+pub fn resets_slots(annotated: &AnnotatedEntry) -> Result<bool, Malformed> {
     Ok(move_annotation(annotated)?.is_some_and(|annotation| annotation.slots_reset))
 }
 
 /// Decodes the annotation of an entry if the entry is a step of a slot move.
-fn move_annotation(annotated: &Noted) -> Result<Option<EntryAnnotation>, Malformed> {
+fn move_annotation(annotated: &AnnotatedEntry) -> Result<Option<EntryAnnotation>, Malformed> {
     match &annotated.entry.payload {
         Payload::Command(bytes) if Command::is_move(bytes) => {
             annotated.annotation.as_deref().map(codec::decode).transpose()
@@ -89,7 +89,7 @@ impl ChangeList<'_> {
             }
 
             let kind = match op.mutation.value() {
-                Some(value) => ChangeKind::Put(Versioned {
+                Some(value) => ChangeKind::Put(VersionedValue {
                     value: value.clone(),
                     version,
                     expires_at_ms: op.mutation.expires_at_ms(self.entry.time.0, None),
@@ -113,7 +113,9 @@ impl ChangeList<'_> {
     fn add_record(&mut self, key: Bytes, record: ValueRecord) {
         let version = record.version;
         let kind = match record.content {
-            Content::Value { value, expires_at_ms } => ChangeKind::Put(Versioned { value, version, expires_at_ms }),
+            Content::Value { value, expires_at_ms } => {
+                ChangeKind::Put(VersionedValue { value, version, expires_at_ms })
+            }
             Content::Tombstone { .. } => ChangeKind::Delete { version },
         };
         self.push(key, kind);

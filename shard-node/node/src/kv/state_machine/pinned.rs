@@ -12,7 +12,7 @@ use super::value::Summary;
 use bytes::Bytes;
 use fulcrum_cluster::{lock_queue, slot_of};
 use fulcrum_storage::{Generation, Reader, RecordIter, STATE_PREFIX, Space, StateKind, StorageError};
-use fulcrum_types::{CutIntent, CutPage, CutVerdict, GroupId, ReplicatedTime, SlotSet, TransactionId, Versioned};
+use fulcrum_types::{CutIntent, CutPage, CutVerdict, GroupId, ReplicatedTime, SlotSet, TransactionId, VersionedValue};
 use std::iter::Peekable;
 
 /// Maximum work for one page. A small record counts 1. This limits the duration of an event loop iteration.
@@ -75,7 +75,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
     }
 
     /// Returns the value of a key if it belongs in a backup. Slots of other groups and the queues of locks do not.
-    fn row(&self, key: &Bytes, stored: Bytes, owned: Option<&SlotSet>) -> Result<Option<Versioned>, StorageError> {
+    fn row(&self, key: &Bytes, stored: Bytes, owned: Option<&SlotSet>) -> Result<Option<VersionedValue>, StorageError> {
         let is_owned = owned.is_none_or(|owned| owned.contains(slot_of(key, self.limits.partitioning)));
         if !is_owned || lock_queue::is_entry(key) {
             return Ok(None);

@@ -10,7 +10,7 @@ use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
 use fulcrum_types::{
-    Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet, Versioned,
+    Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet, VersionedValue,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -25,7 +25,7 @@ const SKIPPED_MAX: usize = 2_048;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     /// Rows in the direction of the scan.
-    pub rows: Vec<(Bytes, Versioned)>,
+    pub rows: Vec<(Bytes, VersionedValue)>,
     /// The boundary at which the scan ended. `None` if it reached the end of the range.
     pub next: Option<Bytes>,
 }
@@ -77,7 +77,7 @@ impl StateMachine {
     }
 
     /// Returns the value of a key.
-    pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<Versioned>, StorageError> {
+    pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<VersionedValue>, StorageError> {
         let at = self.time();
         Ok(self.values.read_record(store, key)?.and_then(|record| record.visible(at)))
     }
@@ -151,10 +151,10 @@ impl StateMachine {
         key: &[u8],
         stored: &Bytes,
         summary: &Summary,
-    ) -> Result<Option<Versioned>, StorageError> {
+    ) -> Result<Option<VersionedValue>, StorageError> {
         if scan.keys_only {
             let version = summary.current(self.time);
-            return Ok(version.map(|version| Versioned {
+            return Ok(version.map(|version| VersionedValue {
                 value: Bytes::new(),
                 version,
                 expires_at_ms: summary.due_ms,

@@ -9,7 +9,7 @@ use super::place::Place;
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError};
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{DataSize, Mutation, ReplicatedTime, Version, Versioned};
+use fulcrum_types::{DataSize, Mutation, ReplicatedTime, Version, VersionedValue};
 use serde::{Deserialize, Serialize};
 
 // The first byte of a stored record.
@@ -42,10 +42,10 @@ pub(crate) enum Content {
 
 impl ValueRecord {
     /// Returns the value, unless the key is deleted or the value has expired by `at`.
-    pub(super) fn visible(self, at: ReplicatedTime) -> Option<Versioned> {
+    pub(super) fn visible(self, at: ReplicatedTime) -> Option<VersionedValue> {
         match self.content {
             Content::Value { value, expires_at_ms } if expires_at_ms == 0 || expires_at_ms > at.0 => {
-                Some(Versioned { value, version: self.version, expires_at_ms })
+                Some(VersionedValue { value, version: self.version, expires_at_ms })
             }
             _ => None,
         }

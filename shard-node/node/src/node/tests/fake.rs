@@ -5,7 +5,7 @@ use crate::node::{Boot, Node, NodeSettings};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
-use fulcrum_replication::{Effect, Input, LogChange, Replica, Restored, Status};
+use fulcrum_replication::{Effect, Input, LogChange, Replica, RestoredState, Status};
 use fulcrum_storage::{BatchDone, MemoryDisk, Store};
 use fulcrum_types::*;
 use std::sync::{Arc, Mutex};
@@ -24,7 +24,7 @@ pub(super) struct Stage {
     pub(super) script: Arc<Mutex<Script>>,
     pub(super) inputs: Arc<Mutex<Vec<Input>>>,
     pub(super) status: Arc<Mutex<Status>>,
-    pub(super) restored: Arc<Mutex<Vec<Restored>>>,
+    pub(super) restored: Arc<Mutex<Vec<RestoredState>>>,
 }
 
 struct Scripted(Stage);

@@ -9,7 +9,7 @@
 //! - In `sync`, every member of the in-sync set holds all committed entries. In `async`, the primary of an epoch holds
 //!   all entries that it has committed. If such a replica lacks a committed entry, its disk has reverted.
 //! - The runner compares the disk version on the disk with the one in the metadata store
-//!   ([`crate::Restored::reverted`]).
+//!   ([`crate::RestoredState::reverted`]).
 //!
 //! The replica then takes a new data id. No configuration lists that id, so the replica returns as a learner. Before a
 //! restarted replica campaigns, it asks the other members for the extent of their logs. It never campaigns while one of

@@ -16,7 +16,7 @@
 //! None of this applies once a primary has confirmed the log.
 
 use super::LocalState;
-use crate::contract::{Effect, HardState, Header, Options, Restored};
+use crate::contract::{Effect, HardState, Header, Options, RestoredState};
 use crate::ordered::body::LogExtent;
 use crate::ordered::limits::majority_of;
 use crate::ordered::log::log_order;
@@ -39,9 +39,9 @@ pub(super) struct Restart {
     /// Whether the log is known to hold every entry that this replica has acknowledged. After a restart, the disk may
     /// be an older copy, so this is false until a primary or an election confirms the log.
     is_confirmed: bool,
-    /// See [`Restored::dropped_tail`].
+    /// See [`RestoredState::dropped_tail`].
     dropped_tail: u64,
-    /// See [`Restored::unchecked`].
+    /// See [`RestoredState::unchecked`].
     is_unchecked: bool,
     /// The last answer of each peer to a probe of this incarnation.
     answers: BTreeMap<NodeId, (Header, LogExtent)>,
@@ -50,7 +50,7 @@ pub(super) struct Restart {
 }
 
 impl Restart {
-    pub(super) fn new(restored: &Restored, now: Mono) -> Self {
+    pub(super) fn new(restored: &RestoredState, now: Mono) -> Self {
         let stored = restored.hard_state.as_ref();
         Self {
             started: now,
@@ -68,7 +68,7 @@ impl Restart {
 }
 
 /// Takes the hard state out of `restored`, and corrects it for what the disk may have lost.
-pub(super) fn take_hard_state(options: &Options, restored: &mut Restored) -> HardState {
+pub(super) fn take_hard_state(options: &Options, restored: &mut RestoredState) -> HardState {
     let Some(mut hard) = restored.hard_state.take() else {
         return HardState { data: restored.data, checked_tail: restored.dropped_tail, ..HardState::default() };
     };

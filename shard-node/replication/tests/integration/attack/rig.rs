@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, OrderedReplica};
 use fulcrum_replication::{
-    CasOutcome, Effect, HardState, Header, Input, LogChange, Message, Options, Replica, Restored, Status,
+    CasOutcome, Effect, HardState, Header, Input, LogChange, Message, Options, Replica, RestoredState, Status,
 };
 use fulcrum_types::{
     BootId, ConfigVersion, DataId, Entry, Epoch, GroupConfiguration, GroupId, Index, LogPosition, Member, Mode, Mono,
@@ -25,10 +25,10 @@ pub struct Rig {
 }
 
 impl Rig {
-    pub fn new(mode: Mode, change: impl FnOnce(&mut Options, &mut Restored)) -> Self {
+    pub fn new(mode: Mode, change: impl FnOnce(&mut Options, &mut RestoredState)) -> Self {
         let mut options = Options::new(GroupId(1), NodeId(ME), mode);
         options.min_in_sync = 1;
-        let mut restored = Restored {
+        let mut restored = RestoredState {
             boot: BootId(100),
             data: DataId(ME),
             reverted: false,

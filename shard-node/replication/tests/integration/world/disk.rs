@@ -1,7 +1,7 @@
 //! Simulated storage of one replica. Each node has two instances: the runner's volatile view, and the durable data that
 //! survives a crash.
 
-use fulcrum_replication::{HardState, LogChange, Restored};
+use fulcrum_replication::{HardState, LogChange, RestoredState};
 use fulcrum_types::{BootId, DataId, Entry, Index, LogPosition, ReplicatedTime};
 
 #[derive(Clone, Debug)]
@@ -10,7 +10,7 @@ pub struct Disk {
     /// Whether the runner has noticed that this disk is an older copy. The next write of the hard state clears this
     /// flag.
     pub reverted: bool,
-    /// See [`Restored::dropped_tail`].
+    /// See [`RestoredState::dropped_tail`].
     pub dropped_tail: u64,
     pub hard: Option<HardState>,
     pub compacted: LogPosition,
@@ -153,8 +153,8 @@ impl Disk {
         }
     }
 
-    pub fn restored(&self, boot: BootId) -> Restored {
-        Restored {
+    pub fn restored(&self, boot: BootId) -> RestoredState {
+        RestoredState {
             boot,
             data: self.data,
             reverted: self.reverted,

@@ -14,7 +14,7 @@ use fulcrum_two_phase::{PlannedRead, Reply};
 use fulcrum_types::{
     AbortCause, Answered, CommitRequest, Condition, Direction, IdempotencyKey, InKeyspace, KeyCondition, KeyRange,
     KeyWrite, Mutation, Observations, Operation, Participant, Priority, RangeRead, RangeRows, RequestError, Sequence,
-    TransactionId, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    TransactionId, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,11 +71,11 @@ fn owner_of(map: &ClusterMap, workload: &Workload, key: Key) -> Participant {
     Participant::new(keyspace.id, keyspace.group_of(&workload.name_of(key)))
 }
 
-fn number_in(found: &Versioned) -> Result<i64, String> {
+fn number_in(found: &VersionedValue) -> Result<i64, String> {
     String::from_utf8_lossy(&found.value).parse().map_err(|_| format!("no client has written {found:?}"))
 }
 
-fn facts_of(workload: &Workload, span: &Span, rows: &[(Bytes, Versioned)]) -> Result<Vec<Fact>, String> {
+fn facts_of(workload: &Workload, span: &Span, rows: &[(Bytes, VersionedValue)]) -> Result<Vec<Fact>, String> {
     let mut numbered = Vec::new();
     for (name, found) in rows {
         let key = span.keys.clone().find(|key| workload.name_of(*key) == *name);

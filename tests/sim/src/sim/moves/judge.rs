@@ -16,7 +16,7 @@ use fulcrum_checker::{Operation, SurvivingLog};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{
     Answer, Answered, Change, ChangeKind, GroupId, Index, KeyspaceId, LogPosition, MapVersion, NodeId, Receipt,
-    ReplicatedTime, Version, Versioned, WriteOutcome,
+    ReplicatedTime, Version, VersionedValue, WriteOutcome,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// What a group did for a client.
 #[derive(Debug)]
 pub(super) enum ServedAs {
-    Read(Option<Versioned>),
+    Read(Option<VersionedValue>),
     Write(WriteOutcome),
 }
 
@@ -68,14 +68,14 @@ fn version_of(change: &Change) -> Option<Version> {
     }
 }
 
-fn value_of(change: &Change) -> Option<&Versioned> {
+fn value_of(change: &Change) -> Option<&VersionedValue> {
     match &change.kind {
         ChangeKind::Put(value) => Some(value),
         _ => None,
     }
 }
 
-fn has_expired(value: &Versioned, at: ReplicatedTime) -> bool {
+fn has_expired(value: &VersionedValue, at: ReplicatedTime) -> bool {
     value.expires_at_ms != 0 && value.expires_at_ms <= at.0
 }
 
@@ -98,7 +98,7 @@ impl KeyHistory {
 
     /// Checks that versions increase, that each removal removes the current value, and that no expiry is missing.
     fn check_order(&self) -> Result<(), String> {
-        let (mut current, mut newest): (Option<&Versioned>, _) = (None, Version::default());
+        let (mut current, mut newest): (Option<&VersionedValue>, _) = (None, Version::default());
         for (_, change) in &self.changes {
             let fits = match &change.kind {
                 ChangeKind::Put(value) => value.version > newest,
@@ -126,7 +126,7 @@ impl KeyHistory {
     }
 
     /// Returns the value after the first `count` changes, unless it has expired at `time`.
-    fn visible_after(&self, count: usize, time: ReplicatedTime) -> Option<&Versioned> {
+    fn visible_after(&self, count: usize, time: ReplicatedTime) -> Option<&VersionedValue> {
         value_of(&self.changes[..count].last()?.1).filter(|value| !has_expired(value, time))
     }
 }

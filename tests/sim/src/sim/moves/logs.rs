@@ -11,10 +11,12 @@ use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
 use fulcrum_node::state_machine::{StateMachine, changes_of, ownership_change_of};
 use fulcrum_replication::{Effect, Idle, Input, LogChange, Replica, Status};
-use fulcrum_storage::{Generation, MemoryDisk, Noted, Reader, Space, StateKind, Store, annotations, state_range};
+use fulcrum_storage::{
+    AnnotatedEntry, Generation, MemoryDisk, Reader, Space, StateKind, Store, annotations, state_range,
+};
 use fulcrum_types::{
     Change, Entry, GroupId, Index, KeyspaceId, LogPosition, MapVersion, Mono, Now, OwnershipChange, Payload,
-    ReplicatedTime, Slot, SlotSet, Versioned,
+    ReplicatedTime, Slot, SlotSet, VersionedValue,
 };
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -135,7 +137,7 @@ pub(super) struct Replay {
     pub(super) changes: Vec<Change>,
     ownership: BTreeMap<Index, OwnershipChange>,
     /// The keys that have a value or a tombstone at the end, each with its visible value.
-    pub(super) stored: BTreeMap<Bytes, Option<Versioned>>,
+    pub(super) stored: BTreeMap<Bytes, Option<VersionedValue>>,
     /// The slots that the group serves at the end. `None` if it has never taken part in a move.
     pub(super) served: Option<SlotSet>,
     pub(super) checksum: u64,
@@ -152,7 +154,7 @@ impl Replay {
         machine.apply_next(store, &entry)?;
         self.times.push(entry.time);
         let annotation = annotations(store, self.group, index, index)?.remove(&index);
-        let noted = Noted { entry, annotation };
+        let noted = AnnotatedEntry { entry, annotation };
         self.changes.extend(changes_of(&noted, machine.version_bases())?);
         self.ownership.extend(ownership_change_of(&noted)?.map(|change| (index, change)));
         Ok(())

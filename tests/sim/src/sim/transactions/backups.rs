@@ -25,7 +25,7 @@ use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::cut::{CutAttempt, CutRequests, SettleError, Verdicts, is_partition};
 use fulcrum_types::{
     Answer, Answered, ClientId, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, GroupId, Observed, Operation,
-    Participant, RequestError, SlotSet, Versioned,
+    Participant, RequestError, SlotSet, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -87,7 +87,7 @@ struct CutReadState {
     page: Option<(Participant, CutPage)>,
     look_ups: CutRequests,
     verdicts: Verdicts,
-    found: BTreeMap<TransactionKey, Versioned>,
+    found: BTreeMap<TransactionKey, VersionedValue>,
     /// The slots that each group's snapshot holds.
     slots: BTreeMap<Participant, SlotSet>,
     /// Whether a group outside the cut may have adopted slots during the cut. The router discards such a cut.
@@ -113,7 +113,7 @@ pub struct ReadCut {
     /// The groups in the cut. In runs with moves, a cut has all keys, and these are the groups at the start of the run.
     pub groups: BTreeSet<Participant>,
     /// All values in the cut.
-    pub found: BTreeMap<TransactionKey, Versioned>,
+    pub found: BTreeMap<TransactionKey, VersionedValue>,
 }
 
 impl Backups {

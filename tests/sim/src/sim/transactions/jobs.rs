@@ -128,7 +128,7 @@ pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeo
 }
 
 /// Converts a value to `Observed`, the result type of a transactional read.
-pub(super) fn observed(value: Option<fulcrum_types::Versioned>) -> Observed {
+pub(super) fn observed(value: Option<fulcrum_types::VersionedValue>) -> Observed {
     let version = value.as_ref().map_or(Version::default(), |value| value.version);
     Observed { version, value }
 }

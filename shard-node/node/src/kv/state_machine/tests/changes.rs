@@ -3,7 +3,7 @@
 use super::*;
 use crate::kv::state_machine::changes_of;
 use fulcrum_replication::LogChange;
-use fulcrum_storage::Noted;
+use fulcrum_storage::AnnotatedEntry;
 use fulcrum_types::{Change, ChangeKind, KeyRange, ScanQuery};
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ impl Logged {
         self.reported(index)
     }
 
-    fn noted(&self, first: Index, last: Index) -> Vec<Noted> {
+    fn noted(&self, first: Index, last: Index) -> Vec<AnnotatedEntry> {
         let entries = self.log.entries(&self.store, first, last).unwrap();
         entries.collect::<Result<_, _>>().unwrap()
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StorageError, Store};
 use fulcrum_types::{
     Decision, Direction, Fingerprint, KeyRange, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId,
-    TransactionState, Versioned,
+    TransactionState, VersionedValue,
 };
 
 /// An intent that a read has found.
@@ -100,6 +100,6 @@ impl StateMachine {
 
 fn observed(record: Option<ValueRecord>, at: ReplicatedTime) -> Observed {
     let version = record.as_ref().map(|record| record.version).unwrap_or_default();
-    let value: Option<Versioned> = record.and_then(|record| record.visible(at));
+    let value: Option<VersionedValue> = record.and_then(|record| record.visible(at));
     Observed { version, value }
 }

@@ -466,7 +466,7 @@ fn dropping_the_state_stores_the_hard_state() {
     let opened = GroupStore::open(&store, GROUP).unwrap();
     assert_eq!(opened.hard_state.map(|h| h.epoch), Some(Epoch(4)));
     assert!(opened.log.is_empty());
-    GroupStore::remove(&mut store, GROUP, Kept::Nothing);
+    GroupStore::remove(&mut store, GROUP, KeptRecords::Nothing);
     settle(&mut store, &disk);
     assert!(Space::ALL.iter().all(|space| disk.dump(*space).is_empty()));
 }

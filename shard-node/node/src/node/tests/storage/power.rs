@@ -65,7 +65,7 @@ fn write(path: &Path) {
                 group.change(&mut store, &LogChange::Compact { through: old.position, time: old.time }).unwrap();
             }
             if n.is_multiple_of(REMOVED_EVERY) {
-                GroupStore::remove(&mut store, LEADERLESS, Kept::Nothing);
+                GroupStore::remove(&mut store, LEADERLESS, KeptRecords::Nothing);
             }
             store.put(Space::State, object(n), vec![n as u8; 1000].into());
             super::settle(&mut store, &done);
