@@ -1,4 +1,7 @@
 //! State shared by all commands: global options, client, session file and output functions.
+//!
+//! Results go to standard output, through [`Context::show`]. Messages go to standard error, through [`note`]. The
+//! session file (`--session`) carries a session token from one command to the next, so that reads see earlier writes.
 
 use crate::args::{CausalArgs, Global, KeyArgs, Output, ReadArgs};
 use crate::exit::{CliError, Exit, OrFail};
@@ -273,14 +276,14 @@ pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
 /// The session file. It stores the session token as one line of text.
 #[derive(Debug)]
 pub struct SessionFile {
-    path: Option<PathBuf>,
-    session: Option<Session>,
+    /// The path and its session. `None` without `--session`; the methods then do nothing.
+    configured: Option<(PathBuf, Session)>,
 }
 
 impl SessionFile {
     fn open(path: Option<&Path>) -> Result<Self, CliError> {
         let Some(path) = path else {
-            return Ok(SessionFile { path: None, session: None });
+            return Ok(SessionFile { configured: None });
         };
 
         let session = match std::fs::read_to_string(path) {
@@ -293,18 +296,18 @@ impl SessionFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Session::new(),
             Err(error) => return Err(CliError::file(format!("cannot read {}", path.display()), error)),
         };
-        Ok(SessionFile { path: Some(path.to_owned()), session: Some(session) })
+        Ok(SessionFile { configured: Some((path.to_owned(), session)) })
     }
 
     /// Returns the session, if a file is configured.
     #[must_use]
     pub fn session(&self) -> Option<&Session> {
-        self.session.as_ref()
+        self.configured.as_ref().map(|(_, session)| session)
     }
 
     /// Returns a handle that uses the session, if a file is configured.
     pub fn attach(&self, keyspace: Keyspace) -> Keyspace {
-        match &self.session {
+        match self.session() {
             Some(session) => keyspace.in_session(session),
             None => keyspace,
         }
@@ -312,8 +315,7 @@ impl SessionFile {
 
     /// Writes the current session token to the session file. The file is replaced atomically.
     pub fn save(&self) -> Result<(), CliError> {
-        let Some(path) = &self.path else { return Ok(()) };
-        let Some(session) = &self.session else { return Ok(()) };
+        let Some((path, session)) = &self.configured else { return Ok(()) };
         output_file::write(path, (session.export() + "\n").as_bytes(), None)
             .or_fail(format!("cannot write the session file {}", path.display()))
     }

@@ -4,19 +4,22 @@
 //! thread produces the batches with a [`BatchSender`]. Its channel is bounded, which limits memory.
 //!
 //! In a leaderless keyspace, a record replaces all values of its key. [`LoadedValues`] describes siblings and counters.
+//!
+//! Imports, restores and benchmarks call [`load`]. It schedules the batches, and [`write_batch`] writes each of them.
 
 mod batches;
+mod requests;
 
 pub use batches::BatchSender;
+pub use requests::write_batch;
 
-use crate::outage::{RETRY_PAUSE, RetryTimer, is_temporary};
+use crate::outage::is_temporary;
 use crate::records::KeyValueRecord;
-use bytes::Bytes;
-use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
-use fulcrum_types::{Condition, Conflicts, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use fulcrum_client::{Error, Keyspace, KeyspaceOptions};
+use fulcrum_types::{Conflicts, Version};
 use futures::stream::{FuturesOrdered, StreamExt};
 use std::cell::Cell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,7 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A record with its line number in the input.
 #[derive(Clone, Debug)]
 pub struct NumberedRecord {
-    /// Line number, starting at 1.
+    /// Line number in an import, or position in a restore. Both start at 1. Generated records have 0.
     pub line: u64,
     /// The record.
     pub record: KeyValueRecord,
@@ -62,12 +65,13 @@ pub enum Overwrite {
 pub enum LoadedValues {
     /// Each key gets one value: that of its last record.
     Single,
-    /// Like `Single`, but an unknown outcome is final, because the abandoned attempt could replace later writes.
+    /// Like `Single`, but a write with an unknown outcome is not retried. Its first attempt could still arrive after
+    /// the retry, and replace a newer value.
     Unrepeated,
     /// Consecutive records with the same key become siblings.
     Siblings,
-    /// The loader reads each counter, and increments it by the difference to the record. An unknown outcome is
-    /// final.
+    /// The loader reads each counter, and increments it by the difference to the record. A write with an
+    /// unknown outcome is not retried.
     Counters,
 }
 
@@ -132,7 +136,8 @@ pub async fn load(
     let send = |batch| async move {
         let result = write_batch(keyspace, batch, LoadOptions { retry_for: retry_for.get(), ..options }).await;
 
-        // With `keep_going`, each further batch would wait for the same group again.
+        // If a batch has used up its retries, a group is probably down. With `keep_going`, each further batch would
+        // wait for it again. Retries therefore stay off until a batch succeeds completely.
         if result.refused.iter().any(|refused| options.values.may_repeat(&refused.error)) {
             retry_for.set(Duration::ZERO);
         } else if result.refused.is_empty() {
@@ -217,215 +222,11 @@ async fn run_batches<F: Future<Output = LoadResult>>(
     loaded
 }
 
-/// Removes the records of the keys to which another client has written since `time_ms`. A value from the batch itself
-/// does not count, because an earlier attempt may have written only some siblings of its key.
-async fn drop_superseded(keyspace: &Keyspace, batch: &mut Vec<NumberedRecord>, time_ms: u64) -> Result<(), Error> {
-    let own_values: HashSet<_> = batch.iter().map(|numbered| (&numbered.record.key, &numbered.record.value)).collect();
-    let mut keys: Vec<&Bytes> = batch.iter().map(|numbered| &numbered.record.key).collect();
-    keys.dedup();
-    let found = keyspace.batch_get(keys.iter().copied()).at(Level::Session).siblings().await?;
-
-    let mut superseded = HashSet::new();
-    for (key, found) in keys.into_iter().zip(found.items) {
-        let values = found.map_err(Error::Request)?.values;
-        if values.iter().any(|sibling| sibling.written_at_ms >= time_ms && !own_values.contains(&(key, &sibling.value)))
-        {
-            superseded.insert(key.clone());
-        }
-    }
-    batch.retain(|numbered| !superseded.contains(&numbered.record.key));
-    Ok(())
-}
-
-/// What a request does with its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WriteKind {
-    Replace,
-    AddSiblings,
-    SetCounters,
-}
-
-/// Divides a batch into requests, which must be sent in this order. Adds invalid counters to `refused`.
-///
-/// The siblings of a key need separate requests, because a group stores one sibling per idempotency key.
-fn split_into_requests(
-    batch: Vec<NumberedRecord>,
-    values: LoadedValues,
-    refused: &mut Vec<RejectedRecord>,
-) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
-    match values {
-        LoadedValues::Single | LoadedValues::Unrepeated => vec![(WriteKind::Replace, batch)],
-        LoadedValues::Siblings => sibling_requests(batch),
-        LoadedValues::Counters => vec![(WriteKind::SetCounters, valid_counters(batch, refused))],
-    }
-}
-
-/// Puts the first record of each key into the first request, the second one into the second request, and so on.
-fn sibling_requests(batch: Vec<NumberedRecord>) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
-    let mut requests = vec![(WriteKind::Replace, Vec::new())];
-    let mut next_request: HashMap<Bytes, usize> = HashMap::new();
-    for numbered in batch {
-        let index = next_request.entry(numbered.record.key.clone()).or_default();
-        if *index == requests.len() {
-            requests.push((WriteKind::AddSiblings, Vec::new()));
-        }
-
-        let (_, records) = &mut requests[*index];
-        records.push(numbered);
-        *index += 1;
-    }
-    requests
-}
-
-/// Returns the records that are valid counters, and adds the others to `refused`.
-fn valid_counters(batch: Vec<NumberedRecord>, refused: &mut Vec<RejectedRecord>) -> Vec<NumberedRecord> {
-    let reason = "a counter must be a decimal 64-bit integer without an expiry time; the record was not written";
-    let mut counters = Vec::new();
-    for numbered in batch {
-        if parse_counter(&numbered.record.value).is_some() && numbered.record.expires_at_ms == 0 {
-            counters.push(numbered);
-        } else {
-            let error = Error::Request(RequestError::Invalid { reason: reason.into() });
-            refused.push(RejectedRecord { line: numbered.line, error });
-        }
-    }
-    counters
-}
-
-fn parse_counter(value: &[u8]) -> Option<i64> {
-    std::str::from_utf8(value).ok()?.parse().ok()
-}
-
-/// Increments each counter by the difference between its record and its current value.
-async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
-    let keys = batch.iter().map(|numbered| &numbered.record.key);
-    let found = keyspace.batch_get(keys).at(Level::Session).await?;
-
-    // A second record of a key starts from the value of the first one.
-    let mut current: HashMap<&Bytes, i64> = HashMap::new();
-    let mut increments = Vec::new();
-    for (NumberedRecord { record, .. }, found) in batch.iter().zip(found.items) {
-        let found = found.map_err(Error::Request)?.and_then(|found| parse_counter(&found.value));
-        let wanted = parse_counter(&record.value).unwrap_or(0);
-        let earlier_record = current.insert(&record.key, wanted);
-        let before = earlier_record.or(found).unwrap_or(0);
-        let by = wanted.wrapping_sub(before);
-        increments.push(WriteOp::new(record.key.clone(), Mutation::increment(by)));
-    }
-    keyspace.batch_write(increments).await
-}
-
-/// Adds each record as a sibling. The merge of a partition can exceed the sibling limits, so the records beyond them
-/// are sent again with a restore context.
-async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
-    let mut written = keyspace.batch_write(batch.iter().map(put_of)).blind().await?;
-    let over_limit: Vec<_> =
-        batch.iter().zip(&mut written.items).filter(|(_, item)| **item == Err(RequestError::TooManySiblings)).collect();
-    if over_limit.is_empty() {
-        return Ok(written);
-    }
-
-    let context = WriteOp::restore_context(Version(0));
-    let puts = over_limit.iter().map(|(record, _)| put_of(record).with_context(context.clone()));
-    let retried = keyspace.batch_write(puts).await;
-    for (index, (_, item)) in over_limit.into_iter().enumerate() {
-        *item = match &retried {
-            Ok(retried) => retried.items[index].clone(),
-            Err(Error::Request(error)) => Err(error.clone()),
-            Err(other) => Err(RequestError::Unknown { reason: other.to_string() }),
-        };
-    }
-    Ok(written)
-}
-
-/// A record, with the result of its last attempt.
-type AttemptedRecord = (NumberedRecord, Result<WriteOutcome, Error>);
-
-/// Writes a batch, and retries its failed keys for [`LoadOptions::retry_for`].
-pub async fn write_batch(keyspace: &Keyspace, mut batch: Vec<NumberedRecord>, options: LoadOptions) -> LoadResult {
-    let timer = RetryTimer::start(options.retry_for);
-    let mut result = LoadResult::default();
-    while !batch.is_empty() {
-        let mut attempted = attempt(keyspace, std::mem::take(&mut batch), options, &mut result).await;
-        let keys = keys_to_repeat(&attempted, options.values);
-        if !keys.is_empty() && timer.has_time_left() {
-            tokio::time::sleep(RETRY_PAUSE).await;
-            batch.extend(
-                attempted
-                    .extract_if(.., |(numbered, _)| keys.contains(&numbered.record.key))
-                    .map(|(numbered, _)| numbered),
-            );
-        }
-
-        // The remaining outcomes are final.
-        for (NumberedRecord { line, .. }, outcome) in attempted {
-            match outcome {
-                Ok(WriteOutcome::ConditionFailed { .. }) => result.kept += 1,
-                Ok(_) => result.written += 1,
-                Err(error) => result.refused.push(RejectedRecord { line, error }),
-            }
-        }
-    }
-    result
-}
-
-/// Returns the keys whose records must all be sent again. Repeating one sibling could store it twice, but the first
-/// record of its key replaces the stored siblings.
-fn keys_to_repeat(attempted: &[AttemptedRecord], values: LoadedValues) -> HashSet<Bytes> {
-    let failed = attempted.iter().filter(|(_, outcome)| outcome.as_ref().is_err_and(|error| values.may_repeat(error)));
-    failed.map(|(numbered, _)| numbered.record.key.clone()).collect()
-}
-
-/// Sends the requests of a batch once. Counts superseded and invalid records in `result`, and returns the others.
-async fn attempt(
-    keyspace: &Keyspace,
-    mut batch: Vec<NumberedRecord>,
-    options: LoadOptions,
-    result: &mut LoadResult,
-) -> Vec<AttemptedRecord> {
-    let records = batch.len();
-    if let Overwrite::BeforeTime(time_ms) = options.overwrite
-        && let Err(error) = drop_superseded(keyspace, &mut batch, time_ms).await
-    {
-        return batch.into_iter().map(|numbered| (numbered, Err(error.clone()))).collect();
-    }
-    result.kept += (records - batch.len()) as u64;
-
-    let replace = |record: &NumberedRecord| match options.overwrite {
-        Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put_of(record) },
-        Overwrite::All | Overwrite::BeforeTime(_) => put_of(record),
-    };
-    let mut attempted = Vec::with_capacity(batch.len());
-    for (kind, records) in split_into_requests(batch, options.values, &mut result.refused) {
-        let answer = match kind {
-            _ if records.is_empty() => continue,
-            WriteKind::Replace => keyspace.batch_write(records.iter().map(replace)).await,
-            WriteKind::AddSiblings => add_siblings(keyspace, &records).await,
-            WriteKind::SetCounters => set_counters(keyspace, &records).await,
-        };
-
-        let records = records.into_iter();
-        match answer {
-            Ok(answer) => attempted
-                .extend(records.zip(answer.items).map(|(numbered, item)| (numbered, item.map_err(Error::Request)))),
-            Err(error) => attempted.extend(records.map(|numbered| (numbered, Err(error.clone())))),
-        }
-    }
-    attempted
-}
-
-fn put_of(numbered: &NumberedRecord) -> WriteOp {
-    let value = numbered.record.value.clone();
-    let mutation = match numbered.record.expires_at_ms {
-        0 => Mutation::Put { value, ttl: None },
-        expires_at_ms => Mutation::PutUntil { value, expires_at_ms },
-    };
-    WriteOp::new(numbered.record.key.clone(), mutation)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::requests::{WriteKind, keys_to_repeat, split_into_requests};
     use super::*;
+    use fulcrum_types::{RequestError, WriteOutcome};
 
     fn numbered(line: u64, size: usize) -> NumberedRecord {
         NumberedRecord {

@@ -11,6 +11,10 @@
 //! cannot tell such a retry from a new write. The surviving history stores the original write's outcome, so the caller
 //! must look it up ([`LostWrite::idempotency`]). Tombstones are kept only for a limited time. After they expire, it is
 //! unknown whether an absent key was deleted since the divergence ([`ReplayAction::Absent`]).
+//!
+//! **Example.** The histories diverge after version 7, when a counter has the value 10. The lost history adds 1 and 2.
+//! [`lost_keys`] collects both writes, and [`LostKey::action`] returns a put of 13. If the counter now has a version
+//! above 7, a client has written it since, and the replay leaves it alone.
 
 use bytes::Bytes;
 use fulcrum_client::{Certificate, IdempotencyKey, LostEntry};
@@ -62,8 +66,9 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
         return Vec::new();
     };
 
-    // A base that is too low is safe: more keys then count as written since the failover.
-    let version = |at: LogPosition| Version(at.index.0.saturating_add(certificate.version_base));
+    // A version is the log index plus the group's version base. A base that is too low is safe: more keys then count
+    // as written since the failover.
+    let version = |position: LogPosition| Version(position.index.0.saturating_add(certificate.version_base));
     let mut entries: Vec<&LostEntry> = certificate.entries.iter().collect();
     entries.sort_by_key(|entry| (entry.position.index, entry.position.epoch));
     let since_ms = entries.first().map_or(0, |entry| entry.time_ms);
@@ -104,7 +109,7 @@ pub enum ReplayAction {
     Put {
         /// The value.
         value: Bytes,
-        /// The expiry time, or 0. It can have passed: only the group knows its time.
+        /// The expiry time, or 0 for never. It can be in the past; the group then expires the value itself.
         expires_at_ms: u64,
     },
     /// Delete the key, if it is unchanged since the lost and the surviving history diverged.
@@ -121,9 +126,9 @@ pub enum ReplayAction {
 impl LostKey {
     /// Applies the lost writes to the current value and returns what to do with the key.
     ///
-    /// `now_ms` is the cluster's time. `tombstones` is how long the keyspace keeps tombstones.
+    /// `now_ms` is the cluster's time.
     #[must_use]
-    pub fn action(&self, present: Option<&VersionedValue>, now_ms: u64, tombstones: Duration) -> ReplayAction {
+    pub fn action(&self, present: Option<&VersionedValue>, now_ms: u64, tombstone_retention: Duration) -> ReplayAction {
         if present.is_some_and(|value| value.version > self.common) {
             return ReplayAction::WrittenSince;
         }
@@ -140,7 +145,7 @@ impl LostKey {
         };
 
         let tombstones_gone =
-            now_ms.saturating_sub(self.since_ms) > tombstones.as_millis().try_into().unwrap_or(u64::MAX);
+            now_ms.saturating_sub(self.since_ms) > tombstone_retention.as_millis().try_into().unwrap_or(u64::MAX);
         match before {
             None if tombstones_gone => ReplayAction::Absent(Box::new(action)),
             _ => action,

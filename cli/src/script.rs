@@ -4,6 +4,14 @@
 //! Errors name the line, the column and the reason. The parser must not panic on any input. The language has no
 //! variables, arithmetic or branches. Programs that need them can use the client library, which runs closures as
 //! transactions.
+//!
+//! Each line has a verb, a keyspace, a key, and the arguments of the verb:
+//!
+//! ```text
+//! if users alice exists
+//! increment stock apples -5 at-least 0   # a comment
+//! put orders 1001 "5 apples"
+//! ```
 
 mod words;
 
@@ -144,14 +152,14 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     }
 
     let keyspace = words.require("the keyspace")?.text;
-    let key = key(&words.require("the key")?, encodings)?;
+    let key = parse_key(&words.require("the key")?, encodings)?;
     let verb = match verb.text.as_str() {
         "get" => Verb::Get,
-        "scan" => Verb::Scan(scan(&mut words, encodings)?),
-        "put" => Verb::Put(value(&words.require("the value")?, encodings)?),
+        "scan" => Verb::Scan(parse_scan_options(&mut words, encodings)?),
+        "put" => Verb::Put(parse_value(&words.require("the value")?, encodings)?),
         "delete" => Verb::Delete,
-        "increment" => increment(&mut words)?,
-        _ => Verb::If(condition(&mut words, encodings)?),
+        "increment" => parse_increment(&mut words)?,
+        _ => Verb::If(parse_condition(&mut words, encodings)?),
     };
 
     words.require_end()?;
@@ -159,14 +167,20 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
 }
 
 /// Parses `[start KEY] [end KEY] [limit N] [reverse]`.
-fn scan(words: &mut LineWords, encodings: ScriptEncodings) -> Result<ScanOptions, SyntaxError> {
+fn parse_scan_options(words: &mut LineWords, encodings: ScriptEncodings) -> Result<ScanOptions, SyntaxError> {
     let mut options = ScanOptions::default();
+
+    // A repeated option fails its guard, and is reported like an unknown one.
     while let Some(option) = words.next() {
         match option.text.as_str() {
-            "start" if options.start.is_empty() => options.start = key(&words.require("the first key")?, encodings)?,
-            "end" if options.end.is_empty() => options.end = key(&words.require("the end of the range")?, encodings)?,
+            "start" if options.start.is_empty() => {
+                options.start = parse_key(&words.require("the first key")?, encodings)?
+            }
+            "end" if options.end.is_empty() => {
+                options.end = parse_key(&words.require("the end of the range")?, encodings)?
+            }
             "limit" if options.limit.is_none() => {
-                options.limit = Some(row_limit(&words.require("the number of rows")?)?)
+                options.limit = Some(parse_row_limit(&words.require("the number of rows")?)?)
             }
             "reverse" if !options.reverse => options.reverse = true,
             other => {
@@ -181,7 +195,7 @@ fn scan(words: &mut LineWords, encodings: ScriptEncodings) -> Result<ScanOptions
     Ok(options)
 }
 
-fn row_limit(word: &Word) -> Result<u32, SyntaxError> {
+fn parse_row_limit(word: &Word) -> Result<u32, SyntaxError> {
     match word.text.parse::<u32>() {
         Ok(limit) if (1..=MAX_RANGE_ROWS).contains(&(limit as usize)) => Ok(limit),
         _ => {
@@ -192,14 +206,14 @@ fn row_limit(word: &Word) -> Result<u32, SyntaxError> {
 }
 
 /// Parses `N [at-least N] [ttl TIME]`.
-fn increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
-    let by = integer(&words.require("the number to add")?)?;
+fn parse_increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
+    let by = parse_integer(&words.require("the number to add")?)?;
 
     let mut ttl = None;
     let mut at_least = None;
     while let Some(option) = words.next() {
         match option.text.as_str() {
-            "at-least" if at_least.is_none() => at_least = Some(integer(&words.require("the lower bound")?)?),
+            "at-least" if at_least.is_none() => at_least = Some(parse_integer(&words.require("the lower bound")?)?),
             "ttl" if ttl.is_none() => {
                 let time = words.require("the time to live")?;
                 ttl = Some(positive(&time.text).map_err(|why| SyntaxError::at(time.column, format!("ttl: {why}")))?);
@@ -213,7 +227,7 @@ fn increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
     Ok(Verb::Increment { by, ttl, at_least })
 }
 
-fn integer(word: &Word) -> Result<i64, SyntaxError> {
+fn parse_integer(word: &Word) -> Result<i64, SyntaxError> {
     word.text.parse().map_err(|_| {
         SyntaxError::at(word.column, format!("invalid number '{}': use a signed 64-bit integer", excerpt(&word.text)))
     })
@@ -221,13 +235,13 @@ fn integer(word: &Word) -> Result<i64, SyntaxError> {
 
 const CONDITIONS: &str = "`exists`, `absent`, `= VALUE` or `version = N`";
 
-fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condition, SyntaxError> {
+fn parse_condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condition, SyntaxError> {
     let word = words.require(CONDITIONS)?;
     match word.text.as_str() {
         "exists" => Ok(Condition::Exists),
         "absent" => Ok(Condition::Absent),
-        "=" => Ok(Condition::ValueIs(value(&words.require("the value")?, encodings)?)),
-        "version" => Ok(Condition::VersionIs(expected_version(words)?)),
+        "=" => Ok(Condition::ValueIs(parse_value(&words.require("the value")?, encodings)?)),
+        "version" => Ok(Condition::VersionIs(parse_expected_version(words)?)),
         other => {
             let reason =
                 format!("unknown condition '{}': use {CONDITIONS}; put a space before and after `=`", excerpt(other));
@@ -237,7 +251,7 @@ fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condit
 }
 
 /// Parses `= N`.
-fn expected_version(words: &mut LineWords) -> Result<Version, SyntaxError> {
+fn parse_expected_version(words: &mut LineWords) -> Result<Version, SyntaxError> {
     let sign = words.require("= and the version")?;
     if sign.text != "=" {
         return Err(SyntaxError::at(sign.column, "expected =, as in version = 7"));
@@ -250,7 +264,7 @@ fn expected_version(words: &mut LineWords) -> Result<Version, SyntaxError> {
     })
 }
 
-fn key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
+fn parse_key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
     let key =
         encodings.keys.decode(&word.text).map_err(|why| SyntaxError::at(word.column, format!("the key is {why}")))?;
     match key.len() {
@@ -263,7 +277,7 @@ fn key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
     }
 }
 
-fn value(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
+fn parse_value(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
     let value = encodings.values.decode(&word.text);
     let value = value.map_err(|why| SyntaxError::at(word.column, format!("the value is {why}")))?;
     if value.len() > MAX_VALUE_BYTES {

@@ -1,5 +1,9 @@
-//! Maps the groups' answers back to the client's request.
+//! Splits reads by group, and maps the groups' answers to reads and commits back to the client's request.
+//!
 //! Groups identify a key by its position in their own part of the request.
+//!
+//! For example, a read of the keys a, b and c can become the parts `[a, c]` and `[b]`. [`Positions`] then remembers
+//! that c is key 1 of part 0. For a commit, [`Contents`] derives the same from the cluster map.
 
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;

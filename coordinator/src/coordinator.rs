@@ -1,4 +1,10 @@
 //! The coordinator's API for reads and commits. A request that meets a moved slot is planned again with the newer map.
+//!
+//! The methods here do the asynchronous work around the pure core [`TwoPhase`]. They split a request by group, pass it
+//! to the event loop of the current thread ([`Coordinator::ask`]), and map the reply back to the client's keys.
+//!
+//! A consistent read normally takes no locks: it reads, and then validates that nothing has changed. A read *starves*
+//! if writers make that validation fail repeatedly. It then takes read locks, and tries again.
 
 use crate::contents::{Contents, split_read};
 use crate::counter_queues::CounterQueues;
@@ -80,6 +86,7 @@ struct RunningLoop {
 /// Notifies the event loop when a caller stops waiting before the response arrives.
 struct CancelGuard<'a> {
     events: &'a mpsc::Sender<Event>,
+    /// `None` once the response has arrived.
     request: Option<RequestId>,
 }
 
@@ -161,6 +168,7 @@ impl Coordinator {
         values.map_err(RequestError::of_read)
     }
 
+    /// Repeats a read after slot moves, and with locks after it has starved.
     async fn read_values(
         &self,
         read: TransactionRead,
@@ -168,7 +176,7 @@ impl Coordinator {
         trace: Option<TraceContext>,
     ) -> Result<TransactionValues, RequestError> {
         self.check_start_time(read.id)?;
-        let mut map = self.map_for(&read.session, until).await?;
+        let mut map = self.map_for_session(&read.session, until).await?;
         let began = Instant::now();
         let priority = Priority(read.first_attempt.unwrap_or(read.id));
         // Why the validation has failed too often, if it has. The read then takes locks of its own.
@@ -195,7 +203,7 @@ impl Coordinator {
             let reply =
                 self.ask(ClientOperation::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
             match locks {
-                Some(locks) if read.locking == Locking::Acquire => locks.keep(),
+                Some(locks) if read.locking == Locking::Acquire => locks.leave_to_client(),
                 locks => drop(locks),
             }
 
@@ -238,7 +246,7 @@ impl Coordinator {
         trace: Option<TraceContext>,
     ) -> Result<Committed, RequestError> {
         self.check_start_time(request.id)?;
-        let mut map = self.map_for(&request.session, until).await?;
+        let mut map = self.map_for_session(&request.session, until).await?;
 
         let reply = loop {
             let plan = plan(&map, request.clone())?;
@@ -250,11 +258,20 @@ impl Coordinator {
             }
         };
 
-        // The reply speaks of groups, and the client needs keys.
-        let contents = Contents { map: &map, request: &request };
+        self.commit_result(&map, &request, reply).await
+    }
+
+    /// Converts the core's reply, which names groups, to a result that names the keys of `request`.
+    async fn commit_result(
+        &self,
+        map: &ClusterMap,
+        request: &CommitRequest,
+        reply: Reply,
+    ) -> Result<Committed, RequestError> {
+        let contents = Contents { map, request };
         match reply {
             Reply::Committed { parts, mut receipts, rounds, as_planned } => {
-                let is_same_split = self.is_same_split(&request, as_planned, &receipts).await;
+                let is_same_split = self.check_same_split(request, as_planned, &receipts).await;
                 if !is_same_split {
                     // Some writes may be in groups without a receipt. The map version keeps the session from reading
                     // them at their old owners.
@@ -262,6 +279,7 @@ impl Coordinator {
                         receipt.map_version = receipt.map_version.max(map.version());
                     }
                 }
+
                 let versions = contents.versions(&parts, is_same_split);
                 let outcome = CommitOutcome::Committed { versions, rounds };
                 Ok(Committed { outcome, receipts })
@@ -273,10 +291,12 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether each key of a committed transaction was written in the group that this coordinator planned.
-    async fn is_same_split(&self, request: &CommitRequest, as_planned: bool, receipts: &[Receipt]) -> bool {
+    /// Returns whether each key of a committed transaction was written in the group that this coordinator planned. An
+    /// earlier request may have committed it before a slot move. Also records the current map in the slot history.
+    async fn check_same_split(&self, request: &CommitRequest, as_planned: bool, receipts: &[Receipt]) -> bool {
         if !as_planned {
-            // The groups may know of a move that this coordinator has not seen yet.
+            // The groups may know of a move that this coordinator has not seen yet. The commit has succeeded, so a map
+            // that does not arrive in time must not fail the request.
             let newest = receipts.iter().map(|receipt| receipt.map_version).max();
             let _ = self.0.table.catch_up(newest.unwrap_or_default(), Instant::now() + MAP_WAIT).await;
         }
@@ -301,6 +321,7 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Returns a group together with its keyspace.
     pub(crate) fn participant(&self, group: GroupId) -> Result<Participant, RequestError> {
         let view = self.0.table.view();
         let keyspace = view.map.keyspace_of(group).ok_or_else(|| RequestError::Invalid {
@@ -328,7 +349,7 @@ impl Coordinator {
 
     /// Returns the current cluster map. First waits until the map is at least as new as the map version in the session
     /// token.
-    async fn map_for(&self, session: &SessionToken, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
+    async fn map_for_session(&self, session: &SessionToken, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
         self.0.table.catch_up_briefly(session.map_version, until).await?;
         Ok(self.map())
     }
@@ -390,7 +411,8 @@ async fn reserve_prepares(plan: &Plan, until: Instant) -> Result<(), RequestErro
         return Ok(());
     }
     let account = Account::current();
-    let charge = timeout_at(until, account.reserve_request(bytes, true)).await;
+    let is_received = true;
+    let charge = timeout_at(until, account.reserve_request(bytes, is_received)).await;
     account.keep(charge.map_err(|_| RequestError::Overloaded)??);
     Ok(())
 }

@@ -52,8 +52,11 @@ impl CounterQueues {
 fn needed_permits(plan: &Plan) -> BTreeMap<u64, u32> {
     let mut needed = BTreeMap::new();
     let has_reads = plan.parts.iter().any(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty());
-    // The commits in a queue may be waiting for the read locks of a repeated transaction.
+    // A later attempt keeps the priority of the first, and may hold read locks. It must not queue behind commits that
+    // wait for these locks.
     let may_hold_read_locks = has_reads && plan.priority.0 != plan.id;
+
+    // Only a commit that spans groups holds locks between its log entries.
     if plan.shape() != Shape::Spanning || may_hold_read_locks {
         return needed;
     }

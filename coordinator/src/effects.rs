@@ -1,4 +1,7 @@
 //! Executes the core's effects. No other module performs I/O for the core.
+//!
+//! The core is the pure state machine of two-phase commit. It asks for three things: a call to a group, a reply to a
+//! client, or a record in the metrics and logs. The response to a call returns to the event loop as an [`Event`].
 
 use crate::event::{ClientRequest, Event};
 use crate::load::{Load, Work};
@@ -81,6 +84,7 @@ impl Effects {
                 self.calls_in_flight -= 1;
                 event
             }
+            // The channel cannot close, because `self` holds a sender.
             None => std::future::pending().await,
         }
     }

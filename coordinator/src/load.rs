@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 #[derive(Default)]
 pub(crate) struct Load {
     loops: PerThread<Mutex<Work>>,
-    /// The open transactions and reads of all loops. Each request reads it, so it needs no lock.
+    /// The open transactions and reads of all loops. It is atomic because every request reads it.
     open: AtomicUsize,
 }
 
@@ -50,7 +50,8 @@ impl Load {
         total
     }
 
-    /// Whether the loops together have reached `limit`. If this thread has all the work, its core enforces the limit.
+    /// Whether the loops together have reached `limit`. Returns `false` if all that work belongs to this thread, whose
+    /// core enforces the limit with a current count.
     pub(crate) fn is_full(&self, limit: usize) -> bool {
         let open = self.open.load(Ordering::Relaxed);
         open >= limit && open > self.loops.local(Mutex::default).lock().open()

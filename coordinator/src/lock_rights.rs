@@ -3,12 +3,19 @@
 //! Such locks are short, and begin only at the start of each period of the replicated time. Writers thus keep half of
 //! the time, with any number of callers and coordinators. A caller that may write nowhere keeps no locks, because a
 //! snapshot serves all its transactions.
+//!
+//! | rights of the caller | read locks in the keyspace |
+//! | --- | --- |
+//! | may write in this keyspace | as requested |
+//! | may write only in other keyspaces | short, and only granted in the first 0.5 s of every 3 s |
+//! | may write nowhere | none |
 
 use crate::coordinator::Coordinator;
 use fulcrum_types::{Locking, RequestError, TraceContext, TransactionId, TransactionRead, TransactionValues};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Length of a period.
 const PERIOD_MS: u64 = 3_000;
 /// The first part of each period, in which the locks can begin.
 const GRANTING_MS: u64 = 500;
@@ -16,11 +23,12 @@ const GRANTING_MS: u64 = 500;
 const AGE_MAX_MS: u64 = 1_000;
 
 impl Coordinator {
-    /// Executes a read that takes or releases locks. `is_writer` tells whether the caller may write in any keyspace.
+    /// Executes a read that takes or releases locks. `may_write_anywhere` tells whether the caller may write in any
+    /// keyspace.
     pub(crate) async fn read_with_rights(
         &self,
         read: TransactionRead,
-        is_writer: bool,
+        may_write_anywhere: bool,
         may_write: impl Fn(&str) -> bool,
         until: Instant,
         trace: Option<TraceContext>,
@@ -29,14 +37,18 @@ impl Coordinator {
             return self.read(read, until, trace).await;
         };
         if read.locking == Locking::Release {
-            return if is_writer { self.read(read, until, trace).await } else { Ok(TransactionValues::default()) };
+            return if may_write_anywhere {
+                self.read(read, until, trace).await
+            } else {
+                Ok(TransactionValues::default())
+            };
         }
 
         // The first two reads only take the locks. The last one returns the values.
         if let Some(writable) = part_in(&read, may_write) {
             self.read(writable, until, trace).await?;
         }
-        if is_writer {
+        if may_write_anywhere {
             self.lock_briefly(read_only, until, trace).await;
         }
         self.read(TransactionRead { locking: Locking::None, ..read }, until, trace).await
@@ -51,7 +63,7 @@ impl Coordinator {
 
         let oldest = TransactionId { begun_at_ms: read.id.begun_at_ms.saturating_sub(AGE_MAX_MS), ..read.id };
         read.first_attempt = read.first_attempt.map(|first| first.max(oldest));
-        // A read waits for its locks during half of its time.
+        // A read spends at most half of its time on taking locks, so this deadline ends that wait after `time_left`.
         let _ = self.read(read, until.min(Instant::now() + 2 * time_left), trace).await;
     }
 }

@@ -1,4 +1,14 @@
 //! The coordinator's API for outcome lookups and for an operator's abort.
+//!
+//! Only the *home group* of a transaction, the group of its first written key, records the decision. A client can ask
+//! to *settle* the transaction: to abort it unless it is decided, so that the outcome is definite. An abort record in
+//! any other group would not prevent a commit, so the search depends on what the client knows:
+//!
+//! | first written key | lookup | settle |
+//! | --- | --- | --- |
+//! | verified | ask the owner of its slot | abort at that owner |
+//! | unverified | ask the owner of its slot | find the home group among all groups, and abort there |
+//! | missing | ask all groups | find the home group among all groups, and abort there |
 
 use crate::contents::place;
 use crate::coordinator::{Coordinator, unexpected_reply, with_lookup_hint};
@@ -38,17 +48,17 @@ impl Coordinator {
             return self.look_up_at(id, vec![home], Some(slot), None, until).await;
         }
         if !verified {
-            return self.settle(id, home, until).await;
+            return self.find_home_and_abort(id, home, until).await;
         }
 
         match self.look_up_at(id, vec![home], Some(slot), Some(AbortCause::Client), until).await {
             // The slot has moved to a prepared participant, which cannot decide. Find the old home group.
-            Err(RequestError::Invalid { .. }) => self.settle(id, home, until).await,
+            Err(RequestError::Invalid { .. }) => self.find_home_and_abort(id, home, until).await,
             result => result,
         }
     }
 
-    /// Looks up a transaction whose client names no key. With `settle`, it aborts an undecided one.
+    /// Looks up a transaction whose client names no key. With `find_home_and_abort`, it aborts an undecided one.
     async fn outcome_without_home(
         &self,
         id: TransactionId,
@@ -79,7 +89,7 @@ impl Coordinator {
     /// abort record in the real home group prevents a commit, so this function first queries all groups to find the
     /// home group. If no group has seen the transaction, nothing is aborted and the result is `NotSeen`: a commit can
     /// still arrive. Once such a transaction is 30 s old, groups reject it and the result is `Expired`.
-    async fn settle(
+    async fn find_home_and_abort(
         &self,
         id: TransactionId,
         guess: Participant,
@@ -141,9 +151,9 @@ impl Coordinator {
     }
 
     /// Returns whether a group takes part in a slot move, or did so earlier.
-    fn has_moved_slots(&self, at: Participant) -> bool {
-        self.map().keyspace(at.keyspace).is_some_and(|keyspace| {
-            keyspace.scaling.current.is_some() || keyspace.scaling.last_move(at.group) != MoveId::ZERO
+    fn has_moved_slots(&self, participant: Participant) -> bool {
+        self.map().keyspace(participant.keyspace).is_some_and(|keyspace| {
+            keyspace.scaling.current.is_some() || keyspace.scaling.last_move(participant.group) != MoveId::ZERO
         })
     }
 
@@ -170,26 +180,28 @@ impl Coordinator {
         self.look_up_at(id, vec![home], None, Some(cause), until).await
     }
 
+    /// Asks the `candidates` for the home group. With `home_slot`, the current owner of that slot replaces the only
+    /// candidate. With `settle`, the candidate aborts an undecided transaction with that cause.
     async fn look_up_at(
         &self,
         id: TransactionId,
-        places: Vec<Participant>,
+        candidates: Vec<Participant>,
         home_slot: Option<Slot>,
         settle: Option<AbortCause>,
         until: Instant,
     ) -> Result<OutcomeResponse, RequestError> {
-        if places.is_empty() {
+        if candidates.is_empty() {
             let reason =
                 "no keyspace of this cluster supports transactions; create a sync, raft or paxos keyspace".into();
             return Err(RequestError::Invalid { reason });
         }
 
-        let operation = ClientOperation::LookUp { id, places, home_slot, settle };
+        let operation = ClientOperation::LookUp { id, places: candidates, home_slot, settle };
         match self.ask(operation, until, None).await {
             Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse { outcome: state.into(), receipt }),
             Ok(other) => Err(unexpected_reply(&other)),
             Err(error) if settle.is_some() => Err(with_lookup_hint(id, error)),
-            // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
+            // Without `find_home_and_abort`, the lookup is read-only, so its error must not report an unknown outcome.
             Err(error) => Err(error.of_read()),
         }
     }

@@ -46,7 +46,7 @@ impl Coordinator {
         for participant in &info.participants {
             let is_in_doubt = in_doubt.iter().any(|(group, _)| group == participant);
             if !is_in_doubt && self.participant(participant.group).is_ok() {
-                self.check_decision(id, *participant, commit).await?;
+                self.reject_opposite_outcome(id, *participant, commit).await?;
             }
         }
 
@@ -76,6 +76,7 @@ impl Coordinator {
         groups.ask(to, Operation::Transaction(operation), ANSWER_TIMEOUT).await
     }
 
+    /// Returns the groups that have prepared the transaction and lack its decision. Fails unless all groups answer.
     async fn participants_in_doubt(
         &self,
         id: TransactionId,
@@ -102,10 +103,15 @@ impl Coordinator {
         Ok(found)
     }
 
-    /// Rejects the operator's decision if the participant `at` has recorded the opposite outcome. Call this only for a
+    /// Rejects the operator's decision if `participant` has recorded the opposite outcome. Call this only for a
     /// participant in which the transaction is not in doubt.
-    async fn check_decision(&self, id: TransactionId, at: Participant, commit: bool) -> Result<(), RequestError> {
-        let has_committed = match self.ask_group(at, TransactionOperation::LookUp(id)).await {
+    async fn reject_opposite_outcome(
+        &self,
+        id: TransactionId,
+        participant: Participant,
+        commit: bool,
+    ) -> Result<(), RequestError> {
+        let has_committed = match self.ask_group(participant, TransactionOperation::LookUp(id)).await {
             Ok(Answered {
                 answer: Answer::Transaction(TransactionAnswer::State(TransactionState::Decided(decision))),
                 ..
@@ -123,7 +129,7 @@ impl Coordinator {
             _ => return Ok(()),
         };
         let option = if commit { "--abort" } else { "--commit" };
-        let group = at.group;
+        let group = participant.group;
         Err(invalid(format!(
             "group {group} has recorded that transaction {id} was {outcome}; nothing was changed; use {option}"
         )))

@@ -1,4 +1,8 @@
 //! Splits a client's request by group into a plan. No other module applies the cluster map to a transaction.
+//!
+//! The plan also names the *home group*, which records the decision, and has a *fingerprint*: a hash of all reads,
+//! conditions and writes. Groups use it to tell a retry from another transaction with the same id. Every coordinator
+//! must therefore compute the same hash, whichever groups own the keys.
 
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
@@ -87,9 +91,12 @@ mod condition_tag {
 struct PlanBuilder<'a> {
     map: &'a ClusterMap,
     parts: BTreeMap<Participant, Part>,
+    /// Detects a key that is written twice.
     written: BTreeSet<(KeyspaceId, Bytes)>,
+    /// Determines the home group. Without a write, `first_condition` does.
     first_written: Option<(Participant, Slot)>,
     first_condition: Option<(Participant, Slot)>,
+    /// This and `bytes` are the totals to which the limits apply.
     keys: usize,
     bytes: usize,
     hash: Xxh3,
@@ -127,7 +134,7 @@ impl<'a> PlanBuilder<'a> {
         })?;
         let slot = validate_range(&check.range, keyspace.options.partitioning())?;
 
-        self.add_bytes(encoded);
+        self.hash_and_count(encoded);
         let participant = Participant::new(keyspace.id, keyspace.slots.group_of(slot));
         self.parts.entry(participant).or_default().ranges.push(check);
         Ok(())
@@ -147,7 +154,7 @@ impl<'a> PlanBuilder<'a> {
             Condition::ValueIs(value) => {
                 validate_value(value)?;
                 self.hash_number(condition_tag::VALUE_IS);
-                self.add_bytes(value);
+                self.hash_and_count(value);
             }
             Condition::UnchangedSince(version) => {
                 self.hash_number(condition_tag::UNCHANGED_SINCE);
@@ -169,7 +176,7 @@ impl<'a> PlanBuilder<'a> {
             Mutation::Put { value, ttl } => {
                 validate_value(value)?;
                 let placed = self.add_key(keyspace, &write.key, tag::PUT)?;
-                self.add_bytes(value);
+                self.hash_and_count(value);
                 let ttl = ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
                 self.hash_number(ttl);
                 placed
@@ -177,7 +184,7 @@ impl<'a> PlanBuilder<'a> {
             Mutation::PutUntil { value, expires_at_ms } => {
                 validate_value(value)?;
                 let placed = self.add_key(keyspace, &write.key, tag::PUT_UNTIL)?;
-                self.add_bytes(value);
+                self.hash_and_count(value);
                 self.hash_number(*expires_at_ms);
                 placed
             }
@@ -224,7 +231,7 @@ impl<'a> PlanBuilder<'a> {
         let keyspace = self.begin_item(keyspace, tag)?;
         validate_key(key)?;
         self.keys += 1;
-        self.add_bytes(key);
+        self.hash_and_count(key);
         Ok((keyspace, Participant::new(keyspace.id, keyspace.group_of(key))))
     }
 
@@ -232,7 +239,7 @@ impl<'a> PlanBuilder<'a> {
         self.hash.update(&number.to_be_bytes());
     }
 
-    fn add_bytes(&mut self, bytes: &[u8]) {
+    fn hash_and_count(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len();
         self.hash_number(bytes.len() as u64);
         self.hash.update(bytes);

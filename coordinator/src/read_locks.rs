@@ -46,11 +46,12 @@ impl ReadLocks {
 
     async fn lock(&self, priority: Priority, read: &PlannedRead, time_limit: Duration) {
         let operation = Operation::Transaction(read.lock(self.id, priority));
+        // A missing lock can only make the validation fail.
         let _ = self.groups.ask(read.participant, operation, time_limit).await;
     }
 
     /// Leaves the release to the client.
-    pub(crate) fn keep(mut self) {
+    pub(crate) fn leave_to_client(mut self) {
         self.participants.clear();
     }
 }

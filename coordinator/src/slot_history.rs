@@ -1,5 +1,8 @@
 //! Tracks when slots last moved. A repeated commit can be mapped to the recorded decision only if its keys are still in
 //! the groups that wrote them.
+//!
+//! A decision has one version for each group, and the client needs one for each key. If slots may have moved since the
+//! transaction began, the coordinator cannot know which group wrote a key.
 
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{CommitRequest, MapVersion, MoveId};
@@ -42,6 +45,7 @@ impl SlotHistory {
             let moves = map.groups_of(keyspace.id).map(|group| keyspace.scaling.last_move(group));
             let last = moves.max().unwrap_or_default();
             let since_ms = match before.get(&keyspace.name) {
+                // No slot of the keyspace has ever moved.
                 _ if last == MoveId::ZERO => 0,
                 Some(known) if known.id == last => known.since_ms,
                 _ => now_ms().saturating_add(CLOCK_MARGIN_MS),

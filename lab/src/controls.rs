@@ -105,7 +105,7 @@ struct Controls {
     scenario: Arc<Mutex<Option<ScenarioRun>>>,
     tradeoff: Arc<Mutex<Option<TradeoffRun>>>,
     /// The task that moves the primaries back after the faults were healed.
-    returning: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
+    primary_return_task: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
 }
 
 impl Extension for Controls {
@@ -137,7 +137,7 @@ impl Controls {
             activity: Arc::default(),
             scenario: Arc::default(),
             tradeoff: Arc::default(),
-            returning: Arc::default(),
+            primary_return_task: Arc::default(),
         }
     }
 
@@ -154,7 +154,7 @@ impl Controls {
     /// Plays a scenario, and publishes its progress for the page.
     async fn play(&self, scenario: &'static scenarios::Scenario, exclusive: OwnedRwLockWriteGuard<()>) {
         // A scenario chooses its own primaries.
-        *lock(&self.returning) = None;
+        *lock(&self.primary_return_task) = None;
         // A failure only leaves the warning of the last run on the page.
         let _ = self.dismiss_losses().await;
 
@@ -169,6 +169,7 @@ impl Controls {
         let report = scenario.play(&self.lab, observer).await;
         return_primaries(self.lab.clone()).await;
 
+        // Free the controls and publish the outcome under one lock, so that the next run cannot publish in between.
         let mut published = lock(&self.scenario);
         drop(exclusive);
         *published = Some(ScenarioRun { began_ms, report });

@@ -98,7 +98,7 @@ impl Lab {
     pub fn pause(&self, node: NodeId) {
         self.change(|state| {
             let is_running = !state.killed.contains(&node);
-            set(&mut state.paused, node, is_running);
+            set_membership(&mut state.paused, node, is_running);
         });
     }
 
@@ -118,7 +118,7 @@ impl Lab {
         let restarted = cluster.restart_node(node).await;
         self.change(|state| {
             state.paused.remove(&node);
-            set(&mut state.killed, node, cluster.node_address(node).is_none());
+            set_membership(&mut state.killed, node, cluster.node_address(node).is_none());
         });
         Ok(restarted?)
     }
@@ -164,8 +164,11 @@ impl Lab {
     /// Starts a fault of a whole zone, or ends it. During a fault, the zone's nodes cannot reach the metadata store.
     pub fn set_zone(&self, zone: Zone, fault: Option<ZoneFault>) {
         self.change(|state| {
-            state.zones.remove(&zone);
-            state.zones.extend(fault.map(|fault| (zone, fault)));
+            if let Some(fault) = fault {
+                state.zones.insert(zone, fault);
+            } else {
+                state.zones.remove(&zone);
+            }
         });
     }
 
@@ -192,7 +195,7 @@ impl Lab {
 
     /// Partitions one node from the metadata store, or ends the partition.
     pub fn set_node_metadata(&self, node: NodeId, up: bool) {
-        self.change(|state| set(&mut state.without_metadata, node, !up));
+        self.change(|state| set_membership(&mut state.without_metadata, node, !up));
     }
 
     /// Sets the wall clock of a node ahead, or behind if `seconds` is negative.
@@ -207,7 +210,12 @@ impl Lab {
     /// # Errors
     /// A node cannot start.
     pub async fn heal(&self) -> Result<(), LabError> {
-        self.change(|state| state.killed = std::mem::take(state).killed);
+        self.change(|state| {
+            // A node counts as killed until its restart has succeeded.
+            let killed = std::mem::take(&mut state.killed);
+            *state = FaultState { killed, ..FaultState::default() };
+        });
+
         let killed = lock(&self.inner.faults.state).killed.clone();
         for node in killed {
             self.restart(node).await?;
@@ -218,23 +226,7 @@ impl Lab {
     /// The faults in effect and their history, for the page.
     pub(crate) fn faults_json(&self) -> Value {
         let state = lock(&self.inner.faults.state);
-        let nodes = self.nodes().into_iter().map(|node| {
-            let running = if state.killed.contains(&node) {
-                "down"
-            } else if state.paused.contains(&node) {
-                "paused"
-            } else {
-                "up"
-            };
-            json!({
-                "id": node.0,
-                "zone": Zone::of(node),
-                "state": running,
-                "clock_s": state.clocks.get(&node).unwrap_or(&0),
-                "metadata": !state.without_metadata.contains(&node),
-            })
-        });
-
+        let nodes = self.nodes().into_iter().map(|node| node_json(&state, node));
         let links = state.links.iter().map(|((from, to), link)| {
             let delay_ms = match link {
                 Link::Slow(delay) => delay.as_millis(),
@@ -260,10 +252,27 @@ impl Lab {
     }
 }
 
-fn set(nodes: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
-    if is_member {
-        nodes.insert(node)
+fn node_json(state: &FaultState, node: NodeId) -> Value {
+    let running = if state.killed.contains(&node) {
+        "down"
+    } else if state.paused.contains(&node) {
+        "paused"
     } else {
-        nodes.remove(&node)
+        "up"
     };
+    json!({
+        "id": node.0,
+        "zone": Zone::of(node),
+        "state": running,
+        "clock_s": state.clocks.get(&node).unwrap_or(&0),
+        "metadata": !state.without_metadata.contains(&node),
+    })
+}
+
+fn set_membership(nodes: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
+    if is_member {
+        nodes.insert(node);
+    } else {
+        nodes.remove(&node);
+    }
 }

@@ -6,6 +6,14 @@
 //!
 //! The matrix states only the kind of an effect, because its size is chance. For example, the number of lost writes
 //! depends on the age of a lease.
+//!
+//! | step | what it measures |
+//! | --- | --- |
+//! | no fault | latencies, stale reads, transactions |
+//! | zone a is partitioned | which client can write, lost writes, conflicting values |
+//! | the primaries and the metadata store fail | the same, which shows the modes that elect without the store |
+//!
+//! `probes` sends the single requests, `figures` evaluates the workload, and `table` formats the result.
 
 mod figures;
 mod probes;
@@ -34,13 +42,13 @@ const CLIENTS: u32 = 2;
 const STAGGER: Duration = Duration::from_millis(10);
 /// The workload runs for this long before each step, so that connections are open and no group is idle.
 const WARM_UP: Duration = Duration::from_millis(700);
-/// Shortest time from a fault until its writes are judged. It is longer than a failover takes.
-const FAULT_MIN: Duration = Duration::from_secs(2);
+/// Shortest wait for the failovers after a fault. It is longer than a failover takes.
+const FAILOVER_WAIT_MIN: Duration = Duration::from_secs(2);
 /// Longest such time, for an overloaded machine.
-const FAULT_MAX: Duration = Duration::from_secs(15);
-/// The writes that begin within this time show whether a client can write during a fault.
-const JUDGE_FOR: Duration = Duration::from_millis(400);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The workloads continue for this long after that wait. These writes show whether a client can write during a fault.
+const OBSERVE_FOR: Duration = Duration::from_millis(400);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Starts the lab for [`measure`].
 ///
@@ -59,13 +67,15 @@ pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> R
     let near = lab.client_in(Zone::A).await?;
     let far = lab.client_in(Zone::C).await?;
     let loads = [Workload::start(&near, "item/near"), Workload::start(&far, "item/far")];
-    let run = Measurement { lab, near, far, loads };
-    let mut modes = run.without_fault(duration).await?;
+    let measurement = Measurement { lab, near, far, loads };
+
+    let mut modes = measurement.measure_without_fault(duration).await?;
     progress(1);
-    let partition = run.during(Fault::Partition).await?;
+    let partition = measurement.measure_fault(Fault::Partition).await?;
     progress(2);
-    let crash = run.during(Fault::CrashWithoutMetadata).await?;
+    let crash = measurement.measure_fault(Fault::CrashWithoutMetadata).await?;
     progress(STEPS);
+
     for ((figures, partition), crash) in modes.iter_mut().zip(partition).zip(crash) {
         figures.partition = partition;
         figures.crash_without_metadata = crash;
@@ -81,6 +91,17 @@ enum Fault {
     CrashWithoutMetadata,
 }
 
+/// The course of one fault.
+struct FaultRun {
+    /// The start of the warm-up before the fault.
+    began: Instant,
+    /// The end of the wait for failovers. The fault was still in effect.
+    failed_over: Instant,
+    /// The key that both clients have tried to write during the fault.
+    conflict_key: String,
+}
+
+/// The lab, with the near client in zone a and the far client in zone c.
 struct Measurement<'a> {
     lab: &'a Lab,
     near: Client,
@@ -103,17 +124,18 @@ impl Measurement<'_> {
 
     /// The finished requests of the near and of the far client to one mode.
     fn samples(&self, mode: Mode, since: Instant) -> [Vec<Sample>; 2] {
-        self.loads.each_ref().map(|load| load.samples(since).into_iter().filter(|one| one.mode == mode).collect())
+        self.loads.each_ref().map(|load| load.samples(since).into_iter().filter(|sample| sample.mode == mode).collect())
     }
 
-    async fn without_fault(&self, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
+    async fn measure_without_fault(&self, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
         self.prepare().await?;
         let began = Instant::now();
-        let measure = |(keyspace, mode)| self.mode_without_fault(keyspace, mode, began, duration);
+        let measure = |(keyspace, mode)| self.measure_mode(keyspace, mode, began, duration);
         try_join_all(KEYSPACES.map(measure)).await
     }
 
-    async fn mode_without_fault(
+    /// Runs the probes of one mode beside the workloads, and evaluates both when `duration` has passed.
+    async fn measure_mode(
         &self,
         keyspace: &str,
         mode: Mode,
@@ -127,64 +149,70 @@ impl Measurement<'_> {
         }
         let near = probes::level_within_target(&self.near, keyspace, mode).await?;
         let far = probes::level_within_target(&self.far, keyspace, mode).await?;
+
         sleep_until(began + duration).await;
         Ok(ModeFigures::of(mode, &self.samples(mode, began), &stale, transactions, [near, far]))
     }
 
     /// Causes a fault and heals it. Returns its effects on each mode.
-    async fn during(&self, fault: Fault) -> Result<Vec<FaultFigures>, LabError> {
-        let lab = self.lab;
-        let prepared = Instant::now();
+    async fn measure_fault(&self, fault: Fault) -> Result<Vec<FaultFigures>, LabError> {
+        let began = Instant::now();
         self.prepare().await?;
-        if fault == Fault::Partition {
-            lab.set_zone(Zone::A, Some(ZoneFault::Partitioned));
-        } else {
-            lab.set_metadata(false);
-            for node in lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::A) {
-                lab.kill(node).await;
-            }
-        }
-        let key = format!("item/conflict/{}", fault as u8);
-        tokio::join!(probes::write_in_all_modes(&self.near, &key, "near"), self.until_failed_over(fault));
+        self.inject(fault).await;
 
-        let judged = Instant::now();
-        tokio::join!(probes::write_in_all_modes(&self.far, &key, "far"), async {
-            sleep(JUDGE_FOR).await;
+        // Provoke a conflict: the near client writes a key before the failovers, and the far client after them.
+        let conflict_key = format!("item/conflict/{}", fault as u8);
+        tokio::join!(probes::write_in_all_modes(&self.near, &conflict_key, "near"), self.until_failed_over(fault));
+
+        let failed_over = Instant::now();
+        tokio::join!(probes::write_in_all_modes(&self.far, &conflict_key, "far"), async {
+            sleep(OBSERVE_FOR).await;
             join_all(self.loads.each_ref().map(Workload::finish)).await
         });
-        lab.heal().await?;
-        lab.settle().await?;
-        try_join_all(KEYSPACES.map(|(keyspace, mode)| self.effects(keyspace, mode, &key, [prepared, judged]))).await
+
+        self.lab.heal().await?;
+        self.lab.settle().await?;
+        let run = FaultRun { began, failed_over, conflict_key };
+        try_join_all(KEYSPACES.map(|(keyspace, mode)| self.effects(keyspace, mode, &run))).await
+    }
+
+    async fn inject(&self, fault: Fault) {
+        match fault {
+            Fault::Partition => self.lab.set_zone(Zone::A, Some(ZoneFault::Partitioned)),
+            Fault::CrashWithoutMetadata => {
+                self.lab.set_metadata(false);
+                for node in self.lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::A) {
+                    self.lab.kill(node).await;
+                }
+            }
+        }
     }
 
     /// Waits until the far client writes again in all modes that can elect a primary during `fault`.
     async fn until_failed_over(&self, fault: Fault) {
         let began = Instant::now();
-        let waits = |(_, mode): (&str, Mode)| {
+        let awaits_failover = |(_, mode): (&str, Mode)| {
             let [_, far] = self.samples(mode, began);
-            (fault == Fault::Partition || mode.is_voting()) && acknowledged(&far).next().is_none()
+            let can_recover = fault == Fault::Partition || mode.is_voting();
+            can_recover && acknowledged(&far).next().is_none()
         };
-        sleep(FAULT_MIN).await;
-        while began.elapsed() < FAULT_MAX && KEYSPACES.into_iter().any(waits) {
-            sleep(LOOK_EVERY).await;
+
+        sleep(FAILOVER_WAIT_MIN).await;
+        while began.elapsed() < FAILOVER_WAIT_MAX && KEYSPACES.into_iter().any(awaits_failover) {
+            sleep(POLL_EVERY).await;
         }
     }
 
-    /// Reads back what the clients wrote before and during a fault. Both have tried to write `key`.
-    async fn effects(
-        &self,
-        keyspace: &str,
-        mode: Mode,
-        key: &str,
-        [prepared, judged]: [Instant; 2],
-    ) -> Result<FaultFigures, LabError> {
-        let [near, far] = self.samples(mode, prepared);
-        let keys: Vec<String> = acknowledged(&near).chain(acknowledged(&far)).map(|(key, ..)| key.to_owned()).collect();
+    /// Reads back what the clients wrote before and during a fault.
+    async fn effects(&self, keyspace: &str, mode: Mode, run: &FaultRun) -> Result<FaultFigures, LabError> {
+        let [near, far] = self.samples(mode, run.began);
+        let keys: Vec<String> =
+            acknowledged(&near).chain(acknowledged(&far)).map(|write| write.key.to_owned()).collect();
         Ok(FaultFigures {
-            near_writes: Writes::of(&near, judged),
-            far_writes: Writes::of(&far, judged),
+            near_writes: Writes::of(&near, run.failed_over),
+            far_writes: Writes::of(&far, run.failed_over),
             lost_writes: !self.lab.missing(keyspace, &keys).await?.is_empty(),
-            siblings: probes::has_siblings(&self.near, keyspace, mode, key).await?,
+            siblings: probes::has_siblings(&self.near, keyspace, mode, &run.conflict_key).await?,
         })
     }
 }

@@ -41,12 +41,13 @@ const LEADERLESS_LEVELS: [Level; 3] = [Level::Bounded(Duration::from_secs(10)), 
 pub(crate) fn levels(mode: Mode) -> &'static [Level] {
     match mode {
         Mode::Leaderless => &LEADERLESS_LEVELS,
-        mode => &LEVELS[usize::from(!mode.is_strict())..],
+        mode if mode.is_strict() => &LEVELS,
+        _ => &LEVELS[1..],
     }
 }
 
 /// Makes the reads of a keyspace see every surviving write that is older than 100 ms.
-pub(crate) fn latest(keyspace: Keyspace, mode: Mode) -> Keyspace {
+pub(crate) fn with_fresh_reads(keyspace: Keyspace, mode: Mode) -> Keyspace {
     match mode {
         Mode::Leaderless => keyspace.at(Level::Session).with_read_quorum(REPLICAS),
         _ => keyspace.at(Level::Bounded(READ_BACK_BOUND)),
@@ -70,8 +71,17 @@ pub struct Sample {
     pub receipt: Option<Receipt>,
 }
 
+impl Sample {
+    pub(crate) fn is_write(&self) -> bool {
+        self.level.is_none()
+    }
+}
+
+/// A running workload. Dropping it stops the task that starts the requests.
 pub(crate) struct Workload {
+    /// The number of clients. It only scales the rate of requests.
     clients: watch::Sender<u32>,
+    /// Each request in flight holds one permit.
     in_flight: Arc<Semaphore>,
     samples: Arc<Mutex<VecDeque<Sample>>>,
     _task: AbortOnDropHandle<()>,
@@ -100,6 +110,7 @@ impl Workload {
                 samples: samples.clone(),
             })
         });
+
         let (clients, changes) = watch::channel(0);
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
         let task = tokio::spawn(generate(targets, changes, in_flight.clone()));
@@ -113,6 +124,7 @@ impl Workload {
     /// Stops the clients and waits until their requests have finished.
     pub(crate) async fn finish(&self) {
         self.set_clients(0);
+        // All permits are free once the last request has finished.
         drop(self.in_flight.acquire_many(IN_FLIGHT_MAX).await);
     }
 
@@ -133,6 +145,8 @@ async fn generate(
         let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate.max(1));
         // An overloaded machine sends fewer requests. Catching up would overload it further.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
+        // Send one request per tick, until the number of clients changes.
         loop {
             tokio::select! {
                 biased;
@@ -142,6 +156,7 @@ async fn generate(
             let Ok(permit) = in_flight.clone().acquire_owned().await else {
                 return;
             };
+
             // A round sends one request to each keyspace. The order rotates, because a write can wait for the fsync of
             // the write before it.
             let round = sent / targets.len();
@@ -161,12 +176,15 @@ impl Target {
         let number = round / 2;
         let key = format!("{}/{number:07}", self.prefix);
         let levels = levels(self.mode);
-        let level = (round % 2 == 1).then(|| levels[number % levels.len()]);
+        let is_read = round % 2 == 1;
+        let level = if is_read { Some(levels[number % levels.len()]) } else { None };
+
         let began = Instant::now();
         let response = match level {
             Some(level) => self.read(&key, level).await,
             None => self.write(&key, number).await,
         };
+
         let mut samples = lock(&self.samples);
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
@@ -228,7 +246,8 @@ impl Lab {
         // `async` has no linearizable reads. A bounded read is as good for writes that are older than its bound.
         tokio::time::sleep(READ_BACK_BOUND).await;
         let mode = KEYSPACES.iter().find(|(name, _)| *name == keyspace).map_or(Mode::Sync, |(_, mode)| *mode);
-        let keyspace = latest(self.client().keyspace(keyspace), mode);
+        let keyspace = with_fresh_reads(self.client().keyspace(keyspace), mode);
+
         let mut missing = Vec::new();
         for batch in keys.chunks(MAX_BATCH_OPS) {
             for (key, item) in batch.iter().zip(keyspace.batch_get(batch).await?.items) {

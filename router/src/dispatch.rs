@@ -87,27 +87,27 @@ impl Dispatch {
         }
     }
 
-    /// Sends a request until it is answered, fails with a final error, or its deadline passes. Calls `done` with the
-    /// result. A request needs its own task and timer only if an attempt fails.
-    /// `trace` is the caller's span, if the trace is recorded.
+    /// Sends a request until it is answered, fails with a final error, or its deadline passes. Calls `callback` with
+    /// the result. A request needs its own task and timer only if an attempt fails. `trace` is the caller's span, if
+    /// the trace is recorded.
     pub(crate) fn submit(
         self: &Arc<Self>,
         view: &RoutingView,
         now: Instant,
         mut request: RoutedRequest,
         trace: Option<TraceContext>,
-        done: impl RequestCallback,
+        callback: impl RequestCallback,
     ) {
         let permit = match self.admit(now, &mut request) {
             Ok(permit) => permit,
             Err(error) => {
-                let rejection = Err(self.attempts(&request).finally(error));
+                let rejection = Err(self.new_attempts(&request).finally(error));
                 self.metrics.request(&request.sample(Duration::ZERO, 0), &rejection);
-                return done(request, rejection);
+                return callback(request, rejection);
             }
         };
 
-        let request = ClientRequest::new(permit, request, trace, done);
+        let request = ClientRequest::new(permit, request, trace, callback);
         if let Some(request) = self.admission.start_or_queue(now, request) {
             request.send(self, view, now);
         }
@@ -172,7 +172,7 @@ impl Dispatch {
     }
 
     /// Returns the retry state of a request before its first attempt.
-    fn attempts(&self, request: &RoutedRequest) -> Attempts {
+    fn new_attempts(&self, request: &RoutedRequest) -> Attempts {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let attempts = Attempts::new(request.group, request.kind, rotation).of_doubt(request.in_doubt);
         if request.is_coalesced() { attempts.coalesced() } else { attempts }
@@ -208,19 +208,19 @@ impl Dispatch {
 
     fn log_violation(&self, request: &RoutedRequest, violation: &Violation) {
         let now = self.key_issuer.clock().now().mono;
-        let (shown, suppressed) = self.log_limiter.lock().one_more(now);
+        let (may_log, suppressed) = self.log_limiter.lock().one_more(now);
         if suppressed > 0 {
             tracing::error!(suppressed, "suppressed earlier log lines about invalid receipts");
         }
 
-        if shown {
-            let (replica, at) = violation.responder.unzip();
+        if may_log {
+            let (replica, position) = violation.responder.unzip();
             tracing::error!(
                 keyspace = request.keyspace.name,
                 group = %request.group,
                 replica = replica.map(|node| node.0),
-                epoch = at.map(|at| at.epoch.0),
-                index = at.map(|at| at.index.0),
+                epoch = position.map(|position| position.epoch.0),
+                index = position.map(|position| position.index.0),
                 operation = request.name,
                 reason = %violation.reason,
                 "withheld a response: its receipt does not prove the requested guarantees; see docs/runbooks/receipt-violated.md"

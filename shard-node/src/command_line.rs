@@ -130,7 +130,9 @@ fn host_name() -> Result<String, ConfigError> {
 }
 
 /// Gives a node its own number, ports and data directory. The first node keeps the configured ones, so that more nodes
-/// can join it later.
+/// can join it later. With index 2, node 1 on port 7401 in `data` becomes node 3 on port 7403 in `data-2`.
+///
+/// Returns `None` if a number overflows, `advertise` has no port, or `data_dir` does not end with a name.
 fn with_index(mut config: ShardNodeConfig) -> Option<ShardNodeConfig> {
     let index = config.index;
     if index == 0 {

@@ -59,9 +59,10 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
 
     tokio::select! {
         ended = node.ended() => return Err(ExitReason::of_end(ended)),
-        reason = metadata.refused() => {
+        reason = metadata.stop_reason() => {
             // This process must stop: its data directory failed the startup check, or another process has taken its
             // node number. If the node was the primary of any groups, other nodes take them over.
+            // That reason matters more than an error of the shutdown.
             let _ = node.shutdown().await;
             return Err(ExitReason::Service(reason));
         }

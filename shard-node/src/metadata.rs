@@ -11,6 +11,9 @@
 //!
 //! [`MetadataConnection`] runs one task for each duty. [`opener`] opens the store, [`registration`] keeps the node's
 //! lease and disk version there, and [`calls`] serves the cores. [`placement`] and [`slot_moves`] change the cluster.
+//!
+//! The *disk version* is a number that the node increments on its disk and then in the store. A higher number in the
+//! store reveals that the disk is an older copy.
 
 mod calls;
 mod opener;
@@ -22,7 +25,7 @@ pub(crate) mod version_file;
 pub(crate) use calls::Call;
 pub(crate) use registration::Membership;
 
-use crate::metadata::calls::{CALLS, CallRunner};
+use crate::metadata::calls::{CALLS_MAX, CallRunner};
 use crate::metadata::opener::Opener;
 use crate::metadata::placement::Placer;
 use crate::metadata::registration::{Registration, record_disk_versions};
@@ -59,6 +62,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a call that the store could not take.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
 /// Dependencies of the placement task, other than the connection to the metadata store.
 pub(crate) struct PlacementContext {
     pub(crate) clock: Arc<dyn Clock>,
@@ -106,8 +110,8 @@ impl MetadataConnection {
         let node = membership.node;
 
         // Most tasks wait until the store is open. Only the watch may start earlier, on the last copy of the metadata.
-        let (opened, store) = watch::channel(None);
-        let (may_start, starts) = watch::channel(false);
+        let (store_sender, store) = watch::channel(None);
+        let (may_start_sender, may_start) = watch::channel(false);
         let opener = Opener {
             metadata: metadata.clone(),
             cluster: cluster.clone(),
@@ -116,10 +120,12 @@ impl MetadataConnection {
             inbox: inbox.clone(),
             signals: followers.signals.clone(),
         };
+
+        // The node also compares its copy of the metadata with those of its peers.
         let peers =
             Peers { dial: placement.dialer.to_function(), secret: followers.guard.to_show(), seeds: Vec::new() };
-        let exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
-        let followed = ClusterStore::new(metadata, cluster);
+        let peer_exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
+        let watched_store = ClusterStore::new(metadata, cluster);
 
         // Placement acts only while the registration holds a lease.
         let (lease_sender, lease) = watch::channel(None);
@@ -141,22 +147,23 @@ impl MetadataConnection {
         // These two tasks serve the event loop.
         let (disk_version, disk_versions) = watch::channel(0);
         let recorder = record_disk_versions(store.clone(), node, disk_versions, metrics.clone());
-        let (calls, waiting) = mpsc::channel(CALLS);
+        let (calls, queued_calls) = mpsc::channel(CALLS_MAX);
         let caller = CallRunner { store: store.clone(), inbox: inbox.clone(), metrics };
 
         let tasks = [
             tokio::spawn(placer.run()),
             tokio::spawn(registration.run(store.clone(), left.clone())),
-            tokio::spawn(opener.run(opened, may_start)),
-            tokio::spawn(follow(followed, starts, inbox.clone(), followers)),
+            tokio::spawn(opener.run(store_sender, may_start_sender)),
+            tokio::spawn(follow(watched_store, may_start, inbox.clone(), followers)),
             tokio::spawn(recorder),
-            tokio::spawn(OptionFuture::from(exchange).map(drop)),
-            tokio::spawn(caller.run(waiting)),
+            tokio::spawn(OptionFuture::from(peer_exchange).map(drop)),
+            tokio::spawn(caller.run(queued_calls)),
         ];
         Self { store, calls, disk_version, inbox, leaving, left, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
-    /// Queues a call. Its outcome comes back as an event.
+    /// Queues a call. Its outcome comes back as an event. If the queue is full, a compare-and-swap gets an unknown
+    /// outcome, and a read is dropped.
     pub(crate) fn call(&self, call: Call) {
         if let Err(refused) = self.calls.try_send(call) {
             match refused.into_inner() {
@@ -211,16 +218,16 @@ async fn follow(
     while let Some(change) = changes.next().await {
         match change {
             ClusterEvent::Unsupported(error) => return followers.signals.fail(error.to_string()),
-            ClusterEvent::Map(newer) => {
-                if let Err(reason) = followers.version_file.raise(newer.cluster_version).await {
+            ClusterEvent::Map(map) => {
+                if let Err(reason) = followers.version_file.raise(map.cluster_version).await {
                     return followers.signals.fail(reason);
                 }
 
                 // A cluster without tokens has no table. This call has no effect after the first table.
                 followers.guard.learn(&TokenTable::default());
-                followers.map.send_replace(newer.clone());
-                followers.table.set_map(newer.clone());
-                inbox.event(Event::Map(newer));
+                followers.map.send_replace(map.clone());
+                followers.table.set_map(map.clone());
+                inbox.event(Event::Map(map));
             }
             ClusterEvent::Configuration(group, configuration) => {
                 followers.table.set_configuration(group, &configuration);

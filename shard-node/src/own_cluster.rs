@@ -44,14 +44,14 @@ type ClusterInstanceId = String;
 /// The file in the data directory that contains the instance id.
 const INSTANCE_FILE: &str = "founding";
 /// The file in the data directory that contains the directory's own id.
-const DIRECTORY: &str = "directory";
-const COPIED: &str = "another running process uses a copy of this data directory; stop one of the two";
+const DIRECTORY_ID_FILE: &str = "directory";
+const COPIED_MESSAGE: &str = "another running process uses a copy of this data directory; stop one of the two";
 /// Margin for lease expiry, because a lease can expire slightly late.
 const LEASE_SLACK: Duration = Duration::from_secs(2);
 /// A longer time between two checks means that etcd was down. etcd renews all leases when it returns.
 const LEASE_GAP: Duration = Duration::from_secs(3);
 
-/// When this process first and last found a lease.
+/// When this process first and last saw the lease of another process.
 #[derive(Clone, Copy)]
 struct LeaseSighting {
     first: Instant,
@@ -70,11 +70,11 @@ pub struct OwnCluster {
     /// The lease of another process that has the same directory id.
     other_lease: Mutex<Option<LeaseSighting>>,
     /// The comparison that guards the node's transactions. It is set once the claim has succeeded.
-    checked: OnceCell<Compare>,
-    /// The instance that the data directory belongs to. It is set before `checked`.
-    joined: OnceLock<ClusterInstanceId>,
+    claim_condition: OnceCell<Compare>,
+    /// The instance that the data directory belongs to. It is set before `claim_condition`.
+    instance_id: OnceLock<ClusterInstanceId>,
     /// The reason why the node must stop, if it must.
-    refused: watch::Sender<Option<String>>,
+    stop_reason: watch::Sender<Option<String>>,
 }
 
 impl OwnCluster {
@@ -101,16 +101,16 @@ impl OwnCluster {
             data_dir: data_dir.to_owned(),
             lease,
             other_lease: Mutex::default(),
-            checked: OnceCell::new(),
-            joined: OnceLock::new(),
-            refused: watch::Sender::new(None),
+            claim_condition: OnceCell::new(),
+            instance_id: OnceLock::new(),
+            stop_reason: watch::Sender::new(None),
         }
     }
 
     /// Waits until the node must stop, and returns the reason.
-    pub async fn refused(&self) -> String {
-        let mut refused = self.refused.subscribe();
-        match refused.wait_for(Option::is_some).await {
+    pub async fn stop_reason(&self) -> String {
+        let mut stop_reason = self.stop_reason.subscribe();
+        match stop_reason.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => std::future::pending().await,
         }
@@ -118,28 +118,28 @@ impl OwnCluster {
 
     /// Returns the metadata store, once the node's data is known to belong to the cluster.
     async fn checked_store(&self) -> Result<&dyn Metadata, MetadataError> {
-        self.claimed().await?;
+        self.ensure_claim().await?;
         Ok(&*self.metadata)
     }
 
-    /// Returns the revision comparison that guards the node's transactions. It holds as long as this directory belongs
-    /// to the node.
-    async fn claimed(&self) -> Result<&Compare, MetadataError> {
-        self.checked.get_or_try_init(|| self.check()).await
+    /// Joins the cluster instance and claims the node's number, unless an earlier call has succeeded. Returns the
+    /// comparison that guards the node's transactions. It holds as long as this directory belongs to the node.
+    async fn ensure_claim(&self) -> Result<&Compare, MetadataError> {
+        self.claim_condition.get_or_try_init(|| self.join_and_claim()).await
     }
 
     /// Adds the instance id to the name of a counter. Counters remain if an operator deletes the keys of a cluster.
     fn counter_name(&self, name: &str) -> String {
-        format!("{name}/{}", self.joined.get().map_or("", String::as_str))
+        format!("{name}/{}", self.instance_id.get().map_or("", String::as_str))
     }
 
     /// Tells the process to stop, and returns the error for the current call.
-    fn refuse(&self, reason: String) -> MetadataError {
-        self.refused.send_replace(Some(reason.clone()));
+    fn request_stop(&self, reason: String) -> MetadataError {
+        self.stop_reason.send_replace(Some(reason.clone()));
         MetadataError::Unavailable(reason)
     }
 
-    async fn check(&self) -> Result<Compare, MetadataError> {
+    async fn join_and_claim(&self) -> Result<Compare, MetadataError> {
         self.join_instance().await?;
         self.claim_node_number().await
     }
@@ -147,12 +147,14 @@ impl OwnCluster {
     /// Checks that the directory belongs to the store's instance of the cluster. A new directory joins it.
     async fn join_instance(&self) -> Result<(), MetadataError> {
         let path = self.data_dir.join(INSTANCE_FILE);
-        let joined = read_id(&path).map_err(|error| self.refuse(format!("cannot read {}: {error}", path.display())))?;
-        let instance = self.instance(joined.is_none()).await?;
+        let joined =
+            read_id(&path).map_err(|error| self.request_stop(format!("cannot read {}: {error}", path.display())))?;
+        let is_new_directory = joined.is_none();
+        let instance = self.fetch_or_create_instance_id(is_new_directory).await?;
 
         let joined = self.read_or_create(INSTANCE_FILE, || instance.clone())?;
         if joined != instance {
-            return Err(self.refuse(format!(
+            return Err(self.request_stop(format!(
                 "{} belongs to another cluster named '{}': the data directory has instance id {joined}, but etcd has \
                  {instance}; nothing was changed; check `etcd.endpoints`, restore etcd's data, or start this node \
                  with an empty data directory",
@@ -161,24 +163,24 @@ impl OwnCluster {
             )));
         }
 
-        self.joined.get_or_init(|| joined);
+        self.instance_id.get_or_init(|| joined);
         Ok(())
     }
 
     async fn claim_node_number(&self) -> Result<Compare, MetadataError> {
-        let directory = self.read_or_create(DIRECTORY, random_id)?;
+        let directory = self.read_or_create(DIRECTORY_ID_FILE, random_id)?;
         let location = Location::of(&self.data_dir)
-            .map_err(|error| self.refuse(format!("cannot read {}: {error}", self.data_dir.display())))?;
+            .map_err(|error| self.request_stop(format!("cannot read {}: {error}", self.data_dir.display())))?;
 
         match self.claim.take(&*self.metadata, &directory, &location).await? {
             ClaimOutcome::Granted(compare) => Ok(compare),
-            ClaimOutcome::Rejected(reason) => Err(self.refuse(reason)),
+            ClaimOutcome::Rejected(reason) => Err(self.request_stop(reason)),
             ClaimOutcome::StillLeased => {
                 // If the other process's lease outlasts a full lease period, that process is still running and renewing
                 // it.
-                let leased_for = self.note_lease();
+                let leased_for = self.record_other_lease();
                 if leased_for > self.lease + LEASE_SLACK {
-                    Err(self.refuse(COPIED.to_owned()))
+                    Err(self.request_stop(COPIED_MESSAGE.to_owned()))
                 } else {
                     Err(MetadataError::Unavailable(self.claim.lease_message()))
                 }
@@ -187,7 +189,7 @@ impl OwnCluster {
     }
 
     /// Records that another process has a lease. Returns for how long this process has seen that without a gap.
-    fn note_lease(&self) -> Duration {
+    fn record_other_lease(&self) -> Duration {
         let now = Instant::now();
         let mut sighting = self.other_lease.lock();
         let first = match *sighting {
@@ -207,10 +209,10 @@ impl OwnCluster {
                 let new = new();
                 match durable_file::replace(&self.data_dir, file, &[new.as_bytes(), b"\n"]) {
                     Ok(()) => Ok(new),
-                    Err(error) => Err(self.refuse(format!("cannot write {}: {error}", path.display()))),
+                    Err(error) => Err(self.request_stop(format!("cannot write {}: {error}", path.display()))),
                 }
             }
-            Err(error) => Err(self.refuse(format!("cannot read {}: {error}", path.display()))),
+            Err(error) => Err(self.request_stop(format!("cannot read {}: {error}", path.display()))),
         }
     }
 
@@ -218,14 +220,14 @@ impl OwnCluster {
     async fn verify_claim(&self, claimed: &Compare) -> Result<(), MetadataError> {
         match self.claim.reason_if_lost(&*self.metadata, claimed).await? {
             None => Ok(()),
-            Some(reason) => Err(self.refuse(reason)),
+            Some(reason) => Err(self.request_stop(reason)),
         }
     }
 
     /// Returns the id of the cluster instance. Creates one if it is missing, but only for a new data directory.
-    async fn instance(&self, is_new: bool) -> Result<ClusterInstanceId, MetadataError> {
+    async fn fetch_or_create_instance_id(&self, is_new_directory: bool) -> Result<ClusterInstanceId, MetadataError> {
         let key = format!("/fulcrum/{}/founding", self.cluster);
-        if is_new {
+        if is_new_directory {
             let absent = Compare::new(key.clone(), Revision::ABSENT);
             // Read the key after any outcome, because another process may have created it first.
             match self.metadata.txn(vec![absent], vec![Op::put(key.clone(), random_id())]).await {
@@ -236,8 +238,8 @@ impl OwnCluster {
 
         match self.metadata.get(&key).await? {
             Some(found) => Ok(String::from_utf8_lossy(&found.value).into_owned()),
-            None if is_new => Err(MetadataError::Unavailable(format!("cannot find {key} in etcd yet"))),
-            None => Err(self.refuse(format!(
+            None if is_new_directory => Err(MetadataError::Unavailable(format!("cannot find {key} in etcd yet"))),
+            None => Err(self.request_stop(format!(
                 "etcd has no cluster named '{}', but {} belongs to that cluster; nothing was changed; check \
                  `etcd.endpoints`. If etcd lost its data, either restore an etcd snapshot or run `fulcrum metadata \
                  repair` while other nodes are running. Then start this node again",
@@ -272,7 +274,7 @@ impl Metadata for OwnCluster {
     }
 
     async fn txn(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
-        let claimed = self.claimed().await.map_err(not_applied)?;
+        let claimed = self.ensure_claim().await.map_err(not_applied)?;
         compare.push(claimed.clone());
         let outcome = self.metadata.txn(compare, ops).await?;
         if let TxnOutcome::Failed { .. } = outcome {
@@ -287,7 +289,7 @@ impl Metadata for OwnCluster {
     }
 
     async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
-        let claimed = self.claimed().await.map_err(not_applied)?;
+        let claimed = self.ensure_claim().await.map_err(not_applied)?;
         self.verify_claim(claimed).await.map_err(not_applied)?;
         self.metadata.raise_counter(&self.counter_name(name), value).await
     }
@@ -305,16 +307,19 @@ impl Metadata for OwnCluster {
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
-        let claimed = self.claimed().await.map_err(not_applied)?;
+        let claimed = self.ensure_claim().await.map_err(not_applied)?;
         let renewal = self.metadata.keep_alive(lease).await;
-        match (self.verify_claim(claimed).await, renewal) {
-            // Check the claim on every lease renewal, so that a node that writes no metadata also notices that it was
-            // replaced. If the check cannot run now, the next renewal repeats it.
-            (Err(_), Ok(())) if self.refused.borrow().is_none() => Ok(()),
+
+        // Check the claim on every renewal, so that a node that writes no metadata also notices that it was replaced.
+        let Err(claim_error) = self.verify_claim(claimed).await else { return renewal };
+        let must_stop = self.stop_reason.borrow().is_some();
+        match renewal {
+            // The check was inconclusive. The next renewal repeats it.
+            Ok(()) if !must_stop => Ok(()),
             // If etcd has lost its data, the lease is missing, too. Return the claim check's error instead of
             // `NoSuchLease`, so that the node does not register again.
-            (Err(reason), Ok(()) | Err(MetadataError::NoSuchLease { .. })) => Err(not_applied(reason)),
-            (_, renewal) => renewal,
+            Ok(()) | Err(MetadataError::NoSuchLease { .. }) => Err(not_applied(claim_error)),
+            Err(error) => Err(error),
         }
     }
 
@@ -382,7 +387,7 @@ mod tests {
             assert!(matches!(put, Err(MetadataError::Unavailable(_))), "{put:?}");
             assert!(stranger.grant_lease(Duration::from_secs(1)).await.is_err());
             assert_eq!(other.list("/").await.unwrap(), before, "a rejected node must not write to etcd");
-            let why = stranger.refused().await;
+            let why = stranger.stop_reason().await;
             assert!(why.contains(reported), "{why}");
             numbered(&other, 3, third.path()).get("/").await.unwrap();
         }
@@ -407,7 +412,7 @@ mod tests {
         // is accepted, as for a restart after a kill.
         let other = node(&metadata, second.path());
         assert!(register(&other).await.is_err());
-        let why = other.refused().await;
+        let why = other.stop_reason().await;
         assert!(why.contains("n1") && why.contains("number"), "{why}");
         let later = register(&node(&metadata, first.path())).await.unwrap();
         one.keep_alive(lease).await.unwrap();
@@ -421,7 +426,7 @@ mod tests {
         assert!(matches!(put, Err(MetadataError::Unavailable(_))), "{put:?}");
         assert!(one.raise_counter("/c", 1).await.is_err());
         assert_eq!(metadata.get("/a").await, Ok(None));
-        assert!(one.refused().await.contains("n1"));
+        assert!(one.stop_reason().await.contains("n1"));
         other.txn(Vec::new(), vec![Op::put("/a", "2")]).await.unwrap();
     }
 
@@ -430,21 +435,21 @@ mod tests {
         let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let one = node(&metadata, first.path());
         let lease = register(&one).await.unwrap();
-        for file in [INSTANCE_FILE, DIRECTORY] {
+        for file in [INSTANCE_FILE, DIRECTORY_ID_FILE] {
             fs::copy(first.path().join(file), second.path().join(file)).unwrap();
         }
         let copy = node(&metadata, second.path());
         let waits = register(&copy).await.unwrap_err().to_string();
         assert!(waits.contains("the previous process of n1 still has a lease") && !waits.contains("copy"), "{waits}");
-        assert!(copy.refused.borrow().is_none(), "the copy must wait, because the first process may be dead");
+        assert!(copy.stop_reason.borrow().is_none(), "the copy must wait, because the first process may be dead");
         tokio::time::advance(LEASE * 2).await;
         assert!(register(&copy).await.is_err());
-        assert!(copy.refused.borrow().is_none(), "etcd may have restarted meanwhile");
+        assert!(copy.stop_reason.borrow().is_none(), "etcd may have restarted meanwhile");
         for _ in 0..7 {
             tokio::time::advance(Duration::from_secs(2)).await;
             assert!(register(&copy).await.is_err());
         }
-        assert!(copy.refused().await.contains("copy"));
+        assert!(copy.stop_reason().await.contains("copy"));
         one.txn(Vec::new(), vec![Op::put("/a", "1")]).await.unwrap();
 
         // Revoke the lease, so that the first process counts as dead. The process with the copied directory then takes
@@ -465,7 +470,7 @@ mod tests {
         metadata.txn(Vec::new(), vec![replaced]).await.unwrap();
         let lost = one.keep_alive(lease).await;
         assert!(matches!(lost, Err(MetadataError::Unavailable(_))), "{lost:?}");
-        assert!(one.refused().await.contains("n1"));
+        assert!(one.stop_reason().await.contains("n1"));
     }
 
     #[tokio::test]
@@ -478,7 +483,7 @@ mod tests {
         let put = one.txn(Vec::new(), vec![Op::put("/a", "1")]).await;
         assert!(matches!(&put, Err(MetadataError::Unavailable(why)) if why.contains("has lost")), "{put:?}");
         assert_eq!(metadata.get("/a").await, Ok(None));
-        assert!(one.refused.borrow().is_none());
+        assert!(one.stop_reason.borrow().is_none());
     }
 
     #[tokio::test]
@@ -489,7 +494,7 @@ mod tests {
         one.txn(vec![absent("/a")], vec![Op::put("/a", "1")]).await.unwrap();
         let again = one.txn(vec![absent("/a")], vec![Op::put("/a", "2")]).await;
         assert!(matches!(again, Ok(TxnOutcome::Failed { .. })), "{again:?}");
-        assert!(one.refused.borrow().is_none());
+        assert!(one.stop_reason.borrow().is_none());
     }
 
     #[tokio::test]
@@ -497,10 +502,10 @@ mod tests {
         let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
         let gone = node(&metadata, &folder.path().join("gone"));
         assert!(gone.get("/").await.is_err());
-        assert!(gone.refused().await.contains("cannot write"));
+        assert!(gone.stop_reason().await.contains("cannot write"));
         fs::create_dir(folder.path().join(INSTANCE_FILE)).unwrap();
         let unreadable = node(&metadata, folder.path());
         assert!(unreadable.get("/").await.is_err());
-        assert!(unreadable.refused().await.contains("cannot read"));
+        assert!(unreadable.stop_reason().await.contains("cannot read"));
     }
 }

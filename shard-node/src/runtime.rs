@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// Timeout for revoking the node's lease.
 const LEAVE_WITHIN: Duration = Duration::from_secs(1);
 
-/// Shutdown and crash signals for the node's thread.
+/// Shutdown and crash signals for the node's thread. Cancelling a token gives the signal.
 #[derive(Clone, Default)]
 pub(crate) struct StopSignals {
     pub(crate) shutdown: CancellationToken,
@@ -48,10 +48,10 @@ impl StopSignals {
     }
 }
 
-/// Everything that the node runs except the event loop.
+/// Everything that the node runs except the event loop. Dropping it aborts the tasks.
 struct NodeTasks {
     inbox: Arc<Inbox>,
-    cluster: Arc<MetadataConnection>,
+    metadata: Arc<MetadataConnection>,
     /// Makes the server reject new calls.
     closing: CancellationToken,
     server: AbortOnDropHandle<Result<(), String>>,
@@ -67,26 +67,26 @@ async fn run_until_stopped(
     signals: &StopSignals,
     network: &Network,
     node: NodeId,
-    hand_over: Duration,
+    hand_over_within: Duration,
 ) -> Result<(), String> {
-    let NodeTasks { inbox, cluster, closing, server, .. } = &mut tasks;
+    let NodeTasks { inbox, metadata, closing, server, .. } = &mut tasks;
 
-    // The event loop keeps running during the shutdown, and its end decides the result.
-    let leave = async {
+    // This future never completes. Its last step stops the event loop, and the loop's exit decides the result.
+    let shut_down = async {
         signals.shutdown.cancelled().await;
         if !signals.keep_roles.is_cancelled() {
-            shutdown::drain(inbox, node, hand_over).await;
+            shutdown::drain(inbox, node, hand_over_within).await;
         }
-        cluster.leave(LEAVE_WITHIN).await;
+        metadata.leave(LEAVE_WITHIN).await;
         closing.cancel();
-        shutdown::answer_all(inbox).await;
+        shutdown::await_responses(inbox).await;
         inbox.notice(Notice::Stop);
         std::future::pending::<()>().await;
     };
 
-    let (node, end) = tokio::select! {
+    let (node, exit) = tokio::select! {
         ended = event_loop.run(network, node) => ended,
-        () = leave => return Ok(()),
+        () = shut_down => return Ok(()),
         // The node cannot work without its gRPC server. If the server fails, the node stops without a clean shutdown,
         // and its supervisor restarts it.
         reason = failure(server) => {
@@ -95,7 +95,7 @@ async fn run_until_stopped(
         }
     };
 
-    match end {
+    match exit {
         LoopExit::Shutdown => {
             tasks.inbox.close("the node has stopped".to_owned());
             node.close().map_err(|error| error.to_string())?;

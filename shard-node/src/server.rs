@@ -147,6 +147,7 @@ impl RunningShardNode {
 
     /// Waits until the thread has ended. All its sockets and locks are then released.
     async fn join(&mut self) {
+        // `shutdown` has read the result already, and a crash reports none.
         let _ = self.ended().await;
         // The node has already stopped, so joining its thread does not block for long.
         self.thread.join();

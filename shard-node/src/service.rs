@@ -51,13 +51,13 @@ impl ServiceContext {
     /// Returns the deadline of a unary call, from its `grpc-timeout` header.
     fn deadline<T>(&self, request: &Request<T>) -> Duration {
         match timeout::asked(request) {
-            Some(asked) => bounded(timeout::in_time(asked)),
+            Some(asked) => cap_deadline(timeout::in_time(asked)),
             None => self.default_deadline,
         }
     }
 }
 
-fn bounded(deadline: Duration) -> Duration {
+fn cap_deadline(deadline: Duration) -> Duration {
     deadline.min(timeout::LONGEST_DEADLINE)
 }
 

@@ -96,6 +96,7 @@ impl Transport {
 
     /// Queues a message. Delivery is not guaranteed. Call this method within a tokio runtime.
     pub(crate) fn send(&mut self, to: NodeId, group: GroupId, message: &Message, traced: Vec<TracedEntry>) {
+        // Tests and the lab inject partitions and delayed votes here. In production, the network has no faults.
         if !self.network.connects(self.local.node, to) {
             return;
         }
@@ -126,7 +127,7 @@ impl Transport {
         let from = self.local.node;
         let network = self.network.clone();
         let inbox = self.inbox.clone();
-        let report = move || {
+        let on_failure = move || {
             // A simulated partition also hides the closed connection.
             if network.connects(to, from) {
                 inbox.event(Event::Disconnected { node: to });
@@ -134,7 +135,7 @@ impl Transport {
         };
 
         let queues = LinkQueues::new(self.bound_bytes);
-        let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), report);
+        let task = link::run(self.local.clone(), to, self.map.clone(), self.dialer.clone(), queues.clone(), on_failure);
         Link { queues, _task: AbortOnDropHandle::new(tokio::spawn(task)) }
     }
 

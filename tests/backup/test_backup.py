@@ -269,7 +269,9 @@ class Faults(WithCluster):
         for env, words in [({"AWS_SECRET_ACCESS_KEY": "wrong"}, "403"),
                            ({"SSL_CERT_FILE": str(self.storage.folder / "client.pem")}, "SSL_CERT_FILE"),
                            ({"AWS_ENDPOINT": plain}, "AWS_ALLOW_HTTP")]:
+            began = time.monotonic()
             self.assertIn(words, self.cluster.run(f"backup create {self.series}", 1, **env).stderr)
+            self.assertLess(time.monotonic() - began, 30, "a wrong setting must not be retried")
         no_authorities = {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": ""}
         self.assertIn("SSL_CERT_FILE", self.cluster.run(f"backup create {self.series}", 2, **no_authorities).stderr)
         without_scheme = self.cluster.run(f"backup list {self.series}", 2, AWS_ENDPOINT="localhost:1")

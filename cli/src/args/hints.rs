@@ -1,4 +1,11 @@
 //! Adds a hint to the error for a wrong command line, such as a command or an option of another store.
+//!
+//! For example, `fulcrum set` gets the hint to use `fulcrum put`. The first of these sources that applies is used:
+//!
+//! 1. the table of known mistakes;
+//! 2. a command with the same meaning, or an explanation of an extra word;
+//! 3. clap's suggestion for a typo;
+//! 4. the list of subcommands, or an example.
 
 use super::Cli;
 use clap::error::{ContextKind, ContextValue, ErrorKind};

@@ -1,4 +1,10 @@
 //! Checks a backup without a cluster. All files must match the manifest, and the directory must contain no other files.
+//!
+//! There are three checks of increasing cost:
+//!
+//! 1. [`Backup::open`] reads the manifest, and compares it with its checksum.
+//! 2. [`Backup::first_problem_of_listing`] compares the names and sizes of the files with the manifest.
+//! 3. [`Backup::check`] reads every data file, and checks its checksums, its counts and the order of its keys.
 
 use super::KeyValueRecord;
 use super::file::{self, Damage};
@@ -39,22 +45,29 @@ pub enum ProblemKind {
     Unreadable,
 }
 
+// The remedies of problems.
 const ANOTHER_COPY: &str = "take this file from another copy of the backup, or restore from another backup";
 const REMOVE: &str = "remove the file; it is not part of this backup";
 const ANOTHER_BACKUP: &str = "use a complete backup; `fulcrum backup list` shows those in a directory";
 
-fn problem(file: &str, reason: impl ToString, remedy: &'static str) -> Problem {
-    Problem { kind: ProblemKind::Damaged, file: file.to_owned(), reason: reason.to_string(), remedy }
-}
+impl Problem {
+    fn damaged(file: &str, reason: impl ToString, remedy: &'static str) -> Self {
+        Self { kind: ProblemKind::Damaged, file: file.to_owned(), reason: reason.to_string(), remedy }
+    }
 
-fn unreadable(file: &str, reason: impl ToString) -> Problem {
-    Problem { kind: ProblemKind::Unreadable, ..problem(file, reason, "check the storage, and repeat the command") }
-}
+    fn unreadable(file: &str, reason: impl ToString) -> Self {
+        Self {
+            kind: ProblemKind::Unreadable,
+            ..Self::damaged(file, reason, "check the storage, and repeat the command")
+        }
+    }
 
-fn damaged(file: &str, damage: Damage) -> Problem {
-    match damage {
-        Damage::Io(reason) => unreadable(file, reason),
-        damage => problem(file, damage, ANOTHER_COPY),
+    /// Converts the error of a file's reader.
+    fn of_damage(file: &str, damage: Damage) -> Self {
+        match damage {
+            Damage::Io(reason) => Self::unreadable(file, reason),
+            damage => Self::damaged(file, damage, ANOTHER_COPY),
+        }
     }
 }
 
@@ -74,13 +87,18 @@ impl Backup {
     /// The backup is absent or unfinished, or its manifest is damaged or written in another format.
     pub fn open(directory: &Directory) -> Result<Self, Problem> {
         let listing = directory.list().map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Problem { kind: ProblemKind::Absent, ..problem(MANIFEST, error, ANOTHER_BACKUP) },
-            _ => unreadable(MANIFEST, error),
+            ErrorKind::NotFound => {
+                Problem { kind: ProblemKind::Absent, ..Problem::damaged(MANIFEST, error, ANOTHER_BACKUP) }
+            }
+            _ => Problem::unreadable(MANIFEST, error),
         })?;
 
         if !listing.contains_key(MANIFEST_SUM) || directory.to_string().ends_with(PARTIAL) {
             let reason = "the directory is no backup, or the backup was never finished";
-            return Err(Problem { kind: ProblemKind::Unfinished, ..problem(MANIFEST_SUM, reason, ANOTHER_BACKUP) });
+            return Err(Problem {
+                kind: ProblemKind::Unfinished,
+                ..Problem::damaged(MANIFEST_SUM, reason, ANOTHER_BACKUP)
+            });
         }
 
         let text = read_manifest_file(directory, &listing, MANIFEST)?;
@@ -93,12 +111,13 @@ impl Backup {
     #[must_use]
     pub fn first_problem_of_listing(&self) -> Option<Problem> {
         for file in self.manifest.files() {
-            let size = match size_in(&self.listing, &file.name) {
+            let size = match regular_file_size(&self.listing, &file.name) {
                 Ok(size) => size,
                 Err(problem) => return Some(problem),
             };
             if size != file.size {
-                return Some(problem(&file.name, format!("{size} bytes instead of {}", file.size), ANOTHER_COPY));
+                let reason = format!("{size} bytes instead of {}", file.size);
+                return Some(Problem::damaged(&file.name, reason, ANOTHER_COPY));
             }
         }
 
@@ -111,7 +130,7 @@ impl Backup {
         let mut problems = check_totals(&self.manifest);
         if !self.manifest.groups().all(has_valid_file_names) {
             // Stop before opening any file, because an invalid name can point outside the backup.
-            problems.push(problem(MANIFEST, "the manifest contains an invalid file name", ANOTHER_COPY));
+            problems.push(Problem::damaged(MANIFEST, "the manifest contains an invalid file name", ANOTHER_COPY));
             return problems;
         }
 
@@ -133,10 +152,11 @@ impl Backup {
         let files = self.manifest.files().map(|file| file.name.as_str());
         let listed: BTreeSet<&str> = files.chain([MANIFEST, MANIFEST_SUM]).collect();
         let unlisted = self.listing.keys().filter(|name| !listed.contains(name.as_str()) && !name.starts_with(CLAIM));
-        unlisted.map(|name| problem(name, "the manifest does not list it", REMOVE)).collect()
+        unlisted.map(|name| Problem::damaged(name, "the manifest does not list it", REMOVE)).collect()
     }
 }
 
+/// Whether the check must stop. It stops at the first unreadable file, so only the last problem can be one.
 fn storage_has_failed(problems: &[Problem]) -> bool {
     problems.last().is_some_and(|last| last.kind == ProblemKind::Unreadable)
 }
@@ -147,9 +167,11 @@ fn has_valid_file_names(group: &GroupEntry) -> bool {
 
 /// Reads the manifest or its checksum.
 fn read_manifest_file(directory: &Directory, listing: &Listing, name: &str) -> Result<Vec<u8>, Problem> {
-    let size = size_in(listing, name)?.min(MANIFEST_BYTES_MAX);
+    let size = regular_file_size(listing, name)?.min(MANIFEST_BYTES_MAX);
     let mut content = Vec::new();
-    FileReader::new(directory, name, size).read_to_end(&mut content).map_err(|error| damaged(name, error.into()))?;
+    FileReader::new(directory, name, size)
+        .read_to_end(&mut content)
+        .map_err(|error| Problem::of_damage(name, error.into()))?;
     Ok(content)
 }
 
@@ -157,35 +179,35 @@ fn decode_manifest(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
     if sum != format!("{}\n", checksum(text)).as_bytes() {
         let reason =
             format!("the manifest does not match its checksum in {MANIFEST_SUM}; one of the two files was changed");
-        return Err(problem(MANIFEST, reason, ANOTHER_COPY));
+        return Err(Problem::damaged(MANIFEST, reason, ANOTHER_COPY));
     }
 
     let remedy = "use the release of fulcrum that wrote it";
     let manifest: Manifest = serde_json::from_slice(text)
-        .map_err(|error| problem(MANIFEST, format!("cannot decode the manifest: {error}"), remedy))?;
+        .map_err(|error| Problem::damaged(MANIFEST, format!("cannot decode the manifest: {error}"), remedy))?;
     if manifest.format != FORMAT {
         let reason = format!("the backup has format {}, but this program reads format {FORMAT}", manifest.format);
-        return Err(problem(MANIFEST, reason, remedy));
+        return Err(Problem::damaged(MANIFEST, reason, remedy));
     }
     Ok(manifest)
 }
 
 /// Returns the size of a regular file. Rejects links and special files without opening them: a link can lead out of the
 /// backup, and reading a device may never end.
-fn size_in(listing: &Listing, name: &str) -> Result<u64, Problem> {
+fn regular_file_size(listing: &Listing, name: &str) -> Result<u64, Problem> {
     let reason = match listing.get(name) {
         Some(Entry::File(size)) => return Ok(*size),
         Some(Entry::Link) => "the file is a symbolic link, and its target may be outside the backup",
         Some(Entry::Directory | Entry::Special) => "not a regular file",
-        None => return Err(damaged(name, Damage::Missing)),
+        None => return Err(Problem::of_damage(name, Damage::Missing)),
     };
-    Err(problem(name, reason, ANOTHER_COPY))
+    Err(Problem::damaged(name, reason, ANOTHER_COPY))
 }
 
 /// Checks that the manifest's totals add up and that it lists no file twice.
 fn check_totals(manifest: &Manifest) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut report = |reason: String| problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
+    let mut report = |reason: String| problems.push(Problem::damaged(MANIFEST, reason, ANOTHER_COPY));
 
     for keyspace in &manifest.keyspaces {
         let keys: u64 = keyspace.groups.iter().map(|group| group.keys).sum();
@@ -207,6 +229,7 @@ fn check_totals(manifest: &Manifest) -> Vec<Problem> {
     problems
 }
 
+/// Checks the files of a group in order. Reports at most one problem per file.
 fn check_group(
     backup: &Backup,
     group: &GroupEntry,
@@ -228,7 +251,7 @@ fn check_group(
     if problems.is_empty() && bytes != group.bytes {
         let reason =
             format!("group {} has {bytes} bytes of keys and values, but the manifest says {}", group.id, group.bytes);
-        problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
+        problems.push(Problem::damaged(MANIFEST, reason, ANOTHER_COPY));
     }
     problems
 }
@@ -266,16 +289,16 @@ fn check_file(
     state: &mut GroupCheckState,
     on_block: &mut impl FnMut(u64),
 ) -> Result<(), Problem> {
-    let size = size_in(&backup.listing, &entry.name)?;
-    let mismatch = |reason: String| problem(&entry.name, reason, ANOTHER_COPY);
-    let damaged = |damage: Damage| match size.cmp(&entry.size) {
-        std::cmp::Ordering::Equal => damaged(&entry.name, damage),
+    let size = regular_file_size(&backup.listing, &entry.name)?;
+    let mismatch = |reason: String| Problem::damaged(&entry.name, reason, ANOTHER_COPY);
+    let problem_of = |damage: Damage| match size.cmp(&entry.size) {
+        std::cmp::Ordering::Equal => Problem::of_damage(&entry.name, damage),
         _ => mismatch(format!("{damage} ({size} bytes instead of {})", entry.size)),
     };
 
     let input = FileReader::new(&backup.directory, &entry.name, size);
-    let mut file = DataFile::open(input, group, number).map_err(damaged)?;
-    while let Some(records) = file.next_block().map_err(damaged)? {
+    let mut file = DataFile::open(input, group, number).map_err(problem_of)?;
+    while let Some(records) = file.next_block().map_err(problem_of)? {
         for record in &records {
             state.add(record).map_err(mismatch)?;
         }

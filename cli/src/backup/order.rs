@@ -2,6 +2,14 @@
 //!
 //! Several groups take turns, so that the batches in flight reach several nodes, and most batches become one log
 //! entry. The order depends only on the manifest. One number therefore says how far a restore has come.
+//!
+//! For example, group A has 4 records and group B has 2. With two rounds, they are restored in this order:
+//!
+//! ```text
+//! round     1         2
+//! record    A1 A2 B1  A3 A4 B2
+//! position  1  2  3   4  5  6
+//! ```
 
 use super::KeyValueRecord;
 use super::manifest::GroupEntry;
@@ -15,11 +23,11 @@ const GROUPS_AT_ONCE: usize = 8;
 /// Average size of the keys and values of one turn.
 const TURN_BYTES: u64 = 512 * 1024;
 
-/// Passes the records after the first `done` ones to `visit`, until it returns false. Positions start at 1.
+/// Passes the records after the position `resume_after` to `visit`, until it returns false. Positions start at 1.
 pub fn read(
     directory: &Directory,
     groups: &[GroupEntry],
-    done: u64,
+    resume_after: u64,
     mut visit: impl FnMut(u64, KeyValueRecord) -> bool,
 ) -> Result<(), String> {
     let mut position = 0;
@@ -28,7 +36,7 @@ pub fn read(
         let mut to_skip = [0; GROUPS_AT_ONCE];
         for Turn { group, records } in turns(groups) {
             // Only count the restored records at first, so that the reader can later skip whole files.
-            let restored = records.min(done.saturating_sub(position));
+            let restored = records.min(resume_after.saturating_sub(position));
             to_skip[group] += restored;
             position += restored;
             if restored == records {

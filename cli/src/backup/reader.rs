@@ -16,15 +16,6 @@ const CHUNK_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum size of the chunks that the readers of all groups of a keyspace hold together.
 const KEYSPACE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// A data file that is being read.
-pub struct DataFile {
-    input: FileReader,
-    /// Number of the last block that was read, starting at 1.
-    block: u64,
-    keys: u64,
-    ended: bool,
-}
-
 /// Reads a file in chunks, and computes its checksum. It holds no descriptor or connection between two chunks.
 pub struct FileReader {
     directory: Directory,
@@ -34,7 +25,7 @@ pub struct FileReader {
     /// The unread rest of the last chunk.
     chunk: Bytes,
     /// Offset of the next chunk in the file.
-    fetched: u64,
+    next_offset: u64,
     hasher: Xxh3,
 }
 
@@ -48,7 +39,7 @@ impl FileReader {
             size,
             chunk_bytes: CHUNK_BYTES,
             chunk: Bytes::new(),
-            fetched: 0,
+            next_offset: 0,
             hasher: Xxh3::new(),
         }
     }
@@ -56,11 +47,11 @@ impl FileReader {
 
 impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.chunk.is_empty() && self.fetched < self.size {
-            let end = self.size.min(self.fetched + self.chunk_bytes);
-            self.chunk = self.directory.read(&self.name, self.fetched..end)?;
+        if self.chunk.is_empty() && self.next_offset < self.size {
+            let end = self.size.min(self.next_offset + self.chunk_bytes);
+            self.chunk = self.directory.read(&self.name, self.next_offset..end)?;
             self.hasher.update(&self.chunk);
-            self.fetched += self.chunk.len() as u64;
+            self.next_offset += self.chunk.len() as u64;
         }
 
         let read = self.chunk.split_to(buffer.len().min(self.chunk.len()));
@@ -69,13 +60,22 @@ impl Read for FileReader {
     }
 }
 
+/// A data file that is being read.
+pub struct DataFile {
+    input: FileReader,
+    /// Number of the last block that was read, starting at 1.
+    block_number: u64,
+    keys: u64,
+    ended: bool,
+}
+
 impl DataFile {
     /// Opens a data file and checks that its header names this group and file number.
     pub fn open(mut input: FileReader, group: u64, number: u32) -> Result<Self, Damage> {
         let mut head = [0; HEADER_BYTES];
         input.read_exact(&mut head)?;
         file::check_header(&head, group, number)?;
-        Ok(DataFile { input, block: 0, keys: 0, ended: false })
+        Ok(DataFile { input, block_number: 0, keys: 0, ended: false })
     }
 
     /// Returns the records of the next block, or `None` at the end of the file.
@@ -84,8 +84,8 @@ impl DataFile {
             return Ok(None);
         }
 
-        self.block += 1;
-        match file::read_block(&mut self.input, self.block)? {
+        self.block_number += 1;
+        match file::read_block(&mut self.input, self.block_number)? {
             Block::Records(records) => {
                 self.keys += records.len() as u64;
                 Ok(Some(records))
@@ -95,7 +95,7 @@ impl DataFile {
                 let trailing_bytes = self.input.read(&mut [0])?;
                 if trailing_bytes == 0 { Ok(None) } else { Err(Damage::TrailingData) }
             }
-            Block::End(_) => Err(Damage::Content(self.block)),
+            Block::End(_) => Err(Damage::Content(self.block_number)),
         }
     }
 
@@ -131,6 +131,7 @@ impl GroupRecords {
         Self::of_groups(directory, &keyspace.groups)
     }
 
+    /// Returns a reader for each group. The readers divide [`KEYSPACE_BYTES`] among them.
     pub(super) fn of_groups(directory: &Directory, groups: &[GroupEntry]) -> Vec<Self> {
         let chunk_bytes = (KEYSPACE_BYTES / groups.len().max(1) as u64).clamp(1, CHUNK_BYTES);
         groups.iter().map(|group| Self { chunk_bytes, ..Self::new(directory, group.id, &group.files) }).collect()

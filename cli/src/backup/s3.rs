@@ -2,6 +2,11 @@
 //!
 //! Each file is one object, which one request writes. An interrupted backup therefore leaves no multipart upload. The
 //! server needs no conditional writes, but its listings must include all completed writes.
+//!
+//! Object storage cannot rename a directory, so a backup is written in place. It first reserves its prefix with a
+//! **claim**: an empty object with a random name. [`Storage`] blocks, so the client has a runtime of its own.
+
+mod retries;
 
 use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
 use bytes::Bytes;
@@ -10,7 +15,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
-use std::error::Error;
+use retries::{ReclassifyingConnector, is_certificate_problem, root_cause};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
@@ -55,7 +60,10 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
 
     let backoff = BackoffConfig { init_backoff: PAUSES.start, max_backoff: PAUSES.end, base: 2.0 };
     let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_FOR };
-    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+    let builder = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_retry(retry)
+        .with_http_connector(ReclassifyingConnector);
     let is_plain_http = match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
         None => false,
         Some(endpoint) if endpoint.starts_with("https://") => false,
@@ -73,19 +81,13 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
 
 /// Describes an error with its root cause, which the HTTP client omits. Adds the remedy for a wrong TLS setting.
 fn describe(error: &object_store::Error) -> String {
-    let mut root: &dyn Error = error;
-    while let Some(source) = root.source() {
-        root = source;
-    }
-    let cause = root.to_string();
-
+    let cause = root_cause(error);
     let mut text = error.to_string();
     if !text.contains(&cause) {
         text += &format!(": {cause}");
     }
 
-    // The HTTP client has no error kinds for these causes.
-    if cause.contains("invalid peer certificate") || cause.contains("No CA certificates") {
+    if is_certificate_problem(&cause) {
         text += "; install the package ca-certificates, or set SSL_CERT_FILE to the file of the server's authority";
     } else if cause.contains("URL scheme is not allowed") {
         text += "; use an https:// endpoint, or an http:// endpoint with AWS_ALLOW_HTTP=true";

@@ -1,4 +1,9 @@
 //! Writes a backup: data files of limited size, then the manifest, and its checksum last.
+//!
+//! 1. [`BackupWriter::create`] reserves the directory.
+//! 2. One [`GroupWriter`] per group collects records into blocks, and blocks into data files.
+//! 3. [`BackupWriter::complete`] writes the manifest. After an error up to here, [`BackupWriter::abandon`] cleans up.
+//! 4. [`BackupWriter::publish`] gives the directory its final name.
 
 use super::KeyValueRecord;
 use super::file::{self, BLOCK_BYTES};
@@ -99,6 +104,7 @@ pub struct GroupWriter {
     block: BytesMut,
     block_keys: u32,
     closed_files: Vec<FileEntry>,
+    /// The totals of the whole group.
     keys: u64,
     bytes: u64,
 }

@@ -2,6 +2,9 @@
 //!
 //! The command keeps no state. Each run compares the file with what the keyspaces are changing to, so a repeated run
 //! continues an interrupted one.
+//!
+//! An existing keyspace changes in two ways. An **alter** changes its options, and a **scale** its number of groups.
+//! Both run in the cluster; this command starts them and waits.
 
 mod file;
 mod plan;
@@ -52,7 +55,7 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
     let mut signals = StopSignals::listen()?;
     tokio::select! {
         applied = apply(context, &admin, &plan, args.no_wait) => applied?,
-        () = tokio::time::sleep(args.wait) => return Err(unfinished(args)),
+        () = tokio::time::sleep(args.wait) => return Err(timeout_error(args)),
         () = signals.received() => {
             let why = "the cluster continues the changes that have begun";
             return Err(CliError::interrupted("stopped applying the file", why).remedy(REPEAT));
@@ -78,7 +81,7 @@ fn ask_for_confirmation(context: &Context, plan: &Plan) -> Result<(), CliError> 
     if confirm("Apply these changes?")? { Ok(()) } else { Err(CliError { exit: Exit::Failed, ..unconfirmed() }) }
 }
 
-fn unfinished(args: &ApplyArgs) -> CliError {
+fn timeout_error(args: &ApplyArgs) -> CliError {
     let what = format!("the keyspaces do not match the file after {}", duration::format(args.wait));
     let why = "the cluster continues the changes that have begun (see `fulcrum status`)";
     CliError::new(Exit::Unknown, "UNFINISHED", what, why).remedy(REPEAT)
@@ -105,11 +108,11 @@ async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bo
     };
 
     // Another client may have created or changed the keyspace since the plan was made.
-    if compare(declaration, &keyspace)?.needs_alter() {
+    if remaining_step(declaration, &keyspace)?.needs_alter() {
         if keyspace.scaling.is_some() {
             keyspace = wait_for_changes(context, admin, keyspace).await?;
             // Fails if the change has become impossible during the wait.
-            compare(declaration, &keyspace)?;
+            remaining_step(declaration, &keyspace)?;
         }
         keyspace = admin.alter_keyspace(name, declaration.alteration()).await?;
     }
@@ -124,17 +127,18 @@ async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bo
     }
 
     // Wait for the last change, and check that no other command has replaced it.
-    if no_wait || compare(declaration, &keyspace)?.action == Action::Keep {
+    if no_wait || remaining_step(declaration, &keyspace)?.action == Action::Keep {
         return Ok(());
     }
     keyspace = wait_for_changes(context, admin, keyspace).await?;
-    match compare(declaration, &keyspace)?.action {
+    match remaining_step(declaration, &keyspace)?.action {
         Action::Create | Action::Change => Err(invalid(format!("another command has changed the keyspace; {REPEAT}"))),
         Action::Wait | Action::Keep => Ok(()),
     }
 }
 
-fn compare<'a>(declaration: &'a Declaration, keyspace: &KeyspaceInfo) -> Result<Step<'a>, Error> {
+/// Returns what is still to do for a keyspace. Fails if it can no longer reach its declaration.
+fn remaining_step<'a>(declaration: &'a Declaration, keyspace: &KeyspaceInfo) -> Result<Step<'a>, Error> {
     Step::change(declaration, keyspace).map_err(invalid)
 }
 

@@ -1,4 +1,6 @@
 //! `fulcrum delete-range`: deletes the keys of a range. If the command stops early, it prints how to continue.
+//!
+//! The delete is not atomic. A router deletes page by page, and reports its progress with a token for `--resume`.
 
 use super::scan::resume_token;
 use crate::args::DeleteRangeArgs;
@@ -19,7 +21,7 @@ const COUNT_WITHIN: Duration = Duration::from_secs(2);
 /// Deletes a range of keys.
 pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     let resume = args.resume.as_deref().map(resume_token).transpose()?;
-    show_plan(plan(args)?);
+    show_plan(describe_plan(args)?);
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     if args.dry_run {
         let keys = keyspace.scan(args.range.range()).count().await.or_fail("cannot count the keys")?;
@@ -56,7 +58,7 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
 }
 
 /// Describes the delete. Rejects an empty bound, because an unset variable of a script would widen the range.
-fn plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
+fn describe_plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
     let range = &args.range;
     let bounds = [
         ("--prefix", "with the prefix", &range.prefix),

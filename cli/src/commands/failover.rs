@@ -1,4 +1,9 @@
 //! `fulcrum failover`: shows what failovers have lost, and changes primaries by hand.
+//!
+//! An `async` failover or a forced start can lose writes. A **loss certificate** lists them. Its **extent** is unknown
+//! until the old primary returns with its log. The loss is **open** until an operator replays or dismisses it.
+//!
+//! `promote` transfers the primary role without loss. `force` starts a group from one replica, whatever it lacks.
 
 use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note, show_plan};

@@ -24,7 +24,7 @@ use std::time::Duration;
 const LISTED_MAX: usize = 20;
 /// Records per batch if the options of the keyspace cannot be read.
 const FALLBACK_BATCH: usize = 256;
-/// A batch waits for those before it. It gets the deadline once for each so many batches in flight.
+/// Batches queue behind each other, so their deadline grows with `--parallel`: one `--deadline` per this many batches.
 const BATCHES_PER_DEADLINE: u64 = 8;
 
 /// Errors that the reading thread found.
@@ -45,25 +45,20 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let (client, session) = context.client_in_session().await?;
     let target = client.admin().show_keyspace(&args.keyspace).await;
     let values = loaded_values(&target, args)?;
-    // A router that has never answered probably has another address.
+    // If not even the first request arrives, the address is probably wrong. Fail at once instead of retrying.
     let retry_for = if matches!(target, Err(Error::Unreachable { .. })) { Duration::ZERO } else { OUTAGE };
-    let batch = match (args.batch, &target) {
-        (Some(records), _) => usize::from(records),
-        (None, Ok(keyspace)) => BatchSender::records_for(&keyspace.options),
-        (None, Err(_)) => FALLBACK_BATCH,
-    };
 
     show_plan(format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace));
     let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
     let keyspace = session.attach(client.keyspace(&args.keyspace).within(deadline));
 
     // Another thread parses the input, while this task writes its batches.
-    let (sender, source) = BatchSender::new(batch, values);
+    let (sender, source) = BatchSender::new(records_per_batch(args, &target), values);
     let keep_going = args.keep_going;
     let progress = Arc::new(ProgressDisplay::of_file(&format!("import {name}"), size));
     let reader_progress = Arc::clone(&progress);
     let reading = tokio::task::spawn_blocking(move || {
-        read(bytes, format, sender, keep_going, |consumed| reader_progress.read_so_far(consumed))
+        read_records(bytes, format, sender, keep_going, |consumed| reader_progress.read_so_far(consumed))
     });
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
@@ -80,6 +75,14 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     print_summary(context, &name, &errors, &loaded, took)?;
     let bad_total = errors.malformed_total + loaded.refused.len() as u64;
     exit_of_import(&name, keep_going, errors.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
+}
+
+fn records_per_batch(args: &ImportArgs, target: &Result<KeyspaceInfo, Error>) -> usize {
+    match (args.batch, target) {
+        (Some(records), _) => usize::from(records),
+        (None, Ok(keyspace)) => BatchSender::records_for(&keyspace.options),
+        (None, Err(_)) => FALLBACK_BATCH,
+    }
 }
 
 /// Prints the totals, and the first lines that were malformed or rejected.
@@ -140,6 +143,8 @@ fn loaded_values(target: &Result<KeyspaceInfo, Error>, args: &ImportArgs) -> Res
     Ok(LoadedValues::Siblings)
 }
 
+/// Returns how the command ends. `failed` has ended the input early, `refused` is the error of the first rejected
+/// record, and `bad` counts the malformed and rejected records.
 fn exit_of_import(
     name: &str,
     keep_going: bool,
@@ -185,7 +190,7 @@ fn open(path: &Path) -> Result<ImportInput, CliError> {
 
 /// Reads records and sends them to the loader. Stops at the end of the input or when the loader has stopped. Without
 /// `keep_going`, also stops at the first malformed line.
-fn read(
+fn read_records(
     input: Box<dyn Read + Send>,
     format: Option<Format>,
     mut sender: BatchSender,
@@ -234,7 +239,7 @@ mod tests {
 
     fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputErrors) {
         let (sender, mut source) = BatchSender::new(100, LoadedValues::Single);
-        let errors = read(Box::new(text.as_bytes()), None, sender, keep_going, |_| {});
+        let errors = read_records(Box::new(text.as_bytes()), None, sender, keep_going, |_| {});
         (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), errors)
     }
 

@@ -1,4 +1,8 @@
 //! `fulcrum keyspace`: creates, changes, lists, shows and drops keyspaces.
+//!
+//! An alter runs in the cluster, and `alter` only waits for its end. Meanwhile, `KeyspaceInfo::options` holds what
+//! clients can rely on, and `KeyspaceInfo::becoming` the requested options. `fulcrum apply` and `fulcrum backup` share
+//! the descriptions of options at the end of this file.
 
 use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
@@ -88,7 +92,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
 
     if let Some(target) = keyspace.becoming.take() {
         let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
-        let changed = changed.map_err(|_| unfinished(name, args.wait))?;
+        let changed = changed.map_err(|_| timeout_error(name, args.wait))?;
         keyspace = changed.or_fail(&what)?;
     }
     context.show(
@@ -137,7 +141,7 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
     }
 }
 
-fn unfinished(name: &str, waited: Duration) -> CliError {
+fn timeout_error(name: &str, waited: Duration) -> CliError {
     let what = format!("the change of keyspace '{name}' is not complete after {}", duration::format(waited));
     let reason = format!(
         "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
@@ -214,8 +218,9 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
 pub(super) fn state(keyspace: &KeyspaceInfo) -> String {
     match &keyspace.becoming {
         _ if keyspace.dropping => "dropping".to_owned(),
-        Some(target) if target.mode != keyspace.options.mode => format!("changing to {}", target.mode),
-        Some(target) if keyspace.scaling.is_some() => format!("changing to {}", target.mode),
+        Some(target) if target.mode != keyspace.options.mode || keyspace.scaling.is_some() => {
+            format!("changing to {}", target.mode)
+        }
         Some(_) => "changing".to_owned(),
         None => keyspace.scaling.as_ref().map_or("in use".to_owned(), scale::heading),
     }
@@ -236,11 +241,11 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
         options.mode,
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
-        primary_zone(options)
+        primary_zone_suffix(options)
     )
 }
 
-fn primary_zone(options: &KeyspaceOptions) -> String {
+fn primary_zone_suffix(options: &KeyspaceOptions) -> String {
     options.primary_zone.as_ref().map(|zone| format!(", primaries in zone {zone}")).unwrap_or_default()
 }
 
@@ -261,7 +266,7 @@ pub(super) fn summary(options: &KeyspaceOptions) -> String {
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
         options.fsync,
-        primary_zone(options)
+        primary_zone_suffix(options)
     )
 }
 

@@ -1,4 +1,11 @@
 //! `fulcrum lock`: runs a command while this process holds a lock.
+//!
+//! The lock is a key with a time to live, which the client library renews. If the lock is lost or a signal arrives,
+//! the command gets SIGTERM and later SIGKILL. On Linux, a guard process ends the command if this process is killed:
+//!
+//! ```text
+//! fulcrum lock -> fulcrum lock --guard-for PID -> the command
+//! ```
 
 mod child;
 mod guard;

@@ -1,5 +1,11 @@
 //! `fulcrum failover replay`: reapplies the writes that a failover lost, except to keys that have been written since.
 //! A complete replay closes the loss. `fulcrum failover dismiss` closes it without a replay.
+//!
+//! A **loss certificate** lists the lost writes of one failover. For each of its keys, the command:
+//!
+//! 1. omits the writes of which another attempt has survived;
+//! 2. reads the key, and lets [`crate::replay`] compute the value that the lost writes lead to;
+//! 3. with `--yes`, writes that value on the condition that the key is unchanged since the failover.
 
 use crate::args::ReplayArgs;
 use crate::context::{CommandResult, Context, note, print, show_plan};
@@ -32,7 +38,7 @@ struct ReplayCounts {
     absent: Vec<LostKey>,
     /// Number of lost writes whose outcome records have expired. The replay cannot tell whether another attempt of such
     /// a write survived the failover.
-    undetermined: u64,
+    expired_outcomes: u64,
     failed: Vec<(LostKey, Error)>,
 }
 
@@ -40,8 +46,11 @@ struct ReplayCounts {
 enum KeyOutcome {
     Put,
     Deleted,
+    /// The key already has the value that the lost writes lead to.
     Same,
+    /// A client has changed the key since the failover.
     WrittenSince,
+    /// The key has no value, and a client may have deleted it. Only `--absent` restores it.
     Absent,
 }
 
@@ -58,20 +67,20 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     for group in &args.groups {
         // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
         for certificate in certificates_of(context, group, args.epoch, Detail::WithEntries).await? {
-            let unsettled = counts.unsettled();
-            replay(context, args, &certificate, &mut counts).await?;
+            let restorable_before = counts.still_restorable();
+            replay_certificate(context, args, &certificate, &mut counts).await?;
             if !args.yes || !is_open(&certificate) {
                 continue;
             }
 
             // A loss stays open while another replay could restore more of it.
-            if replay_start(&certificate).is_none() || counts.unsettled() > unsettled {
+            if replay_start(&certificate).is_none() || counts.still_restorable() > restorable_before {
                 note(format!(
                     "the loss of {group} in epoch {0} stays open; to accept it, run \
                      `fulcrum failover dismiss {group} --epoch {0}`",
                     certificate.new_epoch.0
                 ));
-            } else if let Err(error) = close(context, &certificate).await {
+            } else if let Err(error) = close_loss(context, &certificate).await {
                 note(format!("the writes were replayed, but their alert continues: {error}"));
             }
         }
@@ -85,7 +94,7 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
 }
 
 /// Replays the keys of one loss certificate concurrently, and adds their outcomes to `counts`.
-async fn replay(
+async fn replay_certificate(
     context: &Context,
     args: &ReplayArgs,
     certificate: &Certificate,
@@ -108,7 +117,7 @@ async fn replay(
     ));
 
     let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
-    let mut replays = stream::iter(lost).map(|lost| job.replay(lost)).buffer_unordered(CONCURRENT_KEYS);
+    let mut replays = stream::iter(lost).map(|lost| job.replay_key(lost)).buffer_unordered(CONCURRENT_KEYS);
     while let Some(replay) = replays.next().await {
         counts.add(replay);
         progress.add(1);
@@ -121,14 +130,11 @@ async fn replay(
 pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -> CommandResult {
     let mut dismissed = 0;
     for group in groups {
-        for certificate in certificates_of(context, group, epoch, Detail::CountsOnly)
-            .await?
-            .iter()
-            .filter(|certificate| is_open(certificate))
-        {
+        let certificates = certificates_of(context, group, epoch, Detail::CountsOnly).await?;
+        for certificate in certificates.iter().filter(|certificate| is_open(certificate)) {
             let writes = number_of(certificate.acknowledged_lost, "lost write");
             show_plan(format!("dismiss {writes} of {group} in keyspace '{}'", certificate.keyspace));
-            close(context, certificate).await?;
+            close_loss(context, certificate).await?;
             dismissed += certificate.acknowledged_lost;
         }
     }
@@ -139,7 +145,7 @@ fn is_open(certificate: &Certificate) -> bool {
     certificate.acknowledged_lost > 0 && !certificate.closed
 }
 
-async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
+async fn close_loss(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
     let admin = context.admin().await?;
     let group = certificate.group;
     admin
@@ -170,7 +176,19 @@ async fn certificates_of(
     let mut certificates = report.certificates;
     certificates.retain(|certificate| epoch.is_none_or(|epoch| certificate.new_epoch.0 == epoch));
     certificates.sort_by_key(|certificate| std::cmp::Reverse(certificate.new_epoch));
+    warn_of_unknown_extents(&certificates);
 
+    if certificates.is_empty() {
+        let what = format!("nothing to restore in {group}");
+        let error = CliError::new(Exit::NotFound, "NOT_FOUND", what, "no loss certificate matches");
+        return Err(error.remedy("run `fulcrum failover report` to list all loss certificates"));
+    }
+    certificates.retain(|certificate| epoch.is_some() || !certificate.closed);
+    Ok(certificates)
+}
+
+/// Names the failovers whose certificates may be incomplete.
+fn warn_of_unknown_extents(certificates: &[Certificate]) {
     let unknown: Vec<String> = certificates
         .iter()
         .filter(|certificate| !certificate.extent_known)
@@ -182,14 +200,6 @@ async fn certificates_of(
             unknown.join(", ")
         ));
     }
-
-    if certificates.is_empty() {
-        let what = format!("nothing to restore in {group}");
-        let error = CliError::new(Exit::NotFound, "NOT_FOUND", what, "no loss certificate matches");
-        return Err(error.remedy("run `fulcrum failover report` to list all loss certificates"));
-    }
-    certificates.retain(|certificate| epoch.is_some() || !certificate.closed);
-    Ok(certificates)
 }
 
 async fn tombstone_retention(client: &Client, keyspace: &str) -> Result<Duration, CliError> {
@@ -212,25 +222,25 @@ struct KeyReplay {
     lost: LostKey,
     outcome: Result<KeyOutcome, Error>,
     /// Number of its writes whose outcome records have expired.
-    undetermined: u64,
+    expired_outcomes: u64,
 }
 
 impl ReplayJob<'_> {
     /// Replays the lost writes of one key.
-    async fn replay(&self, mut lost: LostKey) -> KeyReplay {
-        let undetermined = match self.leave_out_retries(&mut lost).await {
-            Ok(undetermined) => undetermined,
-            Err(error) => return KeyReplay { lost, outcome: Err(error), undetermined: 0 },
+    async fn replay_key(&self, mut lost: LostKey) -> KeyReplay {
+        let expired_outcomes = match self.leave_out_retries(&mut lost).await {
+            Ok(expired_outcomes) => expired_outcomes,
+            Err(error) => return KeyReplay { lost, outcome: Err(error), expired_outcomes: 0 },
         };
         let outcome = self.restore_key(&lost).await;
-        KeyReplay { lost, outcome, undetermined }
+        KeyReplay { lost, outcome, expired_outcomes }
     }
 
     /// Removes from `lost` each write that was not really lost, because another attempt with the same idempotency key
     /// survived the failover. A write whose outcome record has expired cannot be checked and stays in `lost`. Returns
     /// the number of these unchecked writes.
     async fn leave_out_retries(&self, lost: &mut LostKey) -> Result<u64, Error> {
-        let mut undetermined = 0;
+        let mut expired_outcomes = 0;
         let mut really_lost: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());
         for write in lost.writes.drain(..) {
             if let Some(idempotency) = write.idempotency {
@@ -238,14 +248,14 @@ impl ReplayJob<'_> {
                 match self.client.outcome(&attempt).await? {
                     Outcome::Known(_) => continue,
                     Outcome::NotSeen => {}
-                    Outcome::Expired => undetermined += 1,
+                    Outcome::Expired => expired_outcomes += 1,
                 }
             }
             really_lost.push(write);
         }
 
         lost.writes = really_lost;
-        Ok(undetermined)
+        Ok(expired_outcomes)
     }
 
     /// Gives a key the value that its lost writes lead to. Without `--yes`, it only reads.
@@ -282,12 +292,12 @@ impl ReplayJob<'_> {
 
 impl ReplayCounts {
     /// Number of keys that another replay could still restore.
-    fn unsettled(&self) -> usize {
+    fn still_restorable(&self) -> usize {
         self.absent.len() + self.failed.len()
     }
 
-    fn add(&mut self, KeyReplay { lost, outcome, undetermined }: KeyReplay) {
-        self.undetermined += undetermined;
+    fn add(&mut self, KeyReplay { lost, outcome, expired_outcomes }: KeyReplay) {
+        self.expired_outcomes += expired_outcomes;
         match outcome {
             Ok(KeyOutcome::Put) => self.put += 1,
             Ok(KeyOutcome::Deleted) => self.deleted += 1,
@@ -323,7 +333,7 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
             "written_since_keys": first_keys(&counts.written_since),
             "absent": counts.absent.len(),
             "absent_keys": first_keys(&counts.absent),
-            "outcome_expired": counts.undetermined,
+            "outcome_expired": counts.expired_outcomes,
             "failed": counts.failed.len(),
         }));
     }
@@ -343,11 +353,11 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
         &unchanged_line(&counts.absent, "absent and possibly deleted since the failover (restore them with --absent)");
     print(text)?;
 
-    if counts.undetermined > 0 {
+    if counts.expired_outcomes > 0 {
         note(format!(
             "{} may have survived the failover through another attempt; this cannot be checked, because the stored \
              outcomes have expired",
-            number_of(counts.undetermined, "lost write")
+            number_of(counts.expired_outcomes, "lost write")
         ));
     }
     Ok(())

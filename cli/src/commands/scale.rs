@@ -1,4 +1,8 @@
 //! `fulcrum keyspace scale` and `fulcrum move list`: change the number of groups, and show the progress.
+//!
+//! A **scale** is a series of **moves**, each of which transfers slots from one group to another. A group that is left
+//! without slots is **retired**. The cluster runs the scale itself; this command only starts it and polls. Later scales
+//! of a keyspace have higher ids.
 
 use crate::args::{KeyspaceScaleArgs, MoveCommand};
 use crate::context::{CommandResult, Context, note};
@@ -49,7 +53,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
         let why = if is_superseded {
             "this scale has ended, and another command has started a new one".to_owned()
         } else {
-            format!("another command has cancelled the scale; {}", totals(&report))
+            format!("another command has cancelled the scale; {}", totals_text(&report))
         };
         let remedy = format!("see `fulcrum keyspace show {name}`");
         return Err(CliError::new(Exit::Failed, "SCALE_CANCELLED", what, why).remedy(remedy));
@@ -142,7 +146,7 @@ fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> 
     } else {
         format!("scaled keyspace '{name}' to {groups} in {}", span(took))
     };
-    text += &format!("\n{}", totals(report));
+    text += &format!("\n{}", totals_text(report));
 
     if report.scale().cancelled && report.scale().slots_moved > 0 {
         text +=
@@ -175,10 +179,10 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
                 GroupId(slot_move.to).to_string(),
                 format!("{}/{}", slot_move.slots_moved, slot_move.slots),
                 slot_move.driver.map_or("-".to_owned(), |node| format!("n{node}")),
-                state(slot_move),
+                move_state_text(slot_move),
             ]);
         }
-        summaries += &format!("\n{}\n  {}\n", summary(report), totals(report));
+        summaries += &format!("\n{}\n  {}\n", summary(report), totals_text(report));
     }
 
     if table.is_empty() { format!("no slots are moving\n{summaries}") } else { table.render(paint) + &summaries }
@@ -187,17 +191,17 @@ fn render(reports: &[ScaleReport], paint: Paint) -> String {
 /// Describes a scale in progress in a few words.
 pub(super) fn heading(scale: &ScaleInfo) -> String {
     let verb = if scale.cancelled { "cancelling the scale" } else { "scaling" };
-    format!("{verb} {}, {} of {} slots moved", direction(scale), scale.slots_moved, scale.slots)
+    format!("{verb} {}, {} of {} slots moved", direction_text(scale), scale.slots_moved, scale.slots)
 }
 
-fn direction(scale: &ScaleInfo) -> String {
+fn direction_text(scale: &ScaleInfo) -> String {
     format!("from {} to {}", scale.from_groups, number_of(scale.to_groups.into(), "group"))
 }
 
 /// Describes a scale in one line that names its keyspace.
 pub(super) fn summary(report: &ScaleReport) -> String {
     let name = &report.keyspace;
-    let direction = direction(&report.scale());
+    let direction = direction_text(&report.scale());
     match (report.moves.is_empty(), report.scale().cancelled) {
         (true, true) => format!("{name}: the last scale, {direction}, was cancelled"),
         (true, false) => format!("{name}: the last scale, {direction}, is complete"),
@@ -212,12 +216,12 @@ fn progress(report: &ScaleReport) -> String {
         line += &format!(", about {} left", span(Duration::from_secs(left_ms / 1000 + 1)));
     }
     if let Some(current) = report.moves.first() {
-        line += &format!("; {} to {}: {}", GroupId(current.from), GroupId(current.to), state(current));
+        line += &format!("; {} to {}: {}", GroupId(current.from), GroupId(current.to), move_state_text(current));
     }
     line
 }
 
-fn state(slot_move: &MoveInfo) -> String {
+fn move_state_text(slot_move: &MoveInfo) -> String {
     match (&slot_move.waiting, slot_move.waiting_ms) {
         (Some(reason), Some(ms)) => format!("waiting for {}: {reason}", span(Duration::from_secs(ms / 1000))),
         (Some(reason), None) => format!("waiting: {reason}"),
@@ -225,7 +229,7 @@ fn state(slot_move: &MoveInfo) -> String {
     }
 }
 
-fn totals(report: &ScaleReport) -> String {
+fn totals_text(report: &ScaleReport) -> String {
     let scale = report.scale();
     let keys = count(report.keys);
     let size = bytes(report.bytes);

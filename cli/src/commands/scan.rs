@@ -75,14 +75,15 @@ async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_clie
     Ok(result)
 }
 
-/// A resumed scan starts again at its strongest level, so only a group's weakest receipt holds for all its rows.
+/// Keeps the weakest receipt of each group. With `--accept`, the pages of a scan can achieve different consistency
+/// levels, and only the weakest one holds for all rows.
 fn keep_weakest(receipts: &mut BTreeMap<GroupId, Receipt>, receipt: Receipt, accepted: &[Level]) {
     if receipts.get(&receipt.group).is_none_or(|kept| weakness(kept, accepted) <= weakness(&receipt, accepted)) {
         receipts.insert(receipt.group, receipt);
     }
 }
 
-/// Returns the position of a lowered read's level in `accepted`. Any other read has `None`, which sorts first.
+/// Returns the position of the achieved level in `accepted`. A read at the requested level has `None`, which is lowest.
 fn weakness(receipt: &Receipt, accepted: &[Level]) -> Option<usize> {
     match receipt.lowered {
         Some(_) => accepted.iter().position(|level| *level == receipt.achieved),

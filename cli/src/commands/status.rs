@@ -1,4 +1,7 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
+//!
+//! The text has these sections, in order: problems of the metadata store, nodes, machines, keyspaces, groups, hot
+//! slots, placement, running scales, and releases. Red marks what needs an operator, and yellow what is degraded.
 
 use super::{hot_slots, node, scale, upgrade};
 use crate::args::StatusArgs;
@@ -38,28 +41,29 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     let unreadable = status.unreadable_keyspaces.iter().map(|UnreadableKeyspace { name, reason }| {
         format!("keyspace {name} is unreadable: {reason}; repair that key, or run `fulcrum keyspace drop {name}`")
     });
-    for problem in status.metadata_rollback.clone().into_iter().chain(metadata_space(status)).chain(unreadable) {
+    for problem in status.metadata_rollback.clone().into_iter().chain(metadata_space_warning(status)).chain(unreadable)
+    {
         text.push_str(&paint.red(&problem));
         text.push_str("\n\n");
     }
 
-    text.push_str(&nodes(status, paint));
-    text.push_str(&machines(status, paint));
+    text.push_str(&node_table(status, paint));
+    text.push_str(&machine_table(status, paint));
     if status.groups.is_empty() {
         return text + "\nno groups; create a keyspace with `fulcrum keyspace create NAME`\n";
     }
 
     text.push('\n');
-    text.push_str(&keyspaces(status, paint));
+    text.push_str(&keyspace_table(status, paint));
     text.push('\n');
-    text.push_str(&groups(status, paint));
+    text.push_str(&group_table(status, paint));
     text.push_str(&hot_slots::render(status, paint));
-    text.push_str(&placement(status, paint));
+    text.push_str(&placement_section(status, paint));
     text
 }
 
 /// Returns a warning if etcd is more than half full. The alert `FulcrumMetadataFillsUp` uses the same limit.
-fn metadata_space(status: &ClusterStatus) -> Option<String> {
+fn metadata_space_warning(status: &ClusterStatus) -> Option<String> {
     let space = status.metadata_space?;
     if space.free_bytes >= space.size_bytes / 2 {
         return None;
@@ -73,7 +77,7 @@ fn metadata_space(status: &ClusterStatus) -> Option<String> {
     ))
 }
 
-fn nodes(status: &ClusterStatus, paint: Paint) -> String {
+fn node_table(status: &ClusterStatus, paint: Paint) -> String {
     let mut table = Table::new(&["node", "address", "zone"])
         .right(&["primaries", "replicas", "data", "free disk"])
         .left(&["state"]);
@@ -95,7 +99,7 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
 }
 
 /// Table of the machines with their nodes. Empty if no node names its machine.
-fn machines(status: &ClusterStatus, paint: Paint) -> String {
+fn machine_table(status: &ClusterStatus, paint: Paint) -> String {
     let mut machines: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for node in &status.nodes {
         if let Some(machine) = &node.machine {
@@ -129,7 +133,7 @@ fn free_disk(node: &NodeStatus, paint: Paint) -> String {
 }
 
 /// Table of keyspaces with their number of groups and data size.
-fn keyspaces(status: &ClusterStatus, paint: Paint) -> String {
+fn keyspace_table(status: &ClusterStatus, paint: Paint) -> String {
     let mut table = Table::new(&["keyspace"]).right(&["groups", "keys", "data"]);
     for (name, KeyspaceTotals { groups, data }) in by_keyspace(status) {
         table.row([name.to_owned(), groups.to_string(), count(data.keys), bytes(data.bytes)]);
@@ -183,7 +187,7 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String
 
 /// Lists under-replicated groups, rebuilds, drains and groups that could use more zones. Empty if there is nothing to
 /// report.
-fn placement(status: &ClusterStatus, paint: Paint) -> String {
+fn placement_section(status: &ClusterStatus, paint: Paint) -> String {
     let Some(placement) = &status.placement else {
         return paint.yellow("\nthe metadata store is not responding; cannot list under-replicated groups\n");
     };
@@ -222,7 +226,7 @@ fn placement(status: &ClusterStatus, paint: Paint) -> String {
     if lines.is_empty() { String::new() } else { format!("\n{}\n", lines.join("\n")) }
 }
 
-fn groups(status: &ClusterStatus, paint: Paint) -> String {
+fn group_table(status: &ClusterStatus, paint: Paint) -> String {
     let mut table = Table::new(&["group", "keyspace", "mode"])
         .right(&["slots", "keys", "data", "epoch"])
         .left(&["primary", "in sync"])
@@ -516,7 +520,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let group = &mut status.groups[0];
         (group.mode, group.primary) = (v1::Mode::Leaderless.into(), None);
         let row = |status: &ClusterStatus| {
-            let table = groups(status, Paint::plain());
+            let table = group_table(status, Paint::plain());
             table.split_whitespace().collect::<Vec<_>>().join(" ")
         };
         let shown = row(&status);

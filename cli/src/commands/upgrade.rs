@@ -1,4 +1,7 @@
 //! `fulcrum upgrade`, and the part of `fulcrum status` about releases.
+//!
+//! Each release supports a range of **cluster versions**, which define the formats. One version is active. Finalizing
+//! activates a newer one after all processes support it.
 
 use crate::args::UpgradeCommand;
 use crate::context::{CommandResult, Context};

@@ -15,7 +15,8 @@ const LEADERLESS_RECORDS: usize = 256;
 /// Number of batches that can wait for the loader.
 const BATCHES_AHEAD: usize = 4;
 
-/// Passes records to the loader. Dropping it sends the last batch. Both block, so it needs a thread of its own.
+/// Passes records to the loader. Dropping the sender sends the last batch. Sending and dropping block while the
+/// loader is behind, so the sender needs a thread of its own.
 pub struct BatchSender {
     batches: mpsc::Sender<Vec<NumberedRecord>>,
     /// The batch that is being filled.

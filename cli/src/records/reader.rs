@@ -1,4 +1,7 @@
 //! Reads records from a file or from standard input with limited memory. Decompresses gzip.
+//!
+//! The input passes through these layers: a count of its bytes, a buffer, gzip if the first bytes show it, the split
+//! into lines, and the parser of the format. A malformed line is reported, and reading continues with the next one.
 
 use super::{Format, KeyValueRecord, LineError};
 use flate2::read::MultiGzDecoder;
@@ -59,7 +62,7 @@ impl RecordReader {
         let read_error = |source| ReadError { line: 0, source };
         let consumed = Arc::new(AtomicU64::new(0));
         let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
-        let mut raw = BufReader::with_capacity(BUFFER_BYTES, FullReader(counting_reader));
+        let mut raw = BufReader::with_capacity(BUFFER_BYTES, MinLengthReader(counting_reader));
 
         let compressed = raw.fill_buf().map_err(read_error)?.starts_with(&GZIP_MAGIC);
         let mut input: Box<dyn BufRead + Send> = if compressed {
@@ -98,29 +101,37 @@ impl RecordReader {
         LineError { line: self.line, reason }
     }
 
-    /// Reads the next line, including its line break. `line` is empty at the end of the input.
-    ///
-    /// Returns false if the line is longer than any valid record. The rest of that line is then skipped.
-    fn next_line(&mut self, line: &mut Vec<u8>) -> io::Result<bool> {
-        line.clear();
+    fn next_line(&mut self) -> io::Result<NextLine> {
+        let mut line = Vec::new();
         let limit = MAX_LINE_BYTES as u64 + 1;
-        self.input.by_ref().take(limit).read_until(b'\n', line)?;
+        self.input.by_ref().take(limit).read_until(b'\n', &mut line)?;
+        if line.is_empty() {
+            return Ok(NextLine::EndOfInput);
+        }
         if line.len() <= MAX_LINE_BYTES {
-            return Ok(true);
+            return Ok(NextLine::Complete(line));
         }
 
         if !line.ends_with(b"\n") {
             self.input.skip_until(b'\n')?;
         }
-        Ok(false)
+        Ok(NextLine::TooLong)
     }
+}
+
+enum NextLine {
+    /// A line, including its line break.
+    Complete(Vec<u8>),
+    /// The line was longer than any valid record, and has been skipped.
+    TooLong,
+    EndOfInput,
 }
 
 /// A reader whose `read` returns at least three bytes unless the input ends first. Format detection then works even on
 /// a pipe that delivers one byte at a time.
-struct FullReader<R>(R);
+struct MinLengthReader<R>(R);
 
-impl<R: Read> Read for FullReader<R> {
+impl<R: Read> Read for MinLengthReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
         while filled < buffer.len().min(BYTE_ORDER_MARK.len()) {
@@ -129,6 +140,7 @@ impl<R: Read> Read for FullReader<R> {
                 Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if filled == 0 => return Err(error),
+                // A read that has consumed bytes must return them. A lasting error recurs in the next read.
                 Err(_) => break,
             }
         }
@@ -154,6 +166,7 @@ fn detect_format(start: &[u8]) -> Format {
 }
 
 impl Iterator for RecordReader {
+    /// The outer error ends the input. The inner error affects only one line.
     type Item = Result<Result<KeyValueRecord, LineError>, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -161,24 +174,22 @@ impl Iterator for RecordReader {
             return None;
         }
 
-        let mut line = Vec::new();
-        let whole = match self.next_line(&mut line) {
-            Ok(whole) => whole,
+        match self.next_line() {
+            Ok(NextLine::EndOfInput) => None,
+            Ok(NextLine::Complete(line)) => {
+                self.line += 1;
+                Some(Ok(self.parse(&line)))
+            }
+            Ok(NextLine::TooLong) => {
+                self.line += 1;
+                let reason = format!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record");
+                Some(Ok(Err(self.line_error(reason))))
+            }
             Err(source) => {
                 self.failed = true;
-                return Some(Err(ReadError { line: self.line, source }));
+                Some(Err(ReadError { line: self.line, source }))
             }
-        };
-        if line.is_empty() {
-            return None;
         }
-
-        self.line += 1;
-        if !whole {
-            let reason = format!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record");
-            return Some(Ok(Err(self.line_error(reason))));
-        }
-        Some(Ok(self.parse(&line)))
     }
 }
 

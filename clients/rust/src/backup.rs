@@ -226,7 +226,7 @@ impl CutPages {
         };
 
         let inner = &self.cut.client.inner;
-        self.pages.renew(inner.until(self.deadline));
+        self.pages.begin_page(inner.until(self.deadline));
         let open = |router, _| {
             let request =
                 v1::ReadCutRequest { cut: Some(self.cut.wire.clone()), group: self.group.0, start: start.clone() };

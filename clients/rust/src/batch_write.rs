@@ -1,7 +1,16 @@
 //! Batches of writes. In a leaderless keyspace, the client first reads their [causal contexts](crate::causal).
+//!
+//! Two puts of one key with the same context would become siblings, so the client sends only the last one. The caller
+//! still gets one result for each write:
+//!
+//! | Caller's write | Sent as | [`ResultSource`] |
+//! | --- | --- | --- |
+//! | 0: put `a` | | `ReplacedBy(2)` |
+//! | 1: put `b` | 0 | `Sent(0)` |
+//! | 2: put `a` | 1 | `Sent(1)` |
 
 use crate::answer::{BatchSiblingsResult, BatchWriteResult};
-use crate::causal::{check_ordered, context_read};
+use crate::causal::{check_ordered, context_read_options};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
@@ -60,6 +69,7 @@ impl<'a> BatchWrite<'a> {
 
         let written = self.send_ops(&self.ops, until).await?;
         if lacks_contexts {
+            // The keyspace may have been dropped and created again as leaderless.
             written.receipts.iter().try_for_each(check_ordered)?;
         }
         Ok(written)
@@ -83,7 +93,8 @@ impl<'a> BatchWrite<'a> {
         let read = self.read_contexts(&keys, until).await?;
         let mut reads_by_key: HashMap<&Bytes, _> = keys.iter().zip(read.items).collect();
 
-        // In an ordered group, every write has its own result, and a condition can depend on an earlier write.
+        // The read can reveal that the keyspace was created again as ordered. No write is skipped then, because each
+        // has its own result, and a condition can depend on an earlier write.
         let skips_replaced = read.receipts.iter().any(|receipt| !receipt.mode.is_ordered());
         let mut to_send = Vec::new();
         let mut sources = Vec::with_capacity(self.ops.len());
@@ -101,6 +112,7 @@ impl<'a> BatchWrite<'a> {
                         sources.push(ResultSource::FailedRead(error));
                         continue;
                     }
+                    // The keyspace is ordered, and an earlier write of the key has used the read.
                     None => {}
                 }
             }
@@ -122,7 +134,7 @@ impl<'a> BatchWrite<'a> {
         let request = v1::BatchGetRequest {
             keyspace: self.keyspace.name.clone(),
             keys: keys.to_vec(),
-            options: Some(context_read(self.options.session_token())),
+            options: Some(context_read_options(self.options.session_token())),
         };
         let answer = self.keyspace.client.inner.call(&request, until).await?;
         BatchSiblingsResult::from_wire(answer, keys.len())

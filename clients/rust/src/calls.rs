@@ -23,6 +23,7 @@ use fulcrum_types::{RequestError, TraceContext};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -79,6 +80,8 @@ pub(crate) struct CallStream<K: StreamKind> {
     transport: Transport,
     driver: Mutex<Option<DriverHandle<K>>>,
     capacity: Capacity,
+    /// The drivers increment it. See [`Self::failures`].
+    failures: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -90,7 +93,12 @@ struct DriverHandle<K: StreamKind> {
 
 impl<K: StreamKind> CallStream<K> {
     pub(crate) fn new(transport: Transport) -> Self {
-        Self { transport, driver: Mutex::new(None), capacity: Capacity::default() }
+        Self { transport, driver: Mutex::new(None), capacity: Capacity::default(), failures: Arc::default() }
+    }
+
+    /// How often the stream has broken or failed to open. A call that is rejected or times out does not count.
+    pub(crate) fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
     }
 
     /// Whether [`Self::attempt`] would send a call without waiting for others.
@@ -119,7 +127,10 @@ impl<K: StreamKind> CallStream<K> {
         let mut current = self.driver.lock();
         let driver = match &mut *current {
             Some(driver) if !driver.queue.is_closed() && driver.authorization == authorization => driver,
-            outdated => outdated.insert(DriverHandle { queue: Driver::spawn(self.transport.clone()), authorization }),
+            outdated => {
+                let queue = Driver::spawn(self.transport.clone(), self.failures.clone());
+                outdated.insert(DriverHandle { queue, authorization })
+            }
         };
 
         // This fails only if the runtime has just stopped. Dropping the call then wakes its caller.

@@ -1,5 +1,8 @@
 //! Causal contexts for the writes whose caller supplies none.
 //!
+//! A **causal context** names the values of a leaderless key that a client has seen. A write replaces exactly these
+//! values. All others remain beside the new value, as **siblings**.
+//!
 //! Before its first write to a keyspace, the client asks whether the keyspace is leaderless. If so, a write carries the
 //! last context that the client has seen for its key. Without a known context, the client reads the key first.
 //!
@@ -51,7 +54,7 @@ impl KnownKeyspaces {
 /// The last context of recently used keys of one keyspace. Forgetting a context only costs a read.
 #[derive(Default)]
 pub(crate) struct KnownContexts {
-    /// Set when the client has learned `is_leaderless`.
+    /// Set when the client has learned `is_leaderless`. Concurrent first writes wait on it, and share one request.
     has_mode: OnceCell<()>,
     is_leaderless: AtomicBool,
     generations: Mutex<Generations>,
@@ -122,12 +125,12 @@ impl KnownContexts {
         }
         match receipt.achieved {
             Level::Session => self.generations.lock().insert(key, context),
-            _ => self.forget_other(key, context),
+            _ => self.forget_if_different(key, context),
         }
     }
 
     /// Forgets the context of a key unless it equals `seen`.
-    pub(crate) fn forget_other(&self, key: &[u8], seen: &[u8]) {
+    pub(crate) fn forget_if_different(&self, key: &[u8], seen: &[u8]) {
         if !self.is_leaderless() {
             return;
         }
@@ -155,7 +158,7 @@ impl KnownContexts {
 }
 
 /// Whether a write failed because the client chose an outdated context. Such a write was not applied.
-pub(crate) fn is_wrong_guess(error: &RequestError) -> bool {
+pub(crate) fn is_outdated_context(error: &RequestError) -> bool {
     matches!(error, RequestError::TooManySiblings | RequestError::NotInMode { feature: Feature::CausalContexts, .. })
 }
 
@@ -198,7 +201,7 @@ impl Keyspace {
 
 /// Options of the read that precedes a write. It accepts `eventual`, because a write may need fewer replicas than a
 /// `session` read.
-pub(crate) fn context_read(session: Option<v1::SessionToken>) -> v1::ReadOptions {
+pub(crate) fn context_read_options(session: Option<v1::SessionToken>) -> v1::ReadOptions {
     v1::ReadOptions {
         consistency: Some(Level::Session.into()),
         acceptable: vec![Level::Eventual.into()],
@@ -237,7 +240,7 @@ impl ClientInner {
         let get = v1::GetRequest {
             keyspace: keyspace.clone(),
             key: key.clone(),
-            options: Some(context_read(session.clone())),
+            options: Some(context_read_options(session.clone())),
         };
         *context = self.call(&get, until).await?.context;
         self.call_write(&op, until).await
@@ -276,8 +279,8 @@ mod tests {
         for key in [b"a", b"b", b"c"] {
             known.observe_write(key, true, &stored("1", 1));
         }
-        known.forget_other(b"a", b"1");
-        known.forget_other(b"b", b"2");
+        known.forget_if_different(b"a", b"1");
+        known.forget_if_different(b"b", b"2");
         assert_eq!((known.take(b"a"), known.take(b"b")), (Some("1".into()), None));
         known.observe_mode(Mode::Raft);
         known.observe_mode(Mode::Leaderless);

@@ -1,4 +1,12 @@
 //! The client: state shared by all its handles, and the loop that sends a request until it succeeds or fails.
+//!
+//! A request passes up to three layers:
+//!
+//! 1. [`ClientInner::write`] gives a write its idempotency key, by which the servers recognise a repetition.
+//! 2. [`ClientInner::call`] opens the span, and runs an [`ActiveCall`].
+//! 3. The [`ActiveCall`] sends attempts. After each failure, [`Retries`] decides whether and where to try again.
+//!
+//! Throughout the crate, `deadline` is a time limit, and `until` is the instant at which it ends.
 
 use crate::admin::Admin;
 use crate::answer::Outcome;
@@ -135,7 +143,7 @@ impl ClientInner {
 
         let mut call = ActiveCall::new(until, retries, span);
         let result = call.run(self, request).await;
-        call.end(&result);
+        call.end_span(&result);
         result
     }
 
@@ -250,7 +258,7 @@ impl ActiveCall {
             };
             self.prepare_retry(client, router, failure, request.writes()).await?;
         }
-        Err(self.retries.out_of_time())
+        Err(self.retries.last_error())
     }
 
     /// Handles a failed attempt at `router`. Returns when the next attempt is due, or fails if there must be none.
@@ -263,7 +271,7 @@ impl ActiveCall {
     ) -> Result<(), FinalError> {
         let failed_at = Instant::now();
         self.span.event(|| format!("attempt failed: {failure:?}").into());
-        match self.retries.after(failure) {
+        match self.retries.record_failure(failure) {
             RetryDecision::Fail(error) => return Err(error),
             RetryDecision::Again { elsewhere: true } => client.routers.switch_from(router),
             RetryDecision::Again { elsewhere: false } => {}
@@ -271,7 +279,7 @@ impl ActiveCall {
 
         let pause = backoff::pause_after(self.retries.failures());
         if failed_at + pause >= self.until {
-            return Err(self.retries.out_of_time());
+            return Err(self.retries.last_error());
         }
         tokio::time::sleep(pause).await;
 
@@ -281,24 +289,24 @@ impl ActiveCall {
         {
             let may_repeat = client.may_repeat(writes, failed_at, self.until).await;
             if !may_repeat {
-                return Err(self.retries.out_of_time());
+                return Err(self.retries.last_error());
             }
         }
         Ok(())
     }
 
     /// Ends the span of the call.
-    pub(crate) fn end<T>(self, result: &Result<T, FinalError>) {
+    pub(crate) fn end_span<T>(self, result: &Result<T, FinalError>) {
         match result {
             Ok(_) => self.span.end(None),
-            Err(error) => error.end(self.span),
+            Err(error) => error.end_span(self.span),
         }
     }
 }
 
 impl FinalError {
     /// Ends the span of a call that has failed with this error.
-    pub(crate) fn end(&self, span: Span) {
+    pub(crate) fn end_span(&self, span: Span) {
         let (code, reason) = match self {
             FinalError::Rejected(error) => return span.end(Some(error)),
             FinalError::Unknown(reason) => ("UNKNOWN", reason),

@@ -98,7 +98,7 @@ impl Drop for IdempotencyKeyGuard {
 
 impl IdempotencyKeyGuard {
     /// Wraps an idempotency key that another process issued, for looking up the outcome of that write. The key gets a
-    /// mark, so that a group reports a write that it may have forgotten as expired.
+    /// low-water mark. A group that may have forgotten the write then reports it as expired.
     pub(crate) fn of_other_process(mut key: IdempotencyKey) -> Self {
         key.low_water = key.sequence;
         IdempotencyKeyGuard { issued: IssuedId::new(key.client, key.issued_at_ms), key }

@@ -167,7 +167,7 @@ impl ActiveDelete {
     async fn advance(&mut self) -> Result<(), Error> {
         let DeleteRange { keyspace, options, range, all, .. } = &self.delete;
         let inner = &keyspace.client.inner;
-        let trace = self.pages.context();
+        let trace = self.pages.trace_context();
         let resume_token = self.total.resume.clone().unwrap_or_default();
         let page_time = options.deadline.unwrap_or(inner.config.default_deadline());
 
@@ -187,7 +187,7 @@ impl ActiveDelete {
             async move { rpc::kv(router).delete_range(request).await }
         };
 
-        self.pages.renew(Instant::now() + page_time);
+        self.pages.begin_page(Instant::now() + page_time);
         let page = self.pages.next(inner, open).await?;
         self.add_to_totals(page)
     }
@@ -204,7 +204,7 @@ impl ActiveDelete {
         self.total.resume = Some(page.resume_token).filter(|token| !token.is_empty());
 
         if self.is_finished() {
-            self.pages.end();
+            self.pages.end_span();
         }
         Ok(())
     }

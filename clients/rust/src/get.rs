@@ -6,7 +6,7 @@ use crate::keyspace::Keyspace;
 use crate::options::{RequestOptions, deadline_method, into_future, level_methods};
 use crate::pipeline::{PendingResponse, Pipeline};
 use crate::retry::FinalError;
-use crate::write::Guess;
+use crate::write::ContextPlan;
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
@@ -88,7 +88,7 @@ impl<'a> Get<'a> {
             Answer::Get(response) => convert(options.finish_get(&key, response)),
             _ => Err(Malformed("unexpected response type for a get".into()).into()),
         };
-        pipeline.submit(op, Guess::None, until, finish).await
+        pipeline.submit(op, ContextPlan::Unneeded, until, finish).await
     }
 }
 into_future!(Get -> GetResult);
@@ -178,7 +178,7 @@ impl<'a> BatchGet<'a> {
 
         // A known context is outdated if the read has seen another one.
         for (key, item) in self.keys.iter().zip(&answer.items) {
-            self.options.contexts.forget_other(key, &item.context);
+            self.options.contexts.forget_if_different(key, &item.context);
         }
         Ok(answer)
     }

@@ -1,4 +1,13 @@
 //! Leases: keys with a time to live that a background task renews.
+//!
+//! The servers know no leases, only keys that expire. Each renewal and delete has the condition that the key still has
+//! the version which this lease wrote. All times count from the moment before a put or renewal was sent:
+//!
+//! | Time since `sent_at` | Event |
+//! | --- | --- |
+//! | a third of the time to live | The task renews all keys, and retries until that succeeds. |
+//! | 90 % of it | The lease counts as lost. |
+//! | all of it | The key can expire. |
 
 use crate::answer::WriteResult;
 use crate::backoff;
@@ -127,13 +136,7 @@ impl Lease {
         };
 
         if now().since(sent_at) > state.renewal_interval() {
-            // The put may have been applied at any time since `sent_at`, so the value may have expired already.
-            let renewal_sent_at = now();
-            match state.renew(&[(key.clone(), version)]).await {
-                Ok(outcomes) if outcomes.iter().all(is_applied) => sent_at = renewal_sent_at,
-                Ok(outcomes) if outcomes.iter().any(is_replaced) => state.mark_lost(),
-                _ => {}
-            }
+            sent_at = state.renew_after_slow_put(&key, version).await.unwrap_or(sent_at);
         }
 
         state.insert(key, LeasedKey { version, sent_at });
@@ -143,7 +146,7 @@ impl Lease {
     /// Whether the lease is lost. This reads the clock, so it is also right after the process was paused.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.state.check_lost()
+        self.state.detect_loss()
     }
 
     /// Waits until the lease is lost.
@@ -198,7 +201,7 @@ impl LeaseState {
 
     async fn renew_until_lost(&self) {
         let mut failures = 0;
-        while !self.check_lost() {
+        while !self.detect_loss() {
             let Some(sent_at) = self.oldest_sent_at() else {
                 self.key_added.notified().await;
                 continue;
@@ -225,17 +228,33 @@ impl LeaseState {
         }
     }
 
+    /// Renews a key whose put was so slow that the value may have expired already. Returns the new `sent_at` if the
+    /// renewal succeeds. Marks the lease as lost if the value is gone.
+    async fn renew_after_slow_put(&self, key: &Bytes, version: Version) -> Option<Mono> {
+        let sent_at = now();
+        // After an error, the background task tries again.
+        let outcomes = self.send_renewals(&[(key.clone(), version)]).await.ok()?;
+        if outcomes.iter().all(is_applied) {
+            return Some(sent_at);
+        }
+
+        if outcomes.iter().any(is_replaced) {
+            self.mark_lost();
+        }
+        None
+    }
+
     /// Returns whether all keys were renewed.
     async fn renew_all(&self) -> bool {
         let keys = self.versions();
         let sent_at = now();
-        if self.check_lost() {
+        if self.detect_loss() {
             return false;
         }
-        let Ok(outcomes) = self.renew(&keys).await else { return false };
+        let Ok(outcomes) = self.send_renewals(&keys).await else { return false };
 
         // A response after the end of the lease must not revive it.
-        self.check_lost();
+        self.detect_loss();
 
         let mut current = self.keys.lock();
         for ((key, version), outcome) in keys.iter().zip(&outcomes) {
@@ -250,13 +269,13 @@ impl LeaseState {
     }
 
     /// Sends one batch. Its short deadline leaves time to try another router if this one is silent.
-    async fn renew(&self, keys: &[(Bytes, Version)]) -> Result<Vec<Outcome>, Error> {
-        self.send(writes_if_unchanged(keys, &Mutation::Renew { ttl: self.ttl }), Some(self.ttl / 4)).await
+    async fn send_renewals(&self, keys: &[(Bytes, Version)]) -> Result<Vec<Outcome>, Error> {
+        self.send_batches(writes_if_unchanged(keys, &Mutation::Renew { ttl: self.ttl }), Some(self.ttl / 4)).await
     }
 
     /// Returns whether all keys were unchanged.
     async fn delete_keys(&self) -> Result<bool, Error> {
-        let outcomes = self.send(writes_if_unchanged(&self.versions(), &Mutation::Delete), None).await?;
+        let outcomes = self.send_batches(writes_if_unchanged(&self.versions(), &Mutation::Delete), None).await?;
         let is_unchanged = outcomes.iter().all(is_applied);
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             return Err(Error::Request(error));
@@ -266,7 +285,7 @@ impl LeaseState {
         Ok(is_unchanged)
     }
 
-    async fn send(&self, ops: Vec<WriteOp>, deadline: Option<Duration>) -> Result<Vec<Outcome>, Error> {
+    async fn send_batches(&self, ops: Vec<WriteOp>, deadline: Option<Duration>) -> Result<Vec<Outcome>, Error> {
         let mut outcomes = Vec::with_capacity(ops.len());
         // Concurrent puts can exceed the limit of the lease by a few keys.
         for batch in ops.chunks(MAX_BATCH_OPS) {
@@ -282,7 +301,7 @@ impl LeaseState {
     /// Checks that the lease can take a key. A put without a condition ends the renewal of the old version.
     fn prepare_put(&self, key: &Bytes, condition: &Condition) -> Result<(), Error> {
         let reject = |reason: &str| Err(Error::Config { reason: reason.into() });
-        if self.check_lost() {
+        if self.detect_loss() {
             return reject("the lease is lost; the key was not written; create a new lease");
         }
 
@@ -324,7 +343,7 @@ impl LeaseState {
     }
 
     /// Marks the lease as lost if a key is about to expire. Returns whether the lease is lost.
-    fn check_lost(&self) -> bool {
+    fn detect_loss(&self) -> bool {
         if self.oldest_sent_at().is_some_and(|sent_at| now() >= self.lost_at(sent_at)) {
             self.mark_lost();
         }

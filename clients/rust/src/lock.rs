@@ -1,5 +1,9 @@
 //! Locks and elections. A lock is a put with the condition `absent` under a [`Lease`]. The router orders the clients
 //! that wait for it.
+//!
+//! 1. The client waits on an `AwaitLock` stream for its **turn**: it is first, and the lock is free.
+//! 2. It puts the key, and then closes the stream to end its turn.
+//! 3. If another client was faster, it waits again. Only the put's condition makes the lock exclusive.
 
 use crate::backoff;
 use crate::error::Error;
@@ -108,7 +112,7 @@ impl LockRequest<'_> {
     /// stay taken for its time to live.
     pub async fn try_lock(self) -> Result<Option<Lock>, Error> {
         self.keyspace.check_leases().await?;
-        self.put(None).await
+        self.try_acquire(None).await
     }
 
     /// Waits for the lock. Returns `None` after `limit`.
@@ -133,7 +137,7 @@ impl LockRequest<'_> {
         let mut failures = 0;
         loop {
             let attempt = match self.await_turn().await {
-                Ok(turn) => self.put(Some(turn)).await,
+                Ok(turn) => self.try_acquire(Some(turn)).await,
                 Err(error) => Err(error),
             };
             match attempt {
@@ -173,7 +177,7 @@ impl LockRequest<'_> {
     }
 
     /// Puts the key once. The put has its own task, so that it releases the lock if the caller is gone.
-    async fn put(&self, turn: Option<Turn>) -> Result<Option<Lock>, Error> {
+    async fn try_acquire(&self, turn: Option<Turn>) -> Result<Option<Lock>, Error> {
         let lease = Lease::start(self.keyspace.clone(), self.ttl)?;
         let keyspace = self.keyspace.name.clone();
         let key = self.key.clone();
@@ -181,6 +185,7 @@ impl LockRequest<'_> {
 
         let task = tokio::spawn(async move {
             let written = lease.put_if_absent(key.clone(), value).await;
+            // The router may now give the next client a turn.
             drop(turn);
 
             let written = written?;
@@ -257,7 +262,8 @@ impl LeaderObserver {
     /// Waits until the leader differs from the last report. Returns it with the observer, as `try_unfold` requires.
     async fn next(mut self) -> Result<Option<(Option<VersionedValue>, Self)>, Error> {
         while let Some(event) = self.events.try_next().await? {
-            // The first event proves that the watch reports all changes after the read below.
+            // The first read waits for any event, which proves that the watch is open and will miss no later change.
+            // After that, only a change calls for another read.
             if self.has_reported && !matches!(event, WatchEvent::Change { .. }) {
                 continue;
             }

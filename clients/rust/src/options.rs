@@ -1,6 +1,6 @@
 //! The options of a request, and the builder methods that several requests share.
 //!
-//! The options also lead to the state that responses update: the session and the known causal contexts.
+//! The options also hold the shared state that responses update: the session and the known causal contexts.
 
 use crate::answer::{GetResult, WriteResult};
 use crate::causal::KnownContexts;

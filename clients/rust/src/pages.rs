@@ -1,5 +1,8 @@
 //! Streams of pages, for scans, range deletes and consistent cuts. If a stream breaks, the client opens a new one at the
 //! current position.
+//!
+//! [`Pages`] owns the stream, the retries and the span. Its user owns the position, and recognises the last page. Each
+//! page has its own deadline, which [`Pages::begin_page`] sets.
 
 use crate::backoff;
 use crate::calls::unexpected_response;
@@ -43,22 +46,22 @@ impl<T> Pages<T> {
     }
 
     /// Context of the attached span, if its trace is recorded.
-    pub(crate) fn context(&self) -> Option<TraceContext> {
+    pub(crate) fn trace_context(&self) -> Option<TraceContext> {
         self.span.context()
     }
 
     /// Ends the span after the last page.
-    pub(crate) fn end(&mut self) {
+    pub(crate) fn end_span(&mut self) {
         std::mem::take(&mut self.span).end(None);
     }
 
     /// Sets the deadline for the next page and resets the retries.
-    pub(crate) fn renew(&mut self, until: Instant) {
+    pub(crate) fn begin_page(&mut self, until: Instant) {
         self.until = until;
         self.retries.reset();
     }
 
-    /// Whether a page may have been applied and lost since the last [`Self::renew`].
+    /// Whether a page may have been applied and lost since the last [`Self::begin_page`].
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.retries.is_in_doubt()
     }
@@ -104,34 +107,35 @@ impl<T> Pages<T> {
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
         self.span.event(|| format!("attempt failed: {failure:?}").into());
-        if let RetryDecision::Fail(final_error) = self.retries.after(failure) {
+        if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {
             return Err(self.fail(final_error));
         }
 
         let pause = backoff::pause_after(self.retries.failures());
         if Instant::now() + pause >= self.until {
-            return Err(self.fail(self.retries.out_of_time()));
+            return Err(self.fail(self.retries.last_error()));
         }
         tokio::time::sleep(pause).await;
         Ok(())
     }
 
     fn fail(&mut self, final_error: FinalError) -> Error {
-        final_error.end(std::mem::take(&mut self.span));
+        final_error.end_span(std::mem::take(&mut self.span));
         final_error.into()
     }
 }
 
 impl Pages<v1::ScanPage> {
-    /// Asks once for a page on the shared stream. Returns `None` if the caller must use [`Self::next`] instead.
-    pub(crate) async fn ask_shared(
+    /// Asks once for a page on the stream that gets and puts share, which saves a gRPC call. Returns `None` if the
+    /// request cannot use that stream, or needs a retry. [`Self::next`] then reads the page.
+    pub(crate) async fn try_shared_stream(
         &mut self,
         inner: &ClientInner,
         request: &v1::ScanRequest,
     ) -> Result<Option<v1::ScanPage>, Error> {
         let router = inner.routers.choose();
         let link = inner.routers.link(router);
-        if rpc::needs_own_call(request, link, self.context()) {
+        if rpc::needs_own_call(request, link, self.trace_context()) {
             return Ok(None);
         }
 

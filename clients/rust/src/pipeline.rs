@@ -7,18 +7,19 @@
 mod order;
 
 use crate::calls::{CallResult, CallStream, Capacity, KeyCalls, QueuedCall, StreamKind, UNANSWERED_MAX};
-use crate::causal::is_wrong_guess;
+use crate::causal::is_outdated_context;
 use crate::client::{ActiveCall, ClientInner};
 use crate::error::Error;
 use crate::repeats::WriteKinds;
 use crate::retry::{FinalError, Retries};
 use crate::routers::ChosenRouter;
-use crate::write::Guess;
+use crate::write::ContextPlan;
 use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::batch::{BatchBuilder, payload_bytes};
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::RequestError;
 use order::{SendOrder, Turn};
+use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -31,7 +32,7 @@ const BYTES_PER_CALL: usize = 64 * 1024 * 1024 / UNANSWERED_MAX;
 /// A stream for many requests. Clones share it. It ends when the last clone is dropped and all requests are answered.
 ///
 /// The pipeline sends requests in the order of their submission, and resends those of a broken stream in that order.
-/// Later requests can still overtake one that is rejected and retried, or one that went to another router.
+/// It keeps its router until its own stream fails. Later requests can overtake one that is rejected and retried.
 /// At most 4,096 requests, or 64 MiB of keys and values, are unanswered at a time.
 ///
 /// ```no_run
@@ -58,16 +59,53 @@ struct PipelineInner {
     client: Arc<ClientInner>,
     /// One stream for each router. A stream opens when it is first used.
     streams: Vec<CallStream<KeyCalls>>,
+    /// `None` before the first request.
+    current: Mutex<Option<CurrentStream>>,
     /// Limits the unanswered requests, including those that wait for a retry.
     capacity: Capacity,
     order: Arc<SendOrder>,
+}
+
+/// The stream that a pipeline uses.
+#[derive(Clone, Copy)]
+struct CurrentStream {
+    router: ChosenRouter,
+    /// The value of [`CallStream::failures`] when the pipeline chose the stream.
+    failures: u64,
+}
+
+impl PipelineInner {
+    /// Chooses the router for an attempt. The pipeline changes to the client's router only after its own stream has
+    /// failed, because requests on a second stream could overtake those on the first.
+    fn choose_router(&self) -> ChosenRouter {
+        let mut current = self.current.lock();
+        if let Some(CurrentStream { router, failures }) = *current
+            && self.stream(router).failures() == failures
+        {
+            return router;
+        }
+
+        let router = self.client.routers.choose();
+        *current = Some(CurrentStream { router, failures: self.stream(router).failures() });
+        router
+    }
+
+    fn stream(&self, router: ChosenRouter) -> &CallStream<KeyCalls> {
+        &self.streams[router.index()]
+    }
 }
 
 impl Pipeline {
     pub(crate) fn new(client: Arc<ClientInner>) -> Self {
         let streams = client.routers.transports().map(CallStream::new).collect();
         Self {
-            inner: Arc::new(PipelineInner { client, streams, capacity: Capacity::default(), order: Arc::default() }),
+            inner: Arc::new(PipelineInner {
+                client,
+                streams,
+                current: Mutex::new(None),
+                capacity: Capacity::default(),
+                order: Arc::default(),
+            }),
         }
     }
 
@@ -75,13 +113,14 @@ impl Pipeline {
     pub(crate) async fn submit<T: Send + 'static>(
         &self,
         op: Op,
-        guess: Guess,
+        context_plan: ContextPlan,
         until: Instant,
         convert: impl FnOnce(Result<Answer, FinalError>) -> Result<T, Error> + Send + 'static,
     ) -> Result<PendingResponse<T>, Error> {
         let calls = 1 + payload_bytes(&op) / BYTES_PER_CALL;
         let permit = self.inner.capacity.reserve(calls, until).await.map_err(Error::Request)?;
 
+        // A new request must not overtake those of a broken stream, which wait for their retry.
         let order = &self.inner.order;
         let position = order.next_position();
         if order.has_waiting() {
@@ -97,18 +136,18 @@ impl Pipeline {
             pipeline: self.inner.clone(),
             wire: KeyCalls::request(0, op, 0, span.context()),
             position,
-            guess,
+            context_plan,
             call: ActiveCall::new(until, retries, span),
-            router: client.routers.choose(),
+            router: self.inner.choose_router(),
             // The send fails if the caller has dropped its `PendingResponse`.
             respond: move |result| drop(caller.send(convert(result))),
             _permit: permit,
         });
 
-        if guess == Guess::UnknownContext {
+        if context_plan == ContextPlan::ReadFirst {
             tokio::spawn(request.write_with_fresh_context());
         } else {
-            self.inner.streams[request.router.index()].enqueue(request);
+            self.inner.stream(request.router).enqueue(request);
         }
         Ok(PendingResponse { response, is_write })
     }
@@ -121,7 +160,8 @@ struct SubmittedRequest<F> {
     wire: v1::PipelineOp,
     /// The position in the [`SendOrder`].
     position: u64,
-    guess: Guess,
+    /// Says whether a write to a leaderless keyspace may have to read its causal context first.
+    context_plan: ContextPlan,
     call: ActiveCall,
     /// The router of the current attempt.
     router: ChosenRouter,
@@ -131,7 +171,7 @@ struct SubmittedRequest<F> {
 }
 
 impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F> {
-    /// Sends the request again after a pause, unless the failure is final.
+    /// Sends the request again after a pause, unless the failure is final. `turn` holds back later requests meanwhile.
     async fn retry(mut self: Box<Self>, failure: AttemptError, turn: Option<Turn>) {
         let pipeline = self.pipeline.clone();
         let writes = self.wire.op.as_ref().and_then(WriteKinds::of_op);
@@ -141,13 +181,17 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F>
                 if let Some(turn) = &turn {
                     turn.wait(self.call.until()).await;
                 }
-                self.router = pipeline.client.routers.choose();
-                pipeline.streams[self.router.index()].enqueue(self);
+                self.router = pipeline.choose_router();
+                pipeline.stream(self.router).enqueue(self);
+                // Only now may the next request follow.
+                drop(turn);
             }
-            Err(FinalError::Rejected(error)) if self.guess == Guess::KnownContext && is_wrong_guess(&error) => {
+            Err(FinalError::Rejected(error))
+                if self.context_plan == ContextPlan::Cached && is_outdated_context(&error) =>
+            {
                 self.write_with_fresh_context().await;
             }
-            Err(error) => self.finish(Err(error)),
+            Err(error) => self.answer_caller(Err(error)),
         }
     }
 
@@ -155,11 +199,11 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F>
     async fn write_with_fresh_context(mut self: Box<Self>) {
         let Some(op) = self.wire.op.take() else { return };
         let result = self.pipeline.client.write_with_fresh_context(op, self.call.until()).await;
-        self.finish(result.map(Answer::Write));
+        self.answer_caller(result.map(Answer::Write));
     }
 
-    fn finish(self, result: Result<Answer, FinalError>) {
-        self.call.end(&result);
+    fn answer_caller(self, result: Result<Answer, FinalError>) {
+        self.call.end_span(&result);
         (self.respond)(result);
     }
 }
@@ -181,7 +225,7 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls
 
     fn complete(self: Box<Self>, result: CallResult<KeyCalls>) {
         match result {
-            Ok(answer) => self.finish(Ok(answer)),
+            Ok(answer) => self.answer_caller(Ok(answer)),
             // A rejection may concern only one group, so it must not hold back other requests.
             Err(failure @ AttemptError::Rejected(_)) => {
                 tokio::spawn(self.retry(failure, None));

@@ -22,7 +22,7 @@ pub(crate) struct WriteKinds<'a> {
 /// What a router has said about repeated writes to a keyspace.
 #[derive(Clone, Copy)]
 pub(crate) struct RepeatRules {
-    /// When the question was sent. The answer holds for the writes that failed before.
+    /// When the client sent its request. The rules apply only to writes that failed before this time.
     asked_at: Instant,
     may_repeat_puts: bool,
     may_repeat_increments: bool,

@@ -7,6 +7,14 @@
 //! Once an attempt of a write may have been applied, the outcome stays unknown despite later errors. Only a successful
 //! response or an abort of the transaction settles the outcome. Before the client repeats such a write, it consults
 //! [`crate::repeats`].
+//!
+//! | Failure | Next attempt | A write is then in doubt |
+//! | --- | --- | --- |
+//! | not sent | at the next router | no |
+//! | response lost | at the next router | yes |
+//! | rejected with `Stopped` | at the next router | no |
+//! | rejected for another temporary reason | at the same router | no |
+//! | rejected otherwise | none | no |
 
 use fulcrum_api::error::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
@@ -81,7 +89,7 @@ impl Retries {
     }
 
     /// Records a failed attempt, and decides what follows.
-    pub(crate) fn after(&mut self, failure: AttemptError) -> RetryDecision {
+    pub(crate) fn record_failure(&mut self, failure: AttemptError) -> RetryDecision {
         self.failures += 1;
         let failure = match failure {
             AttemptError::Rejected(RequestError::Unknown { reason }) => AttemptError::Lost(reason),
@@ -104,17 +112,17 @@ impl Retries {
                 let elsewhere = matches!(error, RequestError::Stopped { .. });
                 RetryDecision::Again { elsewhere }
             }
-            AttemptError::Rejected(error) => RetryDecision::Fail(self.final_error(error)),
+            AttemptError::Rejected(error) => RetryDecision::Fail(self.final_rejection(error)),
         };
 
         self.last_failure = Some(failure);
         decision
     }
 
-    /// The result to return when the deadline has passed.
-    pub(crate) fn out_of_time(&self) -> FinalError {
+    /// The result to return if the client stops retrying, usually because the deadline has passed.
+    pub(crate) fn last_error(&self) -> FinalError {
         match &self.last_failure {
-            Some(AttemptError::Rejected(error)) => self.final_error(error),
+            Some(AttemptError::Rejected(error)) => self.final_rejection(error),
             Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
@@ -129,7 +137,7 @@ impl Retries {
     }
 
     /// Converts a rejection that ends the request. It must not claim "not applied" for a write that is in doubt.
-    fn final_error(&self, error: &RequestError) -> FinalError {
+    fn final_rejection(&self, error: &RequestError) -> FinalError {
         // These errors are stored outcomes, so they also hold for earlier attempts whose responses were lost.
         let is_outcome = matches!(error, RequestError::Aborted { .. } | RequestError::NotIncremented { .. });
         if self.in_doubt && !is_outcome {
@@ -167,46 +175,49 @@ mod tests {
     #[test]
     fn a_single_use_request_is_not_retried_after_it_was_sent() {
         let mut cut = Retries::once();
-        assert_eq!(cut.after(AttemptError::NotSent("no route".into())), ELSEWHERE);
+        assert_eq!(cut.record_failure(AttemptError::NotSent("no route".into())), ELSEWHERE);
         let unknown = FinalError::Unknown("reset".into());
-        assert_eq!(cut.after(lost()), RetryDecision::Fail(unknown));
+        assert_eq!(cut.record_failure(lost()), RetryDecision::Fail(unknown));
         let mut cut = Retries::once();
         let rejected = FinalError::Rejected(RequestError::NotReady);
-        assert_eq!(cut.after(AttemptError::Rejected(RequestError::NotReady)), RetryDecision::Fail(rejected));
+        assert_eq!(cut.record_failure(AttemptError::Rejected(RequestError::NotReady)), RetryDecision::Fail(rejected));
     }
 
     #[test]
     fn a_read_with_a_lost_response_is_not_in_doubt() {
         let mut read = Retries::for_read();
-        assert_eq!(read.after(lost()), ELSEWHERE);
+        assert_eq!(read.record_failure(lost()), ELSEWHERE);
         let error = RequestError::UnknownKeyspace { keyspace: "x".into() };
-        assert_eq!(read.after(AttemptError::Rejected(error.clone())), RetryDecision::Fail(FinalError::Rejected(error)));
+        assert_eq!(
+            read.record_failure(AttemptError::Rejected(error.clone())),
+            RetryDecision::Fail(FinalError::Rejected(error))
+        );
     }
 
     #[test]
     fn a_write_with_a_lost_response_stays_in_doubt_after_later_errors() {
         let mut write = Retries::for_write();
-        assert_eq!(write.after(AttemptError::NotSent("connection refused".into())), ELSEWHERE);
+        assert_eq!(write.record_failure(AttemptError::NotSent("connection refused".into())), ELSEWHERE);
         assert!(!write.in_doubt);
-        assert_eq!(write.after(lost()), ELSEWHERE);
-        assert_eq!(write.after(AttemptError::Rejected(RequestError::Overloaded)), AGAIN);
-        assert!(matches!(write.out_of_time(), FinalError::Unknown(_)));
-        let decision = write.after(AttemptError::Rejected(RequestError::OutcomeExpired));
+        assert_eq!(write.record_failure(lost()), ELSEWHERE);
+        assert_eq!(write.record_failure(AttemptError::Rejected(RequestError::Overloaded)), AGAIN);
+        assert!(matches!(write.last_error(), FinalError::Unknown(_)));
+        let decision = write.record_failure(AttemptError::Rejected(RequestError::OutcomeExpired));
         assert!(matches!(decision, RetryDecision::Fail(FinalError::Unknown(_))), "{decision:?}");
     }
 
     #[test]
     fn an_abort_settles_a_transaction_in_doubt() {
         let mut commit = Retries::for_write();
-        commit.after(lost());
+        commit.record_failure(lost());
         let aborted = RequestError::Aborted { id: TransactionId::default(), cause: AbortCause::Abandoned };
-        let decision = commit.after(AttemptError::Rejected(aborted.clone()));
+        let decision = commit.record_failure(AttemptError::Rejected(aborted.clone()));
         assert_eq!(decision, RetryDecision::Fail(FinalError::Rejected(aborted)));
     }
 
     #[test]
     fn the_error_action_decides_whether_to_retry() {
-        let after = |error| Retries::for_write().after(AttemptError::Rejected(error));
+        let after = |error| Retries::for_write().record_failure(AttemptError::Rejected(error));
         assert_eq!(after(RequestError::NotReady), AGAIN);
         assert_eq!(after(RequestError::DeadlineExceeded), AGAIN);
         assert_eq!(after(RequestError::Stopped { reason: "r".into() }), ELSEWHERE);
@@ -224,26 +235,26 @@ mod tests {
     #[test]
     fn a_single_use_request_is_retried_only_if_it_was_not_sent() {
         let mut cut = Retries::once();
-        assert_eq!(cut.after(AttemptError::NotSent("no route".into())), ELSEWHERE);
+        assert_eq!(cut.record_failure(AttemptError::NotSent("no route".into())), ELSEWHERE);
         let error = RequestError::Unreachable { reason: "group 1 was not paused".into() };
         let reported = RetryDecision::Fail(FinalError::Rejected(error.clone()));
-        assert_eq!(cut.after(AttemptError::Rejected(error)), reported);
+        assert_eq!(cut.record_failure(AttemptError::Rejected(error)), reported);
     }
 
     #[test]
     fn an_expired_deadline_reports_the_last_failure() {
         let mut read = Retries::for_read();
-        assert_eq!(read.out_of_time(), FinalError::Rejected(RequestError::DeadlineExceeded));
-        read.after(AttemptError::NotSent("no route".into()));
-        assert_eq!(read.out_of_time(), FinalError::Unreachable("no route".into()));
-        read.after(AttemptError::Lost("no response".into()));
+        assert_eq!(read.last_error(), FinalError::Rejected(RequestError::DeadlineExceeded));
+        read.record_failure(AttemptError::NotSent("no route".into()));
+        assert_eq!(read.last_error(), FinalError::Unreachable("no route".into()));
+        read.record_failure(AttemptError::Lost("no response".into()));
         let reported = "no response; earlier attempt: no route";
         assert_eq!(
-            read.out_of_time(),
+            read.last_error(),
             FinalError::Unreachable(reported.into()),
             "includes why an earlier attempt could not connect"
         );
-        read.after(AttemptError::Rejected(RequestError::Fenced));
-        assert_eq!(read.out_of_time(), FinalError::Rejected(RequestError::Fenced));
+        read.record_failure(AttemptError::Rejected(RequestError::Fenced));
+        assert_eq!(read.last_error(), FinalError::Rejected(RequestError::Fenced));
     }
 }

@@ -68,6 +68,7 @@ impl Routers {
     /// Switches to the next router, unless another task has already done so.
     pub(crate) fn switch_from(&self, failed: ChosenRouter) {
         let next = failed.switches.wrapping_add(1);
+        // The exchange fails if the client has switched since it chose `failed`.
         let _ = self.switches.compare_exchange(failed.switches, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 

@@ -33,7 +33,7 @@ const STREAMED_BYTES: usize = 64 * 1024;
 /// What a lost response means for a request.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// The request has changed nothing that matters.
+    /// The request changes nothing, or its effect is harmless. A lost response is no unknown outcome.
     Read,
     /// The outcome of the request is unknown.
     Write,

@@ -158,6 +158,7 @@ pub struct Scan {
     range: Range,
     options: RequestOptions,
     limit: Option<u64>,
+    /// The token of the last page. Empty at the start of the range.
     resume: Bytes,
     reverse: bool,
     keys_only: bool,
@@ -230,7 +231,7 @@ impl Scan {
         };
         let cursor = ScanCursor {
             keys_left: self.limit,
-            asks_shared: self.limit.is_some_and(|rows| rows <= SHORT_ROWS),
+            tries_shared_stream: self.limit.is_some_and(|rows| rows <= SHORT_ROWS),
             is_finished: self.limit == Some(0),
             pages: Pages::new(inner.until(self.options.deadline)).with_span(span),
             scan: self,
@@ -249,7 +250,7 @@ struct ScanCursor {
     /// What remains of the limit.
     keys_left: Option<u64>,
     /// Whether the next page is the first one of a short scan.
-    asks_shared: bool,
+    tries_shared_stream: bool,
     is_finished: bool,
     pages: Pages<v1::ScanPage>,
 }
@@ -262,14 +263,14 @@ impl ScanCursor {
         let scan = &self.scan;
         let request = self.request();
 
-        if self.asks_shared {
-            self.asks_shared = false;
-            if let Some(wire) = self.pages.ask_shared(&scan.keyspace.client.inner, &request).await? {
+        if self.tries_shared_stream {
+            self.tries_shared_stream = false;
+            if let Some(wire) = self.pages.try_shared_stream(&scan.keyspace.client.inner, &request).await? {
                 return self.advance(wire).map(Some);
             }
         }
 
-        let trace = self.pages.context();
+        let trace = self.pages.trace_context();
         let open = |router, until: Instant| {
             let mut request = Request::new(request.clone());
             into_metadata(trace, request.metadata_mut());
@@ -299,8 +300,9 @@ impl ScanCursor {
 
     /// Moves the cursor behind a page that has arrived.
     fn advance(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
+        // A cached causal context is outdated if the scan has seen another one.
         for row in &wire.rows {
-            self.scan.options.contexts.forget_other(&row.key, &row.context);
+            self.scan.options.contexts.forget_if_different(&row.key, &row.context);
         }
         let page = Page::from_wire(wire)?;
         self.scan.options.observe_all(&page.receipts);
@@ -314,11 +316,11 @@ impl ScanCursor {
         }
         self.is_finished |= self.keys_left == Some(0);
         if self.is_finished {
-            self.pages.end();
+            self.pages.end_span();
         }
 
         let deadline = self.scan.options.deadline;
-        self.pages.renew(self.scan.keyspace.client.inner.until(deadline));
+        self.pages.begin_page(self.scan.keyspace.client.inner.until(deadline));
         Ok(page)
     }
 }

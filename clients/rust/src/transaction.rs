@@ -62,12 +62,12 @@ pub struct Transactions {
 struct TransactionOptions {
     session: Option<Session>,
     deadline: Option<Duration>,
-    attempts: u32,
+    attempts_max: u32,
 }
 
 impl Default for TransactionOptions {
     fn default() -> Self {
-        Self { session: None, deadline: None, attempts: u32::MAX }
+        Self { session: None, deadline: None, attempts_max: u32::MAX }
     }
 }
 
@@ -88,9 +88,11 @@ macro_rules! options {
         }
 
         /// Sets the maximum number of attempts, including the first. By default, only the deadline limits them.
-        /// A lock conflict ends no attempt that increments and has no reads.
+        ///
+        /// A transaction with increments and no reads repeats only its commit after a lock conflict. These repetitions
+        /// do not count as attempts.
         pub fn attempts(mut self, attempts: u32) -> Self {
-            self.options.attempts = attempts.max(1);
+            self.options.attempts_max = attempts.max(1);
             self
         }
     };
@@ -169,6 +171,7 @@ impl Transactions {
         }
 
         let mut controller = self.controller();
+        // The next attempt can prefetch what the aborted one has read.
         let mut aborted = None;
         loop {
             let attempt = controller.begin(&self.client, &self.options, aborted.take()).await?;
@@ -178,27 +181,29 @@ impl Transactions {
             controller.add_running_time(started_at.elapsed());
             let (finished, reader) = attempt.finish()?;
 
-            // A failed read can end the attempt, whatever the closure has made of its error.
+            // Some read errors require a new attempt, even if the closure has ignored them.
             if let Some(error) = finished.restart_cause() {
                 drop(reader);
                 controller.prepare_retry(&self.client, error).await?;
                 continue;
             }
-            let is_late_retry = finished.has_late_read() && controller.has_retried();
+
+            // If a retry runs out of time, the earlier abort explains the failure better than the closure's error.
+            let retry_timed_out = finished.has_timed_out_read() && controller.has_retried();
             let value = match returned {
-                Ok(result) if !is_late_retry => result?,
-                _ => return Err(controller.explain(Error::Request(RequestError::DeadlineExceeded)).into()),
+                Ok(result) if !retry_timed_out => result?,
+                _ => return Err(controller.explain_timeout(Error::Request(RequestError::DeadlineExceeded)).into()),
             };
 
             // The reader holds its read locks during the commit, but not during the pause after an abort.
-            let committed = self.commit(&mut controller, &finished).await;
+            let committed = self.commit_attempt(&mut controller, &finished).await;
             drop(reader);
             aborted = Some(finished);
             match committed {
                 Ok(committed) => return Ok(controller.into_result(value, committed)),
-                Err(CommitError::Again(error)) => controller.prepare_retry(&self.client, error).await?,
+                Err(CommitError::Retryable(error)) => controller.prepare_retry(&self.client, error).await?,
                 Err(CommitError::TooLate(error)) => return Err(controller.gave_up(error).into()),
-                Err(CommitError::Final(error)) => return Err(controller.explain(error).into()),
+                Err(CommitError::Final(error)) => return Err(controller.explain_timeout(error).into()),
             }
         }
     }
@@ -257,51 +262,62 @@ impl Transactions {
                 Err(Error::Request(error)) if attempt::requires_restart(&error) => {
                     controller.prepare_retry(&self.client, error).await?
                 }
-                Err(error) => return Err(controller.explain(error)),
+                Err(error) => return Err(controller.explain_timeout(error)),
             }
         }
     }
 
     fn controller(&self) -> AttemptController {
-        AttemptController::new(self.client.inner.until(self.options.deadline), self.options.attempts)
+        AttemptController::new(self.client.inner.until(self.options.deadline), self.options.attempts_max)
     }
 
     /// Commits an attempt, and records its receipts in the session.
-    async fn commit(
+    async fn commit_attempt(
         &self,
         controller: &mut AttemptController,
         finished: &FinishedAttempt,
     ) -> Result<Committed, CommitError> {
-        let Some(mut request) = finished.request(controller.priority()) else {
+        let Some(request) = finished.commit_request(controller.priority()) else {
             return finished.result_without_commit();
         };
         if let Some(error) = finished.past_max_age(Instant::now()) {
-            return Err(CommitError::Again(error));
+            return Err(CommitError::Retryable(error));
         }
 
-        let committed = loop {
-            let started_at = Instant::now();
-            let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
-            controller.add_commit_time(started_at.elapsed());
-
-            // Increments without reads stay valid after a lock conflict, so only their commit is repeated.
-            let conflict = match answer {
-                Err(CommitError::Again(error)) if commit::is_lock_conflict(&error) => error,
-                answer => break answer?,
-            };
-            let Some(repeated) = finished.request(controller.priority()).filter(commit::increments_without_reads)
-            else {
-                return Err(CommitError::Again(conflict));
-            };
-            let id = Box::pin(controller.repeat_commit(&self.client, conflict)).await.map_err(CommitError::Final)?;
-            request = CommitRequest { id, ..repeated };
-        };
-
+        let committed = self.send_and_repeat_commit(controller, finished, request).await?;
         if let Some(session) = &self.options.session {
             for receipt in &committed.receipts {
                 session.observe(receipt);
             }
         }
         Ok(committed)
+    }
+
+    /// Sends a commit. If it has increments and no reads, repeats it under a new id after each lock conflict. Such a
+    /// commit depends on no value that could be outdated, so the closure need not run again.
+    async fn send_and_repeat_commit(
+        &self,
+        controller: &mut AttemptController,
+        finished: &FinishedAttempt,
+        mut request: CommitRequest,
+    ) -> Result<Committed, CommitError> {
+        loop {
+            let started_at = Instant::now();
+            let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
+            controller.add_commit_time(started_at.elapsed());
+
+            let conflict = match answer {
+                Err(CommitError::Retryable(error)) if commit::is_lock_conflict(&error) => error,
+                answer => return answer,
+            };
+            let repeated = match finished.commit_request(controller.priority()) {
+                Some(request) if commit::increments_without_reads(&request) => request,
+                _ => return Err(CommitError::Retryable(conflict)),
+            };
+
+            let id =
+                Box::pin(controller.prepare_repetition(&self.client, conflict)).await.map_err(CommitError::Final)?;
+            request = CommitRequest { id, ..repeated };
+        }
     }
 }

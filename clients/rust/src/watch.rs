@@ -280,11 +280,12 @@ impl ActiveWatch {
             AttemptError::Rejected(error) => FinalError::Rejected(error.clone()),
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => FinalError::Unreachable(reason.clone()),
         };
-        final_error.end(span);
+        final_error.end_span(span);
         inner.routers.switch_if_silent(router, &failure);
         Err(failure)
     }
 
+    /// Converts a message to the events in `ready`. A message with a whole token replaces the current token instead.
     fn queue_events(&mut self, mut response: v1::WatchResponse) -> Result<(), Error> {
         // The caller learns only once that the current values are complete.
         response.current_complete &= self.is_loading;
@@ -311,13 +312,13 @@ impl ActiveWatch {
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
-        if let RetryDecision::Fail(final_error) = self.retries.after(failure) {
+        if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {
             return Err(final_error.into());
         }
 
         let pause = backoff::pause_after(self.retries.failures());
         if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
-            return Err(self.retries.out_of_time().into());
+            return Err(self.retries.last_error().into());
         }
         tokio::time::sleep(pause).await;
         Ok(())
@@ -357,7 +358,8 @@ fn events_from_wire(response: v1::WatchResponse) -> Result<Vec<PendingEvent>, Ma
         events.push(PendingEvent { event: WatchEvent::Change { group, change }, advances_to });
     }
 
-    // The token stops loading only with this event, so a resumed watch neither misses nor repeats it.
+    // The token records the end of the current values only when the caller receives this event. A resumed watch
+    // therefore neither misses nor repeats the event.
     if response.current_complete {
         events.push(PendingEvent { event: WatchEvent::CurrentComplete, advances_to: Some((group, position.clone())) });
     }
@@ -373,6 +375,7 @@ fn events_from_wire(response: v1::WatchResponse) -> Result<Vec<PendingEvent>, Ma
     Ok(events)
 }
 
+/// Returns the position directly after a change, which can be in the middle of its log entry.
 fn position_after(change: &Change, position: &WatchPosition) -> WatchPosition {
     WatchPosition {
         cursor: Cursor { position: change.position, part: Some(change.ordinal + 1) },

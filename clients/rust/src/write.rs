@@ -1,8 +1,12 @@
 //! Requests that change one key: puts, deletes, increments and read-modify-write.
+//!
+//! In a leaderless keyspace, a put or delete needs a causal context, which names the values that it replaces. A write
+//! therefore first gets a [`ContextPlan`]. The client then sends it under one idempotency key for all attempts, and
+//! records the response in the session and the cached contexts.
 
 use crate::answer::{SiblingsResult, WriteResult};
 use crate::backoff;
-use crate::causal::{check_ordered, is_wrong_guess};
+use crate::causal::{check_ordered, is_outdated_context};
 use crate::client::ClientInner;
 use crate::error::{Error, UnfinishedWrite};
 use crate::into_bytes::IntoBytes;
@@ -45,17 +49,17 @@ pub struct Write<'a> {
     has_context: bool,
 }
 
-/// What the client assumes about the keyspace when it sends a write. See [`crate::causal`].
+/// How a write gets its causal context. See [`crate::causal`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Guess {
-    /// The write needs no context from the client.
-    None,
-    /// The keyspace is ordered, so the write has no context.
-    Ordered,
+pub(crate) enum ContextPlan {
+    /// The write is an increment, has a condition, or has the caller's own context.
+    Unneeded,
+    /// The keyspace was ordered in the last response, so the write has no context. Its receipt must confirm the mode.
+    AssumeOrdered,
     /// The keyspace is leaderless, and the write has the last context that the client has seen.
-    KnownContext,
+    Cached,
     /// The keyspace is leaderless, and the client knows no context of the key.
-    UnknownContext,
+    ReadFirst,
 }
 
 impl<'a> Write<'a> {
@@ -131,11 +135,11 @@ impl<'a> Write<'a> {
     pub async fn send(mut self) -> Result<WriteResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let guess = self.guess(until).await?;
+        let plan = self.prepare_context(until).await?;
 
-        let send = |idempotency| send_guessed(inner, self.request(idempotency), guess, until);
+        let send = |idempotency| send_as_planned(inner, self.request(idempotency), plan, until);
         let (answer, key_guard) = inner.write(self.keyspace, &self.op.key, until, send).await?;
-        finish_write(&self.options, &self.op, guess, WriteResult::from_wire(answer, key_guard.key)?)
+        finish_write(&self.options, &self.op, plan, WriteResult::from_wire(answer, key_guard.key)?)
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -146,7 +150,7 @@ impl<'a> Write<'a> {
     pub async fn submit(mut self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let guess = self.guess(until).await?;
+        let plan = self.prepare_context(until).await?;
         let key_guard = inner.next_key(until).await?;
         let request = self.request(key_guard.key.into());
 
@@ -156,7 +160,7 @@ impl<'a> Write<'a> {
         let finish = move |result| {
             let reason = match result {
                 Ok(Answer::Write(response)) => {
-                    return finish_write(&options, &op, guess, WriteResult::from_wire(response, key_guard.key)?);
+                    return finish_write(&options, &op, plan, WriteResult::from_wire(response, key_guard.key)?);
                 }
                 Ok(_) => "unexpected response type for a write".into(),
                 Err(FinalError::Unknown(reason)) => reason,
@@ -166,35 +170,42 @@ impl<'a> Write<'a> {
             let write = UnfinishedWrite { keyspace, key: op.key, key_guard: Arc::new(key_guard), is_leaderless };
             Err(Error::Unknown { reason, write })
         };
-        pipeline.submit(request, guess, until, finish).await
+        pipeline.submit(request, plan, until, finish).await
     }
 
-    /// Learns the mode if the write depends on it, and adds the known context to the write.
-    async fn guess(&mut self, until: Instant) -> Result<Guess, Error> {
+    /// Rejects the options that an increment cannot have.
+    fn check_increment(&self) -> Result<(), Error> {
         let has_condition = self.op.condition != Condition::None;
         if self.op.is_increment() && (has_condition || !self.op.context.is_empty()) {
             let reason =
                 "an increment has no context, and no condition except `at_least`; it was not sent; omit them".into();
             return Err(Error::Config { reason });
         }
+        Ok(())
+    }
+
+    /// Decides how the write gets its causal context. Moves a cached context into the write, and may ask a router for
+    /// the keyspace's mode.
+    async fn prepare_context(&mut self, until: Instant) -> Result<ContextPlan, Error> {
+        self.check_increment()?;
 
         // Every write makes the known context obsolete, even one that does not use it.
         let known_context = self.options.contexts.take(&self.op.key);
-        if has_condition {
-            return Ok(Guess::None);
+        if self.op.condition != Condition::None {
+            return Ok(ContextPlan::Unneeded);
         }
         let is_leaderless = self.keyspace.is_leaderless(until).await?;
         if self.op.is_increment() || self.has_context {
-            return Ok(Guess::None);
+            return Ok(ContextPlan::Unneeded);
         }
 
         Ok(match known_context {
             Some(context) => {
                 self.op.context = context;
-                Guess::KnownContext
+                ContextPlan::Cached
             }
-            None if is_leaderless => Guess::UnknownContext,
-            None => Guess::Ordered,
+            None if is_leaderless => ContextPlan::ReadFirst,
+            None => ContextPlan::AssumeOrdered,
         })
     }
 
@@ -253,15 +264,15 @@ impl<'a> Write<'a> {
 into_future!(Write -> WriteResult);
 
 /// Sends a write. Reads its context first if the client knows none, or if the known one turns out to be outdated.
-async fn send_guessed(
+async fn send_as_planned(
     client: &ClientInner,
     op: Op,
-    guess: Guess,
+    plan: ContextPlan,
     until: Instant,
 ) -> Result<v1::WriteResponse, FinalError> {
-    if guess != Guess::UnknownContext {
+    if plan != ContextPlan::ReadFirst {
         match client.call_write(&op, until).await {
-            Err(FinalError::Rejected(error)) if guess == Guess::KnownContext && is_wrong_guess(&error) => {}
+            Err(FinalError::Rejected(error)) if plan == ContextPlan::Cached && is_outdated_context(&error) => {}
             result => return result,
         }
     }
@@ -270,16 +281,16 @@ async fn send_guessed(
     Box::pin(client.write_with_fresh_context(op, until)).await
 }
 
-/// Records the result of a write in the session and the known contexts. Fails if the guess about the mode was wrong.
+/// Records the result of a write in the session and the known contexts. Fails if the assumed mode was wrong.
 fn finish_write(
     options: &RequestOptions,
     op: &WriteOp,
-    guess: Guess,
+    plan: ContextPlan,
     written: WriteResult,
 ) -> Result<WriteResult, Error> {
     let is_put = op.mutation.value().is_some();
     options.observe_write(&op.key, is_put, &written);
-    if guess == Guess::Ordered {
+    if plan == ContextPlan::AssumeOrdered {
         check_ordered(&written.receipt)?;
     }
     Ok(written)

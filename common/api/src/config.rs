@@ -1,4 +1,5 @@
-//! The forms of settings, and the errors of invalid ones. Services load their settings with `fulcrum_server::config`.
+//! Parsers for durations and lists in settings, and the errors for invalid settings. Services load their settings with
+//! `fulcrum_server::config`.
 
 use serde::{Deserialize, Deserializer};
 use std::path::PathBuf;

@@ -109,8 +109,7 @@ pub fn bytes_of(op: &WriteOp) -> usize {
 /// checks that a renewal is complete, and that a reserved key gets no data.
 pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     validate_key(&op.key)?;
-    if lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) && !restore_progress::is_update(op)
-    {
+    if misuses_reserved_key(op) {
         return Err(LimitError::ReservedKey);
     }
 
@@ -130,6 +129,11 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
         return Err(LimitError::IncompleteRenewal);
     }
     Ok(())
+}
+
+/// Whether a write changes a reserved key in another way than a lock queue or a restore does.
+fn misuses_reserved_key(op: &WriteOp) -> bool {
+    lock_queue::is_entry(&op.key) && !lock_queue::is_entry_mutation(&op.mutation) && !restore_progress::is_update(op)
 }
 
 /// Checks each write of a batch, and the limits of the batch as a whole.

@@ -1,4 +1,15 @@
 //! Keyspaces and their options. Validation rejects contradictory options and names both of them.
+//!
+//! Users write a [`KeyspaceSpec`], in which every option is optional. [`KeyspaceSpec::resolve`] turns it into complete,
+//! valid [`KeyspaceOptions`]. A [`Keyspace`] is the entry in the cluster map: options, slots and changes in progress.
+//!
+//! The rules depend on three classes of modes:
+//!
+//! | class | modes | property |
+//! | --- | --- | --- |
+//! | ordered | all but `leaderless` | A primary orders the writes in a log. |
+//! | strict | `sync`, `raft`, `paxos` | A failover loses no acknowledged write. |
+//! | voting | `raft`, `paxos` | A majority elects the primary and commits writes. |
 
 mod alter;
 mod leaderless;

@@ -2,6 +2,12 @@
 //!
 //! A queue lies in the slot of its lock, so that both are available together. Its keys begin with a reserved prefix.
 //! Scans, watches and backups skip them, so they must hold no data and must expire soon.
+//!
+//! An **entry** is the key of one waiting router. The entries of a lock share this prefix:
+//!
+//! ```text
+//! reserved prefix (10 bytes) | tag that selects the lock's slot (4 or 5 bytes) | hash of the lock's key (16 bytes)
+//! ```
 
 use crate::partitioning::{Partitioning, slot_of};
 use bytes::Bytes;
@@ -51,7 +57,7 @@ pub fn is_hidden(key: &[u8], range: &KeyRange) -> bool {
 #[must_use]
 pub fn prefix_of(key: &[u8], partitioning: Partitioning) -> Bytes {
     let slot = slot_of(key, partitioning);
-    let (mut prefix, tag_at) = match partitioning {
+    let (mut prefix, tag_offset) = match partitioning {
         Partitioning::HashTag => ([RESERVED, b"{...}"].concat(), RESERVED.len() + 1),
         Partitioning::Delimiter(delimiter) => ([RESERVED, b"...", &[delimiter]].concat(), RESERVED.len()),
     };
@@ -59,7 +65,7 @@ pub fn prefix_of(key: &[u8], partitioning: Partitioning) -> Bytes {
     // Each of the 3 bytes of the tag holds 7 bits of the candidate. Its high bit rules out braces and delimiters.
     for candidate in 0..1_u32 << 21 {
         let tag = [14, 7, 0].map(|shift| (candidate >> shift) as u8 | 0x80);
-        prefix[tag_at..tag_at + tag.len()].copy_from_slice(&tag);
+        prefix[tag_offset..tag_offset + tag.len()].copy_from_slice(&tag);
         if slot_of(&prefix, partitioning) == slot {
             break;
         }

@@ -3,6 +3,9 @@
 //! The map lists the keyspaces, the group of each slot, and the nodes of each group. Primaries are not in the map but
 //! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
 //! `fulcrum_metadata::ClusterStore` commits the changed copy to the metadata store.
+//!
+//! The store holds the map in parts: one **head** with the nodes and the next ids, and one part per keyspace. A drop
+//! has two steps. [`ClusterMap::begin_drop`] hides the keyspace, and [`ClusterMap::finish_drop`] removes its groups.
 
 mod create;
 mod error;
@@ -332,7 +335,8 @@ impl ClusterMap {
         self.nodes.remove(&id).is_some()
     }
 
-    /// Sets the nodes that hold a group. Returns `false` if there is no such group.
+    /// Sets the nodes that hold a group. Returns `false` if there is no such group. A change restarts the slot move of
+    /// a leaderless group.
     pub fn set_replicas(&mut self, group: GroupId, replicas: Vec<NodeId>) -> bool {
         let Some(found) = self.groups.get_mut(&group) else {
             return false;
@@ -345,6 +349,8 @@ impl ClusterMap {
         true
     }
 
+    /// Prevents a metadata store that was restored from a snapshot from reusing ids.
+    ///
     /// Makes the ids of the next keyspace and groups depend on `random`. Groups keep their consecutive numbers.
     pub fn randomize_ids(&mut self, random: u32) {
         self.next_keyspace = KeyspaceId(self.next_keyspace.0 + u64::from(random));

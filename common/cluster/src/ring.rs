@@ -106,13 +106,13 @@ fn first_with_room(
 ) -> Option<usize> {
     (0..ATTEMPTS).find_map(|attempt| {
         let group = ring.try_get(SLOT_DOMAIN | (attempt << 16) | slot)?;
-        let at = groups.binary_search(&GroupId(*group)).ok()?;
-        (load[at] < bound).then_some(at)
+        let position = groups.binary_search(&GroupId(*group)).ok()?;
+        if load[position] < bound { Some(position) } else { None }
     })
 }
 
 fn least_loaded(load: &[usize]) -> usize {
-    (0..load.len()).min_by_key(|at| load[*at]).unwrap_or(0)
+    (0..load.len()).min_by_key(|position| load[*position]).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl Serialize for SlotTable {
 impl<'de> Deserialize<'de> for SlotTable {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let (groups, positions) = <(Vec<GroupId>, Vec<usize>)>::deserialize(from)?;
-        let slots: Option<Vec<GroupId>> = positions.into_iter().map(|at| groups.get(at).copied()).collect();
+        let slots: Option<Vec<GroupId>> = positions.into_iter().map(|position| groups.get(position).copied()).collect();
         slots.and_then(Self::new).ok_or_else(|| serde::de::Error::custom("the slot table is incomplete"))
     }
 }

@@ -1,4 +1,7 @@
 //! Stores the steps of `fulcrum keyspace alter` in the cluster map.
+//!
+//! [`Keyspace`] has the rules. Each method applies one of them through `change_map`, which retries the
+//! compare-and-swap, and stores nothing if the closure returns `None`.
 
 use super::{ClusterStore, Op, StoreError};
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceSpec};
@@ -47,7 +50,8 @@ impl ClusterStore {
         let Some(before) = known.keyspace(id) else { return Ok(()) };
 
         let mut keyspace = Keyspace::clone(before);
-        if !keyspace.continue_alter(&groups) {
+        let has_advanced = keyspace.continue_alter(&groups);
+        if !has_advanced {
             return Ok(());
         }
 

@@ -169,7 +169,7 @@ impl ClusterStore {
         let give_up = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy) {
-                let copy = guarded.copy();
+                let copy = guarded.start_using_copy();
                 let map = self.read_listed(&copy, MapReader::map)?;
                 let tokens = copy.entries.iter().find(|found| found.key == self.tokens_key());
                 let tokens = tokens.map(tokens_from).transpose()?.unwrap_or_default();
@@ -207,28 +207,28 @@ impl ClusterStore {
         for _ in 0..MAP_ATTEMPTS {
             let before = self.load_map().await?;
             let mut map = ClusterMap::clone(&before);
-            let mut others = Vec::new();
-            let Some(result) = change(&mut map, &mut others)? else {
+            let mut extra_ops = Vec::new();
+            let Some(result) = change(&mut map, &mut extra_ops)? else {
                 return Ok(MapUpdate { result: None, map: before });
             };
 
-            if let Some(stored) = self.replace_map(&before, map, others).await? {
+            if let Some(stored) = self.replace_map(&before, map, extra_ops).await? {
                 return Ok(MapUpdate { result: Some(result), map: stored });
             }
         }
         Err(map_is_busy())
     }
 
-    /// Stores `map` and applies `others` in one transaction, if the stored map is still `before`. Returns the map with
-    /// its new version, or `None` if nothing was changed.
+    /// Stores `map` and applies `extra_ops` in one transaction, if the stored map is still `before`. Returns the map
+    /// with its new version, or `None` if nothing was changed.
     pub(super) async fn replace_map(
         &self,
         before: &ClusterMap,
         map: ClusterMap,
-        mut others: Vec<Op>,
+        mut extra_ops: Vec<Op>,
     ) -> Result<Option<Arc<ClusterMap>>, StoreError> {
         let mut ops = changes(&self.map_keys, before, &map)?;
-        ops.append(&mut others);
+        ops.append(&mut extra_ops);
         let unchanged = self.map_unchanged(before.version());
         Ok(match self.metadata.txn(vec![unchanged], ops).await? {
             TxnOutcome::Succeeded { revision } => Some(Arc::new(map.with_version(MapVersion(revision.0)))),
@@ -296,13 +296,14 @@ impl ClusterStore {
     /// Drops a keyspace at once. Does not wait for its transactions.
     pub async fn drop_keyspace(&self, name: &str) -> Result<Arc<ClusterMap>, StoreError> {
         let (id, _) = self.begin_drop(name).await?;
-        self.finish_drop(id, false).await
+        let drained = false;
+        self.finish_drop(id, drained).await
     }
 
     /// Registers a node in the map with its address and zone, and grants it a lease of duration `ttl`.
     pub async fn register_node(&self, node: NodeId, info: NodeInfo, ttl: Duration) -> Result<NodeLease, StoreError> {
         let lease = self.metadata.grant_lease(ttl).await?;
-        let alive = put_process(self.node_key(node), node.to_string(), lease)?;
+        let put_lease_key = put_process(self.node_key(node), node.to_string(), lease)?;
 
         for _ in 0..MAP_ATTEMPTS {
             let map = self.load_map().await?;
@@ -312,7 +313,7 @@ impl ClusterStore {
                 let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
                     map.check_node(node, &info)?;
                     map.set_node(node, info.clone());
-                    ops.push(alive.clone());
+                    ops.push(put_lease_key.clone());
                     Ok(Some(()))
                 };
                 self.change_map(change).await?;
@@ -322,7 +323,7 @@ impl ClusterStore {
             // The map already has this node, so write only its lease key. Still check the map's version, because an
             // operator may remove the node in the meantime.
             let unchanged = vec![self.map_unchanged(map.version())];
-            if let TxnOutcome::Succeeded { .. } = self.metadata.txn(unchanged, vec![alive.clone()]).await? {
+            if let TxnOutcome::Succeeded { .. } = self.metadata.txn(unchanged, vec![put_lease_key.clone()]).await? {
                 return Ok(NodeLease { lease });
             }
         }
@@ -408,7 +409,7 @@ impl ClusterStore {
         if expected == ConfigVersion::ZERO {
             // Reject version 0, because a comparison with revision 0 succeeds if the key is absent. The write would
             // then recreate a dropped group.
-            return self.lost(group).await;
+            return self.failed_swap(group).await;
         }
 
         let key = self.configuration_key(group);
@@ -416,11 +417,12 @@ impl ClusterStore {
         let unchanged = Compare::new(key.clone(), Revision(expected.0));
         match self.metadata.txn(vec![unchanged], vec![Op::put(key, value)]).await? {
             TxnOutcome::Succeeded { revision } => Ok(CasResult::Won(proposal.stored_in(ConfigVersion(revision.0)))),
-            TxnOutcome::Failed { .. } => self.lost(group).await,
+            TxnOutcome::Failed { .. } => self.failed_swap(group).await,
         }
     }
 
-    async fn lost(&self, group: GroupId) -> Result<CasResult, StoreError> {
+    /// Reads the current configuration, to tell the caller why its swap has failed.
+    async fn failed_swap(&self, group: GroupId) -> Result<CasResult, StoreError> {
         Ok(self.configuration(group).await?.map_or(CasResult::Dropped, CasResult::Lost))
     }
 

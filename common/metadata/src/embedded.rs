@@ -53,7 +53,7 @@ struct Inner {
 /// How to handle a write request: apply a change and then respond, or respond at once without a change.
 enum Decision<T> {
     Write(MetadataChange, T),
-    Answer(Result<T, MetadataError>),
+    Respond(Result<T, MetadataError>),
 }
 
 impl EmbeddedMetadata {
@@ -118,20 +118,20 @@ impl EmbeddedMetadata {
     /// Ends all expired leases. Returns their number.
     pub async fn expire_leases(&self) -> Result<usize, MetadataError> {
         let now = self.inner.clock.now().mono;
-        let any_expired = self.inner.serving().is_ok_and(|state| !state.expired(now).is_empty());
+        let any_expired = self.inner.lock_if_running().is_ok_and(|state| !state.expired(now).is_empty());
         if !any_expired {
             return Ok(0);
         }
 
-        self.blocking(|inner| {
+        self.run_blocking(|inner| {
             let now = inner.clock.now().mono;
             inner.write(|state| {
                 let expired = state.expired(now);
                 if expired.is_empty() {
-                    return Decision::Answer(Ok(0));
+                    return Decision::Respond(Ok(0));
                 }
                 let count = expired.len();
-                Decision::Write(state.end_leases(expired), count)
+                Decision::Write(state.plan_end_of_leases(expired), count)
             })
         })
         .await
@@ -153,7 +153,7 @@ impl EmbeddedMetadata {
     }
 
     /// Runs `work` on the blocking thread pool if the store has a file, otherwise on the current thread.
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Inner) -> Result<T, MetadataError> + Send + 'static,
     ) -> Result<T, MetadataError> {
@@ -168,7 +168,7 @@ impl EmbeddedMetadata {
 
 impl Inner {
     /// Locks the state for a call. Fails during a simulated outage.
-    fn serving(&self) -> Result<MutexGuard<'_, MetadataState>, MetadataError> {
+    fn lock_if_running(&self) -> Result<MutexGuard<'_, MetadataState>, MetadataError> {
         let state = self.state.lock();
         if self.stopped.load(Ordering::SeqCst) {
             Err(MetadataError::Unavailable(STOPPED.to_owned()))
@@ -180,9 +180,9 @@ impl Inner {
     /// Decides on a change, makes it durable, and only then shows it to readers and watchers.
     fn write<T>(&self, decide: impl FnOnce(&MetadataState) -> Decision<T>) -> Result<T, MetadataError> {
         let _writing = self.writer.lock();
-        let (change, answer) = match decide(&*self.serving()?) {
+        let (change, answer) = match decide(&*self.lock_if_running()?) {
             Decision::Write(change, answer) => (change, answer),
-            Decision::Answer(answer) => return answer,
+            Decision::Respond(answer) => return answer,
         };
 
         if let Some(file) = &self.file {
@@ -202,14 +202,14 @@ impl Inner {
     fn txn(&self, compare: &[Compare], ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         self.write(|state| {
             if let Some(lease) = ops.iter().filter_map(lease_of).find(|lease| !state.has_lease(*lease)) {
-                return Decision::Answer(Err(MetadataError::NoSuchLease { lease }));
+                return Decision::Respond(Err(MetadataError::NoSuchLease { lease }));
             }
             if !state.holds(compare) {
-                return Decision::Answer(Ok(TxnOutcome::Failed { revision: state.revision() }));
+                return Decision::Respond(Ok(TxnOutcome::Failed { revision: state.revision() }));
             }
-            match state.change(ops, Vec::new()) {
+            match state.plan_transaction(ops, Vec::new()) {
                 MetadataChange::Transaction { revision, ops, .. } if ops.is_empty() => {
-                    Decision::Answer(Ok(TxnOutcome::Succeeded { revision }))
+                    Decision::Respond(Ok(TxnOutcome::Succeeded { revision }))
                 }
                 change => {
                     let revision = state.revision().next();
@@ -230,23 +230,23 @@ fn lease_of(op: &Op) -> Option<LeaseId> {
 #[async_trait]
 impl Metadata for EmbeddedMetadata {
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
-        Ok(self.inner.serving()?.get(key).cloned())
+        Ok(self.inner.lock_if_running()?.get(key).cloned())
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
-        Ok(self.inner.serving()?.list(prefix))
+        Ok(self.inner.lock_if_running()?.list(prefix))
     }
 
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         check_txn(&compare, &ops)?;
-        self.blocking(move |inner| inner.txn(&compare, ops)).await
+        self.run_blocking(move |inner| inner.txn(&compare, ops)).await
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
         // A new watch fails during an outage.
-        drop(self.inner.serving()?);
+        drop(self.inner.lock_if_running()?);
 
-        let follower = Follower {
+        let follower = Watch {
             store: Arc::downgrade(&self.inner),
             changed: self.inner.changed.subscribe(),
             prefix: prefix.to_owned(),
@@ -254,7 +254,7 @@ impl Metadata for EmbeddedMetadata {
             ready: Vec::new().into_iter(),
             ended: false,
         };
-        Ok(stream::unfold(follower, Follower::next).boxed())
+        Ok(stream::unfold(follower, Watch::next).boxed())
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
@@ -262,7 +262,7 @@ impl Metadata for EmbeddedMetadata {
             return Err(MetadataError::Invalid("the duration of a lease must not be 0".to_owned()));
         }
 
-        self.blocking(move |inner| {
+        self.run_blocking(move |inner| {
             inner.write(|state| {
                 let lease = state.next_lease();
                 Decision::Write(MetadataChange::Grant { lease, ttl }, lease)
@@ -273,19 +273,19 @@ impl Metadata for EmbeddedMetadata {
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let now = self.inner.clock.now().mono;
-        if self.inner.serving()?.keep_alive(lease, now) {
+        if self.inner.lock_if_running()?.keep_alive(lease, now) {
             return Ok(());
         }
         Err(MetadataError::NoSuchLease { lease })
     }
 
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
-        self.blocking(move |inner| {
+        self.run_blocking(move |inner| {
             inner.write(|state| {
                 if state.has_lease(lease) {
-                    Decision::Write(state.end_leases(vec![lease]), ())
+                    Decision::Write(state.plan_end_of_leases(vec![lease]), ())
                 } else {
-                    Decision::Answer(Err(MetadataError::NoSuchLease { lease }))
+                    Decision::Respond(Err(MetadataError::NoSuchLease { lease }))
                 }
             })
         })
@@ -294,7 +294,7 @@ impl Metadata for EmbeddedMetadata {
 }
 
 /// State of one watch.
-struct Follower {
+struct Watch {
     store: Weak<Inner>,
     changed: watch::Receiver<Revision>,
     prefix: String,
@@ -305,7 +305,7 @@ struct Follower {
     ended: bool,
 }
 
-impl Follower {
+impl Watch {
     async fn next(mut self) -> Option<(Result<WatchEvent, WatchError>, Self)> {
         loop {
             if let Some(event) = self.ready.next() {
@@ -321,7 +321,7 @@ impl Follower {
             let fetched = {
                 let store = self.store.upgrade()?;
                 let state = store.state.lock();
-                match state.changes(&self.prefix, self.from, WATCH_BATCH) {
+                match state.events_from(&self.prefix, self.from, WATCH_BATCH) {
                     Ok((events, _)) if events.is_empty() && store.stopped.load(Ordering::SeqCst) => {
                         Err(WatchError::Unavailable(STOPPED.to_owned()))
                     }

@@ -21,7 +21,7 @@ struct Envelope<T> {
     value: Option<T>,
 }
 
-/// Encodes a value, and checks that it can be decoded. No process could read or change a stored value that cannot.
+/// Encodes a value, and checks that it decodes again. An undecodable value in the store could not be read or changed.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(key: &str, value: &T) -> Result<Bytes, StoreError> {
     let unstorable = |why: String| MapError::Unstorable(format!("cannot store metadata key {key}: {why}"));
     let stored = Envelope { format: FORMAT, value: Some(value) };

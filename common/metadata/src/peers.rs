@@ -83,10 +83,10 @@ impl Peers {
 }
 
 impl GuardedMetadata {
-    /// Runs the relay and the exchange of copies forever. Calls `found` whenever the addresses of the other shard-nodes
-    /// in the cluster map have changed.
-    pub async fn follow_peers(self, peers: Peers, found: impl Fn(&[String]) + Send + Sync) {
-        tokio::join!(self.relay().probe(), self.exchange_copies(peers, found));
+    /// Runs the relay and the exchange of copies forever. Calls `on_addresses` whenever the addresses of the other
+    /// shard-nodes in the cluster map have changed.
+    pub async fn follow_peers(self, peers: Peers, on_addresses: impl Fn(&[String]) + Send + Sync) {
+        tokio::join!(self.relay().probe(), self.exchange_copies(peers, on_addresses));
     }
 
     /// Whether this process has a confirmed copy of the metadata, and no route to the store.
@@ -109,33 +109,29 @@ impl GuardedMetadata {
         }
     }
 
-    async fn exchange_copies(&self, peers: Peers, found: impl Fn(&[String])) {
+    /// Runs one round of the exchange every 500 ms, each with the next few nodes.
+    async fn exchange_copies(&self, peers: Peers, on_addresses: impl Fn(&[String])) {
         let mut connections: BTreeMap<String, Peer> = BTreeMap::new();
         let mut confirmers = BTreeMap::new();
         let mut known = Vec::new();
-        let mut next = usize::from(random_u64() as u16);
+        let mut rotation = usize::from(random_u64() as u16);
         loop {
-            let (_, mapped) = self.node_addresses();
-            if mapped != known && !mapped.is_empty() {
-                found(&mapped);
+            let (_, in_map) = self.node_addresses();
+            if in_map != known && !in_map.is_empty() {
+                on_addresses(&in_map);
             }
-            known = mapped;
+            known = in_map;
 
-            // A seed can be the name of several nodes. A new connection in each round reaches another one eventually.
+            // Drop the connections to seeds too. A seed can be a DNS name of several nodes, and a new connection in
+            // each round eventually reaches another one.
             connections.retain(|address, _| known.contains(address));
-
-            // The store decides which nodes belong to the cluster, so the seeds count only if it does not answer.
-            let mut addresses: BTreeSet<&String> = known.iter().collect();
-            if !self.is_confirmed() && self.relay().reaches_store() == Some(false) {
-                addresses.extend(&peers.seeds);
-            }
-            let addresses = Vec::from_iter(addresses);
+            let addresses = self.addresses_to_ask(&known, &peers.seeds);
 
             // The current relay comes first, so it stays selected while it works. The other nodes take turns.
             let mut round = Vec::from_iter(self.relay().route().into_peer());
             for _ in 0..addresses.len().min(NODES_PER_ROUND) {
-                next += 1;
-                let address = addresses[next % addresses.len()];
+                rotation += 1;
+                let address = addresses[rotation % addresses.len()];
                 let Some(peer) = connections.get(address).cloned().or_else(|| peers.connect(address)) else { continue };
                 if round.iter().all(|other| other.address != *address) {
                     connections.insert(address.clone(), peer.clone());
@@ -145,6 +141,16 @@ impl GuardedMetadata {
 
             tokio::join!(self.run_round(&peers, round, &mut confirmers), sleep(ROUND_EVERY));
         }
+    }
+
+    /// Returns the candidates for a round, sorted. The store decides which nodes belong to the cluster, so the seeds
+    /// count only while it does not answer and the copy is unconfirmed.
+    fn addresses_to_ask<'a>(&self, in_map: &'a [String], seeds: &'a [String]) -> Vec<&'a String> {
+        let mut addresses: BTreeSet<&String> = in_map.iter().collect();
+        if !self.is_confirmed() && self.relay().reaches_store() == Some(false) {
+            addresses.extend(seeds);
+        }
+        Vec::from_iter(addresses)
     }
 
     /// Exchanges copies with the nodes. Then selects the first of them that reaches the store as the relay.
@@ -184,7 +190,8 @@ impl GuardedMetadata {
             return false;
         }
 
-        // A second process with this node's number would make the peers close the links of the first one.
+        // Do not confirm if another process answers at this node's address. A second process with the same node id
+        // would make the peers close their links to the first one.
         let Some(mut own) = own.and_then(|own| peers.connect(&own)) else {
             return true;
         };

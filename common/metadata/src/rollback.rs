@@ -93,7 +93,7 @@ impl Keys {
     }
 
     /// Prefix of the parts of a saved copy.
-    fn saved(&self, id: u64) -> String {
+    fn saved_copy_prefix(&self, id: u64) -> String {
         format!("{}rollback/copies/{id:016x}/", self.root)
     }
 
@@ -127,6 +127,7 @@ impl Keys {
         format!("{}directories/{}", self.root, node.0)
     }
 
+    /// The key with the random id that distinguishes clusters of the same name.
     fn cluster_instance(&self) -> String {
         format!("{}founding", self.root)
     }
@@ -134,10 +135,10 @@ impl Keys {
     /// Whether the key is attached to the lease of a process. Such keys show which processes are alive now, so they are
     /// always read from the store.
     fn is_liveness(&self, key: &str) -> bool {
-        self.liveness().iter().any(|folder| key.starts_with(folder.as_str()))
+        self.liveness_prefixes().iter().any(|folder| key.starts_with(folder.as_str()))
     }
 
-    fn liveness(&self) -> [String; 2] {
+    fn liveness_prefixes(&self) -> [String; 2] {
         ["nodes", "processes"].map(|folder| format!("{}{folder}/", self.root))
     }
 
@@ -146,27 +147,27 @@ impl Keys {
         key.is_some_and(|key| key.starts_with("groups/"))
     }
 
-    /// Prefix of the values that changed during a rollback.
-    fn changes(&self) -> String {
+    /// Prefix of the **overlay**: the values that were written during a rollback. They hide those of the saved copy.
+    fn overlay_prefix(&self) -> String {
         format!("{}rollback/changes/", self.root)
     }
 
     /// Returns the key under which changes to `key` are stored during a rollback. Returns `None` if `key` is read-only
     /// during a rollback.
-    fn change(&self, key: &str) -> Option<String> {
+    fn overlay_key(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.root)?;
         let can_change = ["groups/", "directories/"].iter().any(|kind| key.starts_with(kind));
-        can_change.then(|| format!("{}{key}", self.changes()))
+        can_change.then(|| format!("{}{key}", self.overlay_prefix()))
     }
 
     /// Maps a key under `rollback/changes/` back to the original key. Returns `None` for other keys.
-    fn changed(&self, change: &str) -> Option<String> {
-        let key = change.strip_prefix(&self.changes())?;
+    fn original_key(&self, overlay_key: &str) -> Option<String> {
+        let key = overlay_key.strip_prefix(&self.overlay_prefix())?;
         Some(format!("{}{key}", self.root))
     }
 
-    /// Whether the node must save its copy of the metadata to disk soon after this key changes.
-    fn is_important(&self, key: &str) -> bool {
+    /// Whether processes act on the key, unlike this module's own keys. A node saves its copy soon after such a change.
+    fn is_cluster_state(&self, key: &str) -> bool {
         !self.is_internal(key)
     }
 
@@ -178,12 +179,12 @@ impl Keys {
 }
 
 fn find<'a>(listing: &'a Listing, key: &str) -> Option<&'a KeyValue> {
-    let at = listing.entries.binary_search_by(|entry| entry.key.as_str().cmp(key));
-    at.ok().map(|at| &listing.entries[at])
+    let position = listing.entries.binary_search_by(|entry| entry.key.as_str().cmp(key));
+    position.ok().map(|position| &listing.entries[position])
 }
 
 /// Reads a counter. Returns 0 if it is absent or invalid.
-fn count(found: Option<&KeyValue>) -> u64 {
+fn parse_counter(found: Option<&KeyValue>) -> u64 {
     let text = found.and_then(|found| std::str::from_utf8(&found.value).ok());
     let number = text.and_then(|text| text.split(' ').next()?.parse().ok());
     number.unwrap_or(0)
@@ -201,7 +202,7 @@ pub(super) async fn retire_witness(
 ) -> Result<Option<Op>, MetadataError> {
     let key = Keys { root: prefix.to_owned() }.witness(node);
     let found = metadata.get(&key).await?;
-    Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", count(Some(&found))))))
+    Ok(found.map(|found| Op::put(key, format!("{}{REMOVED}", parse_counter(Some(&found))))))
 }
 
 fn key_of(op: &Op) -> &str {

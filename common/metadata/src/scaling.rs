@@ -1,4 +1,8 @@
 //! Stores new groups and the steps of `fulcrum keyspace scale` in the cluster map.
+//!
+//! A scale changes the number of a keyspace's groups by **moves** of slots. The **driver** of a move records its
+//! progress here. [`ClusterMap`] has the rules. Each method applies one of them through `change_map`, which retries the
+//! compare-and-swap, and stores nothing if the closure returns `None`.
 
 use super::format::encode;
 use super::{ClusterStore, Op, StoreError};
@@ -59,7 +63,7 @@ impl ClusterStore {
     /// Applies a driver's change to its move ([`ClusterMap::change_move`]). Returns the stored map, whether or not the
     /// change was applied.
     ///
-    /// If `known` is the stored map, this takes one request to the store. Sealed slots wait for it.
+    /// If `known` is the stored map, this takes one request to the store. Clients of the moving slots wait for it.
     pub async fn change_move(
         &self,
         known: &ClusterMap,
@@ -70,12 +74,12 @@ impl ClusterStore {
     ) -> Result<Arc<ClusterMap>, StoreError> {
         let apply = |map: &mut ClusterMap| map.change_move(keyspace, id, round, change);
         let mut changed = known.clone();
-        if apply(&mut changed)
-            && let Some(stored) = self.replace_map(known, changed, Vec::new()).await?
-        {
+        let is_applied = apply(&mut changed);
+        if is_applied && let Some(stored) = self.replace_map(known, changed, Vec::new()).await? {
             return Ok(stored);
         }
 
+        // `known` may be outdated, so decide again on the stored map.
         Ok(self.change_map(|map, _| Ok(apply(map).then_some(()))).await?.map)
     }
 

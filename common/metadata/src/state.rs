@@ -1,4 +1,7 @@
 //! State of the embedded store: keys with revisions, leases, and a bounded history of changes. Performs no I/O.
+//!
+//! A write has two steps. A `plan_...` method returns a [`MetadataChange`] and modifies nothing.
+//! [`MetadataState::apply`] then makes it visible. In between, a store with a file makes the change durable.
 
 use super::snapshot::MetadataSnapshot;
 use super::{Compare, KeyValue, LeaseId, Listing, Op, Revision, WatchError, WatchEvent};
@@ -19,7 +22,7 @@ struct Lease {
 #[derive(Clone, Debug)]
 pub(super) enum MetadataChange {
     /// A transaction: its revision, its operations, and the leases that it ends.
-    Transaction { revision: Revision, ops: Vec<Op>, ended: Vec<LeaseId> },
+    Transaction { revision: Revision, ops: Vec<Op>, ended_leases: Vec<LeaseId> },
     /// A new lease.
     Grant { lease: LeaseId, ttl: Duration },
 }
@@ -86,25 +89,27 @@ impl MetadataState {
     }
 
     pub(super) fn holds(&self, compare: &[Compare]) -> bool {
-        compare.iter().all(|c| self.get(&c.key).map_or(Revision::ABSENT, |kv| kv.mod_revision) == c.mod_revision)
+        compare.iter().all(|comparison| {
+            self.get(&comparison.key).map_or(Revision::ABSENT, |kv| kv.mod_revision) == comparison.mod_revision
+        })
     }
 
     /// Returns the change for a transaction. Omits deletes of keys that do not exist. A transaction without changes
     /// does not increment the revision.
-    pub(super) fn change(&self, ops: Vec<Op>, ended: Vec<LeaseId>) -> MetadataChange {
-        let changes = |op: &Op| match op {
+    pub(super) fn plan_transaction(&self, ops: Vec<Op>, ended_leases: Vec<LeaseId>) -> MetadataChange {
+        let has_effect = |op: &Op| match op {
             Op::Put { .. } => true,
             Op::Delete { key } => self.entries.contains_key(key),
         };
-        let ops: Vec<Op> = ops.into_iter().filter(changes).collect();
+        let ops: Vec<Op> = ops.into_iter().filter(has_effect).collect();
         let revision = if ops.is_empty() { self.revision } else { self.revision.next() };
-        MetadataChange::Transaction { revision, ops, ended }
+        MetadataChange::Transaction { revision, ops, ended_leases }
     }
 
     /// Returns the change that ends these leases and deletes their keys.
-    pub(super) fn end_leases(&self, ended: Vec<LeaseId>) -> MetadataChange {
-        let theirs = self.entries.values().filter(|kv| kv.lease.is_some_and(|lease| ended.contains(&lease)));
-        self.change(theirs.map(|kv| Op::Delete { key: kv.key.clone() }).collect(), ended)
+    pub(super) fn plan_end_of_leases(&self, ended_leases: Vec<LeaseId>) -> MetadataChange {
+        let attached = self.entries.values().filter(|kv| kv.lease.is_some_and(|lease| ended_leases.contains(&lease)));
+        self.plan_transaction(attached.map(|kv| Op::Delete { key: kv.key.clone() }).collect(), ended_leases)
     }
 
     pub(super) fn expired(&self, now: Mono) -> Vec<LeaseId> {
@@ -138,15 +143,15 @@ impl MetadataState {
 
     pub(super) fn apply(&mut self, change: MetadataChange, now: Mono) {
         match change {
-            MetadataChange::Transaction { revision, ops, ended } => {
+            MetadataChange::Transaction { revision, ops, ended_leases } => {
                 self.revision = revision;
                 for op in ops {
                     self.apply_op(op, revision);
                 }
-                for lease in ended {
+                for lease in ended_leases {
                     self.leases.remove(&lease);
                 }
-                self.forget_old();
+                self.compact_history();
             }
             MetadataChange::Grant { lease, ttl } => {
                 let deadline = now + ttl;
@@ -171,7 +176,7 @@ impl MetadataState {
     }
 
     /// Drops the oldest changes beyond [`HISTORY`]. Always drops all changes of a revision together.
-    fn forget_old(&mut self) {
+    fn compact_history(&mut self) {
         while self.history.len() > HISTORY {
             let Some(oldest) = self.history.pop_front() else { return };
             self.compacted = oldest.revision();
@@ -186,7 +191,7 @@ impl MetadataState {
     ///
     /// Stops at the end of a revision once it has found `limit` changes. All changes of one revision are returned
     /// together, so there can be more than `limit`.
-    pub(super) fn changes(
+    pub(super) fn events_from(
         &self,
         prefix: &str,
         from: Revision,

@@ -20,6 +20,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A keyspace, and the replicas of each of its groups.
+///
+/// `remote = "Self"` derives inherent functions instead of the traits. The implementations below call them, and add
+/// validation.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub(super) struct Part {
@@ -90,17 +93,17 @@ pub(super) struct MapReader {
     /// parts.
     map: ClusterMap,
     /// Why the head is missing or unreadable, if it is.
-    head: Result<(), StoreError>,
+    head_status: Result<(), StoreError>,
 }
 
 impl MapReader {
     pub(super) fn new(keys: MapKeys, cluster: ClusterId) -> Self {
-        Self { head: Err(keys.missing_head()), keys, parts: BTreeMap::new(), map: ClusterMap::new(cluster) }
+        Self { head_status: Err(keys.missing_head()), keys, parts: BTreeMap::new(), map: ClusterMap::new(cluster) }
     }
 
     /// Loads the map from a listing that contains all its keys. Ignores other keys.
     pub(super) fn replace(&mut self, listed: &[KeyValue]) {
-        self.head = Err(self.keys.missing_head());
+        self.head_status = Err(self.keys.missing_head());
         let present: BTreeSet<KeyspaceId> = listed.iter().filter_map(|kv| self.keys.keyspace_of(&kv.key)).collect();
         let gone: Vec<KeyspaceId> = self.parts.keys().filter(|id| !present.contains(id)).copied().collect();
         for id in gone {
@@ -115,19 +118,24 @@ impl MapReader {
     /// Applies a new value of a key. Ignores keys outside the map.
     pub(super) fn put(&mut self, found: &KeyValue) {
         if found.key == self.keys.head {
-            match decode_head(found) {
-                Ok(head) => {
-                    self.map.replace_head(head.with_version(MapVersion(found.mod_revision.0)));
-                    self.head = Ok(());
-                }
-                Err(error) => self.head = Err(error),
-            }
-            return;
+            self.read_head(found);
+        } else if let Some(id) = self.keys.keyspace_of(&found.key) {
+            self.read_part(id, found);
         }
+    }
 
-        let Some(id) = self.keys.keyspace_of(&found.key) else {
-            return;
-        };
+    fn read_head(&mut self, found: &KeyValue) {
+        match decode_head(found) {
+            Ok(head) => {
+                self.map.replace_head(head.with_version(MapVersion(found.mod_revision.0)));
+                self.head_status = Ok(());
+            }
+            Err(error) => self.head_status = Err(error),
+        }
+    }
+
+    /// Replaces a keyspace if its part has changed. An unreadable part affects only its own keyspace.
+    fn read_part(&mut self, id: KeyspaceId, found: &KeyValue) {
         if self.parts.get(&id) == Some(&found.value) {
             return;
         }
@@ -151,7 +159,7 @@ impl MapReader {
     /// Applies the deletion of a key.
     pub(super) fn delete(&mut self, key: &str) {
         if key == self.keys.head {
-            self.head = Err(self.keys.missing_head());
+            self.head_status = Err(self.keys.missing_head());
         } else if let Some(id) = self.keys.keyspace_of(key) {
             self.remove(id);
         }
@@ -164,7 +172,7 @@ impl MapReader {
 
     /// Returns the current map. Call this only after all changes of a transaction were applied.
     pub(super) fn map(&self) -> Result<ClusterMap, StoreError> {
-        self.head.clone().map(|()| self.map.clone())
+        self.head_status.clone().map(|()| self.map.clone())
     }
 }
 

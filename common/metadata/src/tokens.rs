@@ -46,7 +46,8 @@ impl ClusterStore {
             table.forget_expired(wall_ms);
             table.add(id, record.clone())
         };
-        Ok(self.change_tokens(change).await?.1)
+        let ((), table) = self.change_tokens(change).await?;
+        Ok(table)
     }
 
     /// Adds the tokens of a backup, and returns all tokens. Skips a token that has expired at `wall_ms`, or whose id or
@@ -70,7 +71,8 @@ impl ClusterStore {
             }
             Ok(())
         };
-        Ok(self.change_tokens(change).await?.1)
+        let ((), table) = self.change_tokens(change).await?;
+        Ok(table)
     }
 
     /// Replaces the rights of a token, which is given by id or name. Returns its id and all tokens.

@@ -1,5 +1,8 @@
 //! Turns the changes of the cluster's keys into [`ClusterEvent`]s. They come from the store's watch, and from the copies
 //! of other processes.
+//!
+//! Each source has its own [`Watcher`] task, and both send to one channel. The task for the store lists all keys,
+//! watches from that revision, and starts over after an interruption.
 
 use super::cluster_store::{configuration_from, tokens_from};
 use super::stored_map::MapReader;
@@ -46,18 +49,18 @@ impl ClusterStore {
             reported: BTreeMap::new(),
             sender: sender.clone(),
         };
-        tokio::spawn(watcher().run());
+        tokio::spawn(watcher().follow_store());
         if let Some(guarded) = self.metadata.guarded() {
             tokio::spawn(watcher().follow_copies(guarded));
         }
 
-        // Either source can be ahead of the other.
+        // Either task can be ahead of the other, so drop the maps that are not newer than the last one.
         let mut newest = None::<MapVersion>;
         let is_news = move |event: &ClusterEvent| {
             let ClusterEvent::Map(map) = event else {
                 return std::future::ready(true);
             };
-            let is_newer = newest < Some(map.version());
+            let is_newer = newest.is_none_or(|newest| newest < map.version());
             newest = newest.max(Some(map.version()));
             std::future::ready(is_newer)
         };
@@ -73,6 +76,29 @@ struct Watcher {
     reported: BTreeMap<String, Revision>,
     sender: mpsc::Sender<ClusterEvent>,
 }
+
+/// Where a value comes from.
+#[derive(Clone, Copy)]
+enum Source {
+    /// A listing of all keys in the store.
+    Listing { requested_at: Instant },
+    /// An event of the store's watch.
+    Watch,
+    /// This process's copy of the metadata.
+    Copy,
+}
+
+impl Source {
+    fn requested_at(self) -> Option<Instant> {
+        match self {
+            Source::Listing { requested_at } => Some(requested_at),
+            Source::Watch | Source::Copy => None,
+        }
+    }
+}
+
+/// Why the store's watch must start over. It is only logged.
+type Interruption = String;
 
 /// The receiver of the events was dropped.
 struct ReceiverDropped;
@@ -90,35 +116,35 @@ impl Watcher {
                 _ = changes.changed() => {}
             }
 
-            let mut copy = guarded.copy();
-            // A configuration without members tells a replica that its group has no data. Only the store can tell that.
+            let mut copy = guarded.start_using_copy();
+            // Skip new configurations without members. They tell a replica that its group has no data, and a copy may
+            // be too old to prove that.
             let has_no_members = |found: &KeyValue| {
                 let is_configuration = self.store.group_of_key(&found.key).is_some();
                 is_configuration && configuration_from(found).is_ok_and(|found| found.in_sync.is_empty())
             };
-            let is_reported = |found: &KeyValue| self.reported.get(&found.key) >= Some(&found.mod_revision);
-            copy.entries.retain(|found| is_reported(found) || !has_no_members(found));
+            copy.entries.retain(|found| self.is_reported(found) || !has_no_members(found));
 
             self.reported.retain(|key, _| copy.entries.binary_search_by(|found| found.key.cmp(key)).is_ok());
-            self.report_all(&copy, None).await?;
+            self.report_all(&copy, Source::Copy).await?;
         }
     }
 
     /// Reports the values of a listing that contains all keys.
-    async fn report_all(&mut self, listing: &Listing, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
+    async fn report_all(&mut self, listing: &Listing, source: Source) -> Result<(), ReceiverDropped> {
         // Load all parts of the map first, because `report` assembles the map when it sees the head key. Report the map
         // before the configurations, because receivers need the map to use a configuration.
         self.map.replace(&listing.entries);
         let map_key = self.store.map_keys.head();
         let (maps, others): (Vec<_>, Vec<_>) = listing.entries.iter().partition(|kv| kv.key == map_key);
         for found in maps.into_iter().chain(others) {
-            self.report(found, asked).await?;
+            self.report(found, source).await?;
         }
         Ok(())
     }
 
     /// Follows the store, and starts over after every interruption.
-    async fn run(mut self) {
+    async fn follow_store(mut self) {
         let mut pauses = retry_pauses();
         while !self.sender.is_closed() {
             let error = match self.list_and_follow(&mut pauses).await {
@@ -134,15 +160,15 @@ impl Watcher {
     }
 
     /// Lists all keys and follows their changes. Returns the reason when the watch is interrupted.
-    async fn list_and_follow(&mut self, pauses: &mut ExponentialBackoff) -> Result<String, ReceiverDropped> {
+    async fn list_and_follow(&mut self, pauses: &mut ExponentialBackoff) -> Result<Interruption, ReceiverDropped> {
         let prefix = self.store.prefix.clone();
-        let asked = Some(Instant::now());
+        let source = Source::Listing { requested_at: Instant::now() };
         let listing = match self.store.metadata.list(&prefix).await {
             Ok(listing) => listing,
             Err(error) => return Ok(error.to_string()),
         };
-        self.forget_deleted_keys(&listing, asked).await?;
-        self.report_all(&listing, asked).await?;
+        self.forget_deleted_keys(&listing, source).await?;
+        self.report_all(&listing, source).await?;
 
         let changes = match self.store.metadata.watch(&prefix, listing.revision.next()).await {
             Ok(changes) => changes,
@@ -160,11 +186,11 @@ impl Watcher {
             Err(error) => return Ok(error.to_string()),
         }
 
-        self.follow(changes, pauses).await
+        self.report_changes(changes, pauses).await
     }
 
     /// Forgets the keys that a complete listing lacks, and reports a token table that has vanished.
-    async fn forget_deleted_keys(&mut self, listing: &Listing, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
+    async fn forget_deleted_keys(&mut self, listing: &Listing, source: Source) -> Result<(), ReceiverDropped> {
         let is_listed = |key: &str| listing.entries.binary_search_by(|entry| entry.key.as_str().cmp(key)).is_ok();
         let tokens_key = self.store.tokens_key();
 
@@ -177,17 +203,20 @@ impl Watcher {
 
         if has_lost_tokens {
             let table = Arc::new(TokenTable { revision: listing.revision, ..TokenTable::default() });
-            self.sender.send(ClusterEvent::Tokens { table, asked }).await.map_err(|_| ReceiverDropped)?;
+            self.sender
+                .send(ClusterEvent::Tokens { table, asked: source.requested_at() })
+                .await
+                .map_err(|_| ReceiverDropped)?;
         }
         Ok(())
     }
 
     /// Reports changes until the watch is interrupted, and returns the reason. Resets `pauses` while the store works.
-    async fn follow(
+    async fn report_changes(
         &mut self,
         mut changes: WatchStream,
         pauses: &mut ExponentialBackoff,
-    ) -> Result<String, ReceiverDropped> {
+    ) -> Result<Interruption, ReceiverDropped> {
         loop {
             let change = tokio::select! {
                 () = self.sender.closed() => return Err(ReceiverDropped),
@@ -197,7 +226,7 @@ impl Watcher {
             match change {
                 Some(Ok(WatchEvent::Put(found))) => {
                     self.map.put(&found);
-                    self.report(&found, None).await?;
+                    self.report(&found, Source::Watch).await?;
                 }
                 Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
                     *pauses = retry_pauses();
@@ -218,13 +247,17 @@ impl Watcher {
         }
     }
 
-    /// Reports a value unless it was reported before. `asked` is the time of the request if the value comes from a
-    /// listing, and `None` if it comes from a watch.
-    async fn report(&mut self, found: &KeyValue, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
-        let reported = self.reported.get(&found.key);
-        let is_old = reported.is_some_and(|reported| *reported >= found.mod_revision);
+    /// Whether this revision of the key, or a later one, was reported.
+    fn is_reported(&self, found: &KeyValue) -> bool {
+        self.reported.get(&found.key).is_some_and(|reported| *reported >= found.mod_revision)
+    }
+
+    /// Sends the event for a value, unless it was reported before.
+    async fn report(&mut self, found: &KeyValue, source: Source) -> Result<(), ReceiverDropped> {
         let is_of_tokens = found.key == self.store.tokens_key();
-        if is_old && !(is_of_tokens && asked.is_some()) {
+        // Listed tokens are always reported, because a restored store can hold an older table.
+        let is_listed_tokens = is_of_tokens && matches!(source, Source::Listing { .. });
+        if self.is_reported(found) && !is_listed_tokens {
             return Ok(());
         }
 
@@ -236,6 +269,7 @@ impl Watcher {
         } else if let Some(group) = self.store.group_of_key(&found.key) {
             configuration_from(found).map(|config| ClusterEvent::Configuration(group, config))
         } else if is_of_tokens {
+            let asked = source.requested_at();
             Ok(match tokens_from(found) {
                 Ok(table) => ClusterEvent::Tokens { table: Arc::new(table), asked },
                 Err(error) => ClusterEvent::TokensUnreadable { error, revision: found.mod_revision, asked },

@@ -6,9 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// Maximum time between two clock readings that count as simultaneous.
-const CLOSE: Duration = Duration::from_micros(2);
+const SKEW_MAX: Duration = Duration::from_micros(2);
+/// How often [`Anchor::now`] repeats readings that are further apart.
+const ANCHOR_RETRIES: u32 = 3;
 
-/// The monotonic clock that continues during suspend. With any other clock, a lease could outlast its promise.
+/// The monotonic clock that continues during suspend. With any other clock, a suspended primary could wake up and trust
+/// its lease after the backups have elected another.
 #[cfg(not(target_vendor = "apple"))]
 const MONOTONIC: ClockId = ClockId::Boottime;
 /// On macOS, `CLOCK_MONOTONIC` continues during suspend, unlike the clock of `std::time::Instant`.
@@ -45,27 +48,30 @@ impl Anchor {
     /// Reads both clocks at nearly the same time.
     #[must_use]
     pub fn now() -> Self {
-        let read = || {
-            let before = mono();
-            let wall = clock_gettime(ClockId::Realtime);
-            let after = mono();
-            let since_1970 = Duration::from_nanos(nanos(wall.tv_sec, wall.tv_nsec));
-            let anchor = Self { mono: before, wall: SystemTime::UNIX_EPOCH + since_1970 };
-            (after.since(before), anchor)
-        };
-        // If the two clock readings were too far apart, the thread was probably preempted. Retry up to 3 times and keep
-        // the closest pair.
-        let (mut took, mut best) = read();
-        for _ in 0..3 {
-            if took <= CLOSE {
+        // If the readings are too far apart, the thread was probably preempted. Retry, and keep the closest pair.
+        let (mut best, mut best_skew) = Self::read_once();
+        for _ in 0..ANCHOR_RETRIES {
+            if best_skew <= SKEW_MAX {
                 break;
             }
-            let (again, other) = read();
-            if again < took {
-                (took, best) = (again, other);
+            let (anchor, skew) = Self::read_once();
+            if skew < best_skew {
+                best = anchor;
+                best_skew = skew;
             }
         }
         best
+    }
+
+    /// Reads both clocks. Also returns an upper bound for the time between the two readings.
+    fn read_once() -> (Self, Duration) {
+        let before = mono();
+        let wall = clock_gettime(ClockId::Realtime);
+        let after = mono();
+
+        let since_1970 = Duration::from_nanos(nanos(wall.tv_sec, wall.tv_nsec));
+        let anchor = Self { mono: before, wall: SystemTime::UNIX_EPOCH + since_1970 };
+        (anchor, after.since(before))
     }
 
     /// Returns the wall time of the anchor.

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 
 /// Maximum number of descriptors in the reserve, which accepted connections cannot use.
 const RESERVE_MAX: u64 = 4096;
-/// Maximum number of table files that one storage engine keeps open. This is the engine's own default.
+/// Maximum number of table files that one storage engine keeps open.
 const TABLE_FILES_MAX: u64 = 900;
 /// Number of equal shares into which the reserved file descriptors are divided. One share is for everything except
 /// table files. Each other share is for the table files of one storage engine in the process.

@@ -59,7 +59,7 @@ pub struct Audit {
 
 /// Rate limit for entries about rejected actions.
 struct RejectionLimit {
-    lines: Mutex<LogRateLimiter>,
+    limiter: Mutex<LogRateLimiter>,
     /// Number of rejections that were not logged individually since the last summary entry.
     left_out: AtomicU64,
 }
@@ -107,7 +107,7 @@ impl Audit {
             writer,
             required: config.required,
             rejections: Arc::new(RejectionLimit {
-                lines: Mutex::new(LogRateLimiter::new(MAX_REJECTIONS, REJECTION_WINDOW)),
+                limiter: Mutex::new(LogRateLimiter::new(MAX_REJECTIONS, REJECTION_WINDOW)),
                 left_out: AtomicU64::new(0),
             }),
             clock,
@@ -142,17 +142,17 @@ impl Audit {
         permitted: Result<(), RequestError>,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let begun = self.clock.now();
+        let started = self.clock.now();
         let line = Line::new(&call, random_u64());
         if let Err(error) = permitted {
-            self.refused(&line, begun, &error).await;
+            self.log_rejection(&line, started, &error).await;
             return Err(error_to_status(&error));
         }
 
-        let begin = line.to_json(begun.wall_ms, AuditPhase::Begin, None, None);
+        let begin = line.to_json(started.wall_ms, AuditPhase::Begin, None, None);
         // Create the `AuditScope` guard before writing the first entry, because the client can disconnect during the
         // write.
-        let mut scope = AuditScope { audit: self, line, begun: begun.mono, ended: false };
+        let mut scope = AuditScope { audit: self, line, started: started.mono, has_ended: false };
         let written = self.write(begin, AuditPhase::Begin).await;
         if self.required
             && let Err(reason) = written
@@ -161,7 +161,7 @@ impl Audit {
             let error = RequestError::Stopped { reason };
             // The write of the `begin` entry was reported as failed, but may still complete on a slow disk. Queue an
             // `end` entry to record that the action did not start.
-            self.write_later(scope.end((error.code(), error.to_string())));
+            self.write_later(scope.take_end_entry((error.code(), error.to_string())));
             return Err(error_to_status(&error));
         }
 
@@ -174,7 +174,7 @@ impl Audit {
             }
         };
 
-        let end = scope.end(outcome);
+        let end = scope.take_end_entry(outcome);
         // The action has happened, so the caller gets its result even if the file cannot be written. The normal log has
         // the entry.
         let _ = self.write(end, AuditPhase::End).await;
@@ -183,12 +183,12 @@ impl Audit {
 
     /// Logs a rejected action, or only counts it if the rate limit is reached. The first rejection over the limit
     /// schedules the summary entry.
-    async fn refused(&self, line: &Line, at: Now, error: &RequestError) {
-        let (shown, _) = self.rejections.lines.lock().one_more(at.mono);
-        if shown {
+    async fn log_rejection(&self, line: &Line, now: Now, error: &RequestError) {
+        let (is_within_limit, _) = self.rejections.limiter.lock().one_more(now.mono);
+        if is_within_limit {
             let outcome = (error.code(), error.to_string());
             // Ignore a write error, because the action is rejected anyway. The normal log reports the error.
-            let line = line.to_json(at.wall_ms, AuditPhase::Refused, Some(outcome), None);
+            let line = line.to_json(now.wall_ms, AuditPhase::Refused, Some(outcome), None);
             let _ = self.write(line, AuditPhase::Refused).await;
             return;
         }
@@ -254,26 +254,27 @@ impl Drop for RejectionSummary {
 struct AuditScope<'a> {
     audit: &'a Audit,
     line: Line,
-    begun: Mono,
-    ended: bool,
+    started: Mono,
+    has_ended: bool,
 }
 
 impl AuditScope<'_> {
-    fn end(&mut self, outcome: (&str, String)) -> Value {
-        self.ended = true;
+    /// Returns the `end` entry, and disarms the guard. `outcome` is a code and a message.
+    fn take_end_entry(&mut self, outcome: (&str, String)) -> Value {
+        self.has_ended = true;
         let now = self.audit.clock.now();
-        let took = now.mono.since(self.begun);
+        let took = now.mono.since(self.started);
         self.line.to_json(now.wall_ms, AuditPhase::End, Some(outcome), Some(took))
     }
 }
 
 impl Drop for AuditScope<'_> {
     fn drop(&mut self) {
-        if self.ended {
+        if self.has_ended {
             return;
         }
         let why = "the client disconnected; the action may or may not have been performed".to_owned();
-        let line = self.end(("abandoned", why));
+        let line = self.take_end_entry(("abandoned", why));
         self.audit.write_later(line);
     }
 }

@@ -58,14 +58,14 @@ pub fn load_from<T>(
 where
     T: Default + Serialize + DeserializeOwned + Validate,
 {
-    let (mut merged, mut settings) = checked::<T>("defaults", Config::try_from(&T::default()))?;
+    let (mut merged, mut settings) = decode_layer::<T>("defaults", Config::try_from(&T::default()))?;
 
     if let Some(path) = file {
         let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
         let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
         let layers = Config::builder().add_source(merged).add_source(File::from_str(&text, FileFormat::Toml));
         let built = layers.build().map_err(|e| unreadable(e.to_string()))?;
-        (merged, settings) = checked(&format!("file {}", path.display()), Ok(built))?;
+        (merged, settings) = decode_layer(&format!("file {}", path.display()), Ok(built))?;
     }
 
     for (name, value) in environment {
@@ -74,12 +74,12 @@ where
             .prefix_separator(SEPARATOR)
             .separator(SEPARATOR)
             .source(Some(Map::from([(name, value)])));
-        (merged, settings) = checked(&origin, Config::builder().add_source(merged).add_source(source).build())?;
+        (merged, settings) = decode_layer(&origin, Config::builder().add_source(merged).add_source(source).build())?;
     }
 
     for (key, value) in &overrides.0 {
         let layers = Config::builder().add_source(merged).set_override(key, value.as_str());
-        (merged, settings) = checked(&format!("flag for {key}"), layers.and_then(|builder| builder.build()))?;
+        (merged, settings) = decode_layer(&format!("flag for {key}"), layers.and_then(|builder| builder.build()))?;
     }
 
     settings.validate()?;
@@ -87,7 +87,7 @@ where
 }
 
 /// Decodes the settings after a layer was added. An error names that layer as its `origin`.
-fn checked<T: DeserializeOwned>(
+fn decode_layer<T: DeserializeOwned>(
     origin: &str,
     merged: Result<Config, config::ConfigError>,
 ) -> Result<(Config, T), ConfigError> {
@@ -123,8 +123,8 @@ pub fn check_ports(
 }
 
 /// Rejects a limit of 0. `what` names the thing that is limited, for the error message.
-pub fn check_most(key: &str, most: u32, what: &str) -> Result<(), ConfigError> {
-    if most == 0 {
+pub fn check_most(key: &str, limit: u32, what: &str) -> Result<(), ConfigError> {
+    if limit == 0 {
         return Err(invalid(key, format!("with 0, no {what} is accepted; use 1 or more")));
     }
     Ok(())

@@ -13,6 +13,12 @@
 //! limits the large writes of a keyspace that have started and are unanswered, also for a lone keyspace.
 //!
 //! The queue delays a request by at most half of its deadline, unless earlier requests of its lane have later ones.
+//!
+//! # Life of a request
+//! 1. [`FairQueue::arrive`] counts its work and returns a [`Ticket`].
+//! 2. [`FairQueue::start`] starts it at once. If that fails, [`FairQueue::push`] queues it until [`FairQueue::pop`]
+//!    returns it.
+//! 3. [`FairQueue::complete`] releases its work, and adapts the window to its latency.
 
 mod cost;
 mod lane;
@@ -31,14 +37,15 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 use target::Target;
 
-/// A keyspace with at most this much unanswered work may take the last places. It equals about 5 single puts.
+/// A keyspace with at most this much unanswered work (about 5 single puts) may use the reserve of a nearly full
+/// process. See [`FairQueue::is_full`].
 const LITTLE_WORK: u64 = 100;
-/// So may a keyspace with at most one part in this many of all unanswered work.
+/// A keyspace may also use that reserve if it has at most 1/32 of all unanswered work.
 const LITTLE_SHARE: u64 = 32;
 /// The load of a lane is its highest unanswered work in the current and the previous period.
 const LOAD_PERIOD: Duration = Duration::from_millis(500);
 /// Interval between searches for the lane with the lowest load.
-const SURVEY_EVERY: Duration = Duration::from_millis(10);
+const CLASSIFY_EVERY: Duration = Duration::from_millis(10);
 /// Longest delay of a request.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 /// The lowest target at a node. It exceeds that of a router, because a second window would split the router's bursts.
@@ -53,7 +60,7 @@ pub struct Ticket {
     work: Work,
     arrived: Mono,
     /// `None` until the request starts.
-    admitted: Option<WindowPermit>,
+    permit: Option<WindowPermit>,
 }
 
 impl Ticket {
@@ -63,7 +70,7 @@ impl Ticket {
         self.work.cost
     }
 
-    fn lane(&self) -> LaneId {
+    fn lane_id(&self) -> LaneId {
         (self.keyspace, self.work.class)
     }
 }
@@ -84,13 +91,14 @@ pub struct FairQueue<T> {
     turns: VecDeque<LaneId>,
     queued: usize,
     /// The work of all unanswered requests.
-    unanswered: u64,
+    unanswered_work: u64,
     /// The load of the lightest lane in use, and that lane.
     lightest: Option<(u64, LaneId)>,
-    /// `None` while no lane is limited.
+    /// The queueing delay that the windows of floods aim at. `None` while no window applies.
     target: Option<Target>,
+    /// The lowest delay that `target` may choose.
     target_floor: Duration,
-    next_survey: Mono,
+    next_classification: Mono,
     next_period: Mono,
 }
 
@@ -100,11 +108,11 @@ impl<T> Default for FairQueue<T> {
             lanes: HashMap::default(),
             turns: VecDeque::new(),
             queued: 0,
-            unanswered: 0,
+            unanswered_work: 0,
             lightest: None,
             target: None,
             target_floor: TARGET_DELAY,
-            next_survey: Mono(0),
+            next_classification: Mono(0),
             next_period: Mono(0),
         }
     }
@@ -117,38 +125,39 @@ impl<T> FairQueue<T> {
         Self { target_floor: NODE_TARGET_DELAY, ..Self::default() }
     }
 
-    /// Whether a request of `keyspace` must be rejected while `held` of `limit` places are taken. The last eighth of
-    /// the places is reserved for keyspaces with little load.
+    /// Whether a request of `keyspace` must be rejected while the process holds `held` of at most `limit` requests. The
+    /// last eighth of the limit is reserved for keyspaces with little load.
     #[must_use]
     pub fn is_full(&self, keyspace: KeyspaceId, held: usize, limit: usize) -> bool {
         if held < limit - limit / 8 {
             return false;
         }
-        let work = |class| self.lanes.get(&(keyspace, class)).map_or(0, Lane::unanswered);
+        let work = |class| self.lanes.get(&(keyspace, class)).map_or(0, Lane::unanswered_work);
         let has_little_load =
-            work(Class::Requests) + work(Class::Scans) <= LITTLE_WORK.max(self.unanswered / LITTLE_SHARE);
+            work(Class::Requests) + work(Class::Scans) <= LITTLE_WORK.max(self.unanswered_work / LITTLE_SHARE);
         held >= limit || !has_little_load
     }
 
     /// Counts a request as unanswered. Then call [`FairQueue::push`], unless [`FairQueue::start`] returns true.
     pub fn arrive(&mut self, now: Mono, keyspace: KeyspaceId, operation: &Operation) -> Ticket {
-        self.survey(now);
+        self.reclassify_lanes(now);
         let Some(work) = Work::of(operation) else {
+            // A control request counts as no work. The default ticket has `Class::Control`.
             return Ticket::default();
         };
 
-        let mut ticket = Ticket { keyspace, work, arrived: now, admitted: None };
-        let lightest = other_load(self.lightest, ticket.lane());
-        let lane = self.lane(&ticket);
+        let mut ticket = Ticket { keyspace, work, arrived: now, permit: None };
+        let lightest = other_load(self.lightest, ticket.lane_id());
+        let lane = self.lane_or_create(&ticket);
         lane.arrive(&mut ticket);
         lane.classify(lightest);
-        self.unanswered += ticket.cost();
+        self.unanswered_work += ticket.cost();
         ticket
     }
 
     /// Starts a request without queueing it, if nothing of its lane waits. Returns whether it did.
     pub fn start(&mut self, ticket: &mut Ticket) -> bool {
-        let lane = self.lane(ticket);
+        let lane = self.lane_or_create(ticket);
         let may_start = lane.queued() == 0 && lane.allows_at(ticket) <= ticket.arrived;
         if may_start {
             lane.start(ticket.arrived, ticket);
@@ -158,17 +167,17 @@ impl<T> FairQueue<T> {
 
     /// Queues a request. `deadline` counts from its arrival.
     pub fn push(&mut self, ticket: &Ticket, deadline: Duration, item: T) {
-        let lane = self.lane(ticket);
+        let lane = self.lane_or_create(ticket);
         lane.push(*ticket, ticket.arrived + DELAY_MAX.min(deadline / 2), item);
         if lane.queued() == 1 {
-            self.turns.push_back(ticket.lane());
+            self.turns.push_back(ticket.lane_id());
         }
         self.queued += 1;
     }
 
     /// Takes the next request that may start at `now`. The returned ticket replaces the request's earlier one.
     pub fn pop(&mut self, now: Mono) -> Option<(Ticket, T)> {
-        self.survey(now);
+        self.reclassify_lanes(now);
 
         // Stop after a whole round in which the limits of every lane held it back.
         let mut blocked = 0;
@@ -196,7 +205,7 @@ impl<T> FairQueue<T> {
     #[must_use]
     pub fn idle_for(&self, now: Mono) -> Option<Duration> {
         let first = self.turns.iter().filter_map(|id| self.lanes.get(id)?.starts_at()).min()?;
-        Some(first.since(now).min(SURVEY_EVERY))
+        Some(first.since(now).min(CLASSIFY_EVERY))
     }
 
     /// Ends a request. `response` is `None` if the request has failed or was cancelled.
@@ -204,9 +213,9 @@ impl<T> FairQueue<T> {
         if ticket.work.class == Class::Control {
             return;
         }
-        let Some(lane) = self.lanes.get_mut(&ticket.lane()) else { return };
+        let Some(lane) = self.lanes.get_mut(&ticket.lane_id()) else { return };
         lane.release(now, ticket);
-        self.unanswered -= ticket.cost();
+        self.unanswered_work -= ticket.cost();
         if let Some(response) = response {
             lane.learn(now, ticket, response, self.target.as_mut());
         }
@@ -231,16 +240,16 @@ impl<T> FairQueue<T> {
         self.queued
     }
 
-    fn lane(&mut self, ticket: &Ticket) -> &mut Lane<T> {
-        self.lanes.entry(ticket.lane()).or_insert_with(|| Lane::new(ticket.work.class))
+    fn lane_or_create(&mut self, ticket: &Ticket) -> &mut Lane<T> {
+        self.lanes.entry(ticket.lane_id()).or_insert_with(|| Lane::new(ticket.work.class))
     }
 
-    /// Finds the lanes that flood.
-    fn survey(&mut self, now: Mono) {
-        if now < self.next_survey {
+    /// Decides again which lanes flood, and forgets idle lanes. Runs at most once per [`CLASSIFY_EVERY`].
+    fn reclassify_lanes(&mut self, now: Mono) {
+        if now < self.next_classification {
             return;
         }
-        self.next_survey = now + SURVEY_EVERY;
+        self.next_classification = now + CLASSIFY_EVERY;
 
         if now >= self.next_period {
             let has_skipped_period = now >= self.next_period + LOAD_PERIOD;

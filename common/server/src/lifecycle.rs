@@ -5,6 +5,8 @@
 //!
 //! Readiness depends only on the lifecycle stage. The service starts to listen only after it has loaded the cluster
 //! map. It then serves from that map even if the metadata store is down.
+//!
+//! [`Lifecycle`] holds the stage. [`ServiceThread`] runs a service on its own thread, and reports how it has ended.
 
 use crate::metrics_server::Readiness;
 use fulcrum_metadata::error::StartError;
@@ -37,7 +39,7 @@ impl Lifecycle {
     }
 
     /// Marks the service as serving, unless it is already stopping.
-    pub fn serves(&self) {
+    pub fn mark_serving(&self) {
         self.stage.send_if_modified(|stage| {
             let starts = *stage == Stage::Starting;
             if starts {
@@ -48,17 +50,17 @@ impl Lifecycle {
     }
 
     /// Marks the service as stopping. It never serves again.
-    pub fn stops(&self) {
+    pub fn stop(&self) {
         self.stage.send_replace(Stage::Stopping);
     }
 
     /// Stops the service because it cannot continue.
-    pub fn fails(&self, reason: String) {
+    pub fn fail(&self, reason: String) {
         self.failure.get_or_init(|| reason);
-        self.stops();
+        self.stop();
     }
 
-    /// Returns the first reason that was passed to [`Self::fails`].
+    /// Returns the first reason that was passed to [`Self::fail`].
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.failure.get().cloned()
@@ -88,7 +90,7 @@ impl Lifecycle {
 pub struct ServiceThread {
     thread: Option<JoinHandle<()>>,
     /// The result of the service. `None` while it runs.
-    end: watch::Receiver<Option<Result<(), String>>>,
+    outcome: watch::Receiver<Option<Result<(), String>>>,
 }
 
 impl ServiceThread {
@@ -108,8 +110,8 @@ impl ServiceThread {
         O: Future<Output = Result<(T, S), StartError>>,
         S: Future<Output = Result<(), String>>,
     {
-        let (opened, opening) = oneshot::channel();
-        let (ended, end) = watch::channel(None);
+        let (open_sender, open_result) = oneshot::channel();
+        let (outcome_sender, outcome) = watch::channel(None);
         let target = name.clone();
 
         // A send fails only if the caller has stopped waiting. The service then does not run.
@@ -117,7 +119,7 @@ impl ServiceThread {
             let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
                 Err(source) => {
-                    let _ = opened.send(Err(StartError::Io { action: "create a runtime for", target, source }));
+                    let _ = open_sender.send(Err(StartError::Io { action: "create a runtime for", target, source }));
                     return;
                 }
             };
@@ -125,18 +127,18 @@ impl ServiceThread {
             let result = runtime.block_on(async {
                 match open().await {
                     Ok((value, service)) => {
-                        opened.send(Ok(value)).ok()?;
+                        open_sender.send(Ok(value)).ok()?;
                         Some(service.await)
                     }
                     Err(error) => {
-                        let _ = opened.send(Err(error));
+                        let _ = open_sender.send(Err(error));
                         None
                     }
                 }
             });
 
             runtime.shutdown_timeout(blocking_wait);
-            ended.send_replace(result);
+            outcome_sender.send_replace(result);
         };
 
         let thread = std::thread::Builder::new().name(name.clone()).spawn(run).map_err(|source| StartError::Io {
@@ -144,9 +146,10 @@ impl ServiceThread {
             target: name.clone(),
             source,
         })?;
-        let value =
-            opening.await.map_err(|_| StartError::Config(format!("{name} failed during startup; see its log")))??;
-        Ok((value, Self { thread: Some(thread), end }))
+        let value = open_result
+            .await
+            .map_err(|_| StartError::Config(format!("{name} failed during startup; see its log")))??;
+        Ok((value, Self { thread: Some(thread), outcome }))
     }
 
     /// Waits until the service has ended.
@@ -154,9 +157,9 @@ impl ServiceThread {
     /// # Errors
     /// The failure that ended the service.
     pub async fn ended(&self) -> Result<(), String> {
-        let mut end = self.end.clone();
-        match end.wait_for(Option::is_some).await {
-            Ok(end) => end.clone().unwrap_or(Ok(())),
+        let mut outcome = self.outcome.clone();
+        match outcome.wait_for(Option::is_some).await {
+            Ok(outcome) => outcome.clone().unwrap_or(Ok(())),
             Err(_) => Err("the service's thread panicked; see its log".to_owned()),
         }
     }
@@ -194,13 +197,13 @@ mod tests {
         let lifecycle = Lifecycle::of("router");
         let ready = lifecycle.readiness();
         assert_eq!(ready(), Err("the router is starting".to_owned()));
-        lifecycle.serves();
+        lifecycle.mark_serving();
         assert_eq!(ready(), Ok(()));
         assert_eq!(lifecycle.stopped().now_or_never(), None);
-        lifecycle.clone().stops();
+        lifecycle.clone().stop();
         assert_eq!(ready(), Err("the router is stopping".to_owned()));
         assert_eq!(lifecycle.stopped().now_or_never(), Some(()));
-        lifecycle.serves();
+        lifecycle.mark_serving();
         assert_eq!(ready(), Err("the router is stopping".to_owned()), "a stopping service must not become ready");
     }
 }

@@ -14,7 +14,7 @@ mod memory_layer;
 mod preface;
 mod stream_messages;
 
-pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionsConfig, Place};
+pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionPermit, ConnectionsConfig};
 pub use deadline_layer::DeadlineLayer;
 pub use memory_layer::MemoryLayer;
 pub use preface::PrefaceTimeout;
@@ -35,7 +35,7 @@ use tonic_health::server::HealthReporter;
 use tonic_reflection::server::{Builder, Error};
 
 /// The empty service name. In the gRPC health protocol, it stands for the whole process.
-const WHOLE: &str = "";
+const WHOLE_PROCESS: &str = "";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 /// A port that serves gRPC.
@@ -79,6 +79,7 @@ impl GrpcPort {
         let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
         let services = DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes));
 
+        // Each runtime gets its own server, which takes connections from a queue.
         let mut servers = JoinSet::new();
         let mut queues = Vec::new();
         for runtime in runtimes {
@@ -93,8 +94,10 @@ impl GrpcPort {
             queues.push(queue);
         }
 
+        // Distribute new connections round-robin until the port stops.
         let turns = futures::stream::iter((0..queues.len()).cycle());
         let assigning = accepted(self.listener, self.limits).zip(turns).for_each(|(connection, turn)| {
+            // The send fails only if that server has ended, which the `select!` below reports.
             drop(queues[turn].send(connection));
             std::future::ready(())
         });
@@ -104,7 +107,8 @@ impl GrpcPort {
             Some(ended) = servers.join_next() => return Err(format!("a thread has stopped serving: {ended:?}")),
         }
 
-        health.stops().await;
+        health.report_stopped().await;
+        // Closing the queues starts the graceful shutdown of the servers.
         drop(queues);
         while let Some(ended) = servers.join_next().await {
             ended.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
@@ -131,8 +135,8 @@ impl Health {
     }
 
     /// Reports all services as not serving, and ends the health watches.
-    async fn stops(mut self) {
-        for name in self.services.iter().chain([&WHOLE]) {
+    async fn report_stopped(mut self) {
+        for name in self.services.iter().chain([&WHOLE_PROCESS]) {
             self.reporter.set_service_status(name, ServingStatus::NotServing).await;
             // Clearing the status ends the watches after they have delivered `NOT_SERVING`. The status is then set
             // again for later health checks.
@@ -186,7 +190,7 @@ mod tests {
         let unknown = client.check(asked("fulcrum.v1.Other")).await.unwrap_err();
         assert_eq!(unknown.code(), Code::NotFound);
 
-        health.stops().await;
+        health.report_stopped().await;
         for mut watch in watches {
             assert_eq!(watch.next().await.unwrap().unwrap().status(), OnWire::NotServing);
             assert!(watch.next().await.is_none(), "the watch must end");

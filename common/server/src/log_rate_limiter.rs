@@ -34,41 +34,41 @@ impl LogRateLimiter {
     /// Counts a line. Returns whether to write it, and how many lines were suppressed in the interval that has just
     /// ended.
     pub fn one_more(&mut self, now: Mono) -> (bool, u64) {
-        let mut left_out = 0;
+        let mut suppressed = 0;
         if now.since(self.since) >= self.interval {
-            left_out = self.lines.saturating_sub(self.lines_max);
+            suppressed = self.lines.saturating_sub(self.lines_max);
             self.since = now;
             self.lines = 0;
         }
 
         self.lines += 1;
-        (self.lines <= self.lines_max, left_out)
+        (self.lines <= self.lines_max, suppressed)
     }
 }
 
 /// Separate limits for several kinds of lines: 20 lines of each kind per 10 s. It needs no [`Clock`](fulcrum_os::Clock).
 #[derive(Debug)]
 pub struct LogRateLimiters {
-    began: Instant,
+    created_at: Instant,
     kinds: Mutex<BTreeMap<&'static str, LogRateLimiter>>,
 }
 
 impl Default for LogRateLimiters {
     fn default() -> Self {
-        Self { began: Instant::now(), kinds: Mutex::default() }
+        Self { created_at: Instant::now(), kinds: Mutex::default() }
     }
 }
 
 impl LogRateLimiters {
-    const EACH: LogRateLimiter = LogRateLimiter::new(20, Duration::from_secs(10));
+    const LIMIT_PER_KIND: LogRateLimiter = LogRateLimiter::new(20, Duration::from_secs(10));
 
     /// Counts a line of this kind. Returns `None` if the line must be suppressed. Otherwise returns the number of lines
     /// suppressed in the interval that has just ended, if any.
     pub fn admits(&self, kind: &'static str) -> Option<u64> {
-        let now = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let now = u64::try_from(self.created_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut kinds = self.kinds.lock();
-        let (shown, left_out) = kinds.entry(kind).or_insert(Self::EACH).one_more(Mono(now));
-        shown.then_some(left_out)
+        let (shown, suppressed) = kinds.entry(kind).or_insert(Self::LIMIT_PER_KIND).one_more(Mono(now));
+        shown.then_some(suppressed)
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
 /// Assumed memory size in bytes, if the system does not report one.
-const UNKNOWN_MACHINE: u64 = 2 * 1024 * 1024 * 1024;
+const ASSUMED_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
 /// Where one layout of control groups keeps the memory limit.
 struct CgroupLayout {
@@ -55,12 +55,12 @@ pub fn check_setting(setting: Option<ByteSize>, least: ByteSize) -> Result<(), C
 
 fn available_at(root: &Path) -> u64 {
     let groups = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let limits = groups.lines().flat_map(|line| limits(root, line));
-    limits.chain(machine(root)).min().unwrap_or(UNKNOWN_MACHINE)
+    let limits = groups.lines().flat_map(|line| cgroup_limits(root, line));
+    limits.chain(machine_bytes(root)).min().unwrap_or(ASSUMED_BYTES)
 }
 
 /// Reads the line `MemTotal:       24684584 kB`.
-fn machine(root: &Path) -> Option<u64> {
+fn machine_bytes(root: &Path) -> Option<u64> {
     let info = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
     let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -72,7 +72,7 @@ fn machine(root: &Path) -> Option<u64> {
 ///
 /// In a container, the path can refer to the host's hierarchy. However, the container mounts only its own control
 /// group, at the root. This function therefore skips control groups that do not exist.
-fn limits(root: &Path, line: &str) -> Vec<u64> {
+fn cgroup_limits(root: &Path, line: &str) -> Vec<u64> {
     let Some((_hierarchy, rest)) = line.split_once(':') else { return Vec::new() };
     let Some((controllers, path)) = rest.split_once(':') else { return Vec::new() };
     let names: PathBuf = Path::new(path).components().filter(|part| matches!(part, Component::Normal(_))).collect();
@@ -168,7 +168,7 @@ mod tests {
             ("sys/fs/cgroup/a/memory.max", "max\n"),
         ];
         assert_eq!(with(&unlimited), MACHINE);
-        assert_eq!(available_at(Path::new("/nowhere")), UNKNOWN_MACHINE);
+        assert_eq!(available_at(Path::new("/nowhere")), ASSUMED_BYTES);
     }
 
     #[test]

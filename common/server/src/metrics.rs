@@ -167,7 +167,7 @@ struct ByKeyspace<T: MetricVecBuilder> {
 
 impl<T: MetricVecBuilder> ByKeyspace<T> {
     /// Removes a series if its keyspace no longer exists. Returns whether the series stays.
-    fn keep(&self, metric: &proto::Metric) -> bool {
+    fn prune_unless_current(&self, metric: &proto::Metric) -> bool {
         let labels: HashMap<&str, &str> = metric.get_label().iter().map(|pair| (pair.name(), pair.value())).collect();
         let stays = labels.get(KEYSPACE).is_none_or(|name| self.keyspaces.has(name));
         if !stays {
@@ -187,7 +187,7 @@ impl<T: MetricVecBuilder> Collector for ByKeyspace<T> {
         let mut families = self.series.collect();
         for family in &mut families {
             let mut metrics = family.take_metric();
-            metrics.retain(|metric| self.keep(metric));
+            metrics.retain(|metric| self.prune_unless_current(metric));
             family.set_metric(metrics);
         }
         families
@@ -234,14 +234,14 @@ impl Metrics {
     fn register(&self, collector: impl Collector + 'static) {
         for family in collector.collect() {
             let name = family.name();
-            assert_eq!(check(name, family.help(), family.get_field_type()), Ok(()), "{name}");
+            assert_eq!(check_conventions(name, family.help(), family.get_field_type()), Ok(()), "{name}");
         }
         self.registry.register(Box::new(collector)).expect("the metric must not be registered yet");
     }
 }
 
 /// Checks a metric against the naming conventions.
-fn check(name: &str, help: &str, kind: MetricType) -> Result<(), &'static str> {
+fn check_conventions(name: &str, help: &str, kind: MetricType) -> Result<(), &'static str> {
     let ends_with = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
     if !name.starts_with(PREFIX) {
         Err("the name must begin with fulcrum_")
@@ -302,16 +302,16 @@ mod tests {
     #[test]
     fn names_outside_the_conventions_are_rejected() {
         use MetricType::{COUNTER, GAUGE, HISTOGRAM};
-        assert!(check("fulcrum_requests_total", "Requests.", COUNTER).is_ok());
-        assert!(check("fulcrum_in_sync_replicas", "In-sync replicas.", GAUGE).is_ok());
-        assert!(check("fulcrum_fsync_seconds", "Time of an fsync.", HISTOGRAM).is_ok());
+        assert!(check_conventions("fulcrum_requests_total", "Requests.", COUNTER).is_ok());
+        assert!(check_conventions("fulcrum_in_sync_replicas", "In-sync replicas.", GAUGE).is_ok());
+        assert!(check_conventions("fulcrum_fsync_seconds", "Time of an fsync.", HISTOGRAM).is_ok());
 
-        assert!(check("fulcrum_requests", "Requests.", COUNTER).is_err());
-        assert!(check("requests_total", "Requests.", COUNTER).is_err());
-        assert!(check("fulcrum_other_total", " ", COUNTER).is_err());
-        assert!(check("fulcrum_things_total", "Things.", GAUGE).is_err());
-        assert!(check("fulcrum_lag_ms", "Lag.", GAUGE).is_err());
-        assert!(check("fulcrum_latency", "Latency.", HISTOGRAM).is_err());
+        assert!(check_conventions("fulcrum_requests", "Requests.", COUNTER).is_err());
+        assert!(check_conventions("requests_total", "Requests.", COUNTER).is_err());
+        assert!(check_conventions("fulcrum_other_total", " ", COUNTER).is_err());
+        assert!(check_conventions("fulcrum_things_total", "Things.", GAUGE).is_err());
+        assert!(check_conventions("fulcrum_lag_ms", "Lag.", GAUGE).is_err());
+        assert!(check_conventions("fulcrum_latency", "Latency.", HISTOGRAM).is_err());
     }
 
     #[test]

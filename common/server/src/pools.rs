@@ -1,5 +1,7 @@
 //! The memory of a server for its clients: four pools, their queues, and the eviction of connections.
 //!
+//! A call asks its [`Account`] for bytes of a [`Pool`], and gets a [`Charge`]. Dropping the charge returns the bytes.
+//!
 //! **Waiting.** A reservation waits while its pool is full, or while its call holds half of the pool. The connection
 //! that holds least goes first. A connection that holds less than 128 KiB does not wait. Neither does a call whose
 //! **class** (method and keyspace) holds little, so that a slow keyspace cannot block the others.
@@ -88,7 +90,7 @@ struct Demand {
     pool: Pool,
     bytes: usize,
     awaits: Awaits,
-    /// Whether the call may be unable to release its other bytes of the pool before it gets these.
+    /// Whether the demand may use the overdraft. Set if the call keeps its other bytes of the pool until it gets these.
     may_overdraw: bool,
 }
 
@@ -96,6 +98,13 @@ impl Demand {
     fn new(pool: Pool, bytes: usize, awaits: Awaits) -> Self {
         Self { pool, bytes, awaits, may_overdraw: false }
     }
+}
+
+/// The result of a demand that can wait.
+enum Admission {
+    Granted(Charge),
+    /// The charge arrives later. The sender is dropped if the connection is evicted.
+    Queued(oneshot::Receiver<Charge>),
 }
 
 /// The pools of one server. Calls draw on them through their [`Account`].
@@ -155,23 +164,23 @@ impl Pools {
     /// Meets a demand only if a quarter of the pool stays free for the demands that wait.
     fn take_if_plenty(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
         let mut ledger = self.ledger.lock();
-        if !ledger.pool(demand.pool).has_plenty(call, demand) {
+        if !ledger.pool(demand.pool).leaves_quarter_free(call, demand) {
             return None;
         }
         Some(ledger.charge(call, demand))
     }
 
-    /// Meets a demand at once, or queues it. The queue drops the sender if the connection is evicted.
-    fn reserve(&self, call: &Arc<Call>, demand: &Demand) -> Result<Charge, oneshot::Receiver<Charge>> {
+    /// Meets a demand at once, or queues it.
+    fn reserve(&self, call: &Arc<Call>, demand: &Demand) -> Admission {
         let mut ledger = self.ledger.lock();
         if ledger.pool(demand.pool).admits_at_once(call, demand) {
-            return Ok(ledger.charge(call, demand));
+            return Admission::Granted(ledger.charge(call, demand));
         }
 
         let (sender, receiver) = oneshot::channel();
         let grants = ledger.enqueue(call, demand, sender);
         unlock_and_deliver(ledger, grants);
-        Err(receiver)
+        Admission::Queued(receiver)
     }
 
     fn resize(&self, reservation: &mut Reservation, bytes: usize, awaits: Awaits) {
@@ -187,7 +196,8 @@ impl Pools {
     }
 }
 
-/// Passes charges to their waiters. If a waiter has just given up, its charge is dropped, which locks the ledger.
+/// Passes charges to their waiters. Unlocks first: if a waiter has given up, the failed send drops its charge, and that
+/// locks the ledger again.
 fn unlock_and_deliver(ledger: MutexGuard<'_, Ledger>, grants: Vec<Grant>) {
     drop(ledger);
     for grant in grants {

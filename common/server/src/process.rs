@@ -154,7 +154,7 @@ impl Signals {
         let mut registration = Registration::new(server.store.clone(), server.name, server.address());
         tokio::select! {
             ended = server.ended() => return Err(ExitReason::of_end(ended)),
-            never = registration.keep() => match never {},
+            never = registration.keep_registered() => match never {},
             () = self.next() => {}
         }
 

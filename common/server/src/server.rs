@@ -30,7 +30,7 @@ use tonic::service::Routes;
 
 /// How long calls in flight may continue during a shutdown. Pipelines and watches do not wait for this timeout: they
 /// end themselves when the shutdown begins.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a server provides to its services.
 pub struct ServerContext {
@@ -62,16 +62,16 @@ pub struct ServerContext {
 
 impl ServerContext {
     /// Starts to apply changes of the metadata to routing table, guard and metrics. Every service calls this once.
-    /// `newer` receives each map before the map is used for routing. An unsupported cluster version stops the server.
-    pub fn follow_metadata(&self, newer: impl Fn(&ClusterMap) + Send + 'static) {
+    /// `on_map` receives each map before the map is used for routing. An unsupported cluster version stops the server.
+    pub fn follow_metadata(&self, on_map: impl Fn(&ClusterMap) + Send + 'static) {
         let requests = self.requests.clone();
-        let newer = move |map: &ClusterMap| {
+        let on_map = move |map: &ClusterMap| {
             requests.follow(map);
-            newer(map);
+            on_map(map);
         };
-        let following = follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), newer);
+        let following = follow(self.store.clone(), self.table.clone(), Some(self.guard.clone()), on_map);
         let lifecycle = self.lifecycle.clone();
-        tokio::spawn(async move { following.await.unwrap_or_else(|error| lifecycle.fails(error.to_string())) });
+        tokio::spawn(async move { following.await.unwrap_or_else(|error| lifecycle.fail(error.to_string())) });
     }
 }
 
@@ -86,6 +86,7 @@ pub struct Server<T> {
     services: T,
     backends: Backends,
     lifecycle: Lifecycle,
+    /// Ends the serving at once, without waiting for calls in flight.
     crash: CancellationToken,
     thread: ServiceThread,
 }
@@ -126,7 +127,7 @@ impl<T: Send + 'static> Server<T> {
         let crashed = crash.clone();
         let backends = context.backends.clone();
         let open = move || async move {
-            let threads = ServingThreads::start(name, config.threads, DRAIN).await?;
+            let threads = ServingThreads::start(name, config.threads, DRAIN_TIMEOUT).await?;
             let listener = reserved.listen().map_err(cannot_bind)?;
             let port =
                 GrpcPort { listener, acceptor, config: config.connections, limits, window_bytes: CLIENT_WINDOW_BYTES };
@@ -137,15 +138,16 @@ impl<T: Send + 'static> Server<T> {
             let (routes, services) = create(context);
 
             let serving = async move {
+                // Learn the groups' time first, because the ids that the server issues contain it.
                 cluster_clock.refreshed().await;
-                lifecycle.serves();
+                lifecycle.mark_serving();
                 let served = tokio::select! {
                     served = port.serve_on(threads.runtimes(), routes, service_names, lifecycle.stopped()) => served,
                     () = drain_timeout(&lifecycle) => Ok(()),
                     () = crashed.cancelled() => Ok(()),
                 };
 
-                lifecycle.stops();
+                lifecycle.stop();
                 served.map_err(|error| {
                     tracing::error!(%error, "the {name} stopped after an error");
                     format!("the {name}'s gRPC server failed: {error}; restart the {name}")
@@ -155,7 +157,7 @@ impl<T: Send + 'static> Server<T> {
             Ok((services, serving))
         };
 
-        let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN, open).await?;
+        let (services, thread) = ServiceThread::start(format!("fulcrum-{name}"), DRAIN_TIMEOUT, open).await?;
         Ok(Self { name, store, address, metrics_server, registry, services, backends, lifecycle, crash, thread })
     }
 
@@ -211,7 +213,7 @@ impl<T: Send + 'static> Server<T> {
 
 impl<T> Drop for Server<T> {
     fn drop(&mut self) {
-        self.lifecycle.stops();
+        self.lifecycle.stop();
         self.thread.join();
     }
 }
@@ -266,6 +268,6 @@ impl ServerContext {
 /// Completes when the calls in flight have had their time to finish after the start of a shutdown.
 async fn drain_timeout(lifecycle: &Lifecycle) {
     lifecycle.stopped().await;
-    tokio::time::sleep(DRAIN).await;
+    tokio::time::sleep(DRAIN_TIMEOUT).await;
     tracing::warn!("shutdown timeout expired; aborting the calls that are still in flight");
 }

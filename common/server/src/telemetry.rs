@@ -26,9 +26,9 @@ use tracing_subscriber::{Registry, fmt};
 const EXPORT_DEADLINE: Duration = Duration::from_secs(3);
 const EXPORT_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of spans that wait to be sent.
-const QUEUE: usize = 8192;
+const QUEUE_SPANS: usize = 8192;
 /// Default sampling ratio for traces that start in this process.
-const RATIO: f64 = 0.01;
+const DEFAULT_TRACE_RATIO: f64 = 0.01;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl Default for TelemetryConfig {
             filter: "info".to_owned(),
             format: LogFormat::Human,
             otlp_endpoint: None,
-            trace_ratio: RATIO,
+            trace_ratio: DEFAULT_TRACE_RATIO,
             instance: None,
         }
     }
@@ -154,7 +154,8 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
 fn exporter(service: &'static str, endpoint: &str, config: &TelemetryConfig) -> Result<BatchSpanProcessor, StartError> {
     let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(EXPORT_DEADLINE).build();
     let exporter = exporter.map_err(|error| invalid("telemetry.otlp_endpoint", error.to_string()))?;
-    let batches = BatchConfigBuilder::default().with_max_queue_size(QUEUE).with_scheduled_delay(EXPORT_EVERY).build();
+    let batches =
+        BatchConfigBuilder::default().with_max_queue_size(QUEUE_SPANS).with_scheduled_delay(EXPORT_EVERY).build();
     let mut processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
 
     let instance = config.instance.clone().unwrap_or_else(|| format!("{:016x}", random_u64()));
@@ -178,7 +179,7 @@ fn span_data(record: FinishedSpan) -> SpanData {
     let context = record.context;
     let flags = TraceFlags::new(u8::from(context.sampled));
     let mut events = SpanEvents::default();
-    events.events = record.events.into_iter().map(|(at, what)| Event::new(what, at, Vec::new(), 0)).collect();
+    events.events = record.events.into_iter().map(|(time, name)| Event::new(name, time, Vec::new(), 0)).collect();
 
     let attributes = record.attributes.into_iter().map(|(name, value)| match value {
         Value::Text(text) => KeyValue::new(name, text),

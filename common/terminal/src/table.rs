@@ -1,6 +1,12 @@
 //! Text tables in the style of all commands: no borders, a line below the headings, and one line per row.
 //!
 //! `comfy_table` computes the layout. On a terminal, it shortens text columns until the table fits the screen.
+//!
+//! ```text
+//! keyspace  groups
+//! ────────────────
+//! orders         8
+//! ```
 
 use super::paint::Paint;
 use super::text::shorten;
@@ -11,7 +17,8 @@ const STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().f
 const TEXT_WIDTH_MIN: u16 = 8;
 /// Number of spaces between two columns.
 const GAP: u16 = 2;
-/// A longer cell at the end of a row bypasses the layout. Its widths have 16 bits, but a pipe must get whole values.
+/// `comfy_table` limits widths to 16 bits, but output to a pipe must contain whole values. A last cell with more bytes
+/// than this is therefore laid out as an ellipsis, which [`Table::render`] replaces with the cell.
 const LAST_CELL_BYTES_MAX: usize = 4096;
 /// Stands for omitted text.
 const ELLIPSIS: &str = "…";

@@ -1,4 +1,8 @@
 //! Causality in `leaderless` keyspaces: names of writes, sets of seen writes, and concurrent values.
+//!
+//! A replica writes under an identity, its **actor**, and numbers its writes. A [`Dot`] such as `a:3` names one write.
+//! The [`VersionVector`] `[a:3, b:1]` **covers** the writes `a:1`, `a:2`, `a:3` and `b:1`. Values of one key that were
+//! written concurrently are [`Siblings`].
 
 use crate::DataId;
 use bytes::Bytes;
@@ -56,7 +60,7 @@ impl VersionVector {
     #[must_use]
     pub fn get(&self, actor: DataId) -> u64 {
         match self.position(actor) {
-            Ok(at) => self.entries[at].counter,
+            Ok(position) => self.entries[position].counter,
             Err(_) if actor < self.retired_below() => u64::MAX,
             Err(_) => 0,
         }
@@ -89,8 +93,8 @@ impl VersionVector {
         }
 
         match self.position(dot.actor) {
-            Ok(at) => self.entries[at].counter = dot.counter,
-            Err(at) => self.entries.insert(at, dot),
+            Ok(position) => self.entries[position].counter = dot.counter,
+            Err(position) => self.entries.insert(position, dot),
         }
         if dot.actor == RETIRED {
             self.drop_retired();

@@ -11,6 +11,9 @@
 //! A loss report lists the entries of a former primary that are missing from the history of a later epoch. If that
 //! later epoch is empty, another failover can discard entries of its history too. A report against an empty epoch can
 //! therefore miss entries that a subsequent failover lost.
+//!
+//! For example, A is the primary of epoch 1. B wins epoch 2, but crashes before it serves. C wins epoch 3. Epoch 2 is
+//! empty, so the certificate of epoch 3 needs a report of A. A report against epoch 2 is not enough.
 
 use crate::configuration::Member;
 use crate::ids::Epoch;
@@ -59,8 +62,13 @@ impl LossReports {
     /// `new`. If so, reports by other replicas add nothing.
     #[must_use]
     pub fn covers(&self, epoch: Epoch, new: Epoch) -> bool {
-        let covered = self.reported.get(&epoch).is_some_and(|against| *against >= new);
-        covered || epoch < new && self.reported.range(epoch..new).any(|(_, against)| *against >= new)
+        let by_own_primary = self.reported.get(&epoch).is_some_and(|against| *against >= new);
+        if by_own_primary {
+            return true;
+        }
+
+        // The report of a later primary before `new` also counts.
+        epoch < new && self.reported.range(epoch..new).any(|(_, against)| *against >= new)
     }
 
     /// Returns the epoch whose primary must report its lost writes for the loss certificate of epoch `new`. Returns
@@ -78,8 +86,14 @@ impl LossReports {
     #[must_use]
     pub fn extent_known(&self, new: Epoch) -> bool {
         let due = self.due(new);
-        let against = self.reported.get(&due).copied();
-        due == Epoch::ZERO || against.is_some_and(|against| due == new.prev() || against >= new)
+        let nothing_was_acknowledged = due == Epoch::ZERO;
+        if nothing_was_acknowledged {
+            return true;
+        }
+
+        // If empty epochs lie in between, a report against one of them can miss entries.
+        let Some(&against) = self.reported.get(&due) else { return false };
+        due == new.prev() || against >= new
     }
 
     fn is_empty_epoch(&self, epoch: Epoch) -> bool {

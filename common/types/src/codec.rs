@@ -112,7 +112,7 @@ pub fn encode_versioned(value: &impl Serialize) -> Bytes {
 }
 
 /// Decodes the value at the start of `bytes`. Also returns the number of bytes after it.
-fn split<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), Malformed> {
+fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), Malformed> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, rest)) => Ok((value, rest.len())),
         Err(postcard::Error::DeserializeUnexpectedEnd) => Err(Malformed::TooShort),
@@ -122,7 +122,7 @@ fn split<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), Malformed> {
 
 /// Decodes a value that fills all of `bytes`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
-    let (value, left) = split(bytes)?;
+    let (value, left) = decode_prefix(bytes)?;
     if left == 0 { Ok(value) } else { Err(Malformed::TooLong) }
 }
 
@@ -161,7 +161,7 @@ pub fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
 
 /// Removes a value from the start of `rest`.
 pub fn take<T: DeserializeOwned>(rest: &mut Bytes) -> Result<T, Malformed> {
-    let (value, left) = sharing(rest, split)?;
+    let (value, left) = sharing(rest, decode_prefix)?;
     rest.advance(rest.len() - left);
     Ok(value)
 }

@@ -52,7 +52,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether an encoded command is a step of a transaction or of a backup cut.
+    /// Whether an encoded command is anything but a [`Command::Write`], for example a step of a transaction.
     #[must_use]
     pub fn is_transactional(encoded: &[u8]) -> bool {
         !encoded.starts_with(&[FORMAT, WRITE])

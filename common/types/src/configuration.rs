@@ -4,6 +4,14 @@
 //! In the modes `raft` and `paxos`, the group changes its configuration itself. The metadata store then holds a copy
 //! for routers and placement, and the list of nodes that should hold a replica.
 //! In the mode `leaderless`, a group has no primary, and `in_sync` lists the replicas that have taken over the data.
+//!
+//! A configuration's `version` must grow across changes of the mode, although its source changes:
+//!
+//! | Group | `version` | Field with the store's revision |
+//! | --- | --- | --- |
+//! | was never in `raft` or `paxos` | the store's revision | `version` |
+//! | is in `raft` or `paxos` | assigned by the primary, above all revisions | `replicas_version` |
+//! | has left these modes | the store's revision plus a constant offset | `replicas_version` |
 
 use crate::ids::{ConfigVersion, DataId, Epoch, NodeId};
 use crate::mode::Mode;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
 
+/// Defines an identifier that wraps a `u64`. With a prefix such as `"n"`, it is displayed as `n3`.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $short:literal) => {
         id!($(#[$doc])* $name);
@@ -97,6 +98,7 @@ impl GroupId {
         self.0 == given.0 || self.number() == given.0
     }
 
+    /// The difference between the ids of two consecutive numbers. It is 1 for an id without a suffix.
     const fn step(self) -> u64 {
         if self.0 < Self::SUFFIXES { 1 } else { Self::SUFFIXES }
     }

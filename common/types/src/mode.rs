@@ -125,14 +125,14 @@ impl FromStr for Level {
         if time.is_some_and(|time| time.parse::<u64>().is_ok()) {
             return Err(format!("the unit is missing in '{s}'; use {s}ms or {s}s"));
         }
-        time.and_then(bound)
+        time.and_then(parse_bound)
             .map(Level::Bounded)
             .ok_or_else(|| format!("unknown level '{s}'; use linearizable, bounded:500ms, session or eventual"))
     }
 }
 
 /// Parses a staleness bound. It must be whole milliseconds, because the API and `Display` have no smaller unit.
-fn bound(text: &str) -> Option<Duration> {
+fn parse_bound(text: &str) -> Option<Duration> {
     // The library would read `5M` as five months.
     let time = humantime::parse_duration(&text.to_ascii_lowercase()).ok()?;
     time.subsec_nanos().is_multiple_of(1_000_000).then_some(time)

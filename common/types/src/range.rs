@@ -2,6 +2,13 @@
 //!
 //! A **boundary** separates the keys that a scan has covered from the rest of its range. It is written as the smallest
 //! key above it. It is thus the `start` of the rest in a forward scan, and the `end` of the rest in a reverse scan.
+//!
+//! For example, a scan of `a..z` has just returned the key `m`:
+//!
+//! | Direction | Boundary | Covered | Rest |
+//! | --- | --- | --- | --- |
+//! | forward | `m\0` | `a..m\0` | `m\0..z` |
+//! | reverse | `m` | `m..z` | `a..m` |
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -62,7 +69,10 @@ impl Direction {
     /// Whether a scan that has reached `boundary` has covered `key`.
     #[must_use]
     pub fn has_covered(self, boundary: &[u8], key: &[u8]) -> bool {
-        (key < boundary) == (self == Direction::Forward)
+        match self {
+            Direction::Forward => key < boundary,
+            Direction::Reverse => key >= boundary,
+        }
     }
 }
 

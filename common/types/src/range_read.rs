@@ -1,4 +1,7 @@
 //! Range reads in transactions. A range lies within one partition key, so one group serves it.
+//!
+//! The client's [`RangeRead`] reaches the group as a [`RangeQuery`]. The group's [`ObservedRange`] reaches the client
+//! as [`RangeRows`]. Both results contain a [`RangeCheck`], by which the commit detects changed, deleted and new keys.
 
 use crate::codec;
 use crate::range::{Direction, KeyRange};

@@ -1,4 +1,7 @@
 //! Estimates of the memory that requests and responses need, and access to the data in a response.
+//!
+//! The estimates count keys and values, plus a fixed size for each item. [`Answer::for_each_string`] lets a sender take
+//! these byte strings out of a response before encoding it, and lets the receiver put them back.
 
 use crate::causal::Siblings;
 use crate::cut::CutAnswer;
@@ -79,7 +82,7 @@ impl Operation {
 
 impl Answer {
     /// Returns the approximate size of the keys and values that a client's read has found. It is 0 for all other
-    /// responses, so a response above 0 can be dropped and requested again.
+    /// responses. A response with a size above 0 thus belongs to a read, which is safe to drop and to repeat.
     #[must_use]
     pub fn read_bytes(&self) -> usize {
         match self {

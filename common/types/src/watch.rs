@@ -2,6 +2,13 @@
 //!
 //! A watch is a cursor over a group's log. The cursor also advances over entries that did not change a selected key. A
 //! watch that receives no changes therefore still learns up to which log position its keys are unchanged.
+//!
+//! A watch can first **load** the current values, page by page in key order. Its progress has three levels:
+//!
+//! - A [`Cursor`] is a place in one group's log.
+//! - A [`WatchPosition`] adds how far the load has come in that group.
+//! - A [`WatchToken`] has the positions of all groups. `w1;7;3=2.40` means map version 7, and index 40 of epoch 2 in
+//!   group 3.
 
 mod frontier;
 mod index;

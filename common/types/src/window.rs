@@ -6,6 +6,10 @@
 //!
 //! A full window reopens in bursts, as TCP avoids the silly window syndrome (RFC 813). Requests that start one by one
 //! would share no messages and no fsyncs.
+//!
+//! [`Window::admit`] starts a piece of work, and [`Window::release`] ends it. If the work has succeeded,
+//! [`Window::adapt`] learns from its latency. For example, with a usual latency of 2 ms and a target of 8 ms, a
+//! response after 15 ms shrinks the window. A response after 5 ms grows it, if the window was full in the meantime.
 
 use crate::Mono;
 use std::time::Duration;
@@ -73,16 +77,16 @@ impl Baseline {
 /// Work that a [`Window`] has admitted.
 #[derive(Clone, Copy, Debug)]
 pub struct WindowPermit {
-    at: Mono,
+    admitted_at: Mono,
     cost: u64,
     /// The work that was in flight before.
     ahead: u64,
 }
 
 /// Speeds the growth of a window up while some work of each round trip finds a short queue. Brief stalls of the
-/// bottleneck would otherwise keep a far window small.
+/// bottleneck would otherwise keep the window small if round trips are long.
 #[derive(Clone, Debug, Default)]
-struct Probe {
+struct GrowthBoost {
     round_began: Mono,
     /// Whether some work of this round trip has found a short queue.
     was_short: bool,
@@ -90,9 +94,11 @@ struct Probe {
     halvings: u32,
 }
 
-impl Probe {
+impl GrowthBoost {
     const HALVINGS_MAX: u32 = 6;
 
+    /// Records a response. A round trip ends with the first response to work that started in it. The gain then doubles
+    /// if some work found a short queue, and otherwise drops to its minimum.
     fn observe(&mut self, now: Mono, started: Mono, is_short: bool) {
         self.was_short |= is_short;
         if started >= self.round_began {
@@ -120,9 +126,9 @@ pub struct Window {
     full_at: Option<Mono>,
     /// Whether no work has ended since then.
     is_closed: bool,
-    /// When the next burst may start.
-    burst_at: Mono,
-    probe: Probe,
+    /// When the next burst may start. `None` if it need not wait.
+    burst_at: Option<Mono>,
+    boost: GrowthBoost,
 }
 
 impl Default for Window {
@@ -134,14 +140,14 @@ impl Default for Window {
             advanced_at: Mono(0),
             full_at: None,
             is_closed: false,
-            burst_at: Mono(0),
-            probe: Probe::default(),
+            burst_at: None,
+            boost: GrowthBoost::default(),
         }
     }
 }
 
 impl Window {
-    /// Whether more work may start, if it gains nothing from bursts.
+    /// Whether the work in flight is below the limit. Unlike [`Self::opens_at`], this does not wait for the next burst.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.in_flight < self.size
@@ -150,7 +156,7 @@ impl Window {
     /// When more work may start, unless other work ends earlier.
     #[must_use]
     pub fn opens_at(&self) -> Mono {
-        if self.has_room() { self.burst_at } else { self.advanced_at + STALL + 2 * self.usual }
+        if self.has_room() { self.burst_at.unwrap_or_default() } else { self.advanced_at + STALL + 2 * self.usual }
     }
 
     /// Counts work as in flight, even if the window is full.
@@ -167,7 +173,7 @@ impl Window {
             self.full_at = Some(now);
             self.is_closed = true;
         }
-        WindowPermit { at: now, cost, ahead }
+        WindowPermit { admitted_at: now, cost, ahead }
     }
 
     /// Ends work, whatever its outcome was.
@@ -177,34 +183,45 @@ impl Window {
 
         if self.is_closed {
             self.is_closed = false;
-            self.burst_at = now + BURST_WAIT;
+            self.burst_at = Some(now + BURST_WAIT);
         }
         if self.in_flight <= self.size / 5 {
-            self.burst_at = Mono(0);
+            self.burst_at = None;
         }
     }
 
     /// Learns from work that has just succeeded, and returns its queueing delay. In one round trip, the window at most
     /// doubles or halves.
     pub fn adapt(&mut self, now: Mono, work: WindowPermit, baseline: &mut Baseline, target: Duration) -> Duration {
-        let latency = now.since(work.at);
-        self.usual = baseline.observe(now, latency, work.ahead < WINDOW_MIN);
+        let latency = now.since(work.admitted_at);
+        let is_unloaded = work.ahead < WINDOW_MIN;
+        self.usual = baseline.observe(now, latency, is_unloaded);
         let allowed = self.usual + target;
         let delay = latency.saturating_sub(self.usual);
-        self.probe.observe(now, work.at, delay < target * 2 / 3);
+        self.boost.observe(now, work.admitted_at, delay < target * 2 / 3);
 
         // By Little's law, the excess part of the latency equals the excess part of the window. The window corrects half
         // of it, because the effect shows only one round trip later.
         let correction = latency.abs_diff(allowed).div_duration_f64(latency.max(allowed)) / 2.0;
         if latency > allowed {
-            let share = work.cost as f64 / self.size.max(work.ahead + work.cost) as f64;
-            let decrease = self.size as f64 * share * correction;
-            self.size = WINDOW_MIN.max(self.size - decrease.ceil() as u64);
-        } else if self.full_at.is_some_and(|at| at >= work.at) {
-            let room = 1.0 - delay.div_duration_f64(target);
-            self.size += (work.cost as f64 * correction.max(self.probe.gain() * room)).ceil() as u64;
+            self.shrink(work, correction);
+        } else if self.was_full_since(work.admitted_at) {
+            let unused_target = 1.0 - delay.div_duration_f64(target);
+            let growth = correction.max(self.boost.gain() * unused_target);
+            self.size += (work.cost as f64 * growth).ceil() as u64;
         }
         delay
+    }
+
+    /// Applies the share of `work` in a correction, so that one window of responses applies the whole correction.
+    fn shrink(&mut self, work: WindowPermit, correction: f64) {
+        let share = work.cost as f64 / self.size.max(work.ahead + work.cost) as f64;
+        let decrease = self.size as f64 * share * correction;
+        self.size = WINDOW_MIN.max(self.size - decrease.ceil() as u64);
+    }
+
+    fn was_full_since(&self, time: Mono) -> bool {
+        self.full_at.is_some_and(|full_at| full_at >= time)
     }
 
     /// Makes the window as large as the work in flight, so that a new limit starts from the current rate.

@@ -18,6 +18,9 @@ impl Version {
     }
 }
 
+/// The expiry time of a value that does not expire. Real expiry times are at least 1.
+const NEVER: u64 = 0;
+
 /// A value with its version and expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionedValue {
@@ -140,12 +143,12 @@ impl Mutation {
         };
 
         match self {
-            Mutation::Put { ttl, .. } => ttl.map_or(0, after),
+            Mutation::Put { ttl, .. } => ttl.map_or(NEVER, after),
             Mutation::PutUntil { expires_at_ms, .. } => (*expires_at_ms).max(1),
-            Mutation::Delete => 0,
-            Mutation::Increment { ttl, .. } => current_ms.unwrap_or_else(|| ttl.map_or(0, after)),
+            Mutation::Delete => NEVER,
+            Mutation::Increment { ttl, .. } => current_ms.unwrap_or_else(|| ttl.map_or(NEVER, after)),
             Mutation::Renew { ttl } => match current_ms {
-                None | Some(0) => 0,
+                None | Some(NEVER) => NEVER,
                 Some(current_ms) => current_ms.max(after(*ttl)),
             },
         }

@@ -53,11 +53,12 @@ pub(crate) async fn serve(
                 }
             }
             message = requests.next(), if is_reading && in_flight.len() < IN_FLIGHT_MAX => match message {
-                Some(Ok((batch, message))) => match decode_calls(batch) {
+                Some(Ok((batch, account))) => match decode_calls(batch) {
                     Ok(calls) => for call in calls {
-                        in_flight.push(message.for_nested_call().scope(service.execute(&caller, call)));
+                        in_flight.push(account.for_nested_call().scope(service.execute(&caller, call)));
                     },
                     Err(error) => {
+                        // The stream ends even if the client has gone and misses the error.
                         let _ = answers.send(Err(status::error_to_status(&error))).await;
                         return;
                     }

@@ -61,6 +61,6 @@ async fn a_release_counts_against_the_limit_until_its_calls_end() {
     assert!(admit().is_none());
 
     tokio::time::sleep(SOON).await;
-    admit().unwrap().keep();
+    admit().unwrap().leave_to_client();
     assert_eq!(calls.available_permits(), 3);
 }

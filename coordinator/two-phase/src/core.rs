@@ -1,4 +1,13 @@
 //! The core's fields, the dispatch of its inputs, and functions that all kinds of requests share.
+//!
+//! [`TwoPhase`] is a pure state machine. Each step handles one [`Input`], collects its effects in the [`Outbox`], and
+//! checks the invariants. Every open request belongs to one [`Subject`], whose logic is in other files:
+//!
+//! | subject | state | files |
+//! | --- | --- | --- |
+//! | a commit with writes or conditions | `transactions` | `votes`, `home`, `resolve` |
+//! | a read, or a read-only commit | `reads` | `reads` |
+//! | a lookup of an outcome | `look_ups` | `look_up` |
 
 use crate::contract::{CallId, Coordinate, Effect, Ending, Input, Options, Plan, Reply, RequestId, Status};
 use crate::invariants;
@@ -6,7 +15,7 @@ use crate::look_up::PendingLookUp;
 use crate::outbox::{Outbox, PendingCall};
 use crate::reads::MultiGroupRead;
 use crate::resolve::ResolveQueue;
-use crate::timers::{Key, Timer, Timers};
+use crate::timers::{Timer, Timers, TransactionKey};
 use crate::transaction::{Stage, Transaction};
 use fulcrum_types::{
     Answer, Answered, ErrorAction, Mono, Participant, Receipt, RequestError, TransactionAnswer, TransactionId,
@@ -18,9 +27,10 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug)]
 pub struct TwoPhase {
     pub(crate) options: Options,
+    /// The time of the current step.
     pub(crate) now: Mono,
     pub(crate) requests: BTreeMap<RequestId, Request>,
-    pub(crate) transactions: BTreeMap<Key, Transaction>,
+    pub(crate) transactions: BTreeMap<TransactionKey, Transaction>,
     pub(crate) reads: BTreeMap<RequestId, MultiGroupRead>,
     pub(crate) look_ups: BTreeMap<RequestId, PendingLookUp>,
     /// `Resolve` and `Forget` operations queued for each group.
@@ -42,7 +52,7 @@ pub(crate) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     /// A transaction. All client requests that commit the same attempt belong to this one transaction.
-    Transaction(Key),
+    Transaction(TransactionKey),
     /// A read.
     Read,
     /// A lookup.
@@ -104,9 +114,9 @@ impl TwoPhase {
         }
 
         // Transactions outlive their requests, so they have a limit of their own.
-        let joins = matches!(subject, Subject::Transaction(key) if self.transactions.contains_key(&key));
+        let joins_existing = matches!(subject, Subject::Transaction(key) if self.transactions.contains_key(&key));
         let limit = self.options.open_max;
-        if self.requests.len() >= limit || (!joins && self.transactions.len() >= limit) {
+        if self.requests.len() >= limit || (!joins_existing && self.transactions.len() >= limit) {
             return self.outbox.reply(request, Err(RequestError::Overloaded));
         }
 
@@ -117,14 +127,14 @@ impl TwoPhase {
 
     /// Answers a client. Does nothing if the request was already answered or cancelled.
     pub(crate) fn reply(&mut self, request: RequestId, result: Result<Reply, RequestError>) {
-        let was_open = self.close(request).is_some();
+        let was_open = self.close_request(request).is_some();
         if was_open {
             self.outbox.reply(request, result);
         }
     }
 
     /// Removes a request that no longer waits for a response.
-    pub(crate) fn close(&mut self, request: RequestId) -> Option<Request> {
+    pub(crate) fn close_request(&mut self, request: RequestId) -> Option<Request> {
         let closed = self.requests.remove(&request)?;
         self.timers.clear(closed.deadline, Timer::Deadline(request));
         Some(closed)
@@ -166,7 +176,7 @@ impl TwoPhase {
     }
 
     fn on_cancelled(&mut self, request: RequestId) {
-        let Some(closed) = self.close(request) else { return };
+        let Some(closed) = self.close_request(request) else { return };
         match closed.subject {
             Subject::Transaction(key) => self.remove_caller(key, request, Ending::Cancelled),
             Subject::Read => self.drop_read(request),
@@ -194,7 +204,7 @@ impl TwoPhase {
         }
         if self.now >= self.next_forget {
             self.next_forget = self.now + self.options.forget_every;
-            self.forget_all();
+            self.send_all_forgets();
         }
     }
 
@@ -202,26 +212,26 @@ impl TwoPhase {
         let Some(open) = self.requests.get(&request) else { return };
         match open.subject {
             Subject::Transaction(key) => self.on_caller_deadline(key, request),
-            Subject::Read => self.fail_read(request),
-            Subject::LookUp => self.fail_look_up(request),
+            Subject::Read => self.on_read_deadline(request),
+            Subject::LookUp => self.on_look_up_deadline(request),
         }
     }
 
     /// Sends heartbeats to participants that have prepared an undecided transaction.
     fn send_heartbeats(&mut self) {
-        let mut alive: BTreeMap<Participant, BTreeSet<TransactionId>> = BTreeMap::new();
+        let mut prepared: BTreeMap<Participant, BTreeSet<TransactionId>> = BTreeMap::new();
         for (key, transaction) in &self.transactions {
             if !transaction.collects_votes() {
                 continue;
             }
             for (participant, vote_state) in transaction.participants().zip(&transaction.votes) {
                 if vote_state.yes.is_some() {
-                    alive.entry(participant).or_default().insert(key.id);
+                    prepared.entry(participant).or_default().insert(key.id);
                 }
             }
         }
 
-        for (to, ids) in alive {
+        for (to, ids) in prepared {
             let deadline = self.now + self.options.heartbeat;
             let operation = TransactionOperation::Heartbeat(ids.into_iter().collect());
             self.outbox.call(to, operation, deadline, PendingCall::Heartbeat(to));
@@ -276,7 +286,7 @@ pub(crate) fn unexpected_response() -> RequestError {
 
 /// Stores `error` in `last` as the latest reason for a retry. `DeadlineExceeded` and `Unknown` are uninformative, so
 /// they are stored only if `last` is empty.
-pub(crate) fn keep_reason(last: &mut Option<RequestError>, error: RequestError) {
+pub(crate) fn record_retry_reason(last: &mut Option<RequestError>, error: RequestError) {
     let is_uninformative = matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
     if last.is_none() || !is_uninformative {
         *last = Some(error);

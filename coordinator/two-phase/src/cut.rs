@@ -56,9 +56,18 @@ pub struct CutAttempt {
     id: CutId,
     /// The log position and time at which each group paused. `None` until the group has confirmed its pause.
     paused: BTreeMap<Participant, Option<CutPoint>>,
-    /// Groups that have not confirmed that they resumed. `None` until all groups are paused.
-    resuming: Option<BTreeSet<Participant>>,
-    has_ended: bool,
+    stage: CutStage,
+}
+
+/// What an attempt waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum CutStage {
+    /// Some groups have not confirmed their pause.
+    Pausing,
+    /// All groups have paused. These have not confirmed that they resumed.
+    Resuming(BTreeSet<Participant>),
+    /// The attempt has returned its result, and ignores further answers.
+    Ended,
 }
 
 /// The next operations and the state of the attempt after a group has answered.
@@ -76,21 +85,21 @@ impl CutAttempt {
     #[must_use]
     pub fn new(id: CutId, pause: Duration, groups: impl IntoIterator<Item = Participant>) -> (Self, CutRequests) {
         let paused = groups.into_iter().map(|group| (group, None)).collect();
-        let attempt = Self { id, paused, resuming: None, has_ended: false };
+        let attempt = Self { id, paused, stage: CutStage::Pausing };
         let requests = attempt.for_all_groups(CutStep::Pause { id, pause });
         (attempt, requests)
     }
 
     /// Handles a group's answer to the latest operation that it received.
     pub fn answered(&mut self, at: Participant, answer: Result<CutAnswer, RequestError>) -> CutStepResult {
-        if self.has_ended {
+        if self.stage == CutStage::Ended {
             return CutStepResult::default();
         }
 
         // A group answers `Resume` with the start of its pause. Another start means that the pause was interrupted.
         let since = self.paused.get(&at).copied().flatten();
         match answer {
-            Ok(CutAnswer::Paused(point)) if self.resuming.is_none() => self.on_paused(at, point),
+            Ok(CutAnswer::Paused(point)) if self.stage == CutStage::Pausing => self.on_paused(at, point),
             Ok(CutAnswer::Paused(point)) if since == Some(point) => self.on_resumed(at),
             Ok(_) => self.fail(CutError::Lapsed { at }),
             Err(error) => self.fail(CutError::Rejected { at, error }),
@@ -105,12 +114,12 @@ impl CutAttempt {
             return CutStepResult::default();
         }
 
-        self.resuming = Some(self.paused.keys().copied().collect());
+        self.stage = CutStage::Resuming(self.paused.keys().copied().collect());
         CutStepResult { requests: self.for_all_groups(CutStep::Resume { id: self.id }), ended: None }
     }
 
     fn on_resumed(&mut self, at: Participant) -> CutStepResult {
-        let Some(waited_for) = &mut self.resuming else {
+        let CutStage::Resuming(waited_for) = &mut self.stage else {
             return CutStepResult::default();
         };
         waited_for.remove(&at);
@@ -118,7 +127,7 @@ impl CutAttempt {
             return CutStepResult::default();
         }
 
-        self.has_ended = true;
+        self.stage = CutStage::Ended;
         let points = self.paused.iter().filter_map(|(at, point)| Some((*at, (*point)?)));
         let cut = Cut { id: self.id, points: points.collect() };
         assert_eq!(cut.points.len(), self.paused.len(), "a cut must contain all its groups");
@@ -126,7 +135,7 @@ impl CutAttempt {
     }
 
     fn fail(&mut self, failure: CutError) -> CutStepResult {
-        self.has_ended = true;
+        self.stage = CutStage::Ended;
         CutStepResult { requests: self.for_all_groups(CutStep::End { id: self.id }), ended: Some(Err(failure)) }
     }
 

@@ -2,11 +2,15 @@
 //!
 //! The coordinator asks the home group to commit, to record an abort, or to look up the decision. The first outcome
 //! that the home group records is the decision, even if another coordinator or a participant requested it.
+//!
+//! The coordinator then *announces* the decision: it answers the waiting clients, and sends `Resolve` to the other
+//! participants, which apply or discard their prepared writes. Every abort that it announces needs [`Evidence`] that
+//! the attempt can no longer commit.
 
 use crate::contract::{Observation, Phase};
 use crate::core::{GroupResponse, TwoPhase};
 use crate::outbox::PendingCall;
-use crate::timers::{Key, Timer, Wait};
+use crate::timers::{Timer, TransactionKey, Wait};
 use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction};
 use fulcrum_types::{
     AbortCause, CommittedPart, Decision, Receipt, RequestError, TransactionAnswer, TransactionState, Verdict,
@@ -15,29 +19,29 @@ use std::collections::BTreeSet;
 
 impl TwoPhase {
     /// Asks the home group to commit. All other participants have voted yes.
-    pub(crate) fn decide(&mut self, key: Key) {
+    pub(crate) fn request_commit(&mut self, key: TransactionKey) {
         let Some(home) = self.transactions.get(&key).and_then(Transaction::home_part) else { return };
-        self.enter(key, Stage::Deciding);
+        self.enter_stage(key, Stage::Deciding);
         self.request_vote(key, home);
     }
 
     /// Stops the attempt to commit, and asks the home group to record an abort.
     /// Clients and participants are notified only after the abort is recorded.
-    pub(crate) fn abort(&mut self, key: Key, cause: AbortCause, error: Option<RequestError>) {
+    pub(crate) fn request_abort(&mut self, key: TransactionKey, cause: AbortCause, error: Option<RequestError>) {
         self.stop_voting(key);
-        self.enter(key, Stage::Aborting { cause, error });
+        self.enter_stage(key, Stage::Aborting { cause, error });
         self.call_home(key);
     }
 
     /// Looks up the decision in the home group instead of requesting an abort right away. The coordinator calls this
     /// when a participant's vote suggests that a decision may already exist.
-    pub(crate) fn look_up_decision(&mut self, key: Key, cause: LookUpCause) {
+    pub(crate) fn look_up_decision(&mut self, key: TransactionKey, cause: LookUpCause) {
         self.stop_voting(key);
-        self.enter(key, Stage::Finding(cause));
+        self.enter_stage(key, Stage::Finding(cause));
         self.call_home(key);
     }
 
-    pub(crate) fn enter(&mut self, key: Key, stage: Stage) {
+    pub(crate) fn enter_stage(&mut self, key: TransactionKey, stage: Stage) {
         let now = self.now;
         if let Some(transaction) = self.transactions.get_mut(&key) {
             transaction.stage = stage;
@@ -46,7 +50,7 @@ impl TwoPhase {
     }
 
     /// Sends the home group the call of the current stage.
-    pub(crate) fn call_home(&mut self, key: Key) {
+    pub(crate) fn call_home(&mut self, key: TransactionKey) {
         let deadline = self.call_deadline();
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Some(operation) = transaction.home_operation() else { return };
@@ -54,7 +58,7 @@ impl TwoPhase {
         transaction.home_wait = Wait::Answer(call);
     }
 
-    pub(crate) fn on_home_response(&mut self, key: Key, result: GroupResponse) {
+    pub(crate) fn on_home_response(&mut self, key: TransactionKey, result: GroupResponse) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.home_wait = Wait::Nothing;
         match result {
@@ -65,14 +69,14 @@ impl TwoPhase {
     }
 
     /// Repeats the call after a pause, until the home group answers or the coordinator abandons the transaction.
-    fn call_home_again(&mut self, key: Key) {
+    fn call_home_again(&mut self, key: TransactionKey) {
         if let Some(transaction) = self.transactions.get_mut(&key) {
             transaction.home_wait = self.timers.retry_at(self.now + self.options.pause, Timer::Home(key));
         }
     }
 
     /// Handles the home group's response to a lookup.
-    fn on_home_state(&mut self, key: Key, state: TransactionState, receipt: Receipt) {
+    fn on_home_state(&mut self, key: TransactionKey, state: TransactionState, receipt: Receipt) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         let Stage::Finding(cause) = transaction.stage else {
             return self.call_home_again(key);
@@ -85,10 +89,12 @@ impl TwoPhase {
             }
             // All participants resolved the commit, and the home group then deleted its record. The versions of the
             // writes are no longer known.
-            (TransactionState::Expired, LookUpCause::Resolved) => self.refuse(key, RequestError::OutcomeExpired),
+            (TransactionState::Expired, LookUpCause::Resolved) => {
+                self.end_with_error(key, RequestError::OutcomeExpired)
+            }
             (TransactionState::NotSeen, LookUpCause::Expired(part)) => {
                 let cause = transaction.not_prepared(part);
-                self.abort(key, cause, None);
+                self.request_abort(key, cause, None);
             }
             // The home group reports `Promised` only for a different transaction that has the same id but another home
             // group. Retry the lookup.
@@ -99,14 +105,14 @@ impl TwoPhase {
     }
 
     /// Handles the home group's decision, or its answer that the transaction is too old to be decided.
-    pub(crate) fn on_decision(&mut self, key: Key, decision: Decision, receipt: Receipt) {
+    pub(crate) fn on_decision(&mut self, key: TransactionKey, decision: Decision, receipt: Receipt) {
         self.stop_voting(key);
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if transaction.evidence == Some(Evidence::NoVote) {
             // A participant voted no, and the abort was already sent to the other participants. The coordinator was
             // only waiting for this answer from the home group.
-            self.enter(key, Stage::Resolving);
-            self.end_if_done(key);
+            self.enter_stage(key, Stage::Resolving);
+            self.remove_if_resolved(key);
             return;
         }
 
@@ -122,7 +128,7 @@ impl TwoPhase {
                 self.announce_commit(key, parts, receipt);
             }
             Decision::Committed { .. } => {
-                let cause = transaction.refused_by_home();
+                let cause = transaction.id_conflict_cause();
                 let error = RequestError::TransactionIdReused { id: key.id };
                 self.announce_abort(key, Evidence::OtherCommitted, cause, Outcome::Rejected(error));
             }
@@ -139,12 +145,12 @@ impl TwoPhase {
         if was_requested {
             self.outbox.observe(Observation::Passed { phase: Phase::Decide, took });
         }
-        self.enter(key, Stage::Resolving);
-        self.end_if_done(key);
+        self.enter_stage(key, Stage::Resolving);
+        self.remove_if_resolved(key);
     }
 
     /// Passes a recorded commit to the clients and the participants.
-    fn announce_commit(&mut self, key: Key, parts: Vec<CommittedPart>, receipt: Receipt) {
+    fn announce_commit(&mut self, key: TransactionKey, parts: Vec<CommittedPart>, receipt: Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let home = transaction.decided_by(&receipt);
         // The decision's receipt also covers the home group's own writes, because those writes take effect with the
@@ -171,13 +177,13 @@ impl TwoPhase {
     }
 
     /// Passes a proved abort to the clients and the participants.
-    fn announce_abort(&mut self, key: Key, evidence: Evidence, cause: AbortCause, outcome: Outcome) {
+    fn announce_abort(&mut self, key: TransactionKey, evidence: Evidence, cause: AbortCause, outcome: Outcome) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.evidence = Some(evidence);
         transaction.outcome.get_or_insert(outcome);
 
-        // The slot's owner may have no record although an earlier home group still holds an unresolved commit. The
-        // participants then ask their own home group.
+        // After a slot move, a missing record at the slot's new owner proves no abort: the earlier home group may hold
+        // an unresolved commit. The coordinator then notifies no participant, and each asks its own home group.
         let is_proved = evidence != Evidence::PastMaxAge || transaction.home_slot().is_none();
         let others = if is_proved { transaction.participants_except_home() } else { BTreeSet::new() };
 

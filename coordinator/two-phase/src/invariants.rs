@@ -8,7 +8,7 @@ use crate::core::{Subject, TwoPhase};
 use crate::outbox::PendingCall;
 use crate::reads::ReadPart;
 use crate::resolve::ResolveQueue;
-use crate::timers::{Key, Timer, Wait};
+use crate::timers::{Timer, TransactionKey, Wait};
 use crate::transaction::{Evidence, Outcome, Stage, Transaction};
 use fulcrum_types::{RequestError, Verdict};
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ pub(crate) fn enforce(core: &TwoPhase) {
 }
 
 /// The same for the decision of one transaction, after a group's response has changed it.
-pub(crate) fn enforce_for(core: &TwoPhase, key: Key) {
+pub(crate) fn enforce_for(core: &TwoPhase, key: TransactionKey) {
     if let Some(transaction) = core.transactions.get(&key) {
         panic_if_broken(decisions_are_proved(transaction));
     }
@@ -98,7 +98,7 @@ fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
         PendingCall::Vote(key, part) => wait_of(core, Timer::Vote(key, part)) == wait,
         PendingCall::Home(key) => wait_of(core, Timer::Home(key)) == wait,
         PendingCall::Read(request, part) => wait_of(core, Timer::Read(request, part)) == wait,
-        PendingCall::LookUp(request, place) => wait_of(core, Timer::LookUp(request, place)) == wait,
+        PendingCall::LookUp(request, candidate) => wait_of(core, Timer::LookUp(request, candidate)) == wait,
         PendingCall::Resolve(group, _) | PendingCall::Forget(group, _) => {
             core.resolve_queues.get(&group).is_some_and(|queue| queue.awaits(call))
         }
@@ -119,7 +119,7 @@ fn wait_of(core: &TwoPhase, timer: Timer) -> Option<Wait> {
         Timer::Abandon(key) => Wait::Until(core.transactions.get(&key)?.abandon_at?),
         Timer::Resolve(group) => Wait::Until(core.resolve_queues.get(&group)?.paused_until()?),
         Timer::Read(request, part) => read_part(core, request, part)?.wait,
-        Timer::LookUp(request, place) => core.look_ups.get(&request)?.places.get(place)?.wait,
+        Timer::LookUp(request, candidate) => core.look_ups.get(&request)?.candidates.get(candidate)?.wait,
     })
 }
 
@@ -155,14 +155,14 @@ fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
     }
 
     for (request, look_up) in &core.look_ups {
-        if look_up.places.iter().any(|place| place.response.is_none() && place.wait == Wait::Nothing) {
+        if look_up.candidates.iter().any(|candidate| candidate.response.is_none() && candidate.wait == Wait::Nothing) {
             return Err(format!("{request:?} is stuck: one of its groups has neither a timer nor a call"));
         }
     }
     Ok(())
 }
 
-fn can_advance(core: &TwoPhase, key: Key, transaction: &Transaction) -> bool {
+fn can_advance(core: &TwoPhase, key: TransactionKey, transaction: &Transaction) -> bool {
     let stage_advances = match transaction.stage {
         Stage::Preparing | Stage::Deciding => {
             core.timers.has(transaction.votes_until, Timer::Votes(key)) && awaits_missing_votes(transaction)

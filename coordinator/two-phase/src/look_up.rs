@@ -1,8 +1,12 @@
 //! Looks up the outcome of a transaction at the groups that may be its home group.
 //! If the client wants a definite outcome, the home group is asked to abort the transaction unless it is decided.
+//!
+//! The lookup asks all *candidates* at once. A commit ends it immediately. A participant that has prepared the
+//! transaction answers `Promised` and names the home group, which becomes a candidate too and whose answer decides.
+//! Otherwise the answer with the highest [`Weight`] is the result.
 
 use crate::contract::{Reply, RequestId};
-use crate::core::{GroupResponse, TwoPhase, is_final, keep_reason, unexpected_response};
+use crate::core::{GroupResponse, TwoPhase, is_final, record_retry_reason, unexpected_response};
 use crate::outbox::PendingCall;
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
@@ -14,8 +18,8 @@ use fulcrum_types::{
 #[derive(Clone, Debug)]
 pub(crate) struct PendingLookUp {
     id: TransactionId,
-    pub(crate) places: Vec<Candidate>,
-    /// If set, the first place stands for the current owner of this slot.
+    pub(crate) candidates: Vec<Candidate>,
+    /// If set, the first candidate stands for the current owner of this slot.
     home_slot: Option<Slot>,
     /// Aborts the transaction with this cause unless it is decided.
     settle: Option<AbortCause>,
@@ -39,11 +43,14 @@ type StateResponse = Result<(TransactionState, Receipt), RequestError>;
 enum Weight {
     /// The group is a participant but not the home group, which is queried too.
     NotHome,
+    /// The transaction is so old that the group may have deleted its record.
     Expired,
+    /// The group has no record of the transaction.
     NotSeen,
-    /// A failed condition counts only if all reads were valid, and the group that evaluated it checked only its own.
+    /// An abort that a retry would repeat, such as a failed condition. It counts only if all reads were valid, and the
+    /// group that found it has checked only its own reads.
     FinalAbort,
-    /// The home group's record may show that a read in another group was stale.
+    /// An abort after which the client may retry. It can show that a read in another group was stale.
     RetryableAbort,
     /// The group that failed may be the home group and have a commit record. An abort record alone proves nothing,
     /// because a group records an abort on request even if it is not the home group.
@@ -80,22 +87,28 @@ impl Candidate {
 impl PendingLookUp {
     pub(crate) fn new(
         id: TransactionId,
-        places: Vec<Participant>,
+        candidates: Vec<Participant>,
         home_slot: Option<Slot>,
         settle: Option<AbortCause>,
     ) -> Self {
-        Self { id, places: places.into_iter().map(Candidate::new).collect(), home_slot, settle, last_error: None }
+        Self {
+            id,
+            candidates: candidates.into_iter().map(Candidate::new).collect(),
+            home_slot,
+            settle,
+            last_error: None,
+        }
     }
 
-    /// Returns the slot to send to a place. Later places are home groups that a prepared participant has named, and
-    /// they keep the decision even if the slot has moved.
-    fn slot_at(&self, place: usize) -> Option<Slot> {
-        if place == 0 { self.home_slot } else { None }
+    /// Returns the slot to send to a candidate. Later candidates are home groups that a prepared participant has named,
+    /// and they keep the decision even if the slot has moved.
+    fn slot_at(&self, index: usize) -> Option<Slot> {
+        if index == 0 { self.home_slot } else { None }
     }
 
-    fn operation(&self, place: usize) -> TransactionOperation {
+    fn operation(&self, index: usize) -> TransactionOperation {
         let id = self.id;
-        match (self.settle, self.slot_at(place)) {
+        match (self.settle, self.slot_at(index)) {
             (None, None) => TransactionOperation::LookUp(id),
             (None, Some(home_slot)) => TransactionOperation::LookUpBySlot { id, home_slot },
             (Some(cause), home_slot) => {
@@ -107,7 +120,7 @@ impl PendingLookUp {
     /// Combines the answers of all queried groups. Returns `None` while an answer is missing.
     fn conclusion(&self) -> Option<StateResponse> {
         let responses: Vec<&StateResponse> =
-            self.places.iter().map(|place| place.response.as_ref()).collect::<Option<_>>()?;
+            self.candidates.iter().map(|candidate| candidate.response.as_ref()).collect::<Option<_>>()?;
         let strongest = responses.into_iter().max_by_key(|response| Weight::of(response))?;
 
         // A prepared participant names the home group, whose answer then takes precedence.
@@ -123,27 +136,27 @@ impl PendingLookUp {
     }
 
     fn response_of(&self, participant: Participant) -> Option<&StateResponse> {
-        self.places.iter().find(|place| place.participant == participant)?.response.as_ref()
+        self.candidates.iter().find(|candidate| candidate.participant == participant)?.response.as_ref()
     }
 
-    /// If `response` is `Promised`, adds the reported home group to `places` and returns its index.
-    /// Returns `None` for other answers, or if that group is already in `places`.
+    /// If `response` is `Promised`, adds the reported home group to `candidates` and returns its index.
+    /// Returns `None` for other answers, or if that group is already in `candidates`.
     fn add_reported_home(&mut self, response: &StateResponse) -> Option<usize> {
         let Ok((TransactionState::Promised { home }, _)) = response else {
             return None;
         };
-        if self.places.iter().any(|place| place.participant == *home) {
+        if self.candidates.iter().any(|candidate| candidate.participant == *home) {
             return None;
         }
-        self.places.push(Candidate::new(*home));
-        Some(self.places.len() - 1)
+        self.candidates.push(Candidate::new(*home));
+        Some(self.candidates.len() - 1)
     }
 }
 
 impl TwoPhase {
     pub(crate) fn begin_look_up(&mut self, request: RequestId, look_up: PendingLookUp) {
-        let places = look_up.places.len();
-        let is_valid = places == 1 || (places > 1 && look_up.settle.is_none());
+        let count = look_up.candidates.len();
+        let is_valid = count == 1 || (count > 1 && look_up.settle.is_none());
         self.look_ups.insert(request, look_up);
         if !is_valid {
             let reason = "a lookup needs at least 1 group, and exactly 1 group if it aborts the transaction".into();
@@ -151,22 +164,22 @@ impl TwoPhase {
             return;
         }
 
-        for place in 0..places {
-            self.call_candidate(request, place);
+        for index in 0..count {
+            self.call_candidate(request, index);
         }
     }
 
-    pub(crate) fn call_candidate(&mut self, request: RequestId, place: usize) {
+    pub(crate) fn call_candidate(&mut self, request: RequestId, index: usize) {
         let Some(deadline) = self.deadline_of(request) else { return };
         let Some(look_up) = self.look_ups.get_mut(&request) else { return };
-        let to = look_up.places[place].participant;
-        let call = self.outbox.call(to, look_up.operation(place), deadline, PendingCall::LookUp(request, place));
-        look_up.places[place].wait = Wait::Answer(call);
+        let to = look_up.candidates[index].participant;
+        let call = self.outbox.call(to, look_up.operation(index), deadline, PendingCall::LookUp(request, index));
+        look_up.candidates[index].wait = Wait::Answer(call);
     }
 
-    pub(crate) fn on_look_up_response(&mut self, request: RequestId, place: usize, result: GroupResponse) {
+    pub(crate) fn on_look_up_response(&mut self, request: RequestId, index: usize, result: GroupResponse) {
         let Some(look_up) = self.look_ups.get_mut(&request) else { return };
-        look_up.places[place].wait = Wait::Nothing;
+        look_up.candidates[index].wait = Wait::Nothing;
         let response = match result {
             Ok((TransactionAnswer::State(state), receipt)) => Ok((state, receipt)),
             Ok((TransactionAnswer::Decision(decision), receipt)) => Ok((state_of(decision), receipt)),
@@ -181,26 +194,26 @@ impl TwoPhase {
                 self.end_look_up(request, Ok(Reply::State { state, receipt }));
             }
             Err(error) if !is_final(&error) => {
-                keep_reason(&mut look_up.last_error, error);
-                look_up.places[place].wait =
-                    self.timers.retry_at(self.now + self.options.pause, Timer::LookUp(request, place));
+                record_retry_reason(&mut look_up.last_error, error);
+                look_up.candidates[index].wait =
+                    self.timers.retry_at(self.now + self.options.pause, Timer::LookUp(request, index));
             }
-            response => self.record_state(request, place, response),
+            response => self.record_state(request, index, response),
         }
     }
 
     /// Records a group's final answer, and ends the lookup with the last one.
-    fn record_state(&mut self, request: RequestId, place: usize, response: StateResponse) {
+    fn record_state(&mut self, request: RequestId, index: usize, response: StateResponse) {
         let Some(look_up) = self.look_ups.get_mut(&request) else { return };
 
         // The current owner of the slot has answered, which can be another group than the planned one.
-        if look_up.slot_at(place).is_some()
+        if look_up.slot_at(index).is_some()
             && let Ok((_, receipt)) = &response
         {
-            look_up.places[place].participant.group = receipt.group;
+            look_up.candidates[index].participant.group = receipt.group;
         }
         let home = look_up.add_reported_home(&response);
-        look_up.places[place].response = Some(response);
+        look_up.candidates[index].response = Some(response);
 
         if let Some(home) = home {
             self.call_candidate(request, home);
@@ -211,7 +224,7 @@ impl TwoPhase {
     }
 
     /// Fails a lookup that has reached its deadline. If the lookup requested an abort, the error is `Unknown`.
-    pub(crate) fn fail_look_up(&mut self, request: RequestId) {
+    pub(crate) fn on_look_up_deadline(&mut self, request: RequestId) {
         let Some(look_up) = self.look_ups.get(&request) else { return };
         let error = match (look_up.settle, look_up.last_error.clone()) {
             (Some(_), _) => {
@@ -230,8 +243,8 @@ impl TwoPhase {
 
     pub(crate) fn drop_look_up(&mut self, request: RequestId) {
         let Some(mut look_up) = self.look_ups.remove(&request) else { return };
-        for (index, place) in look_up.places.iter_mut().enumerate() {
-            place.wait.cancel(Timer::LookUp(request, index), &mut self.timers, &mut self.outbox);
+        for (index, candidate) in look_up.candidates.iter_mut().enumerate() {
+            candidate.wait.cancel(Timer::LookUp(request, index), &mut self.timers, &mut self.outbox);
         }
     }
 }

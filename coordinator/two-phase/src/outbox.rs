@@ -1,7 +1,7 @@
 //! The effects of the current step, and the calls to groups that still need a response.
 
 use crate::contract::{CallId, Effect, Observation, Reply, RequestId};
-use crate::timers::Key;
+use crate::timers::TransactionKey;
 use fulcrum_types::{Mono, Participant, RequestError, TransactionId, TransactionOperation, Verdict};
 use std::collections::BTreeMap;
 
@@ -59,11 +59,11 @@ impl Outbox {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PendingCall {
     /// Collects a participant's vote, or the decision of a one-group transaction.
-    Vote(Key, usize),
+    Vote(TransactionKey, usize),
     /// Asks the home group to look up its decision or to record an abort.
-    Home(Key),
+    Home(TransactionKey),
     /// Resolves transactions at a participant.
-    Resolve(Participant, Vec<(Key, Verdict)>),
+    Resolve(Participant, Vec<(TransactionKey, Verdict)>),
     /// Lets a home group forget transactions. Each entry has its retry deadline.
     Forget(Participant, Vec<(TransactionId, Mono)>),
     /// Tells a participant that the coordinator still works on its transactions.

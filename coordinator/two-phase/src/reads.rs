@@ -4,19 +4,22 @@
 //! the first. It asks every group whether the versions are unchanged and the keys carry no intents. If so, all values
 //! were current at the moment when the second round began.
 //!
-//! If the validation finds an intent, the coordinator looks up the intent's transaction at its home group and resolves
-//! the intent. If that transaction is undecided, the coordinator pauses instead. In both cases, it then repeats the
-//! validation. If a value has changed, a read request starts over, and a commit request is aborted.
+//! If a value has changed, a read request starts over, and a commit request is aborted. If the validation finds an
+//! intent, [`intents`] resolves it and repeats the validation.
+//!
+//! An *intent* is a prepared write of a transaction. A read has one *part* for each group, and `index` selects a part.
+//! A read *starves* if its validation fails too often. It is then aborted, so that its caller can take read locks.
+
+mod intents;
 
 use crate::contract::{CallId, Ending, Observation, Options, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
-use crate::core::{GroupResponse, TwoPhase, is_final, keep_reason, unexpected_response};
+use crate::core::{GroupResponse, TwoPhase, is_final, record_retry_reason, unexpected_response};
 use crate::outbox::{Outbox, PendingCall};
 use crate::timers::{Timer, Timers, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Decision, IntentSeen, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck,
-    Receipt, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation, TransactionState,
-    Validation, Verdict,
+    AbortCause, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt, RequestError,
+    TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
 use std::collections::BTreeSet;
 
@@ -57,6 +60,7 @@ pub(crate) struct FailedCondition {
     pub(crate) participants: usize,
 }
 
+/// The two rounds of a consistent read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Round {
     #[default]
@@ -80,16 +84,18 @@ pub(crate) struct ReadPart {
     /// Whether the group has completed that round.
     pub(crate) is_done: bool,
     pub(crate) wait: Wait,
+    /// Size of `values`.
+    bytes: usize,
+
+    // The intents that block the validation.
     /// Calls in flight to look up and resolve intents on these keys.
     pub(crate) intent_calls: BTreeSet<CallId>,
     /// Whether an intent on these keys belongs to a transaction whose decision is not known yet.
     has_undecided_intent: bool,
     /// The oldest transaction whose intent the last validation found.
-    last_intent: Option<TransactionId>,
-    /// How many validations have found another such transaction. A hot key can have a new intent each time.
-    new_intents: u32,
-    /// Size of `values`.
-    bytes: usize,
+    last_blocker: Option<TransactionId>,
+    /// How often `last_blocker` has become another transaction. A hot key can have a new intent in each validation.
+    blocker_count: u32,
 }
 
 impl MultiGroupRead {
@@ -137,7 +143,7 @@ impl MultiGroupRead {
 
     /// Returns whether one more failed validation of a part reaches the limit.
     fn is_starving(&self, part: usize, options: &Options) -> bool {
-        let failures = self.restarts + self.parts[part].new_intents + 1;
+        let failures = self.restarts + self.parts[part].blocker_count + 1;
         options.failed_validations_max.is_some_and(|limit| failures >= limit)
     }
 
@@ -231,11 +237,11 @@ impl ReadPart {
 impl TwoPhase {
     pub(crate) fn begin_read(&mut self, request: RequestId, read: MultiGroupRead) {
         self.reads.insert(request, read);
-        self.call_all(request);
+        self.call_all_parts(request);
         self.end_round_if_complete(request);
     }
 
-    fn call_all(&mut self, request: RequestId) {
+    fn call_all_parts(&mut self, request: RequestId) {
         let parts = self.reads.get(&request).map_or(0, |read| read.parts.len());
         for part in 0..parts {
             self.call_read(request, part);
@@ -285,7 +291,7 @@ impl TwoPhase {
 
     fn retry_read(&mut self, request: RequestId, index: usize, error: RequestError) {
         let Some(read) = self.reads.get_mut(&request) else { return };
-        keep_reason(&mut read.last_error, error);
+        record_retry_reason(&mut read.last_error, error);
         read.parts[index].wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
     }
 
@@ -308,7 +314,7 @@ impl TwoPhase {
         } else {
             read.validation_began = self.now;
             read.begin_round(Round::Validate);
-            self.call_all(request);
+            self.call_all_parts(request);
         }
     }
 
@@ -336,7 +342,7 @@ impl TwoPhase {
         read.cancel_waits(request, &mut self.timers, &mut self.outbox);
         read.begin_round(Round::Read);
         if read.restarts == 1 {
-            return self.call_all(request);
+            return self.call_all_parts(request);
         }
 
         // The pause keeps reads of frequently written keys from retrying in a tight loop.
@@ -373,7 +379,7 @@ impl TwoPhase {
     }
 
     /// Ends a read at its deadline. No locks need to be released.
-    pub(crate) fn fail_read(&mut self, request: RequestId) {
+    pub(crate) fn on_read_deadline(&mut self, request: RequestId) {
         let Some(read) = self.reads.get(&request) else { return };
         let error = match &read.last_error {
             None | Some(RequestError::Unknown { .. }) => RequestError::DeadlineExceeded,
@@ -382,100 +388,10 @@ impl TwoPhase {
         self.end_read(request, Err(error), Ending::Refused);
     }
 
+    /// Removes a cancelled read without a reply.
     pub(crate) fn drop_read(&mut self, request: RequestId) {
         if let Some(mut read) = self.reads.remove(&request) {
             read.cancel_waits(request, &mut self.timers, &mut self.outbox);
-        }
-    }
-}
-
-/// Intents that block a validation.
-impl TwoPhase {
-    /// Looks up each intent at its home group.
-    fn on_intents(&mut self, request: RequestId, index: usize, intents: Vec<IntentSeen>) {
-        let Some(deadline) = self.deadline_of(request) else { return };
-        let Some(read) = self.reads.get_mut(&request) else { return };
-        let is_starving = read.is_starving(index, &self.options);
-        let part = &mut read.parts[index];
-
-        // Waiting for one transaction counts as one failure, however many validations find it.
-        let oldest = intents.first().map(|intent| intent.id);
-        if let Some(by) = oldest
-            && oldest != part.last_intent
-        {
-            if is_starving {
-                return self.abort_read(request, AbortCause::LockTimeout { by });
-            }
-            part.new_intents += 1;
-        }
-        part.last_intent = oldest;
-
-        // An intent can belong to the validating transaction itself. That transaction has locked every key that it
-        // read in this group, so these reads are valid. A prepare proves less about a range: a key may have been
-        // inserted and deleted before it.
-        if part.range_checks.is_empty() && intents.iter().any(|intent| intent.id == read.id) {
-            part.is_done = true;
-            return self.end_round_if_complete(request);
-        }
-
-        for IntentSeen { id, home } in intents {
-            let operation = TransactionOperation::LookUp(id);
-            let call = self.outbox.call(home, operation, deadline, PendingCall::Intent(request, index, id));
-            part.intent_calls.insert(call);
-        }
-        self.validate_again(request, index);
-    }
-
-    /// Resolves the intent of the transaction `id`, if its home group has returned a decision.
-    pub(crate) fn on_intent_state(
-        &mut self,
-        request: RequestId,
-        index: usize,
-        call: CallId,
-        id: TransactionId,
-        result: GroupResponse,
-    ) {
-        let deadline = self.call_deadline();
-        let Some(read) = self.reads.get_mut(&request) else { return };
-        let part = &mut read.parts[index];
-        part.intent_calls.remove(&call);
-
-        let verdict = match result {
-            Ok((TransactionAnswer::State(state), _)) => verdict_of(state),
-            _ => None,
-        };
-        if let Some(verdict) = verdict {
-            let operation = TransactionOperation::Resolve(vec![Resolution { id, verdict }]);
-            let call =
-                self.outbox.call(part.participant, operation, deadline, PendingCall::ResolveIntent(request, index));
-            part.intent_calls.insert(call);
-        } else {
-            part.has_undecided_intent = true;
-            read.last_error = Some(RequestError::Locked { by: id });
-        }
-        self.validate_again(request, index);
-    }
-
-    pub(crate) fn on_intent_resolved(&mut self, request: RequestId, index: usize, call: CallId) {
-        let Some(read) = self.reads.get_mut(&request) else { return };
-        read.parts[index].intent_calls.remove(&call);
-        self.validate_again(request, index);
-    }
-
-    /// Repeats the validation once all intents are looked up. Pauses first if an intent's transaction is still
-    /// undecided.
-    fn validate_again(&mut self, request: RequestId, index: usize) {
-        let Some(read) = self.reads.get_mut(&request) else { return };
-        let part = &mut read.parts[index];
-        if !part.intent_calls.is_empty() {
-            return;
-        }
-
-        if part.has_undecided_intent {
-            part.has_undecided_intent = false;
-            part.wait = self.timers.retry_at(self.now + self.options.pause, Timer::Read(request, index));
-        } else {
-            self.call_read(request, index);
         }
     }
 }
@@ -498,16 +414,4 @@ fn end_of_failed_condition(
         _ => AbortCause::OutOfTime,
     };
     (Ending::Aborted(cause), Err(RequestError::aborted(id, cause)))
-}
-
-/// Converts the home group's answer to the verdict that resolves an intent. Returns `None` if the transaction is
-/// undecided.
-fn verdict_of(state: TransactionState) -> Option<Verdict> {
-    let abort = |cause| Verdict::Abort { of: None, cause };
-    match state {
-        TransactionState::Decided(Decision::Committed { fingerprint, .. }) => Some(Verdict::Commit(fingerprint)),
-        TransactionState::Decided(Decision::Aborted(cause)) => Some(abort(cause)),
-        TransactionState::Expired => Some(abort(AbortCause::Expired)),
-        TransactionState::Promised { .. } | TransactionState::NotSeen => None,
-    }
 }

@@ -3,11 +3,15 @@
 //! Each `Resolve` call carries many decisions for one group. Several calls per group can be in flight, because waiting
 //! for an earlier call would make the participant hold its locks longer. At the limit of concurrent calls, decisions
 //! are queued for the next call.
+//!
+//! `Resolve` makes a participant apply or discard its prepared writes, and release its locks. The home group keeps a
+//! commit record as long as a participant may still ask for it. `Forget` tells it that all have confirmed. Both calls
+//! only speed this up: without a coordinator, the groups finish a transaction themselves.
 
 use crate::contract::{CallId, Observation, Phase};
 use crate::core::{GroupResponse, TwoPhase};
 use crate::outbox::PendingCall;
-use crate::timers::{Key, Timer};
+use crate::timers::{Timer, TransactionKey};
 use crate::transaction::Stage;
 use fulcrum_types::{
     Mono, Participant, Receipt, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
@@ -24,7 +28,7 @@ const RESOLVES_AT_ONCE: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResolveQueue {
     /// Decisions to send.
-    decisions: BTreeMap<Key, Verdict>,
+    decisions: BTreeMap<TransactionKey, Verdict>,
     /// `Resolve` calls in flight.
     resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
@@ -55,14 +59,14 @@ impl ResolveQueue {
     }
 
     /// Takes the decisions of the next call, if one may be sent now.
-    fn next_batch(&mut self) -> Option<Vec<(Key, Verdict)>> {
+    fn next_batch(&mut self) -> Option<Vec<(TransactionKey, Verdict)>> {
         let may_call = self.resolve_after.is_none() && self.resolving.len() < RESOLVES_AT_ONCE;
         if !may_call || self.decisions.is_empty() {
             return None;
         }
 
         // A call contains each id once. If two transactions share an id, the second one waits for the next call.
-        let mut batch: Vec<(Key, Verdict)> = Vec::new();
+        let mut batch: Vec<(TransactionKey, Verdict)> = Vec::new();
         while let Some(entry) = self.decisions.first_entry() {
             let repeats_id = batch.last().is_some_and(|(key, _)| key.id == entry.key().id);
             if batch.len() == BATCH_MAX || repeats_id {
@@ -76,7 +80,7 @@ impl ResolveQueue {
 
 impl TwoPhase {
     /// Sends a decision to participants.
-    pub(crate) fn send_resolve(&mut self, key: Key, verdict: Verdict, others: BTreeSet<Participant>) {
+    pub(crate) fn send_resolve(&mut self, key: TransactionKey, verdict: Verdict, others: BTreeSet<Participant>) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.verdict = Some(verdict);
         transaction.unresolved.clone_from(&others);
@@ -86,6 +90,7 @@ impl TwoPhase {
         }
     }
 
+    /// Sends the queued decisions of a group, as far as its queue allows calls.
     fn flush_decisions(&mut self, to: Participant) {
         let deadline = self.call_deadline();
         let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
@@ -102,14 +107,14 @@ impl TwoPhase {
             queue.resolve_after = None;
         }
         self.flush_decisions(to);
-        self.drop_idle(to);
+        self.remove_queue_if_idle(to);
     }
 
     pub(crate) fn on_resolve_response(
         &mut self,
         to: Participant,
         call: CallId,
-        batch: &[(Key, Verdict)],
+        batch: &[(TransactionKey, Verdict)],
         result: GroupResponse,
     ) {
         if let Some(queue) = self.resolve_queues.get_mut(&to) {
@@ -125,10 +130,10 @@ impl TwoPhase {
             }
             _ => self.on_resolve_failed(to, batch),
         }
-        self.drop_idle(to);
+        self.remove_queue_if_idle(to);
     }
 
-    fn on_resolve_failed(&mut self, to: Participant, batch: &[(Key, Verdict)]) {
+    fn on_resolve_failed(&mut self, to: Participant, batch: &[(TransactionKey, Verdict)]) {
         let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
 
         // The coordinator may have abandoned some of the transactions meanwhile.
@@ -145,7 +150,7 @@ impl TwoPhase {
         }
     }
 
-    fn on_resolve_confirmed(&mut self, by: Participant, key: Key, verdict: Verdict, receipt: &Receipt) {
+    fn on_resolve_confirmed(&mut self, by: Participant, key: TransactionKey, verdict: Verdict, receipt: &Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if !transaction.awaits_resolve(by, verdict) {
             return;
@@ -156,12 +161,12 @@ impl TwoPhase {
         // newer than the prepare, so it also proves the participant's writes to the client.
         transaction.receipts.entry(by).or_insert_with(|| receipt.clone());
         self.answer_callers(key);
-        self.end_if_done(key);
+        self.remove_if_resolved(key);
     }
 
     /// Ends a transaction once the home group has decided and all other participants have confirmed that they applied
     /// the decision.
-    pub(crate) fn end_if_done(&mut self, key: Key) {
+    pub(crate) fn remove_if_resolved(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         if transaction.stage != Stage::Resolving || !transaction.unresolved.is_empty() {
             return;
@@ -174,14 +179,14 @@ impl TwoPhase {
 
         let home = transaction.plan.home;
         let may_forget = transaction.may_forget;
-        self.remove(key);
+        self.remove_transaction(key);
         if may_forget {
             self.queue_forget(home, key.id);
         }
     }
 
-    /// Removes a transaction with its calls and timers.
-    pub(crate) fn remove(&mut self, key: Key) {
+    /// Removes a transaction with its calls and timers. Its remaining callers receive `Unknown`.
+    pub(crate) fn remove_transaction(&mut self, key: TransactionKey) {
         self.stop_voting(key);
         let Some(mut transaction) = self.transactions.remove(&key) else { return };
 
@@ -203,14 +208,14 @@ impl TwoPhase {
 
     /// Stops tracking a transaction after [`Options::linger`](crate::Options::linger). The groups finish the
     /// transaction themselves.
-    pub(crate) fn abandon(&mut self, key: Key) {
+    pub(crate) fn abandon(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         let unresolved = match transaction.stage {
             Stage::Resolving => transaction.unresolved.len(),
             _ => transaction.plan.parts.len(),
         };
         self.outbox.observe(Observation::TransactionAbandoned { id: key.id, unresolved });
-        self.remove(key);
+        self.remove_transaction(key);
     }
 
     /// Queues a commit that all participants have resolved, so that the home group can forget it.
@@ -221,19 +226,20 @@ impl TwoPhase {
             queue.forgets.insert(id, until);
         }
         if queue.forgets.len() >= self.options.forget_batch {
-            self.forget(home);
+            self.send_forget(home);
         }
     }
 
-    pub(crate) fn forget_all(&mut self) {
+    pub(crate) fn send_all_forgets(&mut self) {
         let waiting = self.resolve_queues.iter().filter(|(_, queue)| !queue.forgets.is_empty());
         let homes: Vec<_> = waiting.map(|(home, _)| *home).collect();
         for home in homes {
-            self.forget(home);
+            self.send_forget(home);
         }
     }
 
-    fn forget(&mut self, home: Participant) {
+    /// Sends the next batch of `Forget` to a home group, unless one is in flight.
+    fn send_forget(&mut self, home: Participant) {
         let deadline = self.call_deadline();
         let Some(queue) = self.resolve_queues.get_mut(&home) else { return };
         if queue.forgetting.is_some() {
@@ -264,10 +270,10 @@ impl TwoPhase {
         if !matches!(result, Ok((TransactionAnswer::Done, _))) {
             queue.forgets.extend(batch.into_iter().filter(|(_, until)| *until > now));
         }
-        self.drop_idle(home);
+        self.remove_queue_if_idle(home);
     }
 
-    fn drop_idle(&mut self, group: Participant) {
+    fn remove_queue_if_idle(&mut self, group: Participant) {
         if self.resolve_queues.get(&group).is_some_and(ResolveQueue::is_idle) {
             self.resolve_queues.remove(&group);
         }

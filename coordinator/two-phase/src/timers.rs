@@ -1,4 +1,6 @@
 //! The queue of timers, ordered by time. They fire at ticks.
+//!
+//! A timer is identified by its time and its purpose. Its owner remembers that time, often in a [`Wait`], to clear it.
 
 use crate::contract::{CallId, RequestId};
 use crate::outbox::Outbox;
@@ -9,24 +11,24 @@ use std::collections::BTreeSet;
 /// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
 /// already committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
+pub(crate) struct TransactionKey {
     pub(crate) id: TransactionId,
     pub(crate) fingerprint: Fingerprint,
 }
 
-/// The purpose of a timer.
+/// The purpose of a timer. A `usize` is the index of a part, or of a candidate in a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
     /// A request reaches its deadline.
     Deadline(RequestId),
     /// The time to collect votes ends.
-    Votes(Key),
+    Votes(TransactionKey),
     /// Repeats the call for a vote.
-    Vote(Key, usize),
+    Vote(TransactionKey, usize),
     /// Repeats the call to the home group.
-    Home(Key),
+    Home(TransactionKey),
     /// Stops tracking a transaction. The groups finish the transaction themselves.
-    Abandon(Key),
+    Abandon(TransactionKey),
     /// Sends decisions to a group again.
     Resolve(Participant),
     /// Repeats a read or a validation.

@@ -1,4 +1,17 @@
 //! The state of a transaction that is being committed.
+//!
+//! A transaction has one *part* for each participating group. The *home group* votes last, and its vote is the
+//! decision. The usual changes of the [`Stage`] are:
+//!
+//! | from | event | to |
+//! | --- | --- | --- |
+//! | `Preparing` | all other participants have voted yes | `Deciding` |
+//! | `Preparing` | another participant has voted no | `Aborting` |
+//! | `Preparing`, `Deciding` | a vote has timed out, or has failed with a final error | `Aborting` |
+//! | `Preparing`, `Deciding` | a response suggests that a decision already exists | `Finding` |
+//! | any | the home group has reported the decision | `Resolving` |
+//!
+//! This file derives calls and responses from the state. `votes`, `home` and `resolve` change it.
 
 use crate::contract::{Plan, PlannedPart, Reply, RequestId, Shape};
 use crate::timers::Wait;
@@ -13,19 +26,29 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Transaction {
     /// The transaction's plan. The coordinator frees the reads, conditions and writes in it when vote collection ends.
     pub(crate) plan: Plan,
+    /// Whether the plan has a single part, so that the vote of its group is the decision.
     one_group: bool,
     pub(crate) began: Mono,
+    pub(crate) stage: Stage,
+    /// When the current stage began.
+    pub(crate) stage_began: Mono,
+
+    // The clients.
     /// Requests that wait for the outcome.
     pub(crate) callers: BTreeSet<RequestId>,
     /// Whether a second request has joined. Its caller may have planned with another cluster map.
     pub(crate) has_second_caller: bool,
+    /// Whether `Observation::Ended` was emitted for this transaction. Also set if the waiting requests were handed to a
+    /// read validation, which emits the observation instead.
+    pub(crate) is_end_reported: bool,
+
+    // The votes.
     /// When the collection of votes ends.
     pub(crate) votes_until: Mono,
     /// The votes, one for each part of the plan.
     pub(crate) votes: Vec<VoteState>,
-    pub(crate) stage: Stage,
-    /// When the current stage began.
-    pub(crate) stage_began: Mono,
+
+    // The decision.
     /// The call in flight to the home group, or the time of its next retry.
     pub(crate) home_wait: Wait,
     /// Proof that this attempt can no longer commit, if there is any.
@@ -36,6 +59,8 @@ pub(crate) struct Transaction {
     pub(crate) receipts: BTreeMap<Participant, Receipt>,
     /// Replication rounds that the response has waited for.
     pub(crate) rounds: u32,
+
+    // The notification of the participants.
     /// The decision to send to the participants. `unresolved` lists the participants that have not confirmed it.
     pub(crate) verdict: Option<Verdict>,
     pub(crate) unresolved: BTreeSet<Participant>,
@@ -43,9 +68,6 @@ pub(crate) struct Transaction {
     pub(crate) may_forget: bool,
     /// When the coordinator abandons the transaction and lets its groups finish it.
     pub(crate) abandon_at: Option<Mono>,
-    /// Whether `Observation::Ended` was emitted for this transaction. Also set if the waiting requests were handed to a
-    /// read validation, which emits the observation instead.
-    pub(crate) is_end_reported: bool,
 }
 
 /// The state of one participant's vote.
@@ -267,13 +289,13 @@ impl Transaction {
 
     /// Returns the transaction's reads outside `group`. If that group has found a failed condition or an impossible
     /// increment, these reads still need validation, because the group checked only its own.
-    pub(crate) fn reads_beside(&self, group: GroupId) -> Vec<PlannedPart> {
+    pub(crate) fn reads_outside(&self, group: GroupId) -> Vec<PlannedPart> {
         let others = self.plan.parts.iter().filter(|planned| planned.participant.group != group);
         others.filter(|planned| !planned.part.reads.is_empty() || !planned.part.ranges.is_empty()).cloned().collect()
     }
 
     /// Returns the abort cause to use when the home group holds another transaction with the same id.
-    pub(crate) fn refused_by_home(&self) -> AbortCause {
+    pub(crate) fn id_conflict_cause(&self) -> AbortCause {
         AbortCause::NotPrepared { group: self.plan.home.group }
     }
 
@@ -284,7 +306,7 @@ impl Transaction {
 
     /// Returns the abort cause when the time for votes runs out. The cause names the first participant without a yes
     /// vote. It names the home group only if all other participants voted yes, because the home group votes last.
-    pub(crate) fn missing_vote(&self) -> AbortCause {
+    pub(crate) fn vote_timeout_cause(&self) -> AbortCause {
         let is_home = |planned: &PlannedPart| planned.participant == self.plan.home;
         let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, vote_state)| vote_state.yes.is_none());
         match missing.min_by_key(|(planned, _)| is_home(planned)) {

@@ -1,13 +1,24 @@
 //! The first phase: collects the votes of all participants. The home group votes last.
 //!
-//! `docs/design/transactions.md` has a table of the votes and their effects. A one-group transaction has no second
-//! phase: the group's vote is the decision.
+//! The home group is the participant that records the decision. A `part` is the index of a participant in the plan.
+//!
+//! | response to a prepare | reaction |
+//! | --- | --- |
+//! | `Prepared` (yes) | once all others have voted yes, ask the home group to commit |
+//! | `Refused` (no) | announce the abort at once |
+//! | `Decided` | announce that decision |
+//! | `Resolved`, or the transaction is too old | look up the decision in the home group |
+//! | a transient error | repeat the prepare |
+//! | a final error, or no vote in time | ask the home group to record an abort |
+//!
+//! A one-group transaction has no second phase: the group's vote is the decision. The *callers* of a transaction are
+//! the client requests that wait for it. There can be several, because clients retry.
 
 use crate::contract::{Ending, Observation, Phase, Plan, PlannedPart, RequestId};
-use crate::core::{GroupResponse, Subject, TwoPhase, is_final, keep_reason, unexpected_response};
+use crate::core::{GroupResponse, Subject, TwoPhase, is_final, record_retry_reason, unexpected_response};
 use crate::outbox::PendingCall;
 use crate::reads::{FailedCondition, MultiGroupRead};
-use crate::timers::{Key, Timer, Wait};
+use crate::timers::{Timer, TransactionKey, Wait};
 use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction, abort_response};
 use fulcrum_types::{AbortCause, Mono, Receipt, RequestError, TransactionAnswer, Verdict, Version, Vote};
 
@@ -37,6 +48,7 @@ impl TwoPhase {
     /// [`Options::prepare_max`](crate::Options::prepare_max), because prepared participants hold locks. A one-group
     /// transaction holds no locks, so only the client's deadline limits it.
     fn votes_until(&self, plan: &Plan, deadline: Mono) -> Mono {
+        // Reserve time for the decision, but leave at least half of the time for the votes.
         let half = self.now + deadline.since(self.now) / 2;
         let until = half.max(deadline - self.options.decide_reserve);
         if plan.parts.len() == 1 {
@@ -45,7 +57,8 @@ impl TwoPhase {
         until.min(self.now + self.options.prepare_max)
     }
 
-    fn join(&mut self, key: Key, request: RequestId, deadline: Mono) {
+    /// Adds a repeated request to the callers of a transaction in flight.
+    fn join(&mut self, key: TransactionKey, request: RequestId, deadline: Mono) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.insert(request);
         transaction.has_second_caller = true;
@@ -70,7 +83,8 @@ impl TwoPhase {
         self.answer_callers(key);
     }
 
-    pub(crate) fn request_vote(&mut self, key: Key, part: usize) {
+    /// Asks one participant to prepare its part.
+    pub(crate) fn request_vote(&mut self, key: TransactionKey, part: usize) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Some((to, operation)) = transaction.vote_operation(part) else { return };
         let deadline = transaction.votes_until;
@@ -78,8 +92,8 @@ impl TwoPhase {
         transaction.votes[part].wait = Wait::Answer(call);
     }
 
-    /// Stops the collection of votes.
-    pub(crate) fn stop_voting(&mut self, key: Key) {
+    /// Cancels the calls and timers for votes, and frees the reads, conditions and writes of the plan.
+    pub(crate) fn stop_voting(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         self.timers.clear(transaction.votes_until, Timer::Votes(key));
         transaction.drop_parts();
@@ -88,7 +102,7 @@ impl TwoPhase {
         }
     }
 
-    pub(crate) fn on_vote_response(&mut self, key: Key, part: usize, result: GroupResponse) {
+    pub(crate) fn on_vote_response(&mut self, key: TransactionKey, part: usize, result: GroupResponse) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.votes[part].wait = Wait::Nothing;
         match result {
@@ -98,7 +112,7 @@ impl TwoPhase {
         }
     }
 
-    fn count_vote(&mut self, key: Key, part: usize, vote: Vote, receipt: Receipt) {
+    fn count_vote(&mut self, key: TransactionKey, part: usize, vote: Vote, receipt: Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let participant = transaction.plan.parts[part].participant;
         let must_decide = transaction.is_of_one_group() || participant == transaction.plan.home;
@@ -120,24 +134,24 @@ impl TwoPhase {
         }
     }
 
-    fn on_yes_vote(&mut self, key: Key, part: usize, version: Version) {
+    fn on_yes_vote(&mut self, key: TransactionKey, part: usize, version: Version) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.votes[part].yes = Some(version);
         if transaction.has_all_votes() {
             let took = self.now.since(transaction.began);
             self.outbox.observe(Observation::Passed { phase: Phase::Prepare, took });
-            self.decide(key);
+            self.request_commit(key);
         }
     }
 
     /// Handles a participant's durable no vote. The transaction is certainly aborted, because no coordinator can
     /// collect a yes from every participant.
-    fn on_no_vote(&mut self, key: Key, part: usize, mut cause: AbortCause, receipt: Receipt) {
+    fn on_no_vote(&mut self, key: TransactionKey, part: usize, mut cause: AbortCause, receipt: Receipt) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         let voter = transaction.plan.parts[part].participant;
         let is_home = voter == transaction.plan.home;
         let group = voter.group;
-        let unchecked_reads = if cause.is_caused_by_values() { transaction.reads_beside(group) } else { Vec::new() };
+        let unchecked_reads = if cause.is_caused_by_values() { transaction.reads_outside(group) } else { Vec::new() };
         self.stop_voting(key);
 
         // A client must not see a failed condition before the reads are validated. A later lookup may return the
@@ -159,17 +173,17 @@ impl TwoPhase {
 
         // The home group still needs a record, for lookups.
         if is_home {
-            self.enter(key, Stage::Resolving);
+            self.enter_stage(key, Stage::Resolving);
         } else {
-            self.enter(key, Stage::Aborting { cause, error: None });
+            self.enter_stage(key, Stage::Aborting { cause, error: None });
             self.call_home(key);
         }
-        self.end_if_done(key);
+        self.remove_if_resolved(key);
     }
 
     /// Validates the reads in other groups after a condition failed. The failed condition is the outcome only if all
     /// reads were valid at that moment. The transaction is aborted at once, but its callers wait for the validation.
-    fn validate_reads(&mut self, key: Key, cause: AbortCause, receipt: &Receipt, reads: Vec<PlannedPart>) {
+    fn validate_reads(&mut self, key: TransactionKey, cause: AbortCause, receipt: &Receipt, reads: Vec<PlannedPart>) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let reply = abort_response(key.id, cause, receipt);
         let participants = transaction.plan.parts.len();
@@ -188,7 +202,7 @@ impl TwoPhase {
     }
 
     /// Handles a call that has returned an error instead of a vote.
-    fn on_vote_error(&mut self, key: Key, part: usize, error: RequestError) {
+    fn on_vote_error(&mut self, key: TransactionKey, part: usize, error: RequestError) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let cause = transaction.not_prepared(part);
         let is_certainly_unapplied = transaction.is_of_one_group() && !transaction.votes[part].may_have_prepared;
@@ -197,11 +211,11 @@ impl TwoPhase {
         if has_moved && is_certainly_unapplied {
             // The caller plans the commit again, so it has not ended.
             transaction.is_end_reported = true;
-            return self.refuse(key, error);
+            return self.end_with_error(key, error);
         }
-        // Do not wait for a moving slot while holding locks. The seal may wait for a transaction that needs them.
+        // Do not wait for a moving slot while holding locks. The move may wait for a transaction that needs them.
         if has_moved || (error == RequestError::SlotMoving && transaction.holds_locks()) {
-            return self.abort(key, cause, None);
+            return self.request_abort(key, cause, None);
         }
 
         // A retry cannot help with these errors.
@@ -209,14 +223,25 @@ impl TwoPhase {
             return self.look_up_decision(key, LookUpCause::Expired(part));
         }
         if is_final(&error) {
-            return if is_certainly_unapplied { self.refuse(key, error) } else { self.abort(key, cause, Some(error)) };
+            return if is_certainly_unapplied {
+                self.end_with_error(key, error)
+            } else {
+                self.request_abort(key, cause, Some(error))
+            };
         }
 
-        // A call that has already waited for a lock or a moving slot needs no pause before its retry.
+        self.retry_vote(key, part, error);
+    }
+
+    /// Repeats a prepare after a transient error.
+    fn retry_vote(&mut self, key: TransactionKey, part: usize, error: RequestError) {
+        let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let vote_state = &mut transaction.votes[part];
         vote_state.may_have_prepared |= matches!(error, RequestError::Unknown { .. });
+
+        // A call that has already waited for a lock or a moving slot needs no pause before its retry.
         let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
-        keep_reason(&mut vote_state.last_error, error);
+        record_retry_reason(&mut vote_state.last_error, error);
         if has_waited {
             self.request_vote(key, part);
         } else {
@@ -224,27 +249,27 @@ impl TwoPhase {
         }
     }
 
-    pub(crate) fn on_vote_timeout(&mut self, key: Key) {
+    pub(crate) fn on_vote_timeout(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         if !transaction.collects_votes() {
             return;
         }
-        let cause = transaction.missing_vote();
-        self.abort(key, cause, None);
+        let cause = transaction.vote_timeout_cause();
+        self.request_abort(key, cause, None);
     }
 
     /// Ends a transaction with an error. No participant needs to be notified.
-    pub(crate) fn refuse(&mut self, key: Key, error: RequestError) {
+    pub(crate) fn end_with_error(&mut self, key: TransactionKey, error: RequestError) {
         if let Some(transaction) = self.transactions.get_mut(&key) {
             transaction.outcome = Some(Outcome::Rejected(error));
             self.answer_callers(key);
-            self.remove(key);
+            self.remove_transaction(key);
         }
     }
 
     /// Sends the outcome to all waiting client requests. Does nothing while the outcome or a required receipt is
     /// missing.
-    pub(crate) fn answer_callers(&mut self, key: Key) {
+    pub(crate) fn answer_callers(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let Some(result) = transaction.response() else { return };
         let how = match &transaction.outcome {
@@ -264,7 +289,7 @@ impl TwoPhase {
     }
 
     /// Answers a caller after its deadline passed without a known outcome.
-    pub(crate) fn on_caller_deadline(&mut self, key: Key, request: RequestId) {
+    pub(crate) fn on_caller_deadline(&mut self, key: TransactionKey, request: RequestId) {
         let reason = "the deadline passed before the home group confirmed the outcome".into();
         self.reply(request, Err(RequestError::Unknown { reason }));
         self.remove_caller(key, request, Ending::Unknown);
@@ -273,7 +298,7 @@ impl TwoPhase {
     /// Handles a caller that stopped waiting. When no caller is left, the coordinator aborts the transaction, unless it
     /// already asked the home group to commit. In both cases, it keeps tracking the transaction for at most
     /// [`Options::linger`](crate::Options::linger).
-    pub(crate) fn remove_caller(&mut self, key: Key, request: RequestId, how: Ending) {
+    pub(crate) fn remove_caller(&mut self, key: TransactionKey, request: RequestId, how: Ending) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.remove(&request);
         if !transaction.callers.is_empty() {
@@ -286,15 +311,15 @@ impl TwoPhase {
             // The `Transact` call in flight may still commit this one-group transaction. The transaction holds no locks
             // and has no participants to notify, so the coordinator just stops tracking it.
             Stage::Preparing if transaction.is_of_one_group() => {
-                self.remove(key);
+                self.remove_transaction(key);
             }
-            Stage::Preparing => self.abort(key, AbortCause::Client, None),
+            Stage::Preparing => self.request_abort(key, AbortCause::Client, None),
             _ => {}
         }
     }
 
     /// Limits how long the coordinator keeps a transaction without callers, and reports its end once.
-    fn on_last_caller_gone(&mut self, key: Key, how: Ending) {
+    fn on_last_caller_gone(&mut self, key: TransactionKey, how: Ending) {
         let abandon_at = self.now + self.options.linger;
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if transaction.abandon_at.is_none() {

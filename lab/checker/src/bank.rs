@@ -15,6 +15,11 @@
 //! This check is weaker than [`serializability`](crate::serializability), because it does not verify the order of
 //! transfers. If two transfers were open during a statement, the statement may include the later one without the
 //! earlier one. The check has no false positives. Its advantage is that it sees balances as an application does.
+//!
+//! For example, A and B open with 100 each, and a transfer of 10 from A to B is open. A statement may show 100 and 100,
+//! or 90 and 110. After a statement has shown 90 and 110, the transfer is *settled*: later statements must include it.
+//!
+//! A `place` is the index of an operation in the [`Ledger`]. Messages show it as `#place`.
 
 mod choice;
 mod ledger;
@@ -38,12 +43,12 @@ const SMALL_BUDGET: u64 = 1_000;
 /// statement.
 const UNDECIDED_MAX: usize = 10;
 /// Maximum number of transfers that are tested as the cause of a violation. The newest are tested first.
-const SUSPECTS: usize = 500;
+const SUSPECTS_MAX: usize = 500;
 /// Maximum number of violations that the report explains. The limit is needed because one lost transfer makes every
 /// later statement a violation.
-const EXPLAINED: usize = 10;
+const EXPLAINED_MAX: usize = 10;
 /// Maximum number of accounts named in an explanation.
-const NAMED: usize = 4;
+const NAMED_ACCOUNTS_MAX: usize = 4;
 
 /// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
@@ -69,16 +74,17 @@ pub struct Report {
 /// Checks every statement.
 #[must_use]
 pub fn check(ledger: &Ledger) -> Report {
-    let mut judge = Judge::new(ledger);
+    let mut checker = StatementChecker::new(ledger);
     for (place, operation) in ledger.operations().iter().enumerate() {
         if let (Call::Statement { balances }, Some(end)) = (&operation.call, operation.returned) {
-            judge.statement(place, operation.invoked, end, balances);
+            checker.check_statement(place, operation.invoked, end, balances);
         }
     }
-    judge.report
+    checker.report
 }
 
-struct Judge<'a> {
+/// Checks the statements in the order of their start times.
+struct StatementChecker<'a> {
     ledger: &'a Ledger,
     /// The balances after all settled transfers. A transfer is settled if it is known to have been applied before the
     /// current statement (a read of all balances) began.
@@ -94,9 +100,9 @@ struct Judge<'a> {
     report: Report,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> StatementChecker<'a> {
     fn new(ledger: &'a Ledger) -> Self {
-        let mut judge = Judge {
+        let mut checker = StatementChecker {
             ledger,
             settled: ledger.accounts().iter().map(|a| i128::from(a.opening)).collect(),
             open: BTreeMap::new(),
@@ -110,24 +116,25 @@ impl<'a> Judge<'a> {
                 continue;
             };
             if outcome == TransactionOutcome::Committed {
-                judge.report.transfers += 1;
-                judge.applied_by.extend(operation.returned.map(|end| Reverse((end, place))));
+                checker.report.transfers += 1;
+                checker.applied_by.extend(operation.returned.map(|end| Reverse((end, place))));
             }
             // A transfer from an account to itself changes nothing.
             if outcome != TransactionOutcome::Failed && transfer.from != transfer.to {
-                judge.open.insert((operation.invoked, place), transfer);
+                checker.open.insert((operation.invoked, place), transfer);
             }
         }
-        judge
+        checker
     }
 
-    fn statement(&mut self, place: usize, begin: u64, end: u64, balances: &[Option<i64>]) {
+    fn check_statement(&mut self, place: usize, begin: u64, end: u64, balances: &[Option<i64>]) {
         self.report.statements += 1;
-        self.settle(begin);
-        if let Some(why) = self.incomplete(balances) {
-            return self.violation("missing account", vec![place], format!("statement #{place} {why}"));
+        self.settle_before(begin);
+        if let Some(why) = self.describe_missing_balance(balances) {
+            return self.add_violation("missing account", vec![place], format!("statement #{place} {why}"));
         }
 
+        // The transfers that were open during the statement must explain its difference from the settled balances.
         let seen = balances.iter().flatten().map(|balance| i128::from(*balance));
         let difference: Vec<i128> = seen.zip(&self.settled).map(|(seen, settled)| seen - settled).collect();
         let (places, moves): (Vec<usize>, Vec<Move>) =
@@ -137,8 +144,8 @@ impl<'a> Judge<'a> {
         // If many statements were undecided, the full budget would probably be wasted on the next one too.
         let budget = if self.report.undecided.len() < UNDECIDED_MAX { BUDGET } else { SMALL_BUDGET };
         match choose(&difference, &moves, budget) {
-            Choice::Subset(chosen) => self.learn(end, &difference, &places, &moves, &chosen),
-            Choice::Impossible => self.unexplained(place, &difference, &moves),
+            Choice::Subset(chosen) => self.record_required_transfers(end, &difference, &places, &moves, &chosen),
+            Choice::Impossible => self.report_unexplained(place, &difference, &moves),
             Choice::Undecided => self.report.undecided.push(format!(
                 "statement #{place}: cannot verify the balances within {budget} search steps; they may or may not \
                  include each of {} transfers",
@@ -148,7 +155,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Applies all transfers that are known to have happened before `begin`.
-    fn settle(&mut self, begin: u64) {
+    fn settle_before(&mut self, begin: u64) {
         while let Some(&Reverse((when, place))) = self.applied_by.peek() {
             if when >= begin {
                 break;
@@ -164,7 +171,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn incomplete(&self, balances: &[Option<i64>]) -> Option<String> {
+    fn describe_missing_balance(&self, balances: &[Option<i64>]) -> Option<String> {
         let accounts = self.ledger.accounts().len();
         if balances.len() != accounts {
             return Some(format!("shows {} of {accounts} accounts", balances.len()));
@@ -173,27 +180,40 @@ impl<'a> Judge<'a> {
         Some(format!("shows no balance of {}", self.ledger.name(missing)))
     }
 
-    /// Finds the open transfers that the balances of a statement must include. Records each of these transfers as
-    /// applied by `end`, the time at which the statement ended.
-    fn learn(&mut self, end: u64, difference: &[i128], places: &[usize], moves: &[Move], chosen: &[usize]) {
-        for &n in chosen {
-            let others: Vec<Move> =
-                moves.iter().enumerate().filter(|(m, _)| *m != n).map(|(_, transfer)| *transfer).collect();
+    /// Finds the open transfers without which the statement has no explanation, and records them as applied by its
+    /// `end`. `places` and `moves` are parallel lists of the open transfers. `chosen` has the indices of one
+    /// explanation.
+    fn record_required_transfers(
+        &mut self,
+        end: u64,
+        difference: &[i128],
+        places: &[usize],
+        moves: &[Move],
+        chosen: &[usize],
+    ) {
+        for &candidate in chosen {
+            let others: Vec<Move> = moves
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| *index != candidate)
+                .map(|(_, transfer)| *transfer)
+                .collect();
             if choose(difference, &others, SMALL_BUDGET) != Choice::Impossible {
                 continue;
             }
 
-            self.applied_by.push(Reverse((end, places[n])));
-            let is_unknown = self.ledger.operations()[places[n]].returned.is_none();
+            self.applied_by.push(Reverse((end, places[candidate])));
+            let is_unknown = self.ledger.operations()[places[candidate]].returned.is_none();
             if is_unknown {
-                self.observed_unknown.insert(places[n]);
+                self.observed_unknown.insert(places[candidate]);
                 self.report.observed_unknown = self.observed_unknown.len();
             }
         }
     }
 
-    fn unexplained(&mut self, place: usize, difference: &[i128], moves: &[Move]) {
-        if self.report.violations.len() >= EXPLAINED {
+    /// Reports a statement that no subset of the open transfers explains, with the probable cause.
+    fn report_unexplained(&mut self, place: usize, difference: &[i128], moves: &[Move]) {
+        if self.report.violations.len() >= EXPLAINED_MAX {
             self.report.more += 1;
             return;
         }
@@ -201,9 +221,9 @@ impl<'a> Judge<'a> {
         let off = difference.iter().enumerate().filter(|(_, off)| **off != 0);
         let mut named: Vec<String> = off.map(|(a, off)| format!("{} by {off:+}", self.ledger.name(a))).collect();
         let accounts = named.len();
-        named.truncate(NAMED);
-        if accounts > NAMED {
-            named.push(format!("{} more", accounts - NAMED));
+        named.truncate(NAMED_ACCOUNTS_MAX);
+        if accounts > NAMED_ACCOUNTS_MAX {
+            named.push(format!("{} more", accounts - NAMED_ACCOUNTS_MAX));
         }
 
         let total: i128 = difference.iter().sum();
@@ -214,77 +234,136 @@ impl<'a> Judge<'a> {
             moves.len()
         );
 
-        match self.culprit(place, difference, moves) {
-            Some((property, culprit, what)) => {
-                let why = format!("statement #{place} looks as if transfer #{culprit} was {what}: {facts}");
-                self.violation(property, vec![place, culprit], why);
+        match self.find_faulty_transfer(place, difference, moves) {
+            Some((culprit, PossibleError { property, description, .. })) => {
+                let why = format!("statement #{place} looks as if transfer #{culprit} was {description}: {facts}");
+                self.add_violation(property, vec![place, culprit], why);
             }
-            None if total != 0 => self.violation("wrong total", vec![place], format!("statement #{place}: {facts}")),
-            None => self.violation("unexplained balances", vec![place], format!("statement #{place}: {facts}")),
+            None if total != 0 => {
+                self.add_violation("wrong total", vec![place], format!("statement #{place}: {facts}"))
+            }
+            None => self.add_violation("unexplained balances", vec![place], format!("statement #{place}: {facts}")),
         }
     }
 
     /// Searches for one transfer whose incorrect execution would explain the statement.
-    fn culprit(
+    fn find_faulty_transfer(
         &self,
-        place: usize,
+        statement: usize,
         difference: &[i128],
         moves: &[Move],
-    ) -> Option<(&'static str, usize, &'static str)> {
+    ) -> Option<(usize, PossibleError)> {
         let operations = self.ledger.operations();
-        let end = operations[place].returned;
-        let newest_first = operations.iter().enumerate().rev().filter(|(_, o)| Some(o.invoked) <= end);
-        let transfers =
-            newest_first.filter_map(|(place, o)| as_transfer(o).map(|(transfer, outcome)| (place, transfer, outcome)));
-        let suspects = transfers.filter(|(_, transfer, _)| transfer.from != transfer.to).take(SUSPECTS);
+        let statement_end = operations[statement].returned?;
+        let suspects = operations
+            .iter()
+            .enumerate()
+            .rev()
+            .filter(|(_, operation)| operation.invoked <= statement_end)
+            .filter_map(|(place, operation)| Some((place, as_transfer(operation)?)))
+            .filter(|(_, (transfer, _))| transfer.from != transfer.to)
+            .take(SUSPECTS_MAX);
 
-        for (suspect, transfer, outcome) in suspects {
-            let is_open = self.open.contains_key(&(operations[suspect].invoked, suspect));
-            for &(property, what, source, destination) in possible_errors(is_open, outcome) {
-                let mut otherwise = difference.to_vec();
-                otherwise[transfer.from] -= source * transfer.amount;
-                otherwise[transfer.to] -= destination * transfer.amount;
-                if matches!(choose(&otherwise, moves, SMALL_BUDGET), Choice::Subset(_)) {
-                    return Some((property, suspect, what));
+        for (suspect, (transfer, outcome)) in suspects {
+            // Undo each possible error, and test whether the open transfers then explain the balances.
+            for error in self.possible_errors(suspect, outcome) {
+                let mut corrected = difference.to_vec();
+                corrected[transfer.from] -= error.source * transfer.amount;
+                corrected[transfer.to] -= error.destination * transfer.amount;
+                if matches!(choose(&corrected, moves, SMALL_BUDGET), Choice::Subset(_)) {
+                    return Some((suspect, *error));
                 }
             }
         }
         None
     }
 
-    fn violation(&mut self, property: &'static str, places: Vec<usize>, why: String) {
-        if self.report.violations.len() < EXPLAINED {
-            self.report.violations.push(Violation::new(property, places, why))
+    fn possible_errors(&self, place: usize, outcome: TransactionOutcome) -> &'static [PossibleError] {
+        let invoked = self.ledger.operations()[place].invoked;
+        if outcome == TransactionOutcome::Failed {
+            FAILED_TRANSFER_ERRORS
+        } else if self.open.contains_key(&(invoked, place)) {
+            OPEN_TRANSFER_ERRORS
         } else {
-            self.report.more += 1
+            SETTLED_TRANSFER_ERRORS
+        }
+    }
+
+    fn add_violation(&mut self, property: &'static str, places: Vec<usize>, why: String) {
+        if self.report.violations.len() < EXPLAINED_MAX {
+            self.report.violations.push(Violation::new(property, places, why));
+        } else {
+            self.report.more += 1;
         }
     }
 }
 
-/// One way in which a transfer can be executed incorrectly. The fields are the violated property, a description, and
-/// the resulting errors in the source and destination balances. The errors are multiples of the transfer's amount.
-type PossibleError = (&'static str, &'static str, i128, i128);
-
-const fn possible_errors(is_open: bool, outcome: TransactionOutcome) -> &'static [PossibleError] {
-    match (is_open, outcome) {
-        (_, TransactionOutcome::Failed) => &[
-            ("failed transfer applied", "applied, although it failed", -1, 1),
-            ("partial transfer", "partly applied, although it failed", -1, 0),
-            ("partial transfer", "partly applied, although it failed", 0, 1),
-        ],
-        (true, _) => &[
-            ("repeated transfer", "applied twice", -2, 2),
-            ("partial transfer", "applied only to the source account", -1, 0),
-            ("partial transfer", "applied only to the destination account", 0, 1),
-        ],
-        (false, _) => &[
-            ("lost transfer", "lost", 1, -1),
-            ("repeated transfer", "applied twice", -1, 1),
-            ("partial transfer", "applied only to the destination account", 1, 0),
-            ("partial transfer", "applied only to the source account", 0, -1),
-        ],
-    }
+/// One way in which a transfer can be executed incorrectly.
+#[derive(Clone, Copy)]
+struct PossibleError {
+    property: &'static str,
+    /// Completes the sentence "the transfer was ...".
+    description: &'static str,
+    /// How far the source account then deviates from its settled balance, in multiples of the transfer's amount.
+    source: i128,
+    /// The same for the destination account.
+    destination: i128,
 }
+
+const FAILED_TRANSFER_ERRORS: &[PossibleError] = &[
+    PossibleError {
+        property: "failed transfer applied",
+        description: "applied, although it failed",
+        source: -1,
+        destination: 1,
+    },
+    PossibleError {
+        property: "partial transfer",
+        description: "partly applied, although it failed",
+        source: -1,
+        destination: 0,
+    },
+    PossibleError {
+        property: "partial transfer",
+        description: "partly applied, although it failed",
+        source: 0,
+        destination: 1,
+    },
+];
+
+const OPEN_TRANSFER_ERRORS: &[PossibleError] = &[
+    PossibleError { property: "repeated transfer", description: "applied twice", source: -2, destination: 2 },
+    PossibleError {
+        property: "partial transfer",
+        description: "applied only to the source account",
+        source: -1,
+        destination: 0,
+    },
+    PossibleError {
+        property: "partial transfer",
+        description: "applied only to the destination account",
+        source: 0,
+        destination: 1,
+    },
+];
+
+/// The settled balances already include these transfers once.
+const SETTLED_TRANSFER_ERRORS: &[PossibleError] = &[
+    PossibleError { property: "lost transfer", description: "lost", source: 1, destination: -1 },
+    PossibleError { property: "repeated transfer", description: "applied twice", source: -1, destination: 1 },
+    PossibleError {
+        property: "partial transfer",
+        description: "applied only to the destination account",
+        source: 1,
+        destination: 0,
+    },
+    PossibleError {
+        property: "partial transfer",
+        description: "applied only to the source account",
+        source: 0,
+        destination: -1,
+    },
+];
 
 fn as_transfer(operation: &BankOperation) -> Option<(Move, TransactionOutcome)> {
     match operation.call {

@@ -6,6 +6,8 @@
 //! the same key. It is lost if an entry of a later epoch has replaced its entry in the log.
 //!
 //! [`check_final`] checks the data instead of the log. It needs a read of every key after all faults have ended.
+//!
+//! A `place` is the index of an operation in the history.
 
 use crate::history::{History, ObservedValue};
 use crate::removals::Removals;
@@ -51,7 +53,7 @@ pub fn check(
     let mut without_log = BTreeSet::new();
 
     for (place, operation) in history.operations().iter().enumerate() {
-        let Some((group, at)) = operation.written_position() else {
+        let Some((group, position)) = operation.written_position() else {
             continue;
         };
         report.acknowledged += 1;
@@ -63,19 +65,19 @@ pub fn check(
             }
             continue;
         };
-        if log.contains(at) {
+        if log.contains(position) {
             continue;
         }
 
         report.lost.push(place);
         let is_certified =
-            certificates.lost.contains(&(group, at.epoch, at.index)) || certificates.open.contains(&group);
+            certificates.lost.contains(&(group, position.epoch, position.index)) || certificates.open.contains(&group);
         let why = if !mode.may_lose_writes() {
-            format!("entry {at} of {group} was acknowledged in a {mode} keyspace, but it is lost")
+            format!("entry {position} of {group} was acknowledged in a {mode} keyspace, but it is lost")
         } else if is_certified {
             continue;
         } else {
-            format!("entry {at} of {group} was acknowledged, but it is lost and no certificate lists it")
+            format!("entry {position} of {group} was acknowledged, but it is lost and no certificate lists it")
         };
         report.violations.push(Violation::new("durability", vec![place], why).on_key(&operation.key));
     }
@@ -84,14 +86,15 @@ pub fn check(
     report
 }
 
+/// Reports the entries that a certificate lists as lost although they have survived.
 fn certified_survivors<'a>(
     logs: &'a BTreeMap<GroupId, SurvivingLog>,
     certificates: &'a Certificates,
 ) -> impl Iterator<Item = Violation> + 'a {
     certificates.lost.iter().filter_map(|&(group, epoch, index)| {
-        let at = LogPosition { epoch, index };
-        let survived = logs.get(&group)?.contains(at);
-        let why = || format!("a certificate lists entry {at} of {group} as lost, but the entry survived");
+        let position = LogPosition { epoch, index };
+        let survived = logs.get(&group)?.contains(position);
+        let why = || format!("a certificate lists entry {position} of {group} as lost, but the entry survived");
         survived.then(|| Violation::new("durability", Vec::new(), why()))
     })
 }
@@ -110,37 +113,38 @@ pub struct FinalReport {
 /// Compares the acknowledged writes with the values of all keys, after all faults have ended and all writes have
 /// finished.
 ///
-/// Keys that are missing in `finals` have no value. `still_stands` receives the history index of an acknowledged write
+/// Keys that are missing in `finals` have no value. `must_survive` receives the history index of an acknowledged write
 /// and returns whether to check that write. In `async` keyspaces, exclude writes that are known to be lost, because
 /// their versions may have been reused.
 #[must_use]
 pub fn check_final(
     history: &History,
     finals: &BTreeMap<Bytes, ObservedValue>,
-    still_stands: impl Fn(usize) -> bool,
+    must_survive: impl Fn(usize) -> bool,
 ) -> FinalReport {
     let removals = Removals::of(history);
     let mut report = FinalReport::default();
     for (key, places) in history.by_key() {
-        let held = finals.get(key).copied().unwrap_or(ObservedValue::Absent);
-        let mut written = false;
+        let final_value = finals.get(key).copied().unwrap_or(ObservedValue::Absent);
+        let mut has_checked_write = false;
         for place in places {
             let operation = &history.operations()[place];
             let Some(version) = operation.written_version() else { continue };
-            if !still_stands(place) {
+            if !must_survive(place) {
                 continue;
             }
 
-            written = true;
-            match held {
+            has_checked_write = true;
+            match final_value {
                 ObservedValue::Absent if !removals.could_hide(key, version) => report.lost.push(place),
-                ObservedValue::Present { version: now, .. } if now.is_some_and(|now| now < version) => {
+                ObservedValue::Present { version: Some(final_version), .. } if final_version < version => {
                     report.lost.push(place);
                 }
-                ObservedValue::Present { version: now, value }
-                    if now == Some(version) && operation.call.writes() != Some(Some(value)) =>
+                ObservedValue::Present { version: final_version, value }
+                    if final_version == Some(version) && operation.call.writes() != Some(Some(value)) =>
                 {
-                    let why = format!("the value is {held}, but another value was acknowledged at version {version}");
+                    let why =
+                        format!("the value is {final_value}, but another value was acknowledged at version {version}");
                     let altered = Violation::new("durability", vec![place], why);
                     report.altered.push(altered.on_key(key));
                 }
@@ -148,7 +152,7 @@ pub fn check_final(
             }
         }
 
-        if written {
+        if has_checked_write {
             report.keys += 1;
         }
     }

@@ -14,6 +14,8 @@
 //!
 //! [`check_observations`] verifies the status that nodes report: their epoch never decreases, and each epoch has one
 //! primary.
+//!
+//! A `place` is the index of an operation in the history.
 
 use crate::history::{History, Operation};
 use crate::violation::Violation;
@@ -86,6 +88,7 @@ fn check_primaries(
     }
 }
 
+/// An acknowledged write: the times of its request and response, and the node that answered.
 #[derive(Clone, Copy)]
 struct Ack {
     begin: u64,
@@ -101,25 +104,28 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
     by_end.sort_unstable_by_key(|a| (a.end, a.place));
     let mut ended = by_end.into_iter().peekable();
     let mut first: Option<Ack> = None;
-    let mut from_another: Option<Ack> = None;
+    let mut first_of_other_node: Option<Ack> = None;
     // Holds two sequential acknowledgements from different nodes. If several such pairs exist, the loop keeps the pair
     // that completed first.
     let mut pair: Option<(Ack, Ack)> = None;
 
     for &ack in acks {
+        // Among the writes that ended before this one began, keep the first ones of two different nodes.
         while let Some(earlier) = ended.next_if(|e| e.end < ack.begin) {
             let first = *first.get_or_insert(earlier);
             if first.node != earlier.node {
-                from_another.get_or_insert(earlier);
+                first_of_other_node.get_or_insert(earlier);
             }
         }
 
+        // This write can be the third of the sequence.
         if let Some((first, second)) = pair.filter(|(_, second)| second.end < ack.begin) {
             return Some([first, second, ack]);
         }
 
-        let differs = [first, from_another].into_iter().flatten().find(|e| e.node != ack.node);
-        if let Some(earlier) = differs
+        // Otherwise, it can be the second.
+        let of_other_node = [first, first_of_other_node].into_iter().flatten().find(|e| e.node != ack.node);
+        if let Some(earlier) = of_other_node
             && pair.is_none_or(|(_, second)| ack.end < second.end)
         {
             pair = Some((earlier, ack));
@@ -137,17 +143,21 @@ fn check_fencing(
     violations: &mut Vec<Violation>,
 ) {
     let order = |p: LogPosition| (p.epoch, p.index);
-    let mut by_end: Vec<(u64, usize, LogPosition)> =
-        acks.iter().filter_map(|&(place, at)| operations[place].returned.map(|end| (end, place, at))).collect();
+    let mut by_end: Vec<(u64, usize, LogPosition)> = acks
+        .iter()
+        .filter_map(|&(place, position)| operations[place].returned.map(|end| (end, place, position)))
+        .collect();
     by_end.sort_unstable_by_key(|(end, place, _)| (*end, *place));
     let mut ended = by_end.into_iter().peekable();
     let mut greatest: Option<(LogPosition, usize)> = None;
 
     for &(place, position) in acks {
         let begin = operations[place].invoked;
-        while let Some((_, earlier, at)) = ended.next_if(|(end, ..)| *end < begin) {
-            if greatest.is_none_or(|(g, _)| order(g) < order(at)) {
-                greatest = Some((at, earlier));
+
+        // Find the greatest position that was acknowledged before this write began.
+        while let Some((_, earlier, earlier_position)) = ended.next_if(|(end, ..)| *end < begin) {
+            if greatest.is_none_or(|(known, _)| order(known) < order(earlier_position)) {
+                greatest = Some((earlier_position, earlier));
             }
         }
 

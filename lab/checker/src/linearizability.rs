@@ -12,6 +12,8 @@
 //! The check covers all writes, all compare-and-sets, and reads at level `linearizable`. A write with an unknown
 //! outcome may take effect at any time after its start, even after all other operations, or never. A failed write never
 //! takes effect.
+//!
+//! A `place` is the index of an operation in the history.
 
 mod prepare;
 mod register;
@@ -103,7 +105,7 @@ pub fn check_within(history: &History, budget: u64) -> Report {
 fn check_key(operations: &[Operation], key: &Bytes, places: &[usize], budget: u64, report: &mut Report) {
     let prepared = match prepare(operations, places) {
         Ok(prepared) => prepared,
-        Err(shared) => return report.violations.push(explain_shared(&shared, key)),
+        Err(shared) => return report.violations.push(explain_shared_version(&shared, key)),
     };
 
     report.operations += prepared.ops.len();
@@ -118,7 +120,7 @@ fn check_key(operations: &[Operation], key: &Bytes, places: &[usize], budget: u6
     }
 }
 
-fn explain_shared(SharedVersion(first, second, version): &SharedVersion, key: &Bytes) -> Violation {
+fn explain_shared_version(SharedVersion { first, second, version }: &SharedVersion, key: &Bytes) -> Violation {
     let why = format!("two writes returned the same version {version}");
     Violation::new(PROPERTY, vec![*first, *second], why).on_key(key)
 }
@@ -127,14 +129,14 @@ fn explain_shared(SharedVersion(first, second, version): &SharedVersion, key: &B
 /// that produced those states, and the other open operations.
 fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuck) -> Violation {
     let culprit = &operations[stuck.place];
-    let held: Vec<String> = stuck.before.iter().take(NAMED).map(ToString::to_string).collect();
+    let states: Vec<String> = stuck.before.iter().take(NAMED).map(ToString::to_string).collect();
     let why = format!(
         "the result of operation #{} ({culprit}) is impossible in every order of the {} operations that were open at \
          time {}; before this operation, the register held {}",
         stuck.place,
         stuck.open.len() + 1,
         culprit.returned.unwrap_or(u64::MAX),
-        held.join(", or "),
+        states.join(", or "),
     );
 
     let writers = places.iter().copied().filter(|&p| {
@@ -142,9 +144,9 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
         let Some(written) = operation.call.writes() else {
             return false;
         };
-        let left_it = |s: &State| s.value == written && s.version == operation.written_version();
+        let is_result_of_write = |s: &State| s.value == written && s.version == operation.written_version();
         let was_read = written.is_some() && written == culprit.seen().and_then(value_of);
-        was_read || written.is_some() && stuck.before.iter().any(left_it)
+        was_read || (written.is_some() && stuck.before.iter().any(is_result_of_write))
     });
 
     let mut named: Vec<usize> = writers.chain(stuck.open.iter().copied()).collect();
@@ -170,6 +172,6 @@ impl fmt::Display for State {
             (Some(value), Some(version)) => write!(f, "{value} at {version}")?,
             (Some(value), None) => write!(f, "{value} at an unknown version")?,
         }
-        if self.floor > Index::ZERO { write!(f, " (versions up to {} used)", self.floor) } else { Ok(()) }
+        if self.max_version > Index::ZERO { write!(f, " (versions up to {} used)", self.max_version) } else { Ok(()) }
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! The checker compares each receipt with the options of the keyspace and with earlier responses to other clients. The
 //! [`crate::staleness`] checker verifies staleness bounds.
+//!
+//! A `place` is the index of an operation in the history.
 
 use crate::history::{Call, Facts, History, Operation};
 use crate::violation::Violation;
@@ -40,9 +42,9 @@ pub fn check(history: &History, promise: &Promise) -> Report {
         };
         report.receipts += 1;
         let broken = if operation.is_written() {
-            write_claims(receipt, promise)
+            false_write_claims(receipt, promise)
         } else {
-            read_claims(operation, receipt, promise)
+            false_read_claims(operation, receipt, promise)
         };
         let broken = broken.into_iter().map(|why| Violation::new("receipts", vec![place], why));
         report.violations.extend(broken.map(|v| v.on_key(&operation.key)));
@@ -54,7 +56,7 @@ pub fn check(history: &History, promise: &Promise) -> Report {
     report
 }
 
-fn write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
+fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     let mut broken = Vec::new();
     let holders: BTreeSet<_> = receipt.acknowledged_by.iter().collect();
 
@@ -80,7 +82,7 @@ fn write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     broken
 }
 
-fn read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
+fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
     let mut broken = Vec::new();
     if let Call::Get(asked) = operation.call
         && asked != receipt.achieved
@@ -108,15 +110,24 @@ fn read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec
     broken
 }
 
+/// An acknowledged write. Writes sort by `end`, the time of the acknowledgement.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Ack {
+    end: u64,
+    group: GroupId,
+    index: Index,
+    place: usize,
+}
+
 /// Checks that each linearizable read reflects all entries of its group that were acknowledged before the read started.
 fn check_freshness(history: &History) -> Vec<Violation> {
     let operations = history.operations();
-    let mut acks: Vec<(u64, GroupId, Index, usize)> = Vec::new();
+    let mut acks: Vec<Ack> = Vec::new();
     for (place, operation) in operations.iter().enumerate() {
         if let Some(end) = operation.returned
-            && let Some((group, at)) = operation.written_position()
+            && let Some((group, position)) = operation.written_position()
         {
-            acks.push((end, group, at.index, place));
+            acks.push(Ack { end, group, index: position.index, place });
         }
     }
     acks.sort_unstable();
@@ -125,7 +136,8 @@ fn check_freshness(history: &History) -> Vec<Violation> {
     let mut newest: BTreeMap<GroupId, (Index, usize)> = BTreeMap::new();
     let mut violations = Vec::new();
     for (place, operation) in operations.iter().enumerate() {
-        while let Some((_, group, index, ack)) = ended.next_if(|(end, ..)| *end < operation.invoked) {
+        // Find the newest entry of each group that was acknowledged before this operation began.
+        while let Some(Ack { group, index, place: ack, .. }) = ended.next_if(|ack| ack.end < operation.invoked) {
             let known = newest.entry(group).or_insert((index, ack));
             *known = (*known).max((index, ack));
         }
@@ -133,15 +145,16 @@ fn check_freshness(history: &History) -> Vec<Violation> {
         if operation.read_level() != Some(Level::Linearizable) {
             continue;
         }
-        let Some((group, at)) = operation.position() else {
+        let Some((group, position)) = operation.position() else {
             continue;
         };
-        let Some((index, ack)) = newest.get(&group).filter(|(index, _)| *index > at.index) else {
+        let Some((index, ack)) = newest.get(&group).filter(|(index, _)| *index > position.index) else {
             continue;
         };
 
         let why = format!(
-            "a linearizable read of {group} reflects only {at}, although index {index} had been acknowledged before"
+            "a linearizable read of {group} reflects only {position}, although index {index} had been acknowledged \
+             before"
         );
         violations.push(Violation::new("receipts", vec![place, *ack], why).on_key(&operation.key));
     }

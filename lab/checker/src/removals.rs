@@ -23,8 +23,9 @@ impl<'a> Removals<'a> {
     pub(crate) fn of(history: &'a History) -> Self {
         let mut keys: HashMap<&Bytes, Vec<Removal>> = HashMap::new();
         for operation in history.operations() {
-            let happened = operation.is_written() || operation.outcome == Outcome::Unknown;
-            if operation.call.writes() == Some(None) && happened {
+            let may_have_happened = operation.is_written() || operation.outcome == Outcome::Unknown;
+            let is_deletion = operation.call.writes() == Some(None);
+            if is_deletion && may_have_happened {
                 keys.entry(&operation.key)
                     .or_default()
                     .push(Removal { invoked: operation.invoked, version: operation.written_version() });
@@ -54,7 +55,8 @@ impl<'a> Removals<'a> {
     }
 }
 
+/// The greatest possible version among the deletions that began by the time `until`. It is 0 if there are none.
 fn newest(removals: &[Removal], until: u64) -> Index {
-    let begun = removals.iter().take_while(|r| r.invoked <= until);
-    begun.map(|r| r.version.unwrap_or(Index(u64::MAX))).max().unwrap_or_default()
+    let begun = removals.iter().take_while(|removal| removal.invoked <= until);
+    begun.map(|removal| removal.version.unwrap_or(Index(u64::MAX))).max().unwrap_or_default()
 }

@@ -21,6 +21,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// Maximum number of states that the search visits. Beyond it, the history counts as undecided.
 const BUDGET: usize = 2_000_000;
+/// The time of an event that does not happen. It is later than all other times.
 const NEVER: u64 = u64::MAX;
 
 /// The number of a key. Keys are ordered like their numbers.
@@ -135,9 +136,19 @@ pub struct Operation {
     pub writes: Vec<(Key, Write)>,
 }
 
-impl Operation {
-    fn is_validation(&self) -> bool {
-        self.writes.is_empty() && self.returned.is_some()
+/// What the search requires of the keys that a committed read-only transaction has read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadRule {
+    /// No write changes them between the read and the commit.
+    UnchangedUntilCommit,
+    /// They have the same values at the commit. This is enough for serializability.
+    EqualAtCommit,
+}
+
+impl ReadRule {
+    /// Whether the reads of `operation` are steps of their own, which forbid writes of their keys until its commit.
+    fn protects_reads_of(self, operation: &Operation) -> bool {
+        self == Self::UnchangedUntilCommit && operation.writes.is_empty() && operation.returned.is_some()
     }
 }
 
@@ -156,13 +167,13 @@ pub enum Verdict {
 /// nanoseconds early.
 #[must_use]
 pub fn check(operations: &[Operation], keys: usize, clock_error: u64) -> Verdict {
-    let search = |validates| Search::new(operations, clock_error, validates).run(keys);
-    let violation = match search(true) {
+    let search = |rule| Search::new(operations, clock_error, rule).run(keys);
+    let violation = match search(ReadRule::UnchangedUntilCommit) {
         Verdict::Violation(violation) => violation,
         other => return other,
     };
     // A transaction can be serializable although a key that it read has changed and changed back.
-    match search(false) {
+    match search(ReadRule::EqualAtCommit) {
         Verdict::Serializable => Verdict::Violation(Violation { property: "validation of reads", ..violation }),
         Verdict::Undecided => Verdict::Violation(violation),
         anomaly => anomaly,
@@ -177,6 +188,7 @@ struct Cell {
     expires: u64,
     /// The first time at which a client knew that the value had expired.
     known_expired: u64,
+    /// The greatest fencing token so far. It survives deletes.
     token: u64,
     /// Number of reads whose read-only transactions have not committed yet.
     readers: i32,
@@ -204,20 +216,26 @@ struct State {
     cells: Vec<Cell>,
 }
 
+impl State {
+    fn ordered_steps(&self) -> usize {
+        self.admitted - self.pending.len()
+    }
+}
+
+/// A depth-first search that extends a serial order by one step at a time.
 struct Search<'a> {
     operations: &'a [Operation],
     /// Sorted by `invoked`.
     steps: Vec<Step<'a>>,
     clock_error: u64,
-    /// Whether a read forbids writes of its keys until its read-only transaction commits.
-    validates: bool,
+    rule: ReadRule,
 }
 
 impl<'a> Search<'a> {
-    fn new(operations: &'a [Operation], clock_error: u64, validates: bool) -> Self {
+    fn new(operations: &'a [Operation], clock_error: u64, rule: ReadRule) -> Self {
         let mut steps = Vec::new();
         for (operation, commit @ Operation { invoked, returned, reads, .. }) in operations.iter().enumerate() {
-            if validates && commit.is_validation() {
+            if rule.protects_reads_of(commit) {
                 for read in reads {
                     steps.push(Step { invoked: read.invoked, returned: read.returned, operation, read: Some(read) });
                 }
@@ -225,7 +243,7 @@ impl<'a> Search<'a> {
             steps.push(Step { invoked: *invoked, returned: returned.unwrap_or(NEVER), operation, read: None });
         }
         steps.sort_by_key(|step| step.invoked);
-        Self { operations, steps, clock_error, validates }
+        Self { operations, steps, clock_error, rule }
     }
 
     fn run(&self, keys: usize) -> Verdict {
@@ -234,9 +252,12 @@ impl<'a> Search<'a> {
         let mut visited = HashSet::new();
 
         while let Some(mut state) = stack.pop() {
-            if self.admit(&mut state) == NEVER {
+            let next_deadline = self.admit(&mut state);
+            if next_deadline == NEVER {
+                // Only steps with an unknown outcome remain, and they need not take effect.
                 return Verdict::Serializable;
             }
+
             if !visited.insert(BuildHasherDefault::<DefaultHasher>::default().hash_one(&state)) {
                 continue;
             }
@@ -252,7 +273,7 @@ impl<'a> Search<'a> {
                 }
             }
 
-            if state.admitted - state.pending.len() >= longest.admitted - longest.pending.len() {
+            if state.ordered_steps() >= longest.ordered_steps() {
                 longest = state;
             }
         }
@@ -270,20 +291,33 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Executes a step. After an error, `cells` can be partly changed.
     fn apply(&self, step: &Step<'_>, cells: &mut [Cell]) -> Result<(), Objection> {
         if let Some(read) = step.read {
-            return read.facts.iter().try_for_each(|fact| observe(&mut cells[fact.key], fact, step, 1));
+            for fact in &read.facts {
+                cells[fact.key].readers += 1;
+                observe(&mut cells[fact.key], fact, step)?;
+            }
+            return Ok(());
         }
 
+        // The earlier reads and the conditions must hold at the commit.
         let operation = &self.operations[step.operation];
-        let released = if self.validates && operation.is_validation() { -1 } else { 0 };
         for fact in operation.reads.iter().flat_map(|read| &read.facts) {
-            observe(&mut cells[fact.key], fact, step, released)?;
+            if self.rule.protects_reads_of(operation) {
+                cells[fact.key].readers -= 1;
+            }
+            observe(&mut cells[fact.key], fact, step)?;
         }
         for fact in &operation.facts {
-            observe(&mut cells[fact.key], fact, step, 0)?;
+            observe(&mut cells[fact.key], fact, step)?;
         }
 
+        self.apply_writes(step, cells)
+    }
+
+    fn apply_writes(&self, step: &Step<'_>, cells: &mut [Cell]) -> Result<(), Objection> {
+        let operation = &self.operations[step.operation];
         let expiry = |ttl: u64| (step.invoked + ttl).saturating_sub(self.clock_error);
         for (key, write) in &operation.writes {
             let cell = &mut cells[*key];
@@ -320,12 +354,13 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Checks a fact against a key, and adds `readers` to its readers. Lets the value expire only if the fact needs it.
-fn observe(cell: &mut Cell, fact: &Fact, step: &Step<'_>, readers: i32) -> Result<(), Objection> {
-    cell.readers += readers;
+/// Checks a fact against a key. Lets the value expire only if the fact needs it.
+fn observe(cell: &mut Cell, fact: &Fact, step: &Step<'_>) -> Result<(), Objection> {
     if step.invoked <= cell.known_expired && fact.fits(cell.value) {
         return Ok(());
     }
+
+    // Only the expiry of the value can still explain the fact.
     if cell.expires == NEVER || !fact.fits(None) {
         return Err(("serial order", fact.key));
     }

@@ -138,8 +138,8 @@ pub fn check(history: &TransactionHistory) -> Report {
         let (anomaly, places, why) = explain::explain(cycle, &views, &orders);
         findings.add(anomaly, places, why);
     }
-    if found.more_late > 0 {
-        *findings.counts.entry(Anomaly::RealTime).or_default() += found.more_late;
+    if found.omitted_real_time > 0 {
+        *findings.counts.entry(Anomaly::RealTime).or_default() += found.omitted_real_time;
     }
 
     let mut report = Report {

@@ -10,6 +10,8 @@
 //! - *lost history*: a write, or a read at level `session` or `linearizable`, is never answered from a log that lacks
 //!   entries which the session has seen. After the error `HISTORY_LOST`, the workload must start a new session,
 //!   which the history records as another client.
+//!
+//! A `place` is the index of an operation in the history.
 
 use crate::history::{History, ObservedValue, Operation};
 use crate::removals::Removals;
@@ -39,12 +41,13 @@ struct HighWaterMark<T> {
     place: usize,
 }
 
+/// What the finished operations of one client have shown: versions by key, and log positions by group.
 #[derive(Debug, Default)]
 struct Session<'a> {
-    wrote: HashMap<&'a Bytes, HighWaterMark<Index>>,
-    read: HashMap<&'a Bytes, HighWaterMark<Index>>,
-    wrote_in: BTreeMap<GroupId, HighWaterMark<LogPosition>>,
-    read_in: BTreeMap<GroupId, HighWaterMark<LogPosition>>,
+    written_versions: HashMap<&'a Bytes, HighWaterMark<Index>>,
+    read_versions: HashMap<&'a Bytes, HighWaterMark<Index>>,
+    written_positions: BTreeMap<GroupId, HighWaterMark<LogPosition>>,
+    read_positions: BTreeMap<GroupId, HighWaterMark<LogPosition>>,
 }
 
 /// Checks all sessions. `logs` contains each group's log after all failovers. If a group is missing from `logs`, the
@@ -83,7 +86,7 @@ impl<'a> Checker<'a> {
         for &place in places {
             let begin = self.operations[place].invoked;
             while let Some((_, earlier)) = ended.next_if(|(end, _)| *end < begin) {
-                session.learn(earlier, &self.operations[earlier]);
+                session.observe(earlier, &self.operations[earlier]);
             }
             self.check_operation(&session, place, report);
         }
@@ -93,19 +96,26 @@ impl<'a> Checker<'a> {
         let operation = &self.operations[place];
         if let Some(Level::Session | Level::Linearizable) = operation.read_level() {
             report.reads += 1;
-            let guarantees = [
-                ("read your writes", session.wrote.get(&operation.key)),
-                ("monotonic reads", session.read.get(&operation.key)),
-            ];
-            for (name, known) in guarantees {
-                report.violations.extend(known.and_then(|k| self.check_version(name, place, *k)));
-            }
+            self.check_key_versions(session, place, report);
+            self.check_log_positions(session, place, report);
         } else if operation.is_written() {
             report.writes += 1;
-        } else {
-            return;
+            self.check_log_positions(session, place, report);
         }
+    }
 
+    fn check_key_versions(&self, session: &Session<'a>, place: usize, report: &mut Report) {
+        let key = &self.operations[place].key;
+        if let Some(known) = session.written_versions.get(key) {
+            report.violations.extend(self.check_version("read your writes", place, *known));
+        }
+        if let Some(known) = session.read_versions.get(key) {
+            report.violations.extend(self.check_version("monotonic reads", place, *known));
+        }
+    }
+
+    fn check_log_positions(&self, session: &Session<'a>, place: usize, report: &mut Report) {
+        let operation = &self.operations[place];
         let Some((group, position)) = operation.position() else {
             return;
         };
@@ -114,10 +124,12 @@ impl<'a> Checker<'a> {
         } else {
             ("read your writes", "monotonic reads")
         };
-        let guarantees = [(after_write, session.wrote_in.get(&group)), (after_read, session.read_in.get(&group))];
-        for (name, known) in guarantees {
-            let broken = known.and_then(|k| self.check_position(name, place, group, position, *k));
-            report.violations.extend(broken);
+
+        if let Some(known) = session.written_positions.get(&group) {
+            report.violations.extend(self.check_position(after_write, place, group, position, *known));
+        }
+        if let Some(known) = session.read_positions.get(&group) {
+            report.violations.extend(self.check_position(after_read, place, group, position, *known));
         }
     }
 
@@ -175,18 +187,18 @@ impl<'a> Checker<'a> {
 }
 
 impl<'a> Session<'a> {
-    fn learn(&mut self, place: usize, operation: &'a Operation) {
+    fn observe(&mut self, place: usize, operation: &'a Operation) {
         let written = operation.written_version();
         let seen = operation.seen().and_then(|s| s.version());
-        raise(&mut self.wrote, &operation.key, written, place);
-        raise(&mut self.read, &operation.key, seen, place);
+        raise_version(&mut self.written_versions, &operation.key, written, place);
+        raise_version(&mut self.read_versions, &operation.key, seen, place);
 
         let Some((group, position)) = operation.position() else {
             return;
         };
         let positions = match (operation.is_written(), operation.seen()) {
-            (true, _) => &mut self.wrote_in,
-            (false, Some(_)) => &mut self.read_in,
+            (true, _) => &mut self.written_positions,
+            (false, Some(_)) => &mut self.read_positions,
             _ => return,
         };
 
@@ -198,7 +210,7 @@ impl<'a> Session<'a> {
     }
 }
 
-fn raise<'a>(
+fn raise_version<'a>(
     known: &mut HashMap<&'a Bytes, HighWaterMark<Index>>,
     key: &'a Bytes,
     version: Option<Index>,

@@ -12,6 +12,8 @@
 //! In `async` keyspaces, the checker ignores writes that a failover lost, so missing such a write does not make a read
 //! stale. If a read returned a lost write, the checker treats it as a read at the last index that the old primary's log
 //! shares with the surviving log.
+//!
+//! A `place` is the index of an operation in the history. All times are in nanoseconds.
 
 use crate::history::{History, ObservedValue, Operation, ValueId};
 use crate::removals::Removals;
@@ -88,24 +90,63 @@ pub fn check_with(
 /// An acknowledged write that is still in the log after all failovers.
 struct SurvivingWrite {
     version: Index,
+    /// When the client received the acknowledgement.
     end: u64,
     place: usize,
 }
 
-/// The surviving acknowledged writes of one key, indexed by time and by version.
-struct KeyChecker<'a> {
-    /// The writes, sorted by acknowledgement time. Each write is paired with an index into this vector, which points to
-    /// the write with the greatest version acknowledged up to that time.
-    by_end: Vec<(SurvivingWrite, usize)>,
+/// The surviving writes of one key, indexed by version and by the time of their acknowledgement.
+struct WriteIndex {
+    /// The writes whose version was the greatest so far when they were acknowledged, in that order.
+    newest_by_end: Vec<SurvivingWrite>,
     /// The versions in increasing order. Each version is paired with the earliest time at which it or a greater version
     /// was acknowledged.
     by_version: Vec<(Index, u64)>,
+}
+
+impl WriteIndex {
+    fn new(mut writes: Vec<SurvivingWrite>) -> Self {
+        let mut by_version: Vec<(Index, u64)> = writes.iter().map(|write| (write.version, write.end)).collect();
+        by_version.sort_unstable();
+        let mut earliest = u64::MAX;
+        for (_, end) in by_version.iter_mut().rev() {
+            earliest = earliest.min(*end);
+            *end = earliest;
+        }
+
+        writes.sort_unstable_by_key(|write| (write.end, write.version));
+        let mut newest_by_end: Vec<SurvivingWrite> = Vec::with_capacity(writes.len());
+        for write in writes {
+            if newest_by_end.last().is_none_or(|newest| newest.version <= write.version) {
+                newest_by_end.push(write);
+            }
+        }
+        Self { newest_by_end, by_version }
+    }
+
+    /// Returns the earliest time at which a write with a greater version than `version` was acknowledged.
+    fn superseded_at(&self, version: Index) -> Option<u64> {
+        let next = self.by_version.partition_point(|(other, _)| *other <= version);
+        self.by_version.get(next).map(|(_, end)| *end)
+    }
+
+    /// Returns the write with the greatest version among those that were acknowledged before `time`.
+    fn newest_before(&self, time: u64) -> Option<&SurvivingWrite> {
+        let count = self.newest_by_end.partition_point(|write| write.end < time);
+        self.newest_by_end[..count].last()
+    }
+}
+
+/// Checks the reads of one key against its acknowledged writes.
+struct KeyChecker<'a> {
+    surviving: WriteIndex,
     /// Maps the version and value of each lost write to the last version that the old primary's log shares with the
     /// surviving log.
     lost: BTreeMap<(Index, Option<ValueId>), Index>,
     /// The versions of the surviving writes, by group and index.
     by_position: BTreeMap<(GroupId, Index), Index>,
     removals: &'a Removals<'a>,
+    /// See [`check_with`].
     first_unseen: &'a dyn Fn(&Operation) -> Option<Index>,
 }
 
@@ -117,45 +158,30 @@ impl<'a> KeyChecker<'a> {
         removals: &'a Removals<'a>,
         first_unseen: &'a dyn Fn(&Operation) -> Option<Index>,
     ) -> Self {
-        let mut acks = Vec::new();
+        let mut surviving = Vec::new();
         let mut lost = BTreeMap::new();
         let mut by_position = BTreeMap::new();
         for &place in places {
             let operation = &operations[place];
             let Some(version) = operation.written_version() else { continue };
             let Some(end) = operation.returned else { continue };
-            match shared_with_survivor(operation, logs) {
+            match last_shared_index(operation, logs) {
                 Some(shared) => {
                     // After a slot move, a group's versions exceed its indices by a constant.
-                    let index = operation.position().map_or(version, |(_, at)| at.index);
+                    let index = operation.position().map_or(version, |(_, position)| position.index);
                     let shared = Index(shared.0 + version.0.saturating_sub(index.0));
                     lost.insert((version, operation.call.writes().flatten()), shared);
                 }
                 None => {
-                    by_position.extend(operation.position().map(|(group, at)| ((group, at.index), version)));
-                    acks.push(SurvivingWrite { version, end, place });
+                    if let Some((group, position)) = operation.position() {
+                        by_position.insert((group, position.index), version);
+                    }
+                    surviving.push(SurvivingWrite { version, end, place });
                 }
             }
         }
 
-        let mut by_version: Vec<(Index, u64)> = acks.iter().map(|a| (a.version, a.end)).collect();
-        by_version.sort_unstable();
-        let mut earliest = u64::MAX;
-        for (_, end) in by_version.iter_mut().rev() {
-            earliest = earliest.min(*end);
-            *end = earliest;
-        }
-
-        acks.sort_unstable_by_key(|a| (a.end, a.version));
-        let mut by_end: Vec<(SurvivingWrite, usize)> = Vec::with_capacity(acks.len());
-        for ack in acks {
-            let newest = match by_end.last() {
-                Some((_, newest)) if by_end[*newest].0.version > ack.version => *newest,
-                _ => by_end.len(),
-            };
-            by_end.push((ack, newest));
-        }
-        KeyChecker { by_end, by_version, lost, by_position, removals, first_unseen }
+        KeyChecker { surviving: WriteIndex::new(surviving), lost, by_position, removals, first_unseen }
     }
 
     fn check_read(
@@ -166,12 +192,15 @@ impl<'a> KeyChecker<'a> {
         samples: &mut Samples,
         violations: &mut Vec<Violation>,
     ) {
-        let Some(reflected) = self.reflected(read) else {
+        let Some(reflected) = self.reflected_version(read) else {
             return;
         };
-        let stale_since = self.first_missed(reflected).filter(|end| *end < read.invoked);
-        samples.served.push(stale_since.map_or(0, |end| read.invoked - end));
 
+        // Measure the actual staleness.
+        let stale_since = self.surviving.superseded_at(reflected).filter(|end| *end < read.invoked);
+        samples.actual.push(stale_since.map_or(0, |end| read.invoked - end));
+
+        // The receipt of a bounded read must state a bound within the requested limit.
         let bound = read.receipt.as_ref().and_then(|r| r.staleness);
         if let Level::Bounded(limit) = level
             && bound.is_none_or(|b| b > limit)
@@ -183,12 +212,13 @@ impl<'a> KeyChecker<'a> {
             violations.push(Violation::new("staleness", vec![place], why).on_key(&read.key));
         }
 
+        // A stated bound must be true, at every level.
         let Some(bound) = bound.map(nanos) else {
             return;
         };
         samples.bounds.push(bound);
-        let limit = read.invoked.saturating_sub(bound);
-        let Some(missed) = self.newest_before(limit).filter(|ack| ack.version > reflected) else {
+        let cutoff = read.invoked.saturating_sub(bound);
+        let Some(missed) = self.surviving.newest_before(cutoff).filter(|ack| ack.version > reflected) else {
             return;
         };
 
@@ -203,80 +233,79 @@ impl<'a> KeyChecker<'a> {
 
     /// Returns the newest version whose effect the read may have seen. Returns `None` if the response does not reveal
     /// this version.
-    fn reflected(&self, read: &Operation) -> Option<Index> {
+    fn reflected_version(&self, read: &Operation) -> Option<Index> {
         match read.seen()? {
             ObservedValue::Present { value, version } => {
                 let version = version?;
                 Some(self.lost.get(&(version, Some(value))).copied().unwrap_or(version))
             }
             ObservedValue::Absent => {
-                let applied = (self.first_unseen)(read).map(Index::prev);
-                let applied = applied.or_else(|| self.applied_version(read));
-                Some(self.removals.newest_for(read).min(applied.unwrap_or(Index(u64::MAX))))
+                // The read reflects at best the newest deletion, and nothing that its replica had not applied.
+                let applied = match (self.first_unseen)(read) {
+                    Some(unseen) => unseen.prev(),
+                    None => self.applied_version(read).unwrap_or(Index(u64::MAX)),
+                };
+                Some(self.removals.newest_for(read).min(applied))
             }
         }
     }
 
     /// Returns the newest version that the replica may have applied at the read's position, if the history limits it.
     fn applied_version(&self, read: &Operation) -> Option<Index> {
-        let (group, at) = read.receipt.as_ref().map(|r| (r.group, r.position.index))?;
+        let (group, read_index) = read.receipt.as_ref().map(|r| (r.group, r.position.index))?;
         if self.by_position.is_empty() {
-            return Some(at);
+            return Some(read_index);
         }
-        let within = |first, last| self.by_position.range((group, first)..=(group, last)).map(|(_, v)| *v);
-        let next = within(at.next(), Index(u64::MAX)).next()?;
+
+        let within = |first, last| self.by_position.range((group, first)..=(group, last)).map(|(_, version)| *version);
+        let next = within(read_index.next(), Index(u64::MAX)).next()?;
         // The receipt of a retry names a later entry than the one that gave the write its version.
-        let previous = within(Index::ZERO, at).next_back().unwrap_or_default();
-        Some(next.prev().max(previous).max(at))
-    }
-
-    /// Returns the earliest acknowledgement time of any write with a version greater than `version`.
-    fn first_missed(&self, version: Index) -> Option<u64> {
-        let from = self.by_version.partition_point(|(v, _)| *v <= version);
-        self.by_version.get(from).map(|(_, end)| *end)
-    }
-
-    /// Of the writes acknowledged before `time`, returns the one with the greatest version.
-    fn newest_before(&self, time: u64) -> Option<&SurvivingWrite> {
-        let count = self.by_end.partition_point(|(ack, _)| ack.end < time);
-        let (_, newest) = self.by_end.get(count.checked_sub(1)?)?;
-        Some(&self.by_end[*newest].0)
+        let previous = within(Index::ZERO, read_index).next_back().unwrap_or_default();
+        Some(next.prev().max(previous).max(read_index))
     }
 }
 
 /// If a failover lost this write, returns the last index that the old primary's log shares with the surviving log.
-fn shared_with_survivor(operation: &Operation, logs: &BTreeMap<GroupId, SurvivingLog>) -> Option<Index> {
-    let (group, at) = operation.position()?;
-    let log = logs.get(&group).filter(|log| !log.contains(at))?;
-    let later = log.starts.iter().filter(|(epoch, _)| **epoch > at.epoch);
-    later.map(|(_, start)| start.prev()).min().or(Some(log.last))
+fn last_shared_index(operation: &Operation, logs: &BTreeMap<GroupId, SurvivingLog>) -> Option<Index> {
+    let (group, position) = operation.position()?;
+    let log = logs.get(&group)?;
+    if log.contains(position) {
+        return None;
+    }
+
+    // The two logs diverge where the first later epoch starts.
+    let later_epochs = log.starts.iter().filter(|(epoch, _)| **epoch > position.epoch);
+    Some(later_epochs.map(|(_, start)| start.prev()).min().unwrap_or(log.last))
 }
 
+/// The measurements of one consistency level.
 #[derive(Default)]
 struct Samples {
-    served: Vec<u64>,
+    /// The actual staleness of each read.
+    actual: Vec<u64>,
+    /// The bounds that the receipts state.
     bounds: Vec<u64>,
 }
 
 impl Samples {
     fn summary(mut self) -> LevelStatistics {
-        self.served.sort_unstable();
+        self.actual.sort_unstable();
         self.bounds.sort_unstable();
         LevelStatistics {
-            reads: self.served.len(),
-            stale: self.served.iter().filter(|s| **s > 0).count(),
+            reads: self.actual.len(),
+            stale: self.actual.iter().filter(|s| **s > 0).count(),
             bounded: self.bounds.len(),
-            p50: quantile(&self.served, 50),
-            p99: quantile(&self.served, 99),
-            max: quantile(&self.served, 100),
-            bound_p50: quantile(&self.bounds, 50),
-            bound_max: quantile(&self.bounds, 100),
+            p50: percentile(&self.actual, 50),
+            p99: percentile(&self.actual, 99),
+            max: percentile(&self.actual, 100),
+            bound_p50: percentile(&self.bounds, 50),
+            bound_max: percentile(&self.bounds, 100),
         }
     }
 }
 
 /// Returns the nearest-rank percentile: the smallest sample that is at least as large as `percent` % of the samples.
-fn quantile(sorted: &[u64], percent: usize) -> Duration {
+fn percentile(sorted: &[u64], percent: usize) -> Duration {
     let rank = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     Duration::from_nanos(sorted.get(rank).copied().unwrap_or(0))
 }

@@ -1,6 +1,9 @@
 //! The routes below `lab/`, with one handler for each control of the page.
 //!
 //! Most controls respond with an empty object. The page sees their effect in the next event of the console.
+//!
+//! A control that changes a fault holds the guard `_shared` until it returns. A scenario or a measurement holds the
+//! same lock exclusively, so the two kinds of controls reject each other with `BUSY`.
 
 use super::request::{
     ADDED, CLIENTS, CLOCK_S, EventsBody, JsonBody, LinksBody, LoadBody, NodeAction, NodeBody, RecordBody, RingBody,
@@ -72,7 +75,7 @@ async fn change_node(
         NodeBody::ClockS(seconds) => lab.set_clock(node, check_range("clock_s", seconds, &CLOCK_S)?),
         NodeBody::Metadata(up) => lab.set_node_metadata(node, up),
     }
-    done()
+    empty_response()
 }
 
 async fn set_links(controls: State<Controls>, JsonBody(body): JsonBody<LinksBody>) -> JsonResult {
@@ -80,13 +83,13 @@ async fn set_links(controls: State<Controls>, JsonBody(body): JsonBody<LinksBody
     let links = body.selected_links(&controls.lab.nodes())?;
     let _shared = controls.shared()?;
     controls.lab.set_links(links, state);
-    done()
+    empty_response()
 }
 
 async fn set_metadata(controls: State<Controls>, JsonBody(body): JsonBody<UpBody>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.set_metadata(body.up);
-    done()
+    empty_response()
 }
 
 async fn set_zone(controls: State<Controls>, Path(zone): Path<String>, JsonBody(body): JsonBody<UpBody>) -> JsonResult {
@@ -94,34 +97,34 @@ async fn set_zone(controls: State<Controls>, Path(zone): Path<String>, JsonBody(
     let fault = if body.up { None } else { Some(ZoneFault::Lost) };
     let _shared = controls.shared()?;
     controls.lab.set_zone(zone, fault);
-    done()
+    empty_response()
 }
 
 async fn set_topology(controls: State<Controls>, JsonBody(body): JsonBody<TopologyBody>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.set_topology(body.id);
-    done()
+    empty_response()
 }
 
 async fn kill_coordinator(controls: State<Controls>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.kill_busy_coordinator().await?;
-    done()
+    empty_response()
 }
 
 async fn set_load(controls: State<Controls>, JsonBody(body): JsonBody<LoadBody>) -> JsonResult {
     let clients = check_range("clients", body.clients, &CLIENTS)?;
     let _shared = controls.shared()?;
     controls.lab.set_load(clients);
-    done()
+    empty_response()
 }
 
 async fn heal(controls: State<Controls>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.heal().await?;
     let task = tokio::spawn(return_primaries(controls.lab.clone()));
-    *lock(&controls.returning) = Some(AbortOnDropHandle::new(task));
-    done()
+    *lock(&controls.primary_return_task) = Some(AbortOnDropHandle::new(task));
+    empty_response()
 }
 
 /// Starts a new recording of a group, or stops recording.
@@ -134,7 +137,7 @@ async fn record(controls: State<Controls>, JsonBody(body): JsonBody<RecordBody>)
     } else {
         recorder.finish();
     }
-    done()
+    empty_response()
 }
 
 async fn recorded_events(controls: State<Controls>, JsonBody(body): JsonBody<EventsBody>) -> JsonResult {
@@ -160,16 +163,16 @@ async fn start_scenario(controls: State<Controls>, Path(id): Path<String>) -> Js
     let scenario = scenarios::find(&id).ok_or_else(not_found)?;
     let exclusive = controls.exclusive()?;
     tokio::spawn(async move { controls.play(scenario, exclusive).await });
-    done()
+    empty_response()
 }
 
 async fn start_tradeoff(controls: State<Controls>) -> JsonResult {
     let exclusive = controls.exclusive()?;
     tokio::spawn(async move { controls.measure(exclusive).await });
-    done()
+    empty_response()
 }
 
-fn done() -> JsonResult {
+fn empty_response() -> JsonResult {
     Ok(Json(json!({})))
 }
 

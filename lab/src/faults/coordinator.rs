@@ -45,11 +45,12 @@ impl Lab {
             return false;
         };
 
-        // The kill has no duration, so its span in the history ends at once.
+        // The kill is not a lasting fault, so the history shows it only while the router crashes.
         let mut labels = lock(&faults.state).labels(&self.nodes());
         labels.push("coordinator killed".to_owned());
         lock(&faults.history).update(labels, SystemClock.now().wall_ms);
         let crashed = cluster.crash_router(address).await;
+        // Record the labels of the lasting faults again, which ends that span.
         self.change(|_| {});
         crashed
     }

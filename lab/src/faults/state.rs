@@ -35,6 +35,7 @@ pub(crate) struct FaultState {
     /// Offsets of wall clocks, in seconds.
     pub(crate) clocks: BTreeMap<NodeId, i64>,
     pub(crate) metadata_stopped: bool,
+    /// Whether each request for a vote is delayed until its election is over.
     pub(crate) late_votes: bool,
     /// The nodes that cannot reach the metadata store.
     pub(crate) without_metadata: BTreeSet<NodeId>,
@@ -98,26 +99,29 @@ impl FaultState {
         }
     }
 
+    /// Describes the links in the state `link` with few labels, such as `n1 cut off` or `links to n2 +100 ms`.
     fn link_labels(&self, link: Link, nodes: &[NodeId]) -> Vec<String> {
         let effect = match link {
             Link::Slow(delay) => format!("+{} ms", delay.as_millis()),
             Link::Open | Link::Cut => "cut".to_owned(),
         };
 
-        let has = |from: NodeId, to: NodeId| from == to || self.links.get(&(from, to)) == Some(&link);
-        let mut single = all_links(nodes);
-        if single.iter().all(|(from, to)| has(*from, *to)) {
+        // One label can cover all links, or a partition. The link of a node to itself matches every state.
+        let is_affected = |from: NodeId, to: NodeId| from == to || self.links.get(&(from, to)) == Some(&link);
+        let mut unlabelled = all_links(nodes);
+        if unlabelled.iter().all(|(from, to)| is_affected(*from, *to)) {
             return vec![format!("all links {effect}")];
         }
-        if let Some(sides) = two_sides(nodes, has) {
+        if let Some(sides) = two_sides(nodes, is_affected) {
             return vec![format!("links between {sides} {effect}")];
         }
 
-        single.retain(|(from, to)| has(*from, *to));
+        // Otherwise, name each node whose outgoing or incoming links are all affected.
+        unlabelled.retain(|(from, to)| is_affected(*from, *to));
         let mut labels = Vec::new();
         for &node in nodes {
-            let outgoing = nodes.iter().all(|other| has(node, *other));
-            let incoming = nodes.iter().all(|other| has(*other, node));
+            let outgoing = nodes.iter().all(|other| is_affected(node, *other));
+            let incoming = nodes.iter().all(|other| is_affected(*other, node));
             labels.push(match (outgoing, incoming) {
                 (true, true) if link == Link::Cut => format!("{node} cut off"),
                 (true, true) => format!("links of {node} {effect}"),
@@ -125,16 +129,17 @@ impl FaultState {
                 (false, true) => format!("links to {node} {effect}"),
                 (false, false) => continue,
             });
-            single.retain(|(from, to)| !(outgoing && *from == node || incoming && *to == node));
+            unlabelled.retain(|(from, to)| !(outgoing && *from == node || incoming && *to == node));
         }
 
-        single.retain(|(from, to)| from < to || !has(*to, *from));
-        if single.len() > LINK_LABELS_MAX {
-            labels.push(format!("{} links {effect}", single.len()));
+        // Name the remaining links. The two directions of a link count once.
+        unlabelled.retain(|(from, to)| from < to || !is_affected(*to, *from));
+        if unlabelled.len() > LINK_LABELS_MAX {
+            labels.push(format!("{} links {effect}", unlabelled.len()));
             return labels;
         }
-        labels.extend(single.into_iter().map(|(from, to)| {
-            if has(to, from) {
+        labels.extend(unlabelled.into_iter().map(|(from, to)| {
+            if is_affected(to, from) {
                 format!("link between {from} and {to} {effect}")
             } else {
                 format!("link from {from} to {to} {effect}")
@@ -147,13 +152,15 @@ impl FaultState {
 /// Names two sides of at least 2 nodes each, if exactly the links between them have a fault.
 fn two_sides(nodes: &[NodeId], has_fault: impl Fn(NodeId, NodeId) -> bool) -> Option<String> {
     let first = *nodes.first()?;
-    let (one, other): (Vec<NodeId>, Vec<NodeId>) =
+    let (first_side, second_side): (Vec<NodeId>, Vec<NodeId>) =
         nodes.iter().partition(|node| **node == first || !has_fault(first, **node));
-    let fits = |(from, to)| has_fault(from, to) == (one.contains(&from) != one.contains(&to));
-    if one.len() < 2 || other.len() < 2 || !all_links(nodes).into_iter().all(fits) {
+    let fits = |(from, to)| has_fault(from, to) == (first_side.contains(&from) != first_side.contains(&to));
+    if first_side.len() < 2 || second_side.len() < 2 || !all_links(nodes).into_iter().all(fits) {
         return None;
     }
-    Some([one, other].map(|side| side.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")).join(" and "))
+
+    let names = [first_side, second_side].map(|side| side.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", "));
+    Some(names.join(" and "))
 }
 
 /// A fault and the time during which it was in effect, in milliseconds since the Unix epoch.
@@ -179,6 +186,7 @@ impl FaultHistory {
         }
         self.0.extend(labels.into_iter().map(|label| FaultSpan { label, from_ms: now_ms, to_ms: None }));
 
+        // Drop the ended spans that are too old or too many, oldest first.
         let mut excess = self.0.len().saturating_sub(SPANS_MAX);
         self.0.retain(|span| {
             let dropped = span.to_ms.is_some_and(|to_ms| excess > 0 || to_ms + KEEP_MS < now_ms);

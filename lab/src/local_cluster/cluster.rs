@@ -1,4 +1,7 @@
 //! Starts, crashes, restarts and stops the parts of a cluster.
+//!
+//! The parts are an embedded metadata store, the shard-nodes, and at least one router. They start in this order. The
+//! first router lives as long as the cluster. Nodes and added routers can crash.
 
 use crate::local_cluster::node_faults::NodeFaults;
 use crate::local_cluster::options::{LocalClusterOptions, loopback};
@@ -37,9 +40,10 @@ pub struct LocalCluster {
     network: Network,
     zone_network: Option<ZoneNetwork>,
     router: RunningRouter,
-    more_routers: BTreeMap<SocketAddr, RunningRouter>,
+    added_routers: BTreeMap<SocketAddr, RunningRouter>,
     /// The addresses of the routers in the zones b and c.
     zone_routers: BTreeMap<Zone, SocketAddr>,
+    /// With `audit` and `tls`, the settings for routers that are added later.
     auth: AuthConfig,
     audit: AuditConfig,
     tls: TlsConfig,
@@ -61,9 +65,11 @@ impl NodeSlot {
         let zone = Zone::of(NodeId(self.config.node));
         if let Some(zone_network) = zone_network {
             self.config.zone = Some(zone.to_string());
-            self.config.detour = Some(zone_network.detour(zone, false));
+            let survives_zone_loss = false;
+            self.config.detour = Some(zone_network.detour(zone, survives_zone_loss));
         }
 
+        // The node reaches the metadata store and the clock through its faults.
         let metadata = self.faults.clone();
         let clock = self.faults.clone();
         let running = ShardNode::start_in(self.faults.network(network), self.config.clone(), metadata, clock).await?;
@@ -107,27 +113,16 @@ impl LocalCluster {
         let cluster_id = metadata.cluster_id().clone();
         let shared: Arc<dyn Metadata> = Arc::new(metadata.clone());
         let store = ClusterStore::open(shared, cluster_id.clone()).await;
-        let store = store.map_err(no_metadata)?;
+        let store = store.map_err(metadata_error)?;
         check_nodes(&store, &data_dir, options.nodes).await?;
 
         let network = Network::new();
         let mut nodes = BTreeMap::new();
         for number in 1..=options.nodes {
             let config = ShardNodeConfig {
-                node: number,
                 cluster_id: cluster_id.to_string(),
-                listen: loopback(),
-                metrics_listen: options.metrics.address(number)?,
-                insecure_listen: options.insecure_listen,
-                data_dir: data_dir.join(format!("node-{number}")),
-                zone: (options.zones > 0).then(|| format!("z{}", (number - 1) % options.zones + 1)),
-                memory: options.memory.or_else(|| Some(default_memory(options.nodes))),
-                times: options.times.clone(),
-                slow_replicas: options.slow_replicas.clone(),
-                auth: options.auth.clone(),
-                tls: options.tls.clone(),
                 is_temporary: temporary.is_some(),
-                ..ShardNodeConfig::default()
+                ..node_config(&options, &data_dir, number)?
             };
             let tap = node_tap(options.recorder.as_ref(), NodeId(number));
             let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock), tap));
@@ -156,7 +151,7 @@ impl LocalCluster {
             network,
             zone_network,
             router,
-            more_routers: BTreeMap::new(),
+            added_routers: BTreeMap::new(),
             zone_routers: BTreeMap::new(),
             auth: options.auth,
             audit: options.audit,
@@ -254,14 +249,14 @@ impl LocalCluster {
         let router = Router::start(config, self.store.clone(), Arc::clone(&self.clock)).await?;
         tap_router(self.recorder.as_ref(), &router);
         let address = router.address();
-        self.more_routers.insert(address, router);
+        self.added_routers.insert(address, router);
         Ok(address)
     }
 
     /// Crashes an added router and its coordinator without a shutdown, like a kill. Returns false if there is no such
     /// router.
     pub async fn crash_router(&mut self, router: SocketAddr) -> bool {
-        let Some(running) = self.more_routers.remove(&router) else {
+        let Some(running) = self.added_routers.remove(&router) else {
             return false;
         };
         // Ignore the result. `crash` waits until the router's thread has ended, even if it ends with a panic.
@@ -394,8 +389,8 @@ impl LocalCluster {
 
     /// Shuts the cluster down: first the routers, then all nodes at once. Returns the nodes that did not end cleanly.
     pub async fn stop(self) -> Vec<(NodeId, String)> {
-        let Self { nodes, router, more_routers, .. } = self;
-        let routers = std::iter::once(router).chain(more_routers.into_values());
+        let Self { nodes, router, added_routers, .. } = self;
+        let routers = std::iter::once(router).chain(added_routers.into_values());
         let stops = routers.map(|router| tokio::task::spawn_blocking(move || router.shutdown()));
         // A router's thread has ended or panicked. In both cases, the router no longer runs.
         join_all(stops).await;
@@ -432,6 +427,24 @@ impl LocalCluster {
     }
 }
 
+/// The settings of a node that follow from the options.
+fn node_config(options: &LocalClusterOptions, data_dir: &Path, number: u64) -> Result<ShardNodeConfig, StartError> {
+    Ok(ShardNodeConfig {
+        node: number,
+        listen: loopback(),
+        metrics_listen: options.metrics.address(number)?,
+        insecure_listen: options.insecure_listen,
+        data_dir: data_dir.join(format!("node-{number}")),
+        zone: (options.zones > 0).then(|| format!("z{}", (number - 1) % options.zones + 1)),
+        memory: options.memory.or_else(|| Some(default_memory(options.nodes))),
+        times: options.times.clone(),
+        slow_replicas: options.slow_replicas.clone(),
+        auth: options.auth.clone(),
+        tls: options.tls.clone(),
+        ..ShardNodeConfig::default()
+    })
+}
+
 /// The default configuration of a router in `zone`. Without a topology, a router has no zone.
 fn router_in(zone: Zone, zone_network: Option<&ZoneNetwork>) -> RouterConfig {
     RouterConfig {
@@ -460,9 +473,10 @@ fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartEr
             Ok((path.to_owned(), None))
         }
         None => {
-            let made = tempfile::Builder::new().prefix("fulcrum-").tempdir();
-            let made = made.map_err(|error| StartError::file("create a directory in", &std::env::temp_dir(), error))?;
-            Ok((made.path().to_owned(), Some(made)))
+            let temporary = tempfile::Builder::new().prefix("fulcrum-").tempdir();
+            let temporary =
+                temporary.map_err(|error| StartError::file("create a directory in", &std::env::temp_dir(), error))?;
+            Ok((temporary.path().to_owned(), Some(temporary)))
         }
     }
 }
@@ -473,13 +487,13 @@ async fn open_metadata(directory: PathBuf, clock: Arc<dyn Clock>) -> Result<Embe
     opened.map_err(|error| StartError::Config(format!("cannot open {}: {error}", shown.display())))?
 }
 
-fn no_metadata(error: StoreError) -> StartError {
+fn metadata_error(error: StoreError) -> StartError {
     StartError::Config(error.to_string())
 }
 
 /// Rejects a start with fewer nodes than the cluster has, because its groups would wait for the missing ones.
 async fn check_nodes(store: &ClusterStore, data_dir: &Path, nodes: u64) -> Result<(), StartError> {
-    let map = store.load_map().await.map_err(no_metadata)?;
+    let map = store.load_map().await.map_err(metadata_error)?;
     let known = map.nodes().keys().map(|node| node.0).max().unwrap_or(0);
     if known > nodes {
         return Err(StartError::Config(format!(

@@ -48,6 +48,18 @@ struct State {
     addresses: BTreeMap<String, Zone>,
 }
 
+impl State {
+    /// Whether a fault holds back the bytes between a caller in one zone and a node in the same or another zone.
+    fn blocks(&self, caller: Zone, node: Zone, caller_survives: bool) -> bool {
+        match (self.faults.get(&caller), self.faults.get(&node)) {
+            (_, Some(ZoneFault::Lost)) => true,
+            (Some(ZoneFault::Partitioned), _) | (_, Some(ZoneFault::Partitioned)) => caller != node,
+            (Some(ZoneFault::Lost), None) => !caller_survives,
+            (None, None) => false,
+        }
+    }
+}
+
 /// Stops the runtime without blocking, so that async code can drop it.
 struct ForwardingThread(Option<Runtime>);
 
@@ -99,6 +111,7 @@ struct Caller {
     state: watch::Receiver<State>,
     handle: Handle,
     zone: Zone,
+    /// Whether the service keeps its connections to other zones when its own zone is lost.
     survives: bool,
 }
 
@@ -120,12 +133,12 @@ impl Caller {
         let node = self.handle.spawn(TcpStream::connect(address)).await??;
         node.set_nodelay(true)?;
 
-        let (own, end) = tokio::io::duplex(4 * CHUNK_BYTES);
-        let (from_caller, to_caller) = tokio::io::split(end);
+        let (caller_end, network_end) = tokio::io::duplex(4 * CHUNK_BYTES);
+        let (from_caller, to_caller) = tokio::io::split(network_end);
         let (from_node, to_node) = node.into_split();
         self.handle.spawn(self.clone().forward(to, from_caller, to_node));
         self.handle.spawn(self.clone().forward(to, from_node, to_caller));
-        Ok(own)
+        Ok(caller_end)
     }
 
     /// Forwards one direction of a connection to a node in `zone`. An empty chunk stands for the end of the stream.
@@ -134,6 +147,7 @@ impl Caller {
         let reading = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             loop {
+                // A read error ends the stream too.
                 let length = from.read(&mut buffer).await.unwrap_or(0);
                 if sender.send((Instant::now(), buffer[..length].to_vec())).await.is_err() || length == 0 {
                     return;
@@ -160,12 +174,7 @@ impl Caller {
         loop {
             let (is_blocked, due) = {
                 let state = self.state.borrow_and_update();
-                let is_blocked = match (state.faults.get(&self.zone), state.faults.get(&zone)) {
-                    (_, Some(ZoneFault::Lost)) => true,
-                    (Some(ZoneFault::Partitioned), _) | (_, Some(ZoneFault::Partitioned)) => self.zone != zone,
-                    (Some(ZoneFault::Lost), None) => !self.survives,
-                    (None, None) => false,
-                };
+                let is_blocked = state.blocks(self.zone, zone, self.survives);
                 (is_blocked, sent + state.topology.round_trip(self.zone, zone) / 2)
             };
 

@@ -128,52 +128,52 @@ impl RecordingClient {
     }
 
     /// Reads a key. Returns `None` if the read failed.
-    pub async fn read(&mut self, place: &PlacedKey, level: Level) -> Option<GetResult> {
+    pub async fn read(&mut self, target: &PlacedKey, level: Level) -> Option<GetResult> {
         let began = now();
-        let response = self.keyspace.get(&place.key).at(level).send().await;
+        let response = self.keyspace.get(&target.key).at(level).send().await;
 
         let mut outcome = Outcome::Failed;
         if let Ok(read) = &response {
             outcome = Outcome::Read(seen(read.value.as_ref()));
-            self.versions.insert(place.key.clone(), read.value.as_ref().map(|value| value.version));
+            self.versions.insert(target.key.clone(), read.value.as_ref().map(|value| value.version));
         }
-        self.record(place, Call::Get(level), began, outcome, response.as_ref().map(|read| &read.receipt));
+        self.record(target, Call::Get(level), began, outcome, response.as_ref().map(|read| &read.receipt));
         response.ok()
     }
 
     /// Writes a unique value to a key. Returns `None` if the write failed.
-    pub async fn put(&mut self, place: &PlacedKey) -> Option<WriteResult> {
+    pub async fn put(&mut self, target: &PlacedKey) -> Option<WriteResult> {
         let value = self.next_value();
         let call = Call::Put(ValueId::of(&value));
 
         let began = now();
-        let response = self.keyspace.put(&place.key, value).send().await;
-        self.record_write(place, call, began, response)
+        let response = self.keyspace.put(&target.key, value).send().await;
+        self.record_write(target, call, began, response)
     }
 
     /// Like [`Self::put`], if the key is still as this client has seen it last. An unseen key must have no value.
-    pub async fn compare_and_set(&mut self, place: &PlacedKey) -> Option<WriteResult> {
+    pub async fn compare_and_set(&mut self, target: &PlacedKey) -> Option<WriteResult> {
         let value = self.next_value();
         let value_id = ValueId::of(&value);
-        let (condition, request) = match self.versions.get(&place.key).copied().flatten() {
+        let (condition, request) = match self.versions.get(&target.key).copied().flatten() {
             Some(version) => {
-                (Condition::VersionIs(Index(version.0)), self.keyspace.compare_and_set(&place.key, version, value))
+                (Condition::VersionIs(Index(version.0)), self.keyspace.compare_and_set(&target.key, version, value))
             }
             None => {
-                (Condition::Absent, self.keyspace.put(&place.key, value).only_if(fulcrum_client::Condition::Absent))
+                (Condition::Absent, self.keyspace.put(&target.key, value).only_if(fulcrum_client::Condition::Absent))
             }
         };
 
         let began = now();
         let response = request.send().await;
-        self.record_write(place, Call::CompareAndSet { condition, value: Some(value_id) }, began, response)
+        self.record_write(target, Call::CompareAndSet { condition, value: Some(value_id) }, began, response)
     }
 
     /// Deletes a key. Returns `None` if the write failed.
-    pub async fn delete(&mut self, place: &PlacedKey) -> Option<WriteResult> {
+    pub async fn delete(&mut self, target: &PlacedKey) -> Option<WriteResult> {
         let began = now();
-        let response = self.keyspace.delete(&place.key).send().await;
-        self.record_write(place, Call::Delete, began, response)
+        let response = self.keyspace.delete(&target.key).send().await;
+        self.record_write(target, Call::Delete, began, response)
     }
 
     /// Returns the value for the next write. It is unique, so that the checkers can tell which write a read has seen.
@@ -186,7 +186,7 @@ impl RecordingClient {
 
     fn record_write(
         &mut self,
-        place: &PlacedKey,
+        target: &PlacedKey,
         call: Call,
         began: u64,
         response: Result<WriteResult, Error>,
@@ -194,32 +194,32 @@ impl RecordingClient {
         let outcome = match &response {
             Ok(written) => {
                 let version = if call == Call::Delete { None } else { written.version() };
-                self.versions.insert(place.key.clone(), version);
+                self.versions.insert(target.key.clone(), version);
                 outcome_of_write(written)
             }
             Err(error) => outcome_of_failure(error),
         };
 
-        self.record(place, call, began, outcome, response.as_ref().map(|written| &written.receipt));
+        self.record(target, call, began, outcome, response.as_ref().map(|written| &written.receipt));
         response.ok()
     }
 
     /// Adds a finished operation to the history and to the measurements.
     fn record(
         &mut self,
-        place: &PlacedKey,
+        target: &PlacedKey,
         call: Call,
         began: u64,
         outcome: Outcome,
         receipt: Result<&Receipt, &Error>,
     ) {
         let ended = now();
-        let ticket = self.log.begin(began, place.key.clone(), call);
+        let ticket = self.log.begin(began, target.key.clone(), call);
         self.log.end(ticket, ended, outcome, receipt.ok().map(Facts::from));
 
         self.records.samples.push(Sample {
             kind: if matches!(call, Call::Get(_)) { OperationKind::Read } else { OperationKind::Write },
-            group: place.group,
+            group: target.group,
             began,
             ended,
             replica: receipt.ok().map(|receipt| receipt.replica),
@@ -228,9 +228,9 @@ impl RecordingClient {
         self.context.finished_operations.fetch_add(1, Ordering::SeqCst);
 
         let Err(error) = receipt else { return };
-        let key = place.key.escape_ascii();
+        let key = target.key.escape_ascii();
         let sent = between(self.context.began, began).as_secs_f64();
-        let request = format!("{call:?} of {key} in {}, sent {sent:.2} s after the start", place.group);
+        let request = format!("{call:?} of {key} in {}, sent {sent:.2} s after the start", target.group);
         self.records.failures.note(request, error);
         if let Some(RequestError::HistoryLost { .. }) = error.request_error() {
             self.start_new_session();

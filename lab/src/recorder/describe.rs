@@ -1,4 +1,7 @@
 //! Reduces messages, requests, responses and replicas to a kind and a few words of bounded size.
+//!
+//! The diagram labels its arrows with these descriptions, such as `cart = tea` for a write. Each description also has a
+//! [`Traffic`] class, by which the page hides heartbeats and the background workload.
 
 use super::event::{Content, DottedValue, Kind, Pairing, Party, Replica, Traffic};
 use bytes::Bytes;
@@ -27,11 +30,16 @@ fn content(kind: Kind, text: impl Into<String>) -> Content {
     Content { kind, traffic: Traffic::Foreground, text: text.into(), ..Content::default() }
 }
 
-fn at(kind: Kind, position: LogPosition) -> Content {
+/// Describes a periodic message, which the page hides by default.
+fn heartbeat() -> Content {
+    Content::default()
+}
+
+fn at_position(kind: Kind, position: LogPosition) -> Content {
     Content { position: Some(position), ..content(kind, "") }
 }
 
-fn short(bytes: &[u8]) -> String {
+fn truncated(bytes: &[u8]) -> String {
     let end = if bytes.len() > TEXT_BYTES { "…" } else { "" };
     format!("{}{end}", String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES)]))
 }
@@ -41,16 +49,16 @@ fn list(items: impl Iterator<Item = String>) -> String {
 }
 
 /// Describes keys, each with the text that follows it. Keys of the workload are named only if there are no others.
-fn keyed<'a>(kind: Kind, keys: impl Iterator<Item = (&'a Bytes, String)>) -> Content {
+fn with_keys<'a>(kind: Kind, keys: impl Iterator<Item = (&'a Bytes, String)>) -> Content {
     let (workload, other): (Vec<_>, Vec<_>) = keys.partition(|(key, _)| is_workload(key));
     let is_background = other.is_empty() && !workload.is_empty();
     let (traffic, named) = if is_background { (Traffic::Workload, workload) } else { (Traffic::Foreground, other) };
-    Content { traffic, ..content(kind, list(named.into_iter().map(|(key, rest)| short(key) + &rest))) }
+    Content { traffic, ..content(kind, list(named.into_iter().map(|(key, suffix)| truncated(key) + &suffix))) }
 }
 
-fn change(mutation: &Mutation) -> String {
+fn mutation_suffix(mutation: &Mutation) -> String {
     match mutation {
-        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => format!(" = {}", short(value)),
+        Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => format!(" = {}", truncated(value)),
         Mutation::Increment { by, .. } => format!(" {by:+}"),
         Mutation::Delete => " deleted".to_owned(),
         Mutation::Renew { .. } => " renewed".to_owned(),
@@ -58,22 +66,22 @@ fn change(mutation: &Mutation) -> String {
 }
 
 fn writes<'a>(ops: impl Iterator<Item = &'a WriteOp>) -> Content {
-    keyed(Kind::Write, ops.map(|op| (&op.key, change(&op.mutation))))
+    with_keys(Kind::Write, ops.map(|op| (&op.key, mutation_suffix(&op.mutation))))
 }
 
 fn transaction_writes(kind: Kind, writes: &[KeyWrite]) -> Content {
-    keyed(kind, writes.iter().map(|write| (&write.key, change(&write.mutation))))
+    with_keys(kind, writes.iter().map(|write| (&write.key, mutation_suffix(&write.mutation))))
 }
 
 fn reads(keys: &[Bytes]) -> Content {
-    Content { is_read: true, ..keyed(Kind::Read, keys.iter().map(|key| (key, String::new()))) }
+    Content { is_read: true, ..with_keys(Kind::Read, keys.iter().map(|key| (key, String::new()))) }
 }
 
 /// Describes each body of a message between replicas.
 pub(super) fn message(message: &Message) -> Vec<Content> {
     let described = match &message.body {
         Body::Leaderless(bytes) => return leaderless::Message(bytes.clone()).outline().iter().map(outline).collect(),
-        Body::Append { entries, .. } if entries.is_empty() => Content::default(),
+        Body::Append { entries, .. } if entries.is_empty() => heartbeat(),
         Body::Append { previous, entries, .. } => log_entries(Kind::Append, previous.epoch, entries),
         Body::Fetched { previous, entries, .. } => {
             Content { traffic: Traffic::Foreground, ..log_entries(Kind::Fetched, previous.epoch, entries) }
@@ -81,23 +89,24 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Acknowledge { persisted, .. } => Content {
             traffic: Traffic::Heartbeat,
             pairing: Pairing::Through(persisted.0),
-            ..at(Kind::Acknowledge, LogPosition::new(message.header.epoch, *persisted))
+            ..at_position(Kind::Acknowledge, LogPosition::new(message.header.epoch, *persisted))
         },
         Body::NodeHeartbeat(heartbeat) if heartbeat.is_acknowledgement => {
             Content { kind: Kind::Acknowledge, ..Content::default() }
         }
-        Body::NodeHeartbeat(_) => Content::default(),
-        Body::Mismatch { try_next, .. } => at(Kind::Mismatch, *try_next),
+        Body::NodeHeartbeat(_) => heartbeat(),
+        Body::Mismatch { try_next, .. } => at_position(Kind::Mismatch, *try_next),
         Body::Stale { .. } => content(Kind::Stale, ""),
         Body::Snapshot { .. } | Body::SnapshotProgress { .. } => content(Kind::Snapshot, ""),
-        Body::Probe { extent, .. } => at(Kind::Probe, extent.last),
-        Body::ProbeReply { extent, eligible, .. } => {
-            Content { text: if *eligible { "yes" } else { "no" }.to_owned(), ..at(Kind::ProbeReply, extent.last) }
-        }
-        Body::RequestVote { last, .. } => at(Kind::RequestVote, *last),
-        Body::Vote { last, .. } => at(Kind::Vote, *last),
-        Body::Fetch { last, .. } => at(Kind::Fetch, *last),
-        Body::TakeOver { last, .. } => at(Kind::TakeOver, *last),
+        Body::Probe { extent, .. } => at_position(Kind::Probe, extent.last),
+        Body::ProbeReply { extent, eligible, .. } => Content {
+            text: if *eligible { "yes" } else { "no" }.to_owned(),
+            ..at_position(Kind::ProbeReply, extent.last)
+        },
+        Body::RequestVote { last, .. } => at_position(Kind::RequestVote, *last),
+        Body::Vote { last, .. } => at_position(Kind::Vote, *last),
+        Body::Fetch { last, .. } => at_position(Kind::Fetch, *last),
+        Body::TakeOver { last, .. } => at_position(Kind::TakeOver, *last),
         Body::Damaged => content(Kind::Heartbeat, "damaged"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull => content(Kind::Heartbeat, "disk full"),
@@ -108,16 +117,19 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
     vec![Content { epoch: message.header.epoch, ..described }]
 }
 
-fn log_entries(kind: Kind, mut epoch: Epoch, entries: &[Entry]) -> Content {
+/// Describes a message with log entries. `previous_epoch` is the epoch of the entry before them.
+fn log_entries(kind: Kind, mut previous_epoch: Epoch, entries: &[Entry]) -> Content {
     let mut described = Content { kind, position: entries.last().map(|entry| entry.position), ..Content::default() };
     for Entry { position, payload, .. } in entries {
-        let begins_epoch = std::mem::replace(&mut epoch, position.epoch) != position.epoch;
+        let begins_epoch = position.epoch != previous_epoch;
+        previous_epoch = position.epoch;
         let entry = match payload {
             Payload::Noop if begins_epoch => content(Kind::Other, "no-op"),
-            Payload::Noop => Content::default(),
+            Payload::Noop => heartbeat(),
             Payload::Command(encoded) => Command::decode(encoded).map(command).unwrap_or_default(),
         };
 
+        // The message has the highest traffic class of its entries. So has the acknowledgement of the last such entry.
         if entry.traffic >= described.traffic {
             described.traffic = entry.traffic;
             described.pairing = Pairing::Awaits(position.index.0);
@@ -145,6 +157,7 @@ fn command(command: Command) -> Content {
     transaction(&step)
 }
 
+/// Describes one body of a message between leaderless replicas.
 fn outline(body: &Outline) -> Content {
     let awaits = body.id.map_or(Pairing::None, Pairing::Awaits);
     let answers = body.id.map_or(Pairing::None, Pairing::Answers);
@@ -154,14 +167,14 @@ fn outline(body: &Outline) -> Content {
         Purpose::Get => (Kind::Read, awaits),
         Purpose::Got => (Kind::Reply, answers),
         Purpose::Repair => (Kind::Repair, Pairing::None),
-        Purpose::Compare => return Content::default(),
+        Purpose::Compare => return heartbeat(),
     };
 
-    let equals = |values: &[PortableValue]| match values {
+    let values_suffix = |values: &[PortableValue]| match values {
         [] => String::new(),
-        _ => format!(" = {}", list(values.iter().map(|value| short(&value.sibling.value)))),
+        _ => format!(" = {}", list(values.iter().map(|value| truncated(&value.sibling.value)))),
     };
-    let described = keyed(kind, body.keys.iter().map(|(key, values)| (key, equals(values))));
+    let described = with_keys(kind, body.keys.iter().map(|(key, values)| (key, values_suffix(values))));
     Content {
         traffic: if body.keys.is_empty() { Traffic::Workload } else { described.traffic },
         values: dotted_values(&body.keys),
@@ -171,14 +184,15 @@ fn outline(body: &Outline) -> Content {
     }
 }
 
+/// Returns the first values outside the workload, each with the id of its write (its dot).
 fn dotted_values(keys: &[(Bytes, Vec<PortableValue>)]) -> Vec<DottedValue> {
     let values = keys.iter().filter(|(key, _)| !is_workload(key)).flat_map(|(key, values)| {
         values.iter().map(move |value| {
             let PortableValue { sibling, origin, .. } = value;
             let dot = origin.unwrap_or_default();
             DottedValue {
-                key: short(key),
-                text: short(&sibling.value),
+                key: truncated(key),
+                text: truncated(&sibling.value),
                 actor: dot.actor.to_string(),
                 counter: dot.counter,
             }
@@ -196,7 +210,7 @@ pub(super) fn request(operation: &Operation) -> Content {
                 Content { text: format!("{} ({})", described.text, read.level.name()), ..described }
             }
             Query::Scan(_) | Query::Current(_) => Content { is_read: true, ..content(Kind::Read, "a range") },
-            Query::Changes(_) => Content::default(),
+            Query::Changes(_) => heartbeat(),
         },
         Operation::Write(_) => writes(operation.write_ops()),
         Operation::Transaction(step) => Content { is_read: step.is_read(), ..transaction(step) },
@@ -214,13 +228,13 @@ fn transaction(step: &TransactionOperation) -> Content {
         Step::Decide(decide) => content(Kind::Decide, decide.cause.name()),
         Step::Resolve(resolutions) => {
             let word = |verdict: Verdict| if matches!(verdict, Verdict::Commit(_)) { "commit" } else { "abort" };
-            content(Kind::Resolve, list(resolutions.iter().map(|one| word(one.verdict).to_owned())))
+            content(Kind::Resolve, list(resolutions.iter().map(|resolution| word(resolution.verdict).to_owned())))
         }
         Step::Forget(_) => content(Kind::Forget, ""),
         Step::LookUp(_) | Step::LookUpBySlot { .. } => content(Kind::LookUp, ""),
         Step::Read { keys, .. } => reads(keys),
-        Step::Validate { reads, .. } => keyed(Kind::Read, reads.iter().map(|read| (&read.key, String::new()))),
-        Step::Heartbeat(_) | Step::List { .. } => Content::default(),
+        Step::Validate { reads, .. } => with_keys(Kind::Read, reads.iter().map(|read| (&read.key, String::new()))),
+        Step::Heartbeat(_) | Step::List { .. } => heartbeat(),
     }
 }
 
@@ -244,19 +258,21 @@ fn slot_move(operation: &MoveOperation) -> Content {
 /// Describes the response to a request.
 pub(super) fn response(result: &Result<Answered, RequestError>) -> Content {
     let error = |error: &RequestError| content(Kind::Error, error.code());
-    let value = |value: Option<&Bytes>| value.map_or_else(|| "no value".to_owned(), |value| short(value));
+    let value = |value: Option<&Bytes>| value.map_or_else(|| "no value".to_owned(), |value| truncated(value));
     let text = match result.as_ref().map(|answered| &answered.answer) {
         Err(failure) => return error(failure),
-        Ok(Answer::Values(values)) => list(values.iter().map(|one| value(one.as_ref().map(|one| &one.value)))),
+        Ok(Answer::Values(values)) => list(values.iter().map(|found| value(found.as_ref().map(|found| &found.value)))),
         Ok(Answer::Objects(keys)) if keys.iter().all(|key| key.values.is_empty()) => value(None),
-        Ok(Answer::Objects(keys)) => list(keys.iter().flat_map(|key| &key.values).map(|one| short(&one.value))),
+        Ok(Answer::Objects(keys)) => {
+            list(keys.iter().flat_map(|key| &key.values).map(|sibling| truncated(&sibling.value)))
+        }
         Ok(Answer::Written(results)) => match results.first().map(|result| result.as_deref()) {
             Some(Err(failure)) => return error(failure),
             Some(Ok([WriteOutcome::ConditionFailed { .. }, ..])) => "condition failed".to_owned(),
             _ => "ok".to_owned(),
         },
         Ok(Answer::Transaction(TransactionAnswer::Observations(read))) => {
-            list(read.observed.iter().map(|one| value(one.value.as_ref().map(|one| &one.value))))
+            list(read.observed.iter().map(|observed| value(observed.value.as_ref().map(|found| &found.value))))
         }
         Ok(Answer::Transaction(answer)) => transaction_answer(answer),
         Ok(_) => "ok".to_owned(),

@@ -1,4 +1,7 @@
 //! The events of one recording in order, within a limit in bytes, and the Lamport clocks of their parties.
+//!
+//! The Lamport clocks count only foreground messages that are not reads. All other events have the time [`UNCOUNTED`].
+//! A recording is *thinned* from half of its limit on: it then omits heartbeats and the workload.
 
 use super::event::{Content, Event, Message, MessageId, Party, Stamp, TimedEvent, Traffic};
 use fulcrum_types::GroupId;
@@ -11,6 +14,8 @@ pub(super) const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// What an event may cost in the tables of the tracker.
 const TRACKING_BYTES: usize = 128;
 const PAGE_EVENTS: usize = 2_000;
+/// The Lamport time of an event that the clocks do not count. It is below all other times.
+const UNCOUNTED: u64 = 0;
 
 #[derive(Debug)]
 pub(super) struct Recording {
@@ -21,6 +26,7 @@ pub(super) struct Recording {
     began: Instant,
     /// `None` while the recording runs.
     ended_us: Option<u64>,
+    /// The groups that each diagram shows.
     diagrams: Vec<Vec<GroupId>>,
     events: Vec<TimedEvent>,
     bytes: usize,
@@ -30,6 +36,7 @@ pub(super) struct Recording {
 }
 
 impl Default for Recording {
+    /// An empty recording that has already ended.
     fn default() -> Self {
         Self { ended_us: Some(0), ..Self::new(0) }
     }
@@ -52,18 +59,20 @@ impl Recording {
     }
 
     pub(super) fn draw(&mut self, groups: &[GroupId]) {
-        if self.ended_us.is_none() && !self.diagrams.iter().any(|drawn| drawn == groups) {
+        if self.is_running() && !self.diagrams.iter().any(|drawn| drawn == groups) {
             self.diagrams.push(groups.to_vec());
         }
     }
 
     pub(super) fn finish(&mut self) {
-        self.ended_us = self.ended_us.or(Some(self.micros(Instant::now())));
+        if self.is_running() {
+            self.ended_us = Some(self.micros_since_start(Instant::now()));
+        }
     }
 
     /// The groups that are being recorded. A group can appear twice.
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        let running = if self.ended_us.is_none() { self.diagrams.as_slice() } else { &[] };
+        let running = if self.is_running() { self.diagrams.as_slice() } else { &[] };
         running.iter().flatten().copied()
     }
 
@@ -72,7 +81,7 @@ impl Recording {
     }
 
     pub(super) fn push(&mut self, event: Event) {
-        self.append(0, event);
+        self.append(UNCOUNTED, event);
     }
 
     /// Records the sending of a message, if there is room for it.
@@ -81,10 +90,13 @@ impl Recording {
             return None;
         }
         if !is_counted(&content) {
-            return self.append(0, Event::Sent { from, to, group, content });
+            return self.append(UNCOUNTED, Event::Sent { from, to, group, content });
         }
 
-        let lamport = self.time_of_broadcast(from, to, &content).unwrap_or_else(|| self.tick(from, 0));
+        let lamport = match self.time_of_broadcast(from, to, &content) {
+            Some(lamport) => lamport,
+            None => self.tick(from, UNCOUNTED),
+        };
         let id = self.append(lamport, Event::Sent { from, to, group, content })?;
         self.last_sent.insert(from, id);
         Some(id)
@@ -99,13 +111,20 @@ impl Recording {
         (is_copy && *other != to).then_some(stamp.lamport)
     }
 
-    pub(super) fn arrive(&mut self, message: MessageId, is_rejected: bool) {
+    /// Records the arrival of a message that its recipient accepts.
+    pub(super) fn arrive(&mut self, message: MessageId) {
+        let is_rejected = false;
+        self.record_arrival(message, is_rejected);
+    }
+
+    /// Records an arrival. A replica rejects a message of an older epoch.
+    pub(super) fn record_arrival(&mut self, message: MessageId, is_rejected: bool) {
         let Some(TimedEvent { stamp, event: Event::Sent { to, content, .. } }) = self.events.get(message) else {
             return;
         };
         let to = *to;
         let sent_at = stamp.lamport;
-        let lamport = if is_counted(content) { self.tick(to, sent_at) } else { 0 };
+        let lamport = if is_counted(content) { self.tick(to, sent_at) } else { UNCOUNTED };
         self.append(lamport, Event::Arrived { message, is_rejected });
     }
 
@@ -116,7 +135,7 @@ impl Recording {
         }
     }
 
-    /// Records the response to `request`, from its recipient to its sender.
+    /// Records the sending of the response to `request`. Returns the response and its recipient.
     pub(super) fn respond(&mut self, request: MessageId, response: Content) -> Option<(MessageId, Party)> {
         let Event::Sent { from, to, group, content } = &self.events.get(request)?.event else { return None };
         let response =
@@ -127,8 +146,9 @@ impl Recording {
         Some((self.send(responder, requester, group, response)?, requester))
     }
 
+    /// Joins the sendings from `since` on with their arrivals. Returns the foreground and the rejected messages.
     pub(super) fn messages(&self, since: Instant) -> Vec<Message> {
-        let since_us = self.micros(since);
+        let since_us = self.micros_since_start(since);
         let mut found = BTreeMap::new();
         for (id, TimedEvent { stamp, event }) in self.events.iter().enumerate() {
             match event {
@@ -156,27 +176,32 @@ impl Recording {
             }
         }
 
-        let shown = found.into_values().filter(|(traffic, one)| *traffic == Traffic::Foreground || one.is_rejected);
+        let shown =
+            found.into_values().filter(|(traffic, message)| *traffic == Traffic::Foreground || message.is_rejected);
         shown.map(|(_, message)| message).collect()
     }
 
     pub(super) fn summary(&self) -> Value {
         json!({
             "id": self.id,
-            "is_running": self.ended_us.is_none(),
+            "is_running": self.is_running(),
             "is_thinned": self.is_thinned(),
             "is_full": self.bytes >= BYTES_MAX,
             "shows_lamport": self.shows_lamport,
             "shows_replication": self.shows_replication,
             "diagrams": self.diagrams,
             "events": self.events.len(),
-            "length_us": self.ended_us.unwrap_or_else(|| self.micros(Instant::now())),
+            "length_us": self.ended_us.unwrap_or_else(|| self.micros_since_start(Instant::now())),
         })
     }
 
     /// Returns the id of the recording, and up to 2,000 events from the position `from` on.
     pub(super) fn page(&self, from: usize) -> (u64, Vec<TimedEvent>) {
         (self.id, self.events.iter().skip(from).take(PAGE_EVENTS).cloned().collect())
+    }
+
+    fn is_running(&self) -> bool {
+        self.ended_us.is_none()
     }
 
     fn is_thinned(&self) -> bool {
@@ -186,7 +211,7 @@ impl Recording {
     /// Advances a Lamport clock beyond its own time and `seen`.
     fn tick(&mut self, party: Party, seen: u64) -> u64 {
         if party == Party::Client {
-            return 0;
+            return UNCOUNTED;
         }
         self.last_sent.remove(&party);
         let clock = self.clocks.entry(party).or_default();
@@ -194,12 +219,13 @@ impl Recording {
         *clock
     }
 
+    /// Adds an event and returns its position, unless the recording has ended. Ends the recording when it is full.
     fn append(&mut self, lamport: u64, event: Event) -> Option<usize> {
-        if self.ended_us.is_some() {
+        if !self.is_running() {
             return None;
         }
 
-        let event = TimedEvent { stamp: Stamp { at_us: self.micros(Instant::now()), lamport }, event };
+        let event = TimedEvent { stamp: Stamp { at_us: self.micros_since_start(Instant::now()), lamport }, event };
         // The length of the JSON stands for the texts and lists of the event.
         self.bytes +=
             size_of::<TimedEvent>() + TRACKING_BYTES + serde_json::to_vec(&event).map_or(0, |json| json.len());
@@ -210,7 +236,7 @@ impl Recording {
         Some(self.events.len() - 1)
     }
 
-    fn micros(&self, at: Instant) -> u64 {
+    fn micros_since_start(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.began).as_micros()).unwrap_or(u64::MAX)
     }
 }

@@ -1,4 +1,7 @@
 //! Passes what a node or a router does to the tracker, if it concerns a recorded group.
+//!
+//! A *tap* is a set of callbacks. A node calls its [`Tap`] for each input and output, and in each iteration of its
+//! event loop. A [`RequestTap`] sees each attempt of a request to a group.
 
 use super::describe;
 use super::event::Party;
@@ -28,8 +31,8 @@ impl PartyTap {
 
     /// Records that the metadata store has decided this node's compare-and-swap.
     pub(crate) fn swap_decided(&self, group: GroupId, outcome: &TxnOutcome) {
-        let Party::Node(own) = self.party else { return };
-        lock(&self.tracker).swap_decided(own, group, matches!(outcome, TxnOutcome::Succeeded { .. }));
+        let Party::Node(this_node) = self.party else { return };
+        lock(&self.tracker).swap_decided(this_node, group, matches!(outcome, TxnOutcome::Succeeded { .. }));
     }
 }
 
@@ -40,6 +43,8 @@ impl RequestTap for PartyTap {
             return None;
         }
         let message = tracker.request_sent(self.party, to, request.group, request.operation)?;
+
+        // The id of the message is valid only in this recording, and a new one can begin before the attempt ends.
         let shared = self.tracker.clone();
         let recording = tracker.recording.id;
         Some(Box::new(move |error: Option<&AttemptError>| {
@@ -53,7 +58,7 @@ impl RequestTap for PartyTap {
 
 impl Tap for PartyTap {
     fn event(&self, node: &Node, now: Now, event: &Event) {
-        let Party::Node(own) = self.party else { return };
+        let Party::Node(this_node) = self.party else { return };
         // The diagram needs the state of a replica before its first message.
         if lock(&self.tracker).lacks_state(self.party) {
             self.iteration(node, now);
@@ -64,14 +69,14 @@ impl Tap for PartyTap {
             Event::Peer { from, group, message, .. } => {
                 for group in groups_of(&tracker.recording, *group, message) {
                     let epoch = node.group_status(group, now).map_or(Epoch::ZERO, |status| status.epoch);
-                    tracker.message_arrived(Route { from: *from, to: own, group }, message, epoch);
+                    tracker.message_arrived(Route { from: *from, to: this_node, group }, message, epoch);
                 }
             }
             Event::Request { id, request } if tracker.recording.records(request.group) => {
-                tracker.request_arrived(own, *id, request.group, &request.operation);
+                tracker.request_arrived(this_node, *id, request.group, &request.operation);
             }
-            Event::Disconnected { node: peer } => tracker.connection_failed(own, *peer),
-            Event::CasOutcome { group, .. } => tracker.swap_ended(own, *group),
+            Event::Disconnected { node: peer } => tracker.connection_failed(this_node, *peer),
+            Event::CasOutcome { group, .. } => tracker.swap_ended(this_node, *group),
             _ => {}
         }
     }
@@ -84,17 +89,17 @@ impl Tap for PartyTap {
     }
 
     fn output(&self, output: &Output) {
-        let Party::Node(own) = self.party else { return };
+        let Party::Node(this_node) = self.party else { return };
         let mut tracker = lock(&self.tracker);
         match output {
             Output::Send { to, group, message } => {
                 for group in groups_of(&tracker.recording, *group, message) {
-                    tracker.message_sent(Route { from: own, to: *to, group }, message);
+                    tracker.message_sent(Route { from: this_node, to: *to, group }, message);
                 }
             }
-            Output::Reply { id, result } => tracker.response_sent(own, *id, result),
+            Output::Reply { id, result } => tracker.response_sent(this_node, *id, result),
             Output::CompareAndSwap { group, proposal, .. } if tracker.recording.records(*group) => {
-                tracker.swap_sent(own, *group, proposal);
+                tracker.swap_sent(this_node, *group, proposal);
             }
             _ => {}
         }

@@ -1,6 +1,15 @@
 //! Pairs the sending of each message with its arrival, and each request with its response.
 //!
 //! Every entry of a table belongs to a recorded event, so the limit of the recording also bounds the tables.
+//!
+//! Messages carry no id for the recorder. The tracker therefore recognizes an arrival by its *fingerprint*, a hash of
+//! its address and content. The taps report three kinds of exchanges:
+//!
+//! | exchange | calls, in order |
+//! | --- | --- |
+//! | message between replicas | `message_sent`, `message_arrived` |
+//! | request to a group | `request_sent`, `request_arrived`, `response_sent`, `attempt_ended` |
+//! | compare-and-swap in the metadata store | `swap_sent`, `swap_decided`, `swap_ended` |
 
 use super::describe;
 use super::event::{Content, Event, Faults, Kind, MessageId, Pairing, Party, Replica, Traffic};
@@ -33,6 +42,15 @@ struct Attempt {
     response: Option<MessageId>,
 }
 
+/// A compare-and-swap whose outcome the node has not received.
+#[derive(Debug)]
+struct Swap {
+    request: MessageId,
+    /// `None` until the metadata store has decided.
+    response: Option<MessageId>,
+}
+
+/// The current recording, and the exchanges in it that are not complete.
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
     pub(super) recording: Recording,
@@ -44,10 +62,11 @@ pub(super) struct Tracker {
     attempts: HashMap<MessageId, Attempt>,
     /// The requests that nodes have not answered.
     serving: HashMap<(NodeId, RequestId), MessageId>,
-    /// The last compare-and-swap of each replica, and the response of the store.
-    swaps: HashMap<(NodeId, GroupId), (MessageId, Option<MessageId>)>,
+    /// The last compare-and-swap of each replica.
+    swaps: HashMap<(NodeId, GroupId), Swap>,
     /// The pairs of node and peer whose failed connection is recorded.
     disconnected: HashSet<(NodeId, NodeId)>,
+    /// The last recorded state of each replica.
     replicas: HashMap<(Party, GroupId), Replica>,
     /// The keys that were written last, except by the workload.
     keys: HashMap<GroupId, Vec<Bytes>>,
@@ -69,7 +88,23 @@ pub(super) fn groups_of(recording: &Recording, group: GroupId, message: &Message
     groups
 }
 
+/// Whether the message counts as accepted even if its epoch is old.
+fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
+    // Replicas send these messages to find lagging peers, and the heartbeats of idle groups have no epoch.
+    matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
+        || matches!(
+            message.body,
+            Body::NodeHeartbeat(_)
+                | Body::Leaderless(_)
+                | Body::MoveProbe(_)
+                | Body::DiskFull
+                | Body::Damaged
+                | Body::Intact
+        )
+}
+
 impl Tracker {
+    /// Starts a new recording. Only the faults carry over.
     pub(super) fn begin(&mut self) {
         let faults = std::mem::take(&mut self.faults);
         *self = Self { recording: Recording::new(self.recording.id + 1), ..Self::default() };
@@ -100,25 +135,14 @@ impl Tracker {
         let Some(id) = self.take_in_flight(fingerprint(route, message)) else { return };
         let Some(&Content { kind, traffic, pairing, .. }) = self.recording.content(id) else { return };
 
-        // Replicas send these messages to find lagging peers, and the heartbeats of idle groups have no epoch.
-        let is_exempt = matches!(kind, Kind::Stale | Kind::Probe | Kind::ProbeReply)
-            || matches!(
-                message.body,
-                Body::NodeHeartbeat(_)
-                    | Body::Leaderless(_)
-                    | Body::MoveProbe(_)
-                    | Body::DiskFull
-                    | Body::Damaged
-                    | Body::Intact
-            );
-        let is_rejected = !is_exempt && message.header.epoch < epoch;
+        let is_rejected = !is_exempt_from_fencing(kind, message) && message.header.epoch < epoch;
 
         if !is_rejected && let Pairing::Awaits(number) = pairing {
             let back = Route { from: route.to, to: route.from, ..route };
             self.awaited.entry(back).or_default().insert(number, traffic);
         }
         self.disconnected.remove(&(route.from, route.to));
-        self.recording.arrive(id, is_rejected);
+        self.recording.record_arrival(id, is_rejected);
     }
 
     /// Records the first of a node's failed attempts to connect to a peer.
@@ -128,6 +152,8 @@ impl Tracker {
         }
     }
 
+    /// Raises the traffic class of a response to that of the messages that it answers, and removes these from
+    /// `awaited`. The page thus shows the acknowledgement of a write that it shows.
     fn inherit_traffic(&mut self, route: Route, body: Content) -> Content {
         let Some(awaited) = self.awaited.get_mut(&route) else { return body };
         let cause = match body.pairing {
@@ -142,10 +168,10 @@ impl Tracker {
     }
 
     fn take_in_flight(&mut self, fingerprint: u64) -> Option<MessageId> {
-        let mut equal = self.in_flight.remove(&fingerprint)?;
-        let oldest = equal.pop_front();
-        if !equal.is_empty() {
-            self.in_flight.insert(fingerprint, equal);
+        let mut same_fingerprint = self.in_flight.remove(&fingerprint)?;
+        let oldest = same_fingerprint.pop_front();
+        if !same_fingerprint.is_empty() {
+            self.in_flight.insert(fingerprint, same_fingerprint);
         }
         oldest
     }
@@ -174,9 +200,12 @@ impl Tracker {
             }
         }
         let Some(message) = message else { return };
-        self.recording.arrive(message, false);
+        self.recording.arrive(message);
         self.serving.insert((node, id), message);
+        self.remember_written_keys(group, operation);
+    }
 
+    fn remember_written_keys(&mut self, group: GroupId, operation: &Operation) {
         let keys = self.keys.entry(group).or_default();
         for op in operation.write_ops().filter(|op| !describe::is_workload(&op.key)) {
             if !keys.contains(&op.key) {
@@ -190,7 +219,7 @@ impl Tracker {
         let Some(request) = self.serving.remove(&(node, id)) else { return };
         let Some((response, to)) = self.recording.respond(request, describe::response(result)) else { return };
         if to == Party::Client {
-            self.recording.arrive(response, false);
+            self.recording.arrive(response);
         } else if let Some(attempt) = self.attempts.get_mut(&request) {
             attempt.response = Some(response);
         }
@@ -201,10 +230,11 @@ impl Tracker {
         match (error, response) {
             // A paused node can still receive the request.
             (Some(AttemptError::Lost(_)), _) => {}
-            (_, Some(response)) => self.recording.arrive(response, false),
+            (_, Some(response)) => self.recording.arrive(response),
+            // A retry has the same fingerprint, and must not count as the arrival of this attempt.
             (_, None) => {
-                if let Some(equal) = self.in_flight.get_mut(&fingerprint) {
-                    equal.retain(|id| *id != request);
+                if let Some(same_fingerprint) = self.in_flight.get_mut(&fingerprint) {
+                    same_fingerprint.retain(|id| *id != request);
                 }
             }
         }
@@ -212,20 +242,22 @@ impl Tracker {
 
     pub(super) fn swap_sent(&mut self, node: NodeId, group: GroupId, proposal: &GroupConfiguration) {
         if let Some(id) = self.recording.send(Party::Node(node), Party::Store, group, describe::proposal(proposal)) {
-            self.swaps.insert((node, group), (id, None));
+            self.swaps.insert((node, group), Swap { request: id, response: None });
         }
     }
 
     pub(super) fn swap_decided(&mut self, node: NodeId, group: GroupId, has_won: bool) {
-        if let Some((request, response @ None)) = self.swaps.get_mut(&(node, group)) {
-            self.recording.arrive(*request, false);
+        if let Some(Swap { request, response }) = self.swaps.get_mut(&(node, group))
+            && response.is_none()
+        {
+            self.recording.arrive(*request);
             *response = self.recording.respond(*request, describe::swap_outcome(has_won)).map(|(id, _)| id);
         }
     }
 
     pub(super) fn swap_ended(&mut self, node: NodeId, group: GroupId) {
-        if let Some((_, Some(response))) = self.swaps.remove(&(node, group)) {
-            self.recording.arrive(response, false);
+        if let Some(Swap { response: Some(response), .. }) = self.swaps.remove(&(node, group)) {
+            self.recording.arrive(response);
         }
     }
 

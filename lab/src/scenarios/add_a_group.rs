@@ -37,6 +37,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // Backups would only add their appends to the diagram.
     stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(1), ..spec(Mode::Raft, 2) }).await?;
     stage.lab.settle().await?;
+
     let parts = stage.lab.client().keyspace(KEYSPACE);
     let keys: Vec<String> = (0..KEYS).map(|number| format!("part-{number}")).collect();
     let mut writes = Vec::new();
@@ -54,7 +55,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.draw(&[first, second, new]);
     follow_scale(stage, new).await?;
     let took = span(began.elapsed());
-    stage.moment_of("a seal", |message: &Message| message.kind == Kind::Move && message.text == "seal").await?;
+    stage.open_diagram_at("a seal", |message: &Message| message.kind == Kind::Move && message.text == "seal").await?;
 
     stage.next_step();
     let after = groups_of(&parts, &keys).await?;
@@ -62,6 +63,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         let [had, has] = [&before, &after].map(|owners| owners.iter().filter(|owner| **owner == group).count());
         stage.note(format!("{group} had {had} keys and has {has}"));
     }
+
+    // The new group must have about a third of the keys, and no other key may have moved.
     let moved = before.iter().zip(&after).filter(|(old, new)| old != new).count();
     let at_new = after.iter().filter(|group| **group == new).count();
     if moved != at_new || !(KEYS / 5..KEYS / 2).contains(&moved) {
@@ -70,6 +73,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     let slots = keys.iter().map(|key| slot_of(key.as_bytes(), Partitioning::default()).0);
     let by_modulo = slots.filter(|slot| slot % 2 != slot % 3).count();
+
     Ok(format!(
         "{moved} of {KEYS} keys moved in {took}, all to {new}, and every key kept its value. The hash modulo the \
          number of groups would have moved {by_modulo}."
@@ -85,14 +89,17 @@ async fn follow_scale(stage: &Stage<'_>, new: GroupId) -> Result<(), Failure> {
         let has_ended = stage.lab.client().admin().show_keyspace(KEYSPACE).await?.scaling.is_none();
         let map = stage.lab.map().await?;
         let keyspace = map.keyspace_of(new).ok_or_else(|| Failure::not_shown(format!("{new} was removed")))?;
-        let now = keyspace.slots.slots_of(new).count();
-        if now > slots {
+        let owned = keyspace.slots.slots_of(new).count();
+
+        // Progress restarts the time limit.
+        if owned > slots {
             for node in map.replicas(new).iter() {
-                stage.mark(*node, format!("{new} owns {now} slots"));
+                stage.mark(*node, format!("{new} owns {owned} slots"));
             }
             wait = Wait::new(condition);
-            slots = now;
+            slots = owned;
         }
+
         if has_ended {
             stage.note(format!("{new} has {slots} of 1,024 slots"));
             return Ok(());

@@ -11,6 +11,11 @@ pub(super) const KEYSPACE: &str = "bank";
 /// The balance of a new account.
 pub(super) const OPENING_BALANCE: i64 = 100;
 
+/// The index of account A in the arrays of [`Accounts`].
+const A: usize = 0;
+/// The index of account B.
+pub(super) const B: usize = 1;
+
 /// The accounts A and B.
 pub(super) struct Accounts<'a> {
     pub(super) keys: [String; 2],
@@ -53,16 +58,16 @@ impl<'a> Accounts<'a> {
     pub(super) async fn balances(&self) -> Result<[i64; 2], Failure> {
         let keys = self.keys.clone().map(|key| (KEYSPACE.to_owned(), key));
         let snapshot = self.stage.lab.client().transactions().snapshot(keys).await?;
-        Ok([0, 1].map(|at| balance(snapshot.values[at].as_ref().map(|found| &*found.value))))
+        Ok([A, B].map(|account| balance(snapshot.values[account].as_ref().map(|found| &*found.value))))
     }
 
-    /// Returns whether a transaction is in doubt in the group of A (0) or B (1), once that group answers.
+    /// Returns whether a transaction is in doubt in the group of [`A`] or [`B`], once that group answers.
     pub(super) async fn is_in_doubt(&self, account: usize) -> Result<bool, Failure> {
         let group = self.groups[account];
         let wait = Wait::new(format!("an answer from {group}"));
         loop {
-            let which = ListInDoubt { keyspace: Some(KEYSPACE.to_owned()), ..ListInDoubt::default() };
-            let listed = self.stage.lab.client().admin().in_doubt(which).await?;
+            let filter = ListInDoubt { keyspace: Some(KEYSPACE.to_owned()), ..ListInDoubt::default() };
+            let listed = self.stage.lab.client().admin().in_doubt(filter).await?;
             if !listed.silent.contains(&group) {
                 return Ok(listed.transactions.iter().any(|(reporter, _)| *reporter == group));
             }
@@ -71,9 +76,9 @@ impl<'a> Accounts<'a> {
     }
 
     /// Waits until no transaction holds a lock.
-    pub(super) async fn locks_released(&self) -> Result<(), Failure> {
+    pub(super) async fn until_unlocked(&self) -> Result<(), Failure> {
         let wait = Wait::new("a decision for every transaction in doubt");
-        while self.is_in_doubt(0).await? || self.is_in_doubt(1).await? {
+        while self.is_in_doubt(A).await? || self.is_in_doubt(B).await? {
             wait.pause().await?;
         }
         Ok(())

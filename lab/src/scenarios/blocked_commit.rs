@@ -1,6 +1,6 @@
 //! `blocked-commit`: a prepared participant keeps its locks for as long as the decision is out of reach.
 
-use super::bank::{Accounts, KEYSPACE, OPENING_BALANCE};
+use super::bank::{Accounts, B, KEYSPACE, OPENING_BALANCE};
 use super::stage::{Failure, Stage};
 use super::words::{self, span};
 use super::{Chapter, Scenario};
@@ -43,8 +43,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let coordinator = lab.start_coordinator().await?;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     lab.kill(home).await;
+
+    // Run the transfer until B has voted. It cannot commit, because the home group, which decides, is down.
     let is_vote = |message: &Message| message.kind == Kind::Reply && message.text == "yes";
     tokio::select! {
         arrived = stage.arrival("the vote of the participant", is_vote) => drop(arrived?),
@@ -58,10 +60,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.mark(participant, "in doubt: B stays locked");
 
     stage.next_step();
-    match lab.read_at(participant, KEYSPACE, &accounts.keys[1], Level::Linearizable, None, READ_WITHIN).await {
+    match lab.read_at(participant, KEYSPACE, &accounts.keys[B], Level::Linearizable, None, READ_WITHIN).await {
         Ok(got) => return Err(Failure::broken(format!("without the decision, a {}", words::read(&got)))),
         Err(error) if error.code() != "LOCKED" => return Err(error.into()),
-        Err(error) => stage.note(format!("the read at {participant} fails with {}", words::refused(&error))),
+        Err(error) => stage.note(format!("the read at {participant} fails with {}", words::error(&error))),
     }
     let blocked = span(prepared.elapsed());
     stage.conclude(participant, format!("blocked for {blocked}"));
@@ -69,12 +71,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     lab.restart(home).await?;
     let restarted = Instant::now();
-    accounts.locks_released().await?;
+    accounts.until_unlocked().await?;
     let took = span(restarted.elapsed());
+
     let [a, b] = accounts.balances().await?;
     if [a, b] != [OPENING_BALANCE; 2] {
         return Err(Failure::broken(format!("the home group never committed, but A and B have {a} and {b}")));
     }
+
     Ok(format!(
         "{participant} kept B locked for the {blocked} in which {home} was down. It learned of the abort {took} after \
          the restart. A and B still have {a} each."

@@ -35,7 +35,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let other = if node == carts.chosen { carts.other } else { carts.chosen };
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.isolate(node);
     let cut = Instant::now();
     carts.write(node, "milk", &Bytes::new()).await?;
@@ -48,11 +48,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let Err(error) = ledger.write_at(node, &ledger.key, "2").await else {
         return Err(Failure::broken(format!("the isolated {node} acknowledged a write to {ledger}")));
     };
-    stage.note(format!("{ledger}: the write fails with {}", words::refused(&error)));
+    stage.note(format!("{ledger}: the write fails with {}", words::error(&error)));
 
     stage.next_step();
     stage.recover().await?;
     carts.until_everywhere(&["eggs", "milk"]).await?;
+
     Ok(format!(
         "carts acknowledged a write on each side within {took} of the cut, and kept both. ledger rejected the write \
          at the isolated {node}."

@@ -1,6 +1,6 @@
 //! `coordinator-dies`: the groups finish the transaction of a coordinator that was killed.
 
-use super::bank::Accounts;
+use super::bank::{Accounts, B};
 use super::stage::{Failure, Stage};
 use super::words::span;
 use super::{Chapter, Scenario};
@@ -32,6 +32,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const DELAY: Duration = Duration::from_millis(200);
 /// The limit that `docs/design/transactions.md` states for a transaction in doubt.
 const DECIDED_WITHIN: Duration = Duration::from_secs(5);
+/// The balances of A and B after each transfer.
 const AFTER_FIRST: [i64; 2] = [90, 110];
 const AFTER_SECOND: [i64; 2] = [80, 120];
 
@@ -49,30 +50,34 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
-    let second = format!(" = {}", AFTER_SECOND[0]);
-    let is_commit = |message: &Message| message.kind == Kind::Commit && message.text.ends_with(&second);
+
+    // Run the transfer until its commit has reached the home group. B has prepared by then.
+    let second_write = format!(" = {}", AFTER_SECOND[0]);
+    let is_commit = |message: &Message| message.kind == Kind::Commit && message.text.ends_with(&second_write);
     tokio::select! {
-        arrived = stage.moment_of("a commit at the home group", is_commit) => arrived?,
+        arrived = stage.open_diagram_at("a commit at the home group", is_commit) => arrived?,
         ended = accounts.commit(&coordinator, AFTER_SECOND) => {
             ended?;
             return Err(Failure::not_shown("the second transfer ended before the coordinator died"));
         }
     }
+
     lab.kill_coordinator().await;
     let killed = Instant::now();
     lab.set_links(lab.all_links(), Link::Open);
-    if !accounts.is_in_doubt(1).await? {
+    if !accounts.is_in_doubt(B).await? {
         return Err(Failure::not_shown("the transfer was not in doubt after the coordinator died"));
     }
-    stage.mark(accounts.primaries[1], "in doubt: B stays locked");
+    stage.mark(accounts.primaries[B], "in doubt: B stays locked");
 
     stage.next_step();
-    accounts.locks_released().await?;
+    accounts.until_unlocked().await?;
     let took = killed.elapsed();
     if took > DECIDED_WITHIN {
         return Err(Failure::not_shown(format!("the transfer stayed in doubt for {}", span(took))));
     }
-    stage.conclude(accounts.primaries[1], "finished without the coordinator");
+    stage.conclude(accounts.primaries[B], "finished without the coordinator");
+
     let balances = accounts.balances().await?;
     let found = format!("A and B have {} and {}", balances[0], balances[1]);
     match balances {

@@ -49,13 +49,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let mut council = grow_to_four_voters(stage).await?;
 
     stage.next_step();
-    stage.moment();
-    tie(stage, &mut council).await?;
+    stage.open_diagram_here();
+    check_tie(stage, &mut council).await?;
 
     stage.next_step();
     stage.lab.heal().await?;
     until_voters(stage, 5).await?;
     let of_five = elect_on_larger_side(stage).await?;
+
     Ok(format!(
         "2 of 3 votes elected a primary after {}, and 3 of 5 after {}. 2 of 4 votes elected none, and neither half \
          accepted a write.",
@@ -80,32 +81,37 @@ async fn elect_on_larger_side(stage: &Stage<'_>) -> Result<Duration, Failure> {
 }
 
 /// Splits 4 voters, and checks that neither side accepts a write.
-async fn tie(stage: &Stage<'_>, council: &mut Target) -> Result<(), Failure> {
+async fn check_tie(stage: &Stage<'_>, council: &mut Target) -> Result<(), Failure> {
     split(stage, council);
+
+    // The side without the primary begins an election, and finds only its own 2 votes.
     let voters: Vec<Party> = council.backups.iter().copied().map(Party::Node).collect();
-    let is_offer =
+    let is_pre_vote =
         |message: &Message| message.kind == Kind::ProbeReply && message.text == "yes" && voters.contains(&message.from);
-    let offer = stage.arrival_since(Instant::now(), "an answer to a pre-vote", is_offer).await?;
-    stage.conclude(offer.to, "no majority: 3 of 4 votes are needed");
+    let pre_vote = stage.arrival_since(Instant::now(), "an answer to a pre-vote", is_pre_vote).await?;
+    stage.conclude(pre_vote.to, "no majority: 3 of 4 votes are needed");
 
     let write = council.write_at(council.primary, &council.key, "2");
-    let (written, stayed) = tokio::join!(write, council.stays_without_primary(TIE_CONTINUES));
+    let (written, other_side) = tokio::join!(write, council.stays_without_primary(TIE_CONTINUES));
     let Err(error) = written else {
         return Err(Failure::broken("2 of 4 voters acknowledged a write"));
     };
-    stage.note(format!("the write at {} fails with {}", council.primary, words::refused(&error)));
-    stayed
+    stage.note(format!("the write at {} fails with {}", council.primary, words::error(&error)));
+    other_side
 }
 
 /// Adds two replicas, of which the primary reaches only one. The other one stays a learner, which has no vote.
 async fn grow_to_four_voters(stage: &Stage<'_>) -> Result<Target, Failure> {
     let lab = stage.lab;
     let (primary, [mut council]) = stage.arrange([(KEYSPACE, Role::Primary)]).await?;
+
+    // Placement chooses the new nodes, so first cut the links to all candidates.
     let is_new = |node: &NodeId| *node != primary && !council.backups.contains(node);
     lab.set_links(lab.nodes().into_iter().filter(is_new).map(|node| (primary, node)), Link::Cut);
     let five = KeyspaceSpec { replication_factor: Some(5), ..KeyspaceSpec::default() };
     lab.client().admin().alter_keyspace(KEYSPACE, five).await?;
 
+    // Let only the first new replica catch up.
     let wait = Wait::new("a fourth replica");
     let fourth = loop {
         if let Some(node) = lab.map().await?.replicas(council.group).iter().copied().find(is_new) {
@@ -116,6 +122,7 @@ async fn grow_to_four_voters(stage: &Stage<'_>) -> Result<Target, Failure> {
     lab.set_links([(primary, fourth)], Link::Open);
     until_voters(stage, 4).await?;
     council.backups.push(fourth);
+
     // A backup knows the new voter once it has a later entry.
     council.key = council.new_key("x");
     council.write_everywhere().await?;

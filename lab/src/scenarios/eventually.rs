@@ -38,12 +38,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
     let reader = carts.chosen;
-    let (healthy, context) = spread(stage, &carts, "1", &Bytes::new()).await?;
+    let (healthy, context) = measure_propagation(stage, &carts, "1", &Bytes::new()).await?;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.set_links(stage.lab.links_to(reader), Link::Slow(DELAY));
-    let (slow, context) = spread(stage, &carts, "2", &context).await?;
+    let (slow, context) = measure_propagation(stage, &carts, "2", &context).await?;
     if slow < DELAY {
         return Err(Failure::not_shown(format!("the write arrived after {} despite the delay", span(slow))));
     }
@@ -54,7 +54,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.write(carts.other, "3", &context).await?;
     carts.keeps_only(reader, "2").await?;
     match carts.read(reader, BOUND).await {
-        Err(error) => stage.note(format!("{BOUND} read at {reader} fails with {}", words::refused(&error))),
+        Err(error) => stage.note(format!("{BOUND} read at {reader} fails with {}", words::error(&error))),
         Ok(read) => {
             let found = list(values(&read));
             return Err(Failure::broken(format!("a {BOUND} read at the isolated {reader} returned {found}")));
@@ -67,6 +67,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.until_at(reader, &["3"]).await?;
     let [healthy, slow, cut, repair] = [healthy, slow, sent.elapsed(), healed.elapsed()].map(span);
     stage.note(format!("{reader} returns 3, {repair} after the end of the partition"));
+
     Ok(format!(
         "{reader} returned a new value after {healthy} without a fault, after {slow} over slow links, and after {cut} \
          with a partition. Repair needed {repair} of that."
@@ -74,7 +75,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 }
 
 /// Writes a value at one replica. Returns the time until the chosen replica returns it, and its context.
-async fn spread(
+async fn measure_propagation(
     stage: &Stage<'_>,
     carts: &Peers<'_>,
     value: &str,

@@ -37,25 +37,26 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.lab.set_metadata(false);
-    stage.moment();
+    stage.open_diagram_here();
     let killed = Instant::now();
     stage.lab.kill(node).await;
-    let (raft, paxos) =
-        tokio::try_join!(ledger.lossless_failover(stage, killed, "1"), stock.lossless_failover(stage, killed, "1"),)?;
+    let (raft_took, paxos_took) =
+        tokio::try_join!(ledger.lossless_failover(stage, killed, "1"), stock.lossless_failover(stage, killed, "1"))?;
 
     stage.next_step();
-    tokio::try_join!(orders.stays_without_primary(OUTAGE_CONTINUES), feed.stays_without_primary(OUTAGE_CONTINUES),)?;
+    tokio::try_join!(orders.stays_without_primary(OUTAGE_CONTINUES), feed.stays_without_primary(OUTAGE_CONTINUES))?;
     let outage = span(killed.elapsed());
     stage.note(format!("{orders} and {feed} have had no primary for {outage}"));
 
     stage.next_step();
     stage.lab.set_metadata(true);
-    let (sync, (receipt, took)) =
+    let (sync_took, (receipt, async_took)) =
         tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(killed))?;
-    feed.note_failover(stage, &receipt, took);
-    let [raft, paxos, sync, took] = [raft, paxos, sync, took].map(span);
+    feed.note_failover(stage, &receipt, async_took);
+
+    let [raft_took, paxos_took, sync_took, async_took] = [raft_took, paxos_took, sync_took, async_took].map(span);
     Ok(format!(
-        "The store was down for {outage}. raft accepted writes after {raft} and paxos after {paxos}. sync needed \
-         {sync} and async {took}."
+        "The store was down for {outage}. raft accepted writes after {raft_took} and paxos after {paxos_took}. \
+         sync needed {sync_took} and async {async_took}."
     ))
 }

@@ -48,13 +48,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let context = prices.until_everywhere(&["11"]).await?;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.set_clock(prices.chosen, CLOCK_JUMP_S);
     let later_by = write_on_both_sides(stage, &prices, ["20", "21"], &context).await?;
     stage.lab.heal().await?;
     prices.until_at(prices.other, &["20"]).await?;
     stage.conclude(prices.other, "21 was written later, and is lost");
     prices.until_everywhere(&["20"]).await?;
+
     Ok(format!(
         "With correct clocks, the later write won. With the clock of {} 1 h ahead, every replica dropped an \
          acknowledged write that was {} later.",

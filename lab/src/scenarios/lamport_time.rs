@@ -50,7 +50,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.lab.isolate(isolated);
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     let a = read_and_write(stage, &notes, first, "A").await?;
     notes.until_at(second, &["A"]).await?;
     let b = read_and_write(stage, &notes, second, "B").await?;
@@ -59,13 +59,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let c = read_and_write(stage, &notes, isolated, "C").await?;
 
-    let [at_a, at_b, at_c] = [&a, &b, &c].map(|write| {
-        let vector = list([&a, &b, &c].map(|of| write.vector.get(of.actor)));
+    // Each vector lists the counters of the three replicas, in the order in which they wrote.
+    let [clocks_a, clocks_b, clocks_c] = [&a, &b, &c].map(|write| {
+        let vector = list([&a, &b, &c].map(|column| write.vector.get(column.actor)));
         format!("time {}, vector [{vector}]", write.lamport)
     });
-    let clocks = format!("A has {at_a}. B has {at_b}. C has {at_c}.");
+    let clocks = format!("A has {clocks_a}. B has {clocks_b}. C has {clocks_c}.");
 
-    let precedes = |one: &TimedWrite, other: &TimedWrite| other.vector.covers_all(&one.vector);
+    let precedes = |earlier: &TimedWrite, later: &TimedWrite| later.vector.covers_all(&earlier.vector);
     if !precedes(&a, &b) || precedes(&b, &a) || a.lamport >= b.lamport {
         return Err(Failure::broken(format!("B has read A, but the clocks do not show it. {clocks}")));
     }
@@ -90,7 +91,8 @@ async fn read_and_write(
     let read = notes.read(node, Level::Eventual).await?;
     let mut vector = clock(&notes.write(node, value, &read.context).await?);
     let dot = vector.actors().next().ok_or_else(|| Failure::not_shown("the receipt of a write has no clock"))?;
-    // The clock of a read can have an entry for retired replicas, which stands for no write.
+
+    // Add the writes that the read has seen. `actors` skips the entry for retired replicas, which stands for no write.
     for read_dot in clock(&read.receipt).actors() {
         vector.observe(read_dot);
     }

@@ -45,7 +45,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let before = stage.lab.status().await?.groups;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     let cut = Instant::now();
     let last_writes = write_and_kill(stage, node, &orders, &feed).await?;
     let fault = cut..Instant::now();
@@ -68,11 +68,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown("feed lost no acknowledged write"));
     }
 
+    // The loss certificates must list every lost write, and no surviving one.
     let certified = certified_keys(stage, &before).await?;
     if let Some(key) = feed_lost.iter().find(|key| !certified.contains(*key)) {
         return Err(Failure::broken(format!("feed lost {key}, and no loss certificate lists it")));
     }
     check_certified_are_missing(stage, node, fault, certified).await?;
+
     Ok(format!(
         "orders lost 0 of {orders_total} acknowledged writes. feed lost {} of {feed_total}, and a loss certificate \
          lists each of them. It can also list writes whose acknowledgement never reached the client.",
@@ -80,7 +82,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     ))
 }
 
-/// Returns the keys that `feed` acknowledged although no backup could receive them.
+/// Cuts the node's outgoing links, writes to both keyspaces, and kills the node. Returns the keys that `feed`
+/// acknowledged although no backup could receive them.
 async fn write_and_kill(
     stage: &Stage<'_>,
     node: NodeId,
@@ -101,7 +104,7 @@ async fn write_and_kill(
     stage.lab.set_links(stage.lab.links_from(node), Link::Open);
 
     for (key, receipt) in keys.iter().zip(receipts?) {
-        stage.note(format!("feed acknowledges {key} ({})", words::written(&receipt)));
+        stage.note(format!("feed acknowledges {key} ({})", words::write_receipt(&receipt)));
     }
     let Err(error) = order_response else {
         return Err(Failure::broken(format!("orders acknowledged {order}, which no backup received")));
@@ -119,10 +122,10 @@ async fn read_back(
     mut keys: Vec<String>,
 ) -> Result<(usize, Vec<String>), Failure> {
     let samples = stage.lab.samples(stage.began).into_iter();
-    let acknowledged =
-        samples.filter(|sample| sample.mode == mode && sample.level.is_none() && sample.receipt.is_some());
+    let acknowledged = samples.filter(|sample| sample.mode == mode && sample.is_write() && sample.receipt.is_some());
     keys.extend(acknowledged.map(|sample| sample.key));
     keys.push(target.key.clone());
+
     let missing = stage.lab.missing(&target.keyspace, &keys).await?;
     let keyspace = &target.keyspace;
     let lost = missing.len();
@@ -139,11 +142,11 @@ async fn check_certified_are_missing(
     fault: Range<Instant>,
     mut certified: BTreeSet<String>,
 ) -> Result<(), Failure> {
-    for write in stage.lab.samples(stage.began) {
-        let in_flight = write.began < fault.end && write.began + write.took > fault.start;
-        let unanswered = write.receipt.is_none_or(|receipt| receipt.replica != node);
-        if write.mode == Mode::Async && write.level.is_none() && in_flight && unanswered {
-            certified.remove(&write.key);
+    for sample in stage.lab.samples(stage.began) {
+        let in_flight = sample.began < fault.end && sample.began + sample.took > fault.start;
+        let unanswered = sample.receipt.as_ref().is_none_or(|receipt| receipt.replica != node);
+        if sample.mode == Mode::Async && sample.is_write() && in_flight && unanswered {
+            certified.remove(&sample.key);
         }
     }
 

@@ -58,31 +58,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     )?;
 
     stage.next_step();
-    stage.moment();
-    let receipt = orders.write_at(new_primary, &orders.key, "2").await?;
-    let key = &orders.key;
-    let receipt = words::written(&receipt);
-    stage.note(format!("{new_primary} changes {key} from 1 to 2 ({receipt})"));
-    let got = orders.read_at(node, Level::Eventual, None).await?;
-    stage.note(words::read(&got));
-    if words::value(&got) != "1" {
-        return Err(Failure::not_shown(format!("the isolated {node} did not return the old value 1")));
-    }
-    stage.mark(node, "available, but not consistent");
-
-    match orders.read_at(node, Level::Linearizable, None).await {
-        Ok(got) => {
-            return Err(Failure::broken(format!("while {node} is isolated, a {}", words::read(&got))));
-        }
-        Err(error) => stage.note(format!("linearizable read at {node} fails with {}", words::refused(&error))),
-    }
-    stage.conclude(node, "consistent, but not available");
+    stage.open_diagram_here();
+    compare_levels(stage, &orders, node, new_primary).await?;
 
     stage.next_step();
-    let first = staleness(stage, &ledger, node).await?;
+    let first_bound = staleness(stage, &ledger, node).await?;
     stage.linger().await;
-    let second = staleness(stage, &ledger, node).await?;
-    if second <= first {
+    let second_bound = staleness(stage, &ledger, node).await?;
+    if second_bound <= first_bound {
         return Err(Failure::broken(format!("the staleness bound of the isolated {node} did not grow")));
     }
 
@@ -95,13 +78,39 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(read_back));
     }
     stage.note(read_back);
+
     Ok(format!(
         "{node} acknowledged no write after its lease expired, and refused a linearizable read. The possible age of \
          its values grew from {} to {}. The other side accepted writes after {}.",
-        span(first),
-        span(second),
+        span(first_bound),
+        span(second_bound),
         span(took)
     ))
+}
+
+/// Changes the key at the new primary. The isolated `node` must then return the old value to an eventual read, and
+/// reject a linearizable read.
+async fn compare_levels(stage: &Stage<'_>, orders: &Target, node: NodeId, new_primary: NodeId) -> Result<(), Failure> {
+    let receipt = orders.write_at(new_primary, &orders.key, "2").await?;
+    let key = &orders.key;
+    let receipt = words::write_receipt(&receipt);
+    stage.note(format!("{new_primary} changes {key} from 1 to 2 ({receipt})"));
+
+    let got = orders.read_at(node, Level::Eventual, None).await?;
+    stage.note(words::read(&got));
+    if words::value(&got) != "1" {
+        return Err(Failure::not_shown(format!("the isolated {node} did not return the old value 1")));
+    }
+    stage.mark(node, "available, but not consistent");
+
+    match orders.read_at(node, Level::Linearizable, None).await {
+        Ok(got) => {
+            return Err(Failure::broken(format!("while {node} is isolated, a {}", words::read(&got))));
+        }
+        Err(error) => stage.note(format!("linearizable read at {node} fails with {}", words::error(&error))),
+    }
+    stage.conclude(node, "consistent, but not available");
+    Ok(())
 }
 
 /// Writes at the isolated primary until a write after the end of its lease has failed. The mode must not acknowledge a
@@ -114,7 +123,7 @@ async fn write_while_isolated(
 ) -> Result<Vec<String>, Failure> {
     let node = target.primary;
     let mut keys = Vec::new();
-    let mut last = None;
+    let mut last_acknowledged = None;
 
     let error = loop {
         let key = target.new_key("y");
@@ -125,7 +134,7 @@ async fn write_while_isolated(
                 return Err(Failure::broken(format!("{node} acknowledged a write to {target} {sent} after the cut")));
             }
             Ok(_) => {
-                last = Some(sent);
+                last_acknowledged = Some(sent);
                 keys.push(key);
             }
             Err(error) if sent >= allowed => break error,
@@ -134,8 +143,8 @@ async fn write_while_isolated(
         sleep(WRITE_EVERY).await;
     };
 
-    let acknowledged = match last {
-        Some(last) => format!("writes for {}, until its lease expires", span(last)),
+    let acknowledged = match last_acknowledged {
+        Some(last_acknowledged) => format!("writes for {}, until its lease expires", span(last_acknowledged)),
         None => "no write".to_owned(),
     };
     let code = error.code();
@@ -143,6 +152,7 @@ async fn write_while_isolated(
     Ok(keys)
 }
 
+/// Reads at `node`, and returns the staleness bound of the receipt.
 async fn staleness(stage: &Stage<'_>, target: &Target, node: NodeId) -> Result<Duration, Failure> {
     let got = target.read_at(node, Level::Eventual, None).await?;
     stage.note(format!("{target}: {}", words::read(&got)));

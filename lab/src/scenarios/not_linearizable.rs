@@ -31,11 +31,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const DELAY: Duration = Duration::from_millis(300);
 const VALUE: &str = "new";
+/// The index of the read at the backup in the history. It follows the write and the read at the primary.
+const BACKUP_READ: usize = 2;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [mut ledger]) = stage.arrange([("ledger", Role::Backup)]).await?;
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.set_links([(ledger.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
@@ -47,7 +49,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         }
         wait.pause().await?;
     };
-    if violation.operations.first() != Some(&2) {
+    if violation.operations.first() != Some(&BACKUP_READ) {
         return Err(Failure::broken(format!("the primary of {ledger} violated {violation}")));
     }
     stage.conclude(backup, "checker: not linearizable");
@@ -58,6 +60,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         Verdict::Violation(violation) => return Err(Failure::broken(format!("{ledger} violated {violation}"))),
         Verdict::Undecided { why } => return Err(Failure::not_shown(why)),
     }
+
     Ok(format!(
         "One read returned the new value, and a later read at {backup} returned none. The checker found no order \
          that explains this. It accepted the history with linearizable reads."
@@ -76,10 +79,10 @@ async fn record_and_check(
     let write = log.begin(now(), ledger.key.clone().into(), Call::Put(ValueId::of(VALUE.as_bytes())));
     let receipt = ledger.write_at(ledger.primary, &ledger.key, VALUE).await?;
     log.end(write, now(), Outcome::Written { version: None }, None);
-    stage.note(format!("{} sets {} to {VALUE} ({})", ledger.primary, ledger.key, words::written(&receipt)));
+    stage.note(format!("{} sets {} to {VALUE} ({})", ledger.primary, ledger.key, words::write_receipt(&receipt)));
 
     for (node, level) in [(ledger.primary, Level::Linearizable), (backup, level)] {
-        // The checker skips weaker reads, because they promise no order. The history therefore claims more for them.
+        // Record every read as linearizable, because the checker skips the reads at weaker levels.
         let read = log.begin(now(), ledger.key.clone().into(), Call::Get(Level::Linearizable));
         let got = match ledger.read_at(node, level, None).await {
             Ok(got) => got,

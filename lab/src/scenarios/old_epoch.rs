@@ -34,45 +34,50 @@ const DELAY: Duration = Duration::from_secs(3);
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let (old, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
+    let (old_primary, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
 
     stage.next_step();
-    lab.set_links(lab.links_from(old), Link::Slow(DELAY));
+    lab.set_links(lab.links_from(old_primary), Link::Slow(DELAY));
     let sent = Instant::now();
-    let replace = async {
+
+    // The third step runs while the old primary's write is still in flight.
+    let write_at_new_primary = async {
         let (receipt, took) = ledger.failover(sent).await?;
         ledger.note_failover(stage, &receipt, took);
-        stage.moment();
+        stage.open_diagram_here();
         stage.next_step();
         Ok::<_, Failure>(ledger.write_at(receipt.replica, &ledger.key, "3").await?)
     };
-    let (late_write, new_write) = tokio::join!(ledger.write_at(old, &ledger.key, "2"), replace);
+    let (late_write, new_write) = tokio::join!(ledger.write_at(old_primary, &ledger.key, "2"), write_at_new_primary);
     let Err(error) = late_write else {
-        return Err(Failure::not_shown(format!("the write of {old} arrived before the election")));
+        return Err(Failure::not_shown(format!("the write of {old_primary} arrived before the election")));
     };
-    let new = new_write?;
-    stage.note(format!("the write of 2 at {old} fails with {}", error.code()));
+    let new_receipt = new_write?;
+    stage.note(format!("the write of 2 at {old_primary} fails with {}", error.code()));
 
     stage.next_step();
     let is_late_write = |message: &Message| {
-        (message.kind, message.from, message.to) == (Kind::Append, Party::Node(old), Party::Node(new.replica))
+        message.kind == Kind::Append
+            && message.from == Party::Node(old_primary)
+            && message.to == Party::Node(new_receipt.replica)
             && message.text.ends_with(" = 2")
     };
     let late = stage.arrival("the old write at the new primary", is_late_write).await?;
     let flight = span(Duration::from_micros(late.arrived.map_or(0, |arrived| arrived.at_us - late.sent.at_us)));
     if !late.is_rejected {
-        return Err(Failure::not_shown(format!("the write of {old} arrived before the election")));
+        return Err(Failure::not_shown(format!("the write of {old_primary} arrived before the election")));
     }
-    stage.conclude(new.replica, "the old write has no effect");
+    stage.conclude(new_receipt.replica, "the old write has no effect");
 
-    let got = ledger.read_at(new.replica, Level::Linearizable, None).await?;
+    let got = ledger.read_at(new_receipt.replica, Level::Linearizable, None).await?;
     stage.note(words::read(&got));
     if words::value(&got) != "3" {
         return Err(Failure::broken(format!("after the write of 3, a {}", words::read(&got))));
     }
+
     Ok(format!(
-        "The write of {old} arrived after {flight}, with epoch {}. {} was the primary of epoch {} by then and \
-         rejected it. The key still has 3.",
-        late.epoch, new.replica, new.epoch.0
+        "The write of {old_primary} arrived after {flight}, with epoch {}. {} was the primary of epoch {} by then \
+         and rejected it. The key still has 3.",
+        late.epoch, new_receipt.replica, new_receipt.epoch.0
     ))
 }

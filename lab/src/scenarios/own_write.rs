@@ -1,11 +1,12 @@
 //! `own-write`: an eventual read misses the client's own write, and a session read does not.
 
 use super::stage::{Failure, Stage, Wait};
+use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
 use crate::Link;
-use fulcrum_client::Session;
-use fulcrum_types::{Level, Role};
+use fulcrum_client::{GetResult, Session};
+use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -31,40 +32,54 @@ const DELAY: Duration = Duration::from_millis(300);
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
     let stale = feed.stale_read(backup, Level::Eventual, 1, Duration::ZERO).await?;
-    let (new, receipt) = &stale.written;
-    stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));
+    let new = stale.new_value;
+    let receipt = &stale.write_receipt;
+    stage.note(format!("the client sets {} to {new} ({})", feed.key, words::write_receipt(receipt)));
     stage.note(words::read(&stale.got));
 
     stage.next_step();
     let session = Session::new();
     session.observe(receipt);
     stage.note(format!("the token names index {} of {}", receipt.index.0, receipt.group));
+
     let asked = Instant::now();
-    let wait = Wait::new(format!("a session read at {backup}"));
-    let mut response = feed.read_at(backup, Level::Session, Some(&session)).await;
-    if let Err(error) = &response {
-        let code = error.code();
-        stage.note(format!("{backup} lacks that index and answers {code}; a router would now ask the primary"));
-    }
-    while response.is_err() {
-        wait.pause().await?;
-        response = feed.read_at(backup, Level::Session, Some(&session)).await;
-    }
-    let got = response?;
+    let got = read_in_session(stage, &feed, backup, &session).await?;
     let took = span(asked.elapsed());
     if words::value(&got) != new.to_string() {
         return Err(Failure::broken(format!("after the client wrote {new}, its {}", words::read(&got))));
     }
     stage.note(format!("{took} later, a {}", words::read(&got)));
     stage.conclude(backup, "the session read returns the own write");
+
     let old = words::value(&stale.got);
     Ok(format!(
         "The client wrote {new}. The eventual read returned the old value {old}. The session read at the same backup \
          returned {new} after {took}."
     ))
+}
+
+/// Repeats a session read at `backup` until it succeeds. Adds a note if the first attempt fails.
+async fn read_in_session(
+    stage: &Stage<'_>,
+    feed: &Target,
+    backup: NodeId,
+    session: &Session,
+) -> Result<GetResult, Failure> {
+    let wait = Wait::new(format!("a session read at {backup}"));
+    let mut response = feed.read_at(backup, Level::Session, Some(session)).await;
+    if let Err(error) = &response {
+        let code = error.code();
+        stage.note(format!("{backup} lacks that index and answers {code}; a router would now ask the primary"));
+    }
+
+    while response.is_err() {
+        wait.pause().await?;
+        response = feed.read_at(backup, Level::Session, Some(session)).await;
+    }
+    Ok(response?)
 }

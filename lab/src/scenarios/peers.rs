@@ -31,11 +31,13 @@ impl<'a> Peers<'a> {
         let map = stage.lab.map().await?;
         let found = status.groups.iter().find(|group| group.keyspace == keyspace && group.in_sync.len() >= 2);
         let found = found.ok_or_else(|| Failure::not_shown(format!("{keyspace} has no group with 2 replicas")))?;
+
         let group = GroupId(found.id);
         let quorum = found.write_quorum;
         let replicas: Vec<NodeId> = found.in_sync.iter().copied().map(NodeId).collect();
         let chosen = replicas[0];
         let other = replicas[1];
+
         stage.note(format!("{keyspace}/{group} (leaderless, W = {quorum}) has replicas on {}", list(&replicas)));
         stage.draw(&[group]);
         Ok(Self { chosen, other, key: new_key(&map, group, "x"), replicas, keyspace, stage })
@@ -96,7 +98,7 @@ impl<'a> Peers<'a> {
 
 /// Returns the values of a read as sorted text.
 pub(super) fn values(read: &SiblingsResult) -> Vec<String> {
-    let texts = read.values.iter().map(|one| String::from_utf8_lossy(&one.value));
+    let texts = read.values.iter().map(|sibling| String::from_utf8_lossy(&sibling.value));
     let mut values: Vec<String> = texts.map(Into::into).collect();
     values.sort();
     values

@@ -1,6 +1,8 @@
 //! `raft-stalls`: under partial connectivity, `raft` elects no primary and `paxos` does.
 //!
 //! The effect needs five replicas. With three, the two survivors form the only majority, and either can lead it.
+//!
+//! The *hub* is the only replica that still reaches all others.
 
 use super::stage::{Failure, Stage};
 use super::words::{self, list, span};
@@ -42,14 +44,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     for (name, mode) in KEYSPACES {
         stage.create(name, KeyspaceSpec { replication_factor: Some(5), ..spec(mode, 1) }).await?;
     }
-    let (old, [paxos, raft]) = stage.arrange(KEYSPACES.map(|(name, _)| (name, Role::Primary))).await?;
+    let (old_primary, [paxos, raft]) = stage.arrange(KEYSPACES.map(|(name, _)| (name, Role::Primary))).await?;
     let hub = raft.backups.iter().copied().find(|node| paxos.backups.contains(node));
     let hub = hub.ok_or_else(|| Failure::not_shown("the groups share no backup; start the lab with 5 nodes"))?;
 
     stage.next_step();
-    lab.set_links([(old, hub), (hub, old)], Link::Cut);
+    lab.set_links([(old_primary, hub), (hub, old_primary)], Link::Cut);
     for target in [&raft, &paxos] {
-        let receipt = words::written(&target.write("2").await?);
+        let receipt = words::write_receipt(&target.write("2").await?);
         stage.note(format!("{target} acknowledges a write that {hub} lacks ({receipt})"));
     }
 
@@ -58,12 +60,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     links.retain(|(from, to)| *from != hub && *to != hub);
     lab.set_links(links, Link::Cut);
     let killed = Instant::now();
-    lab.kill(old).await;
-    let others = lab.nodes().into_iter().filter(|node| ![old, hub].contains(node));
+    lab.kill(old_primary).await;
+    let others = lab.nodes().into_iter().filter(|node| ![old_primary, hub].contains(node));
     stage.note(format!("{} reach only {hub}", list(others)));
+
     let paxos_took = paxos.lossless_failover(stage, killed, "2").await?;
     let is_campaign = |message: &Message| message.group == paxos.group && message.kind == Kind::RequestVote;
-    stage.moment_of("a request for a vote", is_campaign).await?;
+    stage.open_diagram_at("a request for a vote", is_campaign).await?;
+
     raft.stays_without_primary(FAULT_CONTINUES).await?;
     let fault = span(killed.elapsed());
     stage.note(format!("{raft} has had no primary for {fault}"));
@@ -71,6 +75,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     lab.set_links(lab.all_links(), Link::Open);
     let raft_took = raft.lossless_failover(stage, killed, "2").await?;
+
     Ok(format!(
         "paxos elected {hub} and accepted writes after {}. raft had no primary during the fault of {fault}, and \
          accepted writes after {}. Both kept the last write.",

@@ -29,7 +29,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
-const TARGET: Duration = Duration::from_millis(20);
+const LATENCY_TARGET: Duration = Duration::from_millis(20);
 const BOUNDED: Level = Level::Bounded(Duration::from_secs(1));
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
@@ -41,22 +41,23 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     lab.set_topology(Topology::ThreeRegions);
 
     stage.next_step();
-    stage.moment();
-    let beside = read_until(stage, &near, &ledger, |got| got.receipt.achieved == Level::Linearizable).await?;
-    stage.mark(near.party, &beside);
+    stage.open_diagram_here();
+    let near_result = read_until(stage, &near, &ledger, |got| got.receipt.achieved == Level::Linearizable).await?;
+    stage.mark(near.party, &near_result);
     let is_too_far = |got: &GetResult| {
         got.receipt.achieved.name() == BOUNDED.name() && got.receipt.lowered == Some(LoweredBy::Distance)
     };
-    let distant = read_until(stage, &far, &ledger, is_too_far).await?;
-    stage.mark(far.party, &distant);
+    let far_result = read_until(stage, &far, &ledger, is_too_far).await?;
+    stage.mark(far.party, &far_result);
 
     stage.next_step();
     lab.set_zone(Zone::B, Some(ZoneFault::Partitioned));
     let cut_off = read_until(stage, &near, &ledger, |got| got.receipt.achieved == Level::Eventual).await?;
     stage.conclude(near.party, &cut_off);
+
     Ok(format!(
-        "The near client got {beside}. The far client got {distant}. In the partition, the near client got {cut_off}. \
-         No read failed."
+        "The near client got {near_result}. The far client got {far_result}. In the partition, the near client \
+         got {cut_off}. No read failed."
     ))
 }
 
@@ -68,13 +69,15 @@ async fn read_until(
     ledger: &Target,
     is_expected: impl Fn(&GetResult) -> bool,
 ) -> Result<String, Failure> {
-    let hidden = ledger.new_key(POLL);
+    let poll_key = ledger.new_key(POLL);
     let wait = Wait::new("a read at the expected level");
     loop {
         wait.pause().await?;
-        if !is_expected(&read(caller, ledger, &hidden).await?) {
+        if !is_expected(&read(caller, ledger, &poll_key).await?) {
             continue;
         }
+
+        // Repeat the read with the key that the diagram shows.
         let began = Instant::now();
         let got = read(caller, ledger, &ledger.key).await?;
         if is_expected(&got) {
@@ -88,5 +91,12 @@ async fn read_until(
 
 async fn read(caller: &Caller, ledger: &Target, key: &str) -> Result<GetResult, Error> {
     let keyspace = caller.client.keyspace(ledger.keyspace.clone());
-    keyspace.get(key).at(Level::Linearizable).or_at(BOUNDED).or_at(Level::Eventual).latency_target(TARGET).send().await
+    keyspace
+        .get(key)
+        .at(Level::Linearizable)
+        .or_at(BOUNDED)
+        .or_at(Level::Eventual)
+        .latency_target(LATENCY_TARGET)
+        .send()
+        .await
 }

@@ -27,26 +27,26 @@ pub(super) const SCENARIO: Scenario = Scenario {
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
-    let one = carts.chosen;
+    let isolated = carts.chosen;
     let other = carts.other;
-    carts.write(one, "tea", &Bytes::new()).await?;
-    let before = carts.until_everywhere(&["tea"]).await?;
+    carts.write(isolated, "tea", &Bytes::new()).await?;
+    let first_context = carts.until_everywhere(&["tea"]).await?;
 
     stage.next_step();
-    stage.moment();
-    stage.lab.isolate(one);
-    carts.write(one, "tea+milk", &before).await?;
-    carts.write(other, "tea+eggs", &before).await?;
-    tokio::try_join!(carts.keeps_only(one, "tea+milk"), carts.keeps_only(other, "tea+eggs"))?;
+    stage.open_diagram_here();
+    stage.lab.isolate(isolated);
+    carts.write(isolated, "tea+milk", &first_context).await?;
+    carts.write(other, "tea+eggs", &first_context).await?;
+    tokio::try_join!(carts.keeps_only(isolated, "tea+milk"), carts.keeps_only(other, "tea+eggs"))?;
 
     stage.next_step();
     stage.lab.heal().await?;
-    carts.until_at(one, &["tea+eggs", "tea+milk"]).await?;
-    stage.conclude(one, "both writes stay, as siblings");
-    let both = carts.until_everywhere(&["tea+eggs", "tea+milk"]).await?;
+    carts.until_at(isolated, &["tea+eggs", "tea+milk"]).await?;
+    stage.conclude(isolated, "both writes stay, as siblings");
+    let siblings_context = carts.until_everywhere(&["tea+eggs", "tea+milk"]).await?;
 
     stage.next_step();
-    carts.write(other, "tea+eggs+milk", &both).await?;
+    carts.write(other, "tea+eggs+milk", &siblings_context).await?;
     carts.until_everywhere(&["tea+eggs+milk"]).await?;
     Ok("Both writes replaced tea, and stayed as the siblings tea+eggs and tea+milk. One write with their context left \
         only tea+eggs+milk."

@@ -34,7 +34,12 @@ const WRITES: usize = 7;
 const WRITE_EVERY: Duration = Duration::from_millis(40);
 
 /// The latencies and receipts of the writes to one group, the fastest first.
-struct Measurement(Vec<(Duration, Receipt)>);
+struct Measurement(Vec<TimedWrite>);
+
+struct TimedWrite {
+    took: Duration,
+    receipt: Receipt,
+}
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
@@ -43,19 +48,23 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let before = measure_all(stage, &targets).await?;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.set_links(stage.lab.links_to(node), Link::Slow(DELAY));
     let during = measure_all(stage, &targets).await?;
+
     // Other load on the machine can add any time to a write. The receipts show exactly which replicas it waited for.
     let [sync, raft, feed] = during.each_ref().map(|writes| writes.waited_for(node));
     let waits =
         format!("Of {WRITES} writes per mode, {sync} sync, {raft} raft and {feed} async writes waited for {node}.");
-    if sync < WRITES || during[0].fastest() < DELAY || raft > WRITES / 2 || feed > 0 {
+    let sync_always_waited = sync == WRITES && during[0].fastest() >= DELAY;
+    let others_were_slowed = raft > WRITES / 2 || feed > 0;
+    if !sync_always_waited || others_were_slowed {
         return Err(Failure::not_shown(waits));
     }
 
-    let change = |at: usize| format!("{} to {}", span(before[at].median().0), span(during[at].median().0));
+    let change = |mode: usize| format!("{} to {}", span(before[mode].median().took), span(during[mode].median().took));
     let [sync, raft, feed] = [0, 1, 2].map(change);
+
     Ok(format!(
         "{waits} The median latency went from {sync} for sync, from {raft} for raft, and from {feed} for async."
     ))
@@ -66,10 +75,10 @@ async fn measure_all(stage: &Stage<'_>, targets: &[Target; 3]) -> Result<[Measur
     let [a, b, c] = targets.each_ref().map(Measurement::of);
     let measured: [_; 3] = tokio::try_join!(a, b, c)?.into();
     for (target, writes) in targets.iter().zip(&measured) {
-        let (median, receipt) = writes.median();
-        let median = span(*median);
+        let TimedWrite { took, receipt } = writes.median();
+        let median = span(*took);
         let fastest = span(writes.fastest());
-        let receipt = words::written(receipt);
+        let receipt = words::write_receipt(receipt);
         stage.note(format!("{target}: fastest {fastest}, median {median} ({receipt})"));
     }
     Ok(measured)
@@ -81,24 +90,24 @@ impl Measurement {
         for value in 0..WRITES {
             let sent = Instant::now();
             let receipt = target.write(&value.to_string()).await?;
-            writes.push((sent.elapsed(), receipt));
+            writes.push(TimedWrite { took: sent.elapsed(), receipt });
             sleep(WRITE_EVERY).await;
         }
-        writes.sort_by_key(|(took, _)| *took);
+        writes.sort_by_key(|write| write.took);
         Ok(Self(writes))
     }
 
     fn fastest(&self) -> Duration {
-        self.0[0].0
+        self.0[0].took
     }
 
-    fn median(&self) -> &(Duration, Receipt) {
+    fn median(&self) -> &TimedWrite {
         &self.0[WRITES / 2]
     }
 
     /// Returns the number of writes that were acknowledged only after `node` had made them durable.
     fn waited_for(&self, node: NodeId) -> usize {
-        let receipts = self.0.iter().map(|(_, receipt)| receipt);
+        let receipts = self.0.iter().map(|write| &write.receipt);
         receipts.filter(|receipt| receipt.acknowledged_by.contains(&node)).count()
     }
 }

@@ -34,7 +34,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let (node, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.delay_votes(true);
     let killed = Instant::now();
     stage.lab.kill(node).await;
@@ -44,6 +44,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     stage.lab.delay_votes(false);
     let took = ledger.lossless_failover(stage, killed, "1").await?;
+
     Ok(format!(
         "{failed} elections failed in {}, although a majority was alive and connected. The group \
          accepted writes {} after the delays stopped.",
@@ -55,8 +56,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 /// Reports each new epoch until enough epochs have ended without a primary. Returns their number.
 async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) -> Result<u64, Failure> {
     let wait = Wait::new(format!("{FAILED_ELECTIONS} failed elections in {ledger}"));
-    let mut newest = ledger.epoch.0;
-    while newest <= ledger.epoch.0 + FAILED_ELECTIONS {
+    let mut newest_epoch = ledger.epoch.0;
+    while newest_epoch <= ledger.epoch.0 + FAILED_ELECTIONS {
         wait.pause().await?;
         let status = stage.lab.status().await?;
         let Some(group) = status.groups.iter().find(|group| group.id == ledger.group.0) else {
@@ -65,13 +66,16 @@ async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) ->
         if group.ready {
             return Err(Failure::not_shown(format!("{ledger} elected a primary despite the delays")));
         }
-        if group.epoch > newest {
-            newest = group.epoch;
-            let candidates = group.replicas.iter().filter(|replica| replica.epoch == newest);
-            let at = span(killed.elapsed());
+
+        if group.epoch > newest_epoch {
+            newest_epoch = group.epoch;
+            let candidates = group.replicas.iter().filter(|replica| replica.epoch == newest_epoch);
+            let elapsed = span(killed.elapsed());
             let candidates = list(candidates.map(|replica| NodeId(replica.node)));
-            stage.note(format!("after {at}: election for epoch {}, begun by {candidates}", newest));
+            stage.note(format!("after {elapsed}: election for epoch {newest_epoch}, begun by {candidates}"));
         }
     }
-    Ok(newest - ledger.epoch.0 - 1)
+
+    // The election of the newest epoch has not failed yet.
+    Ok(newest_epoch - ledger.epoch.0 - 1)
 }

@@ -1,4 +1,10 @@
 //! Runs the script of a scenario on a healthy cluster, records its steps and messages, and then heals the cluster.
+//!
+//! A script receives a [`Stage`], and produces two things with it:
+//!
+//! - The [`Report`]. `next_step` begins the next of the scenario's steps, and `note` adds a line to it.
+//! - The space-time diagrams of the page, with one line per node or router. `draw` selects their groups, `mark` and
+//!   `conclude` label a line, and `open_diagram_here` selects the time that the page shows first.
 
 use super::{Outcome, Report, Scenario, StepReport, Verdict};
 use crate::recorder::{Message, Party};
@@ -105,17 +111,22 @@ impl Scenario {
             created: Mutex::default(),
             observer: &observer,
         };
-        stage.change(|_| {});
+        // Show the observer that the run has begun.
+        stage.update_report(|_| {});
+
+        // A script may change the topology, and healing does not restore it.
         let topology = lab.topology();
         let played = stage.run_script().await;
         lab.set_topology(topology);
         lab.recorder().finish();
         let recovered = stage.clean_up().await;
+
+        // A failure of the script takes precedence over a failed recovery.
         let outcome = match played.and_then(|text| recovered.map(|()| text)) {
             Ok(text) => Outcome { verdict: Verdict::Shown, text },
             Err(Failure(outcome)) => outcome,
         };
-        stage.change(|report| report.outcome = Some(outcome));
+        stage.update_report(|report| report.outcome = Some(outcome));
         stage.report.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -123,7 +134,7 @@ impl Scenario {
 impl Stage<'_> {
     /// Begins the next step of the scenario.
     pub(super) fn next_step(&self) {
-        self.change(|report| {
+        self.update_report(|report| {
             let text = self.scenario.steps[report.steps.len()];
             self.lab.recorder().step(text);
             report.steps.push(StepReport { text, at_ms: report.took_ms, notes: Vec::new() });
@@ -132,7 +143,7 @@ impl Stage<'_> {
 
     /// Adds a measured value or a response to the current step.
     pub(super) fn note(&self, text: String) {
-        self.change(|report| {
+        self.update_report(|report| {
             if let Some(step) = report.steps.last_mut() {
                 step.notes.push(text);
             }
@@ -145,25 +156,29 @@ impl Stage<'_> {
     }
 
     /// Makes the page open the diagram at the present moment.
-    pub(super) fn moment(&self) {
+    pub(super) fn open_diagram_here(&self) {
         self.lab.recorder().moment();
     }
 
     /// Makes the page open the diagram at the first message that `is_wanted` selects. See [`Self::arrival`].
-    pub(super) async fn moment_of(&self, what: &str, is_wanted: impl Fn(&Message) -> bool) -> Result<(), Failure> {
-        let message = self.arrival(what, is_wanted).await?;
+    pub(super) async fn open_diagram_at(
+        &self,
+        description: &str,
+        is_wanted: impl Fn(&Message) -> bool,
+    ) -> Result<(), Failure> {
+        let message = self.arrival(description, is_wanted).await?;
         self.lab.recorder().moment_of(&message);
         Ok(())
     }
 
     /// Puts a few words on a line of the first diagram.
-    pub(super) fn mark(&self, at: impl Into<Party>, text: impl Into<String>) {
-        self.lab.recorder().mark(at.into(), text.into());
+    pub(super) fn mark(&self, party: impl Into<Party>, text: impl Into<String>) {
+        self.lab.recorder().mark(party.into(), text.into());
     }
 
     /// Marks the effect that the scenario is about. The diagram opens with this mark and the steps that lead to it.
-    pub(super) fn conclude(&self, at: impl Into<Party>, text: impl Into<String>) {
-        self.lab.recorder().conclude(at.into(), text.into());
+    pub(super) fn conclude(&self, party: impl Into<Party>, text: impl Into<String>) {
+        self.lab.recorder().conclude(party.into(), text.into());
     }
 
     /// Connects one client in zone b and one in zone c. The diagram shows their requests, and hides replication.
@@ -178,19 +193,23 @@ impl Stage<'_> {
         Ok(Caller { client: self.lab.client_in(zone).await?, party })
     }
 
-    /// Waits until a message that `is_wanted` selects has arrived in a diagram. `what` names the message.
-    pub(super) async fn arrival(&self, what: &str, is_wanted: impl Fn(&Message) -> bool) -> Result<Message, Failure> {
-        self.arrival_since(self.began, what, is_wanted).await
+    /// Waits until a message that `is_wanted` selects has arrived in a diagram. `description` names the message.
+    pub(super) async fn arrival(
+        &self,
+        description: &str,
+        is_wanted: impl Fn(&Message) -> bool,
+    ) -> Result<Message, Failure> {
+        self.arrival_since(self.began, description, is_wanted).await
     }
 
     /// Like [`Self::arrival`], but ignores the messages that were sent before `since`.
     pub(super) async fn arrival_since(
         &self,
         since: Instant,
-        what: &str,
+        description: &str,
         is_wanted: impl Fn(&Message) -> bool,
     ) -> Result<Message, Failure> {
-        let wait = Wait::new(what);
+        let wait = Wait::new(description);
         loop {
             let mut messages = self.lab.recorder().messages(since).into_iter();
             if let Some(message) = messages.find(|message| message.arrived.is_some() && is_wanted(message)) {
@@ -238,6 +257,7 @@ impl Stage<'_> {
                 "the scenario needs {needed} nodes, and the lab has {nodes}; start the lab with --nodes {needed}"
             )));
         }
+
         self.recover().await?;
         self.lab.recorder().begin();
         let played = timeout(SCRIPT_WITHIN, (self.scenario.script)(self)).await;
@@ -245,7 +265,8 @@ impl Stage<'_> {
         played.map_err(|_| Failure::not_shown(format!("the steps did not end within {seconds} s")))?
     }
 
-    fn change(&self, change: impl FnOnce(&mut Report)) {
+    /// Changes the report, and passes it to the observer.
+    fn update_report(&self, change: impl FnOnce(&mut Report)) {
         let mut report = lock(&self.report);
         report.took_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
         change(&mut report);

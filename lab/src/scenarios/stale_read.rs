@@ -36,22 +36,23 @@ const CLOCK_JUMP_S: i64 = 3600;
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
-    stage.moment();
+    stage.open_diagram_here();
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
     stage.next_step();
-    let (value, before) = read_old_value(stage, &feed, backup, 1).await?;
+    let (value, bound_before_jump) = read_old_value(stage, &feed, backup, 1).await?;
 
     stage.next_step();
     stage.lab.set_clock(backup, CLOCK_JUMP_S);
     // After this pause, the backup's proof consists only of heartbeats that were sent after the jump.
     stage.linger().await;
-    let (_, after) = read_old_value(stage, &feed, backup, value).await?;
+    let (_, bound_after_jump) = read_old_value(stage, &feed, backup, value).await?;
+
     Ok(format!(
         "Both reads returned an old value. The receipt proved at most {} with a correct clock, and at most {} with a \
          clock that was 1 h ahead.",
-        span(before),
-        span(after)
+        span(bound_before_jump),
+        span(bound_after_jump)
     ))
 }
 
@@ -60,16 +61,20 @@ async fn read_old_value(
     stage: &Stage<'_>,
     feed: &Target,
     backup: NodeId,
-    after: u64,
+    last_value: u64,
 ) -> Result<(u64, Duration), Failure> {
-    let stale = feed.stale_read(backup, Level::Bounded(BOUND), after, READ_AFTER).await?;
-    let ((new, receipt), age, read) = (&stale.written, span(stale.age), words::read(&stale.got));
-    stage.note(format!("the client sets {} to {new} ({})", feed.key, words::written(receipt)));
+    let stale = feed.stale_read(backup, Level::Bounded(BOUND), last_value, READ_AFTER).await?;
+    let new = stale.new_value;
+    let age = span(stale.age);
+    let read = words::read(&stale.got);
+    stage.note(format!("the client sets {} to {new} ({})", feed.key, words::write_receipt(&stale.write_receipt)));
     stage.note(format!("{age} later, a {read}"));
+
+    // The proved bound must cover the measured age, and stay within the requested bound.
     match stale.got.receipt.staleness {
         Some(bound) if (stale.age..=BOUND).contains(&bound) => {
             stage.mark(backup, format!("receipt: at most {} old", span(bound)));
-            Ok((*new, bound))
+            Ok((new, bound))
         }
         _ => Err(Failure::broken(format!("{age} after the client wrote {new}, a {read}"))),
     }

@@ -1,5 +1,9 @@
 //! Selects the groups that a script uses, gives their replicas the roles that it needs, and sends requests directly to
 //! these replicas. A router would hide a replica's errors by retrying elsewhere.
+//!
+//! For example, `stage.arrange([("feed", Role::Primary), ("ledger", Role::Backup)])` returns a node and two
+//! [`Target`]s. The node is the primary of the first and a backup of the second, so one fault of the node hits both
+//! roles.
 
 use super::stage::{Failure, Stage, Wait};
 use super::words::{self, list};
@@ -41,8 +45,9 @@ pub(super) struct Target {
 /// A read that returned an older value than the last acknowledged write.
 pub(super) struct StaleRead {
     pub(super) got: GetResult,
-    /// The last write and its receipt.
-    pub(super) written: (u64, Receipt),
+    /// The value of the last write, which the read has missed.
+    pub(super) new_value: u64,
+    pub(super) write_receipt: Receipt,
     /// Time from the acknowledgement of that write to the start of the read.
     pub(super) age: Duration,
 }
@@ -64,14 +69,13 @@ impl Stage<'_> {
         wanted: [(&str, Role); N],
     ) -> Result<(NodeId, [Target; N]), Failure> {
         let status = self.lab.settle().await?;
-        let (node, groups) = select(&status, nodes, &wanted)
+        let Selection { node, groups, .. } = select(&status, nodes, &wanted)
             .ok_or_else(|| Failure::not_shown("no node has a replica of each keyspace; start the lab with 5 nodes"))?;
         for (group, (_, role)) in groups.iter().zip(wanted) {
-            let fits = |replica: &&u64| (**replica == node.0) == (role == Role::Primary);
-            if let Some(primary) = group.primary.iter().chain(&group.in_sync).find(fits) {
-                self.lab.move_primary(GroupId(group.id), NodeId(*primary)).await?;
-            }
+            self.assign_role(group, node, role).await?;
         }
+
+        // Read the new roles, and give each group a key that all its replicas have.
         let moved = self.lab.settle().await?;
         let map = self.lab.map().await?;
         let mut targets = Vec::new();
@@ -81,34 +85,62 @@ impl Stage<'_> {
             target.write_everywhere().await?;
             targets.push(target);
         }
-        targets.iter().for_each(|target| self.draw(&[target.group]));
+
+        for target in &targets {
+            self.draw(&[target.group]);
+        }
         // The request wakes every node, so that the recording has its replicas before the script kills one.
         self.lab.status().await?;
+
         let roles = targets.iter().zip(wanted);
         let roles = roles.map(|(target, (_, role))| format!("{role} of {target}"));
         self.note(format!("{node} is {}", list(roles)));
         let targets = targets.try_into().ok().expect("`select` returns one group per keyspace");
         Ok((node, targets))
     }
+
+    /// Moves the primary of `group` to `node` or away from it, unless the node already has `role`.
+    async fn assign_role(&self, group: &GroupStatus, node: NodeId, role: Role) -> Result<(), Failure> {
+        let mut candidates = group.primary.iter().chain(&group.in_sync);
+        let primary = match role {
+            Role::Primary => candidates.find(|candidate| **candidate == node.0),
+            _ => candidates.find(|candidate| **candidate != node.0),
+        };
+        if let Some(primary) = primary {
+            self.lab.move_primary(GroupId(group.id), NodeId(*primary)).await?;
+        }
+        Ok(())
+    }
 }
 
-/// Returns the node that needs the fewest changes of primary to get the wanted roles, and its group in each keyspace.
-fn select<'a>(
-    status: &'a ClusterStatus,
-    nodes: &[NodeId],
-    wanted: &[(&str, Role)],
-) -> Option<(NodeId, Vec<&'a GroupStatus>)> {
-    let choices = nodes.iter().filter_map(|node| {
-        let groups = wanted.iter().map(|(keyspace, role)| {
-            let groups = status.groups.iter();
-            let hosted = groups.filter(|group| group.keyspace == *keyspace && group.in_sync.contains(&node.0));
-            let must_move = |group: &GroupStatus| (group.primary == Some(node.0)) != (*role == Role::Primary);
-            hosted.map(|group| (must_move(group), group)).min_by_key(|(moves, _)| *moves)
-        });
-        Some((*node, groups.collect::<Option<Vec<_>>>()?))
-    });
-    let (node, groups) = choices.min_by_key(|(_, groups)| groups.iter().filter(|(moves, _)| *moves).count())?;
-    Some((node, groups.into_iter().map(|(_, group)| group).collect()))
+/// A node, and one of its groups for each wanted keyspace.
+struct Selection<'a> {
+    node: NodeId,
+    groups: Vec<&'a GroupStatus>,
+    /// Number of groups whose primary must move, so that the node gets the wanted roles.
+    primary_moves: usize,
+}
+
+/// Selects the node that needs the fewest changes of primary to get the wanted roles.
+fn select<'a>(status: &'a ClusterStatus, nodes: &[NodeId], wanted: &[(&str, Role)]) -> Option<Selection<'a>> {
+    nodes.iter().filter_map(|node| select_groups(status, *node, wanted)).min_by_key(|selection| selection.primary_moves)
+}
+
+/// Prefers the groups in which `node` already has the wanted role. Returns `None` if it lacks one of the keyspaces.
+fn select_groups<'a>(status: &'a ClusterStatus, node: NodeId, wanted: &[(&str, Role)]) -> Option<Selection<'a>> {
+    let mut selection = Selection { node, groups: Vec::new(), primary_moves: 0 };
+    for (keyspace, role) in wanted {
+        let must_move = |group: &GroupStatus| (group.primary == Some(node.0)) != (*role == Role::Primary);
+        let hosted =
+            status.groups.iter().filter(|group| group.keyspace == *keyspace && group.in_sync.contains(&node.0));
+        let group = hosted.min_by_key(|group| must_move(group))?;
+
+        if must_move(group) {
+            selection.primary_moves += 1;
+        }
+        selection.groups.push(group);
+    }
+    Some(selection)
 }
 
 /// Returns an unused key of `group` that begins with `name`. The group must be in `map`.
@@ -125,8 +157,11 @@ pub(super) fn new_key(map: &ClusterMap, group: GroupId, name: &str) -> String {
 impl Target {
     fn new(lab: &Lab, map: &Arc<ClusterMap>, group: &GroupStatus) -> Result<Self, Failure> {
         let id = GroupId(group.id);
-        let primary = group.primary.map(NodeId).filter(|_| map.keyspace_of(id).is_some());
-        let primary = primary.ok_or_else(|| Failure::not_shown(format!("{id} has no primary")))?;
+        let primary = match group.primary {
+            Some(primary) if map.keyspace_of(id).is_some() => NodeId(primary),
+            _ => return Err(Failure::not_shown(format!("{id} has no primary"))),
+        };
+
         Ok(Self {
             keyspace: group.keyspace.clone(),
             group: id,
@@ -206,6 +241,7 @@ impl Target {
     ) -> Result<Duration, Failure> {
         let (receipt, took) = self.failover(since).await?;
         self.note_failover(stage, &receipt, took);
+
         let found = words::value(&self.read_at(receipt.replica, Level::Linearizable, None).await?);
         if found != value {
             let key = &self.key;
@@ -220,7 +256,7 @@ impl Target {
     pub(super) fn note_failover(&self, stage: &Stage<'_>, receipt: &Receipt, took: Duration) {
         let node = receipt.replica;
         let took = words::span(took);
-        let receipt = words::written(receipt);
+        let receipt = words::write_receipt(receipt);
         stage.note(format!("{self}: {node} acknowledges a write after {took} ({receipt})"));
     }
 
@@ -229,11 +265,12 @@ impl Target {
         let until = Instant::now() + time;
         let key = self.new_key(POLL);
         let wait = Wait::new(format!("answers from the backups of {self}"));
+
         while Instant::now() < until {
             for node in &self.backups {
                 let instead = match self.write_at(*node, &key, "1").await {
                     Err(Error::Request(RequestError::NotPrimary { .. } | RequestError::NoMajority { .. })) => continue,
-                    Err(error) => format!("failed with {}", words::refused(&error)),
+                    Err(error) => format!("failed with {}", words::error(&error)),
                     Ok(_) => "succeeded".to_owned(),
                 };
                 return Err(Failure::not_shown(format!(
@@ -245,29 +282,30 @@ impl Target {
         Ok(())
     }
 
-    /// Increments [`Target::key`] from `after`, and reads it at a delayed `backup` `pause` later. Repeats both until
-    /// the backup returns an old value, because a busy machine can delay the read more than the link delays the write.
+    /// Provokes a stale read at a `backup` whose link is delayed. Sets [`Target::key`] to the number after
+    /// `last_value`, waits for `read_delay`, and reads the key. Repeats this until the backup returns an old value,
+    /// because a busy machine can delay the read more than the link delays the write.
     pub(super) async fn stale_read(
         &self,
         backup: NodeId,
         level: Level,
-        after: u64,
-        pause: Duration,
+        last_value: u64,
+        read_delay: Duration,
     ) -> Result<StaleRead, Failure> {
         let wait = Wait::new(format!("an old value from {backup}"));
-        let mut value = after;
+        let mut value = last_value;
         loop {
             value += 1;
             let receipt = self.write(&value.to_string()).await?;
             let acknowledged = Instant::now();
-            sleep(pause).await;
+            sleep(read_delay).await;
+
             let age = acknowledged.elapsed();
             if let Ok(got) = self.read_at(backup, level, None).await
                 && got.value.is_some()
                 && words::value(&got) != value.to_string()
             {
-                let written = (value, receipt);
-                return Ok(StaleRead { got, written, age });
+                return Ok(StaleRead { got, new_value: value, write_receipt: receipt, age });
             }
             wait.pause().await?;
         }

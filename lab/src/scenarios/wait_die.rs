@@ -1,4 +1,10 @@
 //! `wait-die`: two transactions lock the same keys in opposite order, and the younger one is aborted.
+//!
+//! | | older transfer, from A to B | younger transfer, from B to A |
+//! | --- | --- | --- |
+//! | prepare | locks B | locks A |
+//! | commit | waits for the lock on A | meets the lock on B, and is aborted |
+//! | afterwards | gets the lock, and commits | commits in its second attempt |
 
 use super::bank::{Accounts, KEYSPACE, OPENING_BALANCE, balance};
 use super::stage::{Caller, Failure, Stage};
@@ -52,19 +58,21 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
     let accounts = Accounts::open(stage, 3).await?;
-    let [first, second] = stage.callers(["older transfer", "younger transfer"]).await?;
+    let [older_caller, younger_caller] = stage.callers(["older transfer", "younger transfer"]).await?;
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
 
     stage.next_step();
     let schedule = Schedule { older_began: Notify::new(), commit: Barrier::new(2), older_ended: Notify::new() };
     let (older, younger, ()) = tokio::try_join!(
-        older(stage, &first, &schedule, &accounts),
-        younger(stage, &second, &schedule, &accounts),
-        mark_wait(stage, &first)
+        run_older(stage, &older_caller, &schedule, &accounts),
+        run_younger(stage, &younger_caller, &schedule, &accounts),
+        mark_wait(stage, &older_caller)
     )?;
-    stage.moment_of("a request for the first lock", |message| message.kind == Kind::Prepare).await?;
+    stage.open_diagram_at("a request for the first lock", |message| message.kind == Kind::Prepare).await?;
+
     let conflicts = younger.retries.get("conflict");
-    if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
+    let younger_died_once = younger.attempts == 2 && conflicts == Some(&1);
+    if older.attempts != 1 || !younger_died_once {
         let older = describe(&older);
         let younger = describe(&younger);
         return Err(Failure::not_shown(format!("the older transfer {older}, and the younger one {younger}")));
@@ -80,6 +88,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::broken(format!("both transfers committed, but {found}")));
     }
     stage.note(found.clone());
+
     Ok(format!(
         "The older transfer waited and committed after {}. The younger one was aborted once and then committed. \
          {found}.",
@@ -87,6 +96,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     ))
 }
 
+/// Marks in the diagram when the older transfer begins to wait.
 async fn mark_wait(stage: &Stage<'_>, older: &Caller) -> Result<(), Failure> {
     let is_request = |message: &Message| message.kind == Kind::Commit && message.from == older.party;
     stage.arrival("a request for the second lock", is_request).await?;
@@ -94,7 +104,7 @@ async fn mark_wait(stage: &Stage<'_>, older: &Caller) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn older(
+async fn run_older(
     stage: &Stage<'_>,
     caller: &Caller,
     schedule: &Schedule,
@@ -116,6 +126,7 @@ async fn older(
             Ok::<_, Failure>(())
         }
     });
+
     let result = run.await?;
     stage.note(format!("the older transfer {}", describe(&result)));
     stage.mark(caller.party, "gets the lock, and commits");
@@ -123,7 +134,8 @@ async fn older(
     Ok(result)
 }
 
-async fn younger(
+/// Runs the younger transfer. Its retry begins the third step of the scenario.
+async fn run_younger(
     stage: &Stage<'_>,
     caller: &Caller,
     schedule: &Schedule,
@@ -132,6 +144,7 @@ async fn younger(
     let [to, from] = &accounts.keys;
     schedule.older_began.notified().await;
     sleep(YOUNGER_BY).await;
+
     let mut attempts = 0;
     let transactions = caller.client.transactions().within(TRANSFER_WITHIN);
     let run = transactions.run(|transaction: Transaction| {
@@ -143,9 +156,10 @@ async fn younger(
                 stage.note("the younger transfer is aborted, which releases its lock on A".to_owned());
                 stage.conclude(caller.party, "dies, and gives up its lock on A");
                 schedule.older_ended.notified().await;
-                accounts.locks_released().await?;
+                accounts.until_unlocked().await?;
                 stage.next_step();
             }
+
             transfer(&transaction, from, to, YOUNGER_AMOUNT).await?;
             if attempt == 1 {
                 stage.note(format!("younger: {YOUNGER_AMOUNT} from B to A, id {}", transaction.id()));

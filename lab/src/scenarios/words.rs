@@ -16,7 +16,7 @@ pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
 }
 
 /// Describes the receipt of a write.
-pub(super) fn written(receipt: &Receipt) -> String {
+pub(super) fn write_receipt(receipt: &Receipt) -> String {
     let epoch = receipt.epoch.0;
     let index = receipt.index.0;
     let nodes = list(&receipt.acknowledged_by);
@@ -45,7 +45,7 @@ pub(super) fn read(got: &GetResult) -> String {
 }
 
 /// Describes an error by its code and cause.
-pub(super) fn refused(error: &Error) -> String {
+pub(super) fn error(error: &Error) -> String {
     let cause = error.request_error().map_or_else(|| error.to_string(), |error| error.why());
     format!("{}: {cause}", error.code())
 }

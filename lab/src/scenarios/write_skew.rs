@@ -34,35 +34,40 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let (primary, [ledger]) = stage.arrange([(KEYSPACE, Role::Primary)]).await?;
     let keyspace = stage.lab.client().keyspace(KEYSPACE);
-    let [first_night, second_night] = [["ann", "bob"]; 2].map(|names| names.map(|name| ledger.new_key(name)));
+    let first_night = [ledger.new_key("ann"), ledger.new_key("bob")];
+    let second_night = [ledger.new_key("ann"), ledger.new_key("bob")];
     put_on_call(&keyspace, &first_night).await?;
     put_on_call(&keyspace, &second_night).await?;
-    let doctors = stage.callers(["Ann", "Bob"]).await?;
+    let [ann, bob] = stage.callers(["Ann", "Bob"]).await?;
 
     stage.next_step();
-    stage.moment();
+    stage.open_diagram_here();
     // Neither doctor writes before both have read.
-    let (both_read, [ann, bob]) = (Barrier::new(2), &first_night);
-    tokio::try_join!(sign_off(&doctors[0], ann, bob, &both_read), sign_off(&doctors[1], bob, ann, &both_read))?;
-    let left = on_call(stage, &keyspace, &first_night).await?;
-    if left != 0 {
-        return Err(Failure::broken(format!("both doctors signed off, but {left} are on call")));
+    let both_read = Barrier::new(2);
+    let [ann_key, bob_key] = &first_night;
+    tokio::try_join!(sign_off(&ann, ann_key, bob_key, &both_read), sign_off(&bob, bob_key, ann_key, &both_read))?;
+    let on_call = count_on_call(stage, &keyspace, &first_night).await?;
+    if on_call != 0 {
+        return Err(Failure::broken(format!("both doctors signed off, but {on_call} are on call")));
     }
     stage.conclude(primary, "write skew: no doctor is on call");
 
     stage.next_step();
-    let [ann, bob] = &second_night;
-    let (of_ann, of_bob) = tokio::try_join!(
-        sign_off_in_transaction(&doctors[0], ann, bob, &both_read),
-        sign_off_in_transaction(&doctors[1], bob, ann, &both_read)
+    let [ann_key, bob_key] = &second_night;
+    let (ann_result, bob_result) = tokio::try_join!(
+        sign_off_in_transaction(&ann, ann_key, bob_key, &both_read),
+        sign_off_in_transaction(&bob, bob_key, ann_key, &both_read)
     )?;
-    let left = on_call(stage, &keyspace, &second_night).await?;
-    let (name, stayed) = match (&of_ann.outcome, &of_bob.outcome, left) {
-        (Ok(false), Ok(true), 1) => ("Ann", &of_ann),
-        (Ok(true), Ok(false), 1) => ("Bob", &of_bob),
-        _ => return Err(Failure::broken(format!("after both transactions, {left} doctors are on call"))),
+
+    // Exactly one transaction may have signed off.
+    let on_call = count_on_call(stage, &keyspace, &second_night).await?;
+    let (name, stayed) = match (&ann_result.outcome, &bob_result.outcome, on_call) {
+        (Ok(false), Ok(true), 1) => ("Ann", &ann_result),
+        (Ok(true), Ok(false), 1) => ("Bob", &bob_result),
+        _ => return Err(Failure::broken(format!("after both transactions, {on_call} doctors are on call"))),
     };
     stage.mark(primary, format!("{name} stays on call"));
+
     Ok(format!(
         "With plain requests, both doctors signed off. With transactions, the commit of {name} was aborted ({}). The \
          next attempt saw the other doctor's write, and {name} stayed on call.",
@@ -78,28 +83,33 @@ async fn put_on_call(keyspace: &Keyspace, doctors: &[String; 2]) -> Result<(), E
 }
 
 /// Returns the number of doctors on call, and adds a note.
-async fn on_call(stage: &Stage<'_>, keyspace: &Keyspace, [ann, bob]: &[String; 2]) -> Result<usize, Error> {
-    let reads = try_join_all([keyspace.get(ann).send(), keyspace.get(bob).send()]).await?;
+async fn count_on_call(
+    stage: &Stage<'_>,
+    keyspace: &Keyspace,
+    [ann_key, bob_key]: &[String; 2],
+) -> Result<usize, Error> {
+    let reads = try_join_all([keyspace.get(ann_key).send(), keyspace.get(bob_key).send()]).await?;
     let states: Vec<String> = reads.iter().map(words::value).collect();
     stage.note(format!("Ann is {} call, and Bob is {} call", states[0], states[1]));
     Ok(states.iter().filter(|state| *state == ON).count())
 }
 
-async fn sign_off(doctor: &Caller, own: &str, other: &str, both_read: &Barrier) -> Result<(), Error> {
+/// Signs a doctor off if the other one is on call, with a separate read and write.
+async fn sign_off(doctor: &Caller, own_key: &str, other_key: &str, both_read: &Barrier) -> Result<(), Error> {
     let keyspace = doctor.client.keyspace(KEYSPACE);
-    let got = keyspace.get(other).send().await?;
+    let got = keyspace.get(other_key).send().await?;
     both_read.wait().await;
     if words::value(&got) == ON {
-        keyspace.put(own, OFF).send().await?;
+        keyspace.put(own_key, OFF).send().await?;
     }
     Ok(())
 }
 
-/// The outcome says whether the doctor has signed off.
+/// Like [`sign_off`], in one transaction. The outcome says whether the doctor has signed off.
 async fn sign_off_in_transaction(
     doctor: &Caller,
-    own: &str,
-    other: &str,
+    own_key: &str,
+    other_key: &str,
     both_read: &Barrier,
 ) -> Result<TransactionResult<bool>, Error> {
     let mut attempts = 0;
@@ -108,12 +118,12 @@ async fn sign_off_in_transaction(
         attempts += 1;
         let is_first = attempts == 1;
         async move {
-            let may_leave = transaction.get(KEYSPACE, other).await?.as_deref() == Some(ON.as_bytes());
+            let may_leave = transaction.get(KEYSPACE, other_key).await?.as_deref() == Some(ON.as_bytes());
             if is_first {
                 both_read.wait().await;
             }
             if may_leave {
-                transaction.put(KEYSPACE, own, OFF);
+                transaction.put(KEYSPACE, own_key, OFF);
             }
             Ok::<_, Error>(may_leave)
         }

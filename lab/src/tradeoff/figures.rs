@@ -1,4 +1,6 @@
 //! The figures of the trade-off matrix, and how they follow from the requests of the two clients.
+//!
+//! The *near* client is in zone a, beside the primaries. The *far* client is in zone c.
 
 use crate::workload::Sample;
 use fulcrum_types::{Level, Mode, Receipt};
@@ -22,7 +24,7 @@ impl Matrix {
         self.modes.iter().any(|figures| {
             let lost = figures.partition.lost_writes || figures.crash_without_metadata.lost_writes;
             let stale = figures.reads.iter().any(|read| read.stale && read.level == Level::Linearizable.name());
-            stale || lost && !figures.mode.may_lose_writes()
+            stale || (lost && !figures.mode.may_lose_writes())
         })
     }
 }
@@ -96,12 +98,12 @@ pub enum Writes {
 }
 
 impl Writes {
-    /// Compares the writes that began after `judged` with the first one, which precedes the fault.
-    pub(super) fn of(samples: &[Sample], judged: Instant) -> Self {
-        let first = acknowledged(samples).next().map(|(.., receipt)| receipt.epoch);
-        match acknowledged(samples).find(|(_, began, _)| *began >= judged) {
+    /// Compares the epochs of two acknowledged writes: one from before the fault, and the first after `failed_over`.
+    pub(super) fn of(samples: &[Sample], failed_over: Instant) -> Self {
+        let old_epoch = acknowledged(samples).next().map(|write| write.receipt.epoch);
+        match acknowledged(samples).find(|write| write.began >= failed_over) {
             None => Self::Stop,
-            Some((.., receipt)) if Some(receipt.epoch) == first => Self::Continue,
+            Some(write) if Some(write.receipt.epoch) == old_epoch => Self::Continue,
             Some(_) => Self::FailOver,
         }
     }
@@ -127,7 +129,7 @@ impl ModeFigures {
             write: latency(None),
             reads: reads.collect(),
             levels_within_target: within_target.map(Level::name),
-            copies: median(acknowledged(near).map(|(.., receipt)| receipt.acknowledged_by.len())),
+            copies: median(acknowledged(near).map(|write| write.receipt.acknowledged_by.len())),
             transactions,
             partition: FaultFigures::default(),
             crash_without_metadata: FaultFigures::default(),
@@ -135,12 +137,21 @@ impl ModeFigures {
     }
 }
 
-/// The key, the start and the receipt of each acknowledged write.
-pub(super) fn acknowledged(samples: &[Sample]) -> impl Iterator<Item = (&str, Instant, &Receipt)> {
-    let writes = samples.iter().filter(|sample| sample.level.is_none());
-    writes.filter_map(|write| Some((write.key.as_str(), write.began, write.receipt.as_ref()?)))
+/// A write of the workload that has succeeded.
+pub(super) struct AcknowledgedWrite<'a> {
+    pub(super) key: &'a str,
+    began: Instant,
+    receipt: &'a Receipt,
 }
 
+pub(super) fn acknowledged(samples: &[Sample]) -> impl Iterator<Item = AcknowledgedWrite<'_>> {
+    samples.iter().filter(|sample| sample.is_write()).filter_map(|write| {
+        let receipt = write.receipt.as_ref()?;
+        Some(AcknowledgedWrite { key: &write.key, began: write.began, receipt })
+    })
+}
+
+/// The median latency of the successful reads at `level`, or of the writes for `None`. It is rounded down to 0.1 ms.
 fn median_ms(samples: &[Sample], level: Option<Level>) -> Option<f64> {
     let successful = samples.iter().filter(|sample| sample.level == level && sample.receipt.is_some());
     median(successful.map(|sample| sample.took)).map(|took| (took.as_micros() / 100) as f64 / 10.0)

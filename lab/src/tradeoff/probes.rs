@@ -1,7 +1,9 @@
-//! Single requests that provoke what a mode gives up.
+//! Requests that test single properties of a mode for the trade-off matrix, such as stale reads and conflicts.
+//!
+//! The `near` client is beside the primary. The `far` client is a round trip of 80 ms away from it.
 
 use crate::lab::KEYSPACES;
-use crate::workload::{DEADLINE, latest, levels};
+use crate::workload::{DEADLINE, levels, with_fresh_reads};
 use fulcrum_client::{Client, Error, Session};
 use fulcrum_types::{ErrorAction, Level, Mode};
 use futures::future::join_all;
@@ -21,7 +23,7 @@ pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Re
     }
 }
 
-/// Whether a read by `far` misses a write that `near` has just completed. The news of the commit needs 40 ms to reach
+/// Whether a read by `far` misses a write that `near` has just completed. The commit index needs 40 ms to reach
 /// the replica beside `far`.
 pub(super) async fn misses_a_write(near: &Client, far: &Client, keyspace: &str, level: Level) -> Result<bool, Error> {
     let writer = near.keyspace(keyspace);
@@ -44,7 +46,7 @@ pub(super) async fn write_in_all_modes(client: &Client, key: &str, value: &str) 
 
 /// Whether a key has more than one value.
 pub(super) async fn has_siblings(client: &Client, keyspace: &str, mode: Mode, key: &str) -> Result<bool, Error> {
-    let keyspace = latest(client.keyspace(keyspace), mode);
+    let keyspace = with_fresh_reads(client.keyspace(keyspace), mode);
     Ok(keyspace.get(key).siblings().send().await?.values.len() > 1)
 }
 
@@ -52,6 +54,7 @@ pub(super) async fn has_siblings(client: &Client, keyspace: &str, mode: Mode, ke
 pub(super) async fn level_within_target(client: &Client, keyspace: &str, mode: Mode) -> Result<Level, Error> {
     let keyspace = client.keyspace(keyspace);
     let offered = levels(mode);
+
     let mut achieved = Vec::new();
     for _ in 0..READS_WITH_TARGET {
         let get = keyspace.get("item/target").at(offered[0]).latency_target(LATENCY_TARGET);
@@ -59,6 +62,7 @@ pub(super) async fn level_within_target(client: &Client, keyspace: &str, mode: M
         achieved.push(get.await?.receipt.achieved);
         tokio::time::sleep(LATENCY_TARGET).await;
     }
+
     let count = |level: &Level| achieved.iter().filter(|got| *got == level).count();
     Ok(offered.iter().copied().max_by_key(count).unwrap_or(offered[0]))
 }

@@ -1,8 +1,11 @@
 //! Puts the trade-off matrix into words. The terminal and the lab's page show the same rows.
+//!
+//! Each mode is a column. A cell such as `30 | 110` has the figure of the client in zone a, beside the primary, and
+//! that of the client in the far zone c. A cell is highlighted if it shows something that the mode gives up.
 
 use super::figures::{Latency, Matrix, ModeFigures, Writes};
 use fulcrum_terminal::{Paint, Table};
-use fulcrum_types::Mode;
+use fulcrum_types::{Level, Mode};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -40,37 +43,49 @@ struct Cell {
 }
 
 impl Cell {
-    fn word(text: &str, is_cost: bool) -> Self {
-        Self { text: text.to_owned(), is_cost, latency: None }
+    fn plain(text: &str) -> Self {
+        Self { text: text.to_owned(), is_cost: false, latency: None }
     }
 
-    fn latency(latency: Option<Latency>) -> Self {
-        let Some(Latency { near_ms, far_ms }) = latency else { return Self::word("no", true) };
-        let [near, far] = [near_ms, far_ms].map(|ms| ms.map_or("-".to_owned(), |ms| format!("{ms:.0}")));
-        Self { text: format!("{near} | {far:>3}"), is_cost: false, latency }
+    fn cost(text: &str) -> Self {
+        Self { is_cost: true, ..Self::plain(text) }
+    }
+
+    fn read_latency(figures: &ModeFigures, level: &str) -> Self {
+        match figures.reads.iter().find(|read| read.level == level) {
+            Some(read) => Self::latency(read.latency),
+            // The mode does not offer this level.
+            None => Self::cost("no"),
+        }
+    }
+
+    fn latency(latency: Latency) -> Self {
+        let [near, far] =
+            [latency.near_ms, latency.far_ms].map(|ms| ms.map_or("-".to_owned(), |ms| format!("{ms:.0}")));
+        Self { text: format!("{near} | {far:>3}"), is_cost: false, latency: Some(latency) }
     }
 
     fn levels(names: [&str; 2]) -> Self {
         let short = |name| LEVELS.iter().position(|level| *level == name).map_or(name, |place| SHORT_LEVELS[place]);
-        Self::word(&names.map(short).join(" | "), false)
+        Self::plain(&names.map(short).join(" | "))
     }
 
-    fn seen(was_seen: bool) -> Self {
-        Self::word(if was_seen { "yes" } else { "no" }, was_seen)
+    fn anomaly(was_seen: bool) -> Self {
+        if was_seen { Self::cost("yes") } else { Self::plain("no") }
     }
 
     fn writes(writes: Writes) -> Self {
         match writes {
-            Writes::Continue => Self::word("continue", false),
-            Writes::FailOver => Self::word("failover", false),
-            Writes::Stop => Self::word("stop", true),
+            Writes::Continue => Self::plain("continue"),
+            Writes::FailOver => Self::plain("failover"),
+            Writes::Stop => Self::cost("stop"),
         }
     }
 
     fn stale_reads(figures: &ModeFigures) -> Self {
         let was_stale = figures.reads.iter().any(|read| read.stale);
-        let has_fresh_level = figures.reads.iter().any(|read| read.level == LEVELS[0] && !read.stale);
-        if was_stale && has_fresh_level { Self::word("if weak", false) } else { Self::seen(was_stale) }
+        let has_fresh_level = figures.reads.iter().any(|read| read.level == Level::Linearizable.name() && !read.stale);
+        if was_stale && has_fresh_level { Self::plain("if weak") } else { Self::anomaly(was_stale) }
     }
 }
 
@@ -81,32 +96,40 @@ impl Matrix {
     }
 
     fn sections(&self) -> [Section; 4] {
-        let mut latencies = vec![self.row("write", |one| Cell::latency(Some(one.write)))];
-        latencies.extend(LEVELS.map(|level| {
-            let cell = |one: &ModeFigures| {
-                Cell::latency(one.reads.iter().find(|read| read.level == level).map(|read| read.latency))
-            };
-            self.row(&format!("{level} read"), cell)
-        }));
-        latencies.push(self.row("best level in 20 ms", |one| Cell::levels(one.levels_within_target)));
-        let guarantees = vec![
-            self.row("disks waited for", |one| Cell::word(&one.copies.unwrap_or(0).to_string(), false)),
+        [self.latency_section(), self.guarantee_section(), self.partition_section(), self.crash_section()]
+    }
+
+    fn latency_section(&self) -> Section {
+        let mut rows = vec![self.row("write", |mode| Cell::latency(mode.write))];
+        for level in LEVELS {
+            rows.push(self.row(&format!("{level} read"), |mode| Cell::read_latency(mode, level)));
+        }
+        rows.push(self.row("best level in 20 ms", |mode| Cell::levels(mode.levels_within_target)));
+        Section { title: "median ms from a | c", rows }
+    }
+
+    fn guarantee_section(&self) -> Section {
+        let rows = vec![
+            self.row("disks waited for", |mode| Cell::plain(&mode.copies.unwrap_or(0).to_string())),
             self.row("stale reads", Cell::stale_reads),
-            self.row("transactions", |one| Cell::word(if one.transactions { "yes" } else { "no" }, !one.transactions)),
+            self.row("transactions", |mode| if mode.transactions { Cell::plain("yes") } else { Cell::cost("no") }),
         ];
-        let partition = vec![
-            self.row("writes in a", |one| Cell::writes(one.partition.near_writes)),
-            self.row("writes in c", |one| Cell::writes(one.partition.far_writes)),
-            self.row("lost writes", |one| Cell::seen(one.partition.lost_writes)),
-            self.row("conflicting values", |one| Cell::seen(one.partition.siblings)),
+        Section { title: "without a fault", rows }
+    }
+
+    fn partition_section(&self) -> Section {
+        let rows = vec![
+            self.row("writes in a", |mode| Cell::writes(mode.partition.near_writes)),
+            self.row("writes in c", |mode| Cell::writes(mode.partition.far_writes)),
+            self.row("lost writes", |mode| Cell::anomaly(mode.partition.lost_writes)),
+            self.row("conflicting values", |mode| Cell::anomaly(mode.partition.siblings)),
         ];
-        let crash = vec![self.row("writes in c", |one| Cell::writes(one.crash_without_metadata.far_writes))];
-        [
-            Section { title: "median ms from a | c", rows: latencies },
-            Section { title: "without a fault", rows: guarantees },
-            Section { title: "zone a is cut off", rows: partition },
-            Section { title: "primary and etcd fail", rows: crash },
-        ]
+        Section { title: "zone a is cut off", rows }
+    }
+
+    fn crash_section(&self) -> Section {
+        let rows = vec![self.row("writes in c", |mode| Cell::writes(mode.crash_without_metadata.far_writes))];
+        Section { title: "primary and etcd fail", rows }
     }
 
     fn caption(&self) -> String {
@@ -117,7 +140,12 @@ impl Matrix {
     fn notes(&self) -> Vec<&'static str> {
         let mut reads = self.modes.iter().flat_map(|figures| &figures.reads);
         let was_busy = reads.any(|read| read.latency.near_ms > Some(BUSY_ABOVE_MS));
-        NOTES.into_iter().chain(was_busy.then_some(BUSY_NOTE)).collect()
+
+        let mut notes = NOTES.to_vec();
+        if was_busy {
+            notes.push(BUSY_NOTE);
+        }
+        notes
     }
 
     /// Formats the matrix for a terminal of 80 columns and 24 lines.
@@ -132,6 +160,7 @@ impl Matrix {
                 table.row(std::iter::once(format!("  {label}")).chain(cells));
             }
         }
+
         let notes: Vec<String> = self.notes().into_iter().map(|note| paint.dim(note)).collect();
         format!("{}\n{}{}\n", self.caption(), table.render(paint), notes.join("\n"))
     }

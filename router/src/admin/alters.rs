@@ -1,5 +1,9 @@
 //! Continues the changes that `fulcrum keyspace alter` has begun, and ends seals whose driver has stopped. Every router
 //! does this, so a change survives the crash of a router.
+//!
+//! During a slot move in a `leaderless` keyspace, the cluster map *seals* a batch of slots: the source stops serving
+//! them until the move's *driver*, a shard-node, decides their new owner. If that driver stops, the slots would stay
+//! unavailable. A router then claims the move, which starts a new *round* and invalidates the seal.
 
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_metadata::{ClusterStore, StoreError};
@@ -15,6 +19,8 @@ use tokio::time::Instant;
 const STEP_PAUSE: Duration = Duration::from_millis(250);
 /// How long the cluster map may seal a batch. In a leaderless keyspace, no other driver replaces one that fails.
 const SEAL_MAX: Duration = Duration::from_secs(3);
+/// The id under which a router claims a move. The router does not drive the move afterwards.
+const NO_DRIVER: u64 = 0;
 
 /// Identifies the seal of one round of a slot move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +50,7 @@ pub(crate) async fn follow(table: Arc<RoutingTable>, store: ClusterStore) {
     }
 }
 
+/// Takes the next step of the change of a keyspace, if one is in progress.
 async fn advance(store: &ClusterStore, map: &ClusterMap, keyspace: &Keyspace) -> Result<(), StoreError> {
     if keyspace.alteration.becoming.is_none() {
         return Ok(());
@@ -68,7 +75,9 @@ async fn end_old_seals(store: &ClusterStore, map: &ClusterMap, known: &Seals) ->
             continue;
         }
 
-        let claimed = store.change_move(map, keyspace.id, id, seal.round, &MoveChange::Claim { driver: 0 }).await;
+        // If the claim fails and the seal remains, the next iteration tries again.
+        let claimed =
+            store.change_move(map, keyspace.id, id, seal.round, &MoveChange::Claim { driver: NO_DRIVER }).await;
         if claimed.is_ok() {
             tracing::warn!(keyspace = keyspace.name, %id, "ended a seal that its driver did not decide in time");
         }

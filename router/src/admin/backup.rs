@@ -1,6 +1,16 @@
 //! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
 //!
-//! The pure core in `fulcrum_two_phase::cut` decides the steps of a cut, and [`begin`] sends them to the groups.
+//! A *cut* is a moment at which all groups are paused. Each replica keeps a snapshot of its state at that moment. A
+//! client makes a backup with four calls, which need the right `admin` in all keyspaces and go to the audit log:
+//!
+//! | call | effect |
+//! | --- | --- |
+//! | `Begin` | Pauses and resumes the groups. Returns the cut: its id, and a log position for each group |
+//! | `Read` | Streams the keys and values of one group's snapshot |
+//! | `Keep` | Postpones the expiry of the snapshots during a long backup |
+//! | `End` | Releases the snapshots |
+//!
+//! The pure core in `fulcrum_two_phase::begin_cut` decides the steps of a cut, and [`begin`] sends them to the groups.
 //! Routers store nothing about a cut. The client sends the cut with every call, so any router can continue. If the
 //! client disconnects before the cut is complete, the router releases the cut. If the cut completes but the response is
 //! lost, the client can release the cut by its id.
@@ -72,13 +82,13 @@ fn malformed(malformed: Malformed) -> Status {
 }
 
 /// Sends an operation on a cut to one group.
-async fn ask(
+async fn ask_group(
     groups: &dyn GroupClient,
-    at: Participant,
-    cut: CutOperation,
-    within: Duration,
+    participant: Participant,
+    operation: CutOperation,
+    time_limit: Duration,
 ) -> Result<CutAnswer, RequestError> {
-    match groups.ask(at, Operation::Cut(cut), within).await?.answer {
+    match groups.ask(participant, Operation::Cut(operation), time_limit).await?.answer {
         Answer::Cut(answer) => Ok(answer),
         other => Err(unexpected_answer(&other)),
     }
@@ -86,36 +96,37 @@ async fn ask(
 
 /// Sends the requests that end a cut, without waiting for responses. If a request is lost, the group ends the cut after
 /// a timeout.
-fn send_all(groups: &Arc<dyn GroupClient>, requests: CutRequests) {
-    for (at, cut) in requests {
-        let call = GroupCall { to: at, operation: Operation::Cut(cut), deadline: STEP_TIMEOUT, trace: None };
+fn send_without_waiting(groups: &Arc<dyn GroupClient>, requests: CutRequests) {
+    for (participant, operation) in requests {
+        let call =
+            GroupCall { to: participant, operation: Operation::Cut(operation), deadline: STEP_TIMEOUT, trace: None };
         groups.clone().submit(call, Box::new(|_| {}));
     }
 }
 
 /// Returns the requests that take `step` in every group of the cut.
 fn step_in_all_groups(cut: &Cut, step: CutStep) -> CutRequests {
-    let ask = |at: &Participant| (*at, CutOperation::Step(step));
-    cut.points.keys().map(ask).collect()
+    cut.points.keys().map(|participant| (*participant, CutOperation::Step(step))).collect()
 }
 
+/// Returns a retryable error which says that no backup was made.
 fn no_backup_error(reason: &str) -> Status {
     to_status(RequestError::Unreachable { reason: format!("{reason}; no backup was made; try again") })
 }
 
 /// Returns the groups of the ordered keyspaces among `keyspaces`. The backup contains their data, so all of them must
 /// take part in the cut.
-fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Participant> {
+fn ordered_groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Participant> {
     let found = keyspaces.iter().filter_map(|name| map.keyspace_by_name(name));
     let ordered = found.filter(|keyspace| keyspace.options.mode.is_ordered());
     ordered.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
 /// Describes a group for operators.
-fn describe_group(map: &ClusterMap, at: Participant) -> String {
-    match map.keyspace(at.keyspace) {
-        Some(keyspace) => format!("group {} of keyspace '{}'", at.group, keyspace.name),
-        None => format!("group {}", at.group),
+fn describe_group(map: &ClusterMap, participant: Participant) -> String {
+    match map.keyspace(participant.keyspace) {
+        Some(keyspace) => format!("group {} of keyspace '{}'", participant.group, keyspace.name),
+        None => format!("group {}", participant.group),
     }
 }
 
@@ -154,7 +165,7 @@ impl v1::backup_server::Backup for BackupService {
         let arguments = json!({"keyspaces": request.get_ref().keyspaces});
         let call = AuditedCall::by(&request, Verb::BeginBackup, arguments)?;
         let permitted = call.permitted(None);
-        let work = self.cut(request.into_inner());
+        let work = self.begin_cut(request.into_inner());
         self.audit.perform(call, permitted, work).await
     }
 
@@ -165,30 +176,14 @@ impl v1::backup_server::Backup for BackupService {
         let arguments = json!({"cut": wanted.cut.as_ref().map(|cut| cut.id), "group": wanted.group});
         let call = AuditedCall::by(&request, Verb::ReadBackup, arguments)?;
         let permitted = call.permitted(None);
-        let work = async { self.pages(request.into_inner()) };
+        let work = async { self.stream_pages(request.into_inner()) };
         self.audit.perform(call, permitted, work).await
     }
 
     async fn keep(&self, request: Request<v1::KeepCutRequest>) -> Result<Response<v1::KeepCutResponse>, Status> {
         let wire = request.get_ref().cut.as_ref();
         let work = async {
-            let cut = decode_cut(wire)?;
-            charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
-
-            let map = self.table.view().map.clone();
-            let requests = step_in_all_groups(&cut, CutStep::Keep { id: cut.id })
-                .into_iter()
-                .filter(|(at, _)| !map.is_removed(at.group))
-                .map(|(at, keep)| ask(&*self.groups, at, keep, READ_TIMEOUT));
-
-            // Wait for all groups, even if one fails.
-            for answer in join_all(requests).await {
-                match answer {
-                    // A drop may have removed a group meanwhile.
-                    Ok(_) | Err(RequestError::WrongGroup { .. }) => {}
-                    Err(error) => return Err(to_status(error)),
-                }
-            }
+            self.extend_cut(&decode_cut(wire)?).await?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
         self.audit.verb(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
@@ -200,13 +195,12 @@ impl v1::backup_server::Backup for BackupService {
             let mut cut = decode_cut(wire)?;
             if cut.points.is_empty() {
                 // The client knows only the id of the cut, so end it in all groups.
-                let map = self.newest_map().await?;
-                let all = groups_of(&map, &requested_names(&map, &[])?);
-                cut.points = all.into_iter().map(|at| (at, CutPoint::default())).collect();
+                let groups = self.all_ordered_groups().await?;
+                cut.points = groups.into_iter().map(|group| (group, CutPoint::default())).collect();
             }
 
             charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
-            self.end_cut(&cut);
+            self.release_cut(&cut);
             Ok(Response::new(v1::EndCutResponse {}))
         };
         self.audit.verb(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
@@ -238,7 +232,7 @@ impl v1::backup_server::Backup for BackupService {
         request: Request<v1::RecordVerifiedRequest>,
     ) -> Result<Response<v1::RecordVerifiedResponse>, Status> {
         let age_ms = request.get_ref().age_ms;
-        let work = self.record(age_ms);
+        let work = self.record_verified_backup(age_ms);
         self.audit.verb(&request, Verb::RecordBackup, json!({"age_ms": age_ms}), None, work).await.map(Response::new)
     }
 }
@@ -252,21 +246,55 @@ impl BackupService {
         loaded.map_err(late)?.map_err(store_error)
     }
 
-    fn end_cut(&self, cut: &Cut) {
-        send_all(&self.groups, step_in_all_groups(cut, CutStep::End { id: cut.id }));
+    /// Returns the groups that a backup of all keyspaces would pause.
+    async fn all_ordered_groups(&self) -> Result<BTreeSet<Participant>, Status> {
+        let map = self.newest_map().await?;
+        Ok(ordered_groups_of(&map, &requested_names(&map, &[])?))
+    }
+
+    /// Postpones the expiry of the cut's snapshots in all groups that still exist.
+    async fn extend_cut(&self, cut: &Cut) -> Result<(), Status> {
+        charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
+
+        let map = self.table.view().map.clone();
+        let requests = step_in_all_groups(cut, CutStep::Keep { id: cut.id })
+            .into_iter()
+            .filter(|(participant, _)| !map.is_removed(participant.group))
+            .map(|(participant, keep)| ask_group(&*self.groups, participant, keep, READ_TIMEOUT));
+
+        // Wait for all groups, even if one fails.
+        for answer in join_all(requests).await {
+            match answer {
+                // A drop may have removed a group meanwhile.
+                Ok(_) | Err(RequestError::WrongGroup { .. }) => {}
+                Err(error) => return Err(to_status(error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the groups to drop their snapshots of the cut, without waiting for them.
+    fn release_cut(&self, cut: &Cut) {
+        send_without_waiting(&self.groups, step_in_all_groups(cut, CutStep::End { id: cut.id }));
     }
 
     /// Streams the keys and values of one group at the cut.
-    fn pages(
+    fn stream_pages(
         &self,
         request: v1::ReadCutRequest,
     ) -> Result<Response<ReceiverStream<Result<v1::CutPage, Status>>>, Status> {
         let cut = decode_cut(request.cut.as_ref())?;
         let group = GroupId(request.group);
-        let found = cut.points.iter().find(|(at, _)| at.group == group);
-        let (at, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;
+        let found = cut.points.iter().find(|(participant, _)| participant.group == group);
+        let (participant, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;
 
-        let reader = CutReader { groups: self.groups.clone(), table: self.table.clone(), at: *at, point: *point, cut };
+        let reader = CutReader {
+            groups: self.groups.clone(),
+            table: self.table.clone(),
+            participant: *participant,
+            point: *point,
+            cut,
+        };
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         Account::current().spawn(reader.run(request.start, pages));
         Ok(Response::new(ReceiverStream::new(stream)))

@@ -1,5 +1,9 @@
 //! Assembles loss certificates from the reports of all nodes.
 //!
+//! A *loss certificate* lists the log entries that an `async` failover or a forced start has lost. Its *extent* is
+//! known once the list is certainly complete. Nodes send both the opened certificates and the *loss records* that fill
+//! them as messages of the type [`Certificate`].
+//!
 //! The node that wins the election for an epoch opens a loss certificate. The primary of the preceding epoch reports
 //! which writes were lost. If that primary acknowledged no write, an earlier primary must report instead.
 //! [`LossReports`] determines which primary must report, from the `EpochNote`s that all nodes send.
@@ -117,8 +121,9 @@ impl GroupReport {
         }
     }
 
-    /// Gives the rank of a primary's record to each record that lists writes beyond the end of that primary's log.
-    fn correct_primaries(&mut self) {
+    /// Marks a record as complete if it lists writes beyond the end of the primary's record for the same epochs. That
+    /// primary has reported from an old disk.
+    fn promote_longer_records(&mut self) {
         let mut primaries = BTreeMap::new();
         for record in self.records.iter().filter(|record| record.extent_known) {
             let known = primaries.entry((record.old_epoch, record.new_epoch)).or_default();
@@ -134,7 +139,7 @@ impl GroupReport {
 
     /// Returns the group's certificates, ordered by epoch.
     fn assemble(mut self) -> Vec<Certificate> {
-        self.correct_primaries();
+        self.promote_longer_records();
 
         // Until a record says otherwise, a failover of known extent has lost nothing.
         for (new_epoch, certificate) in &mut self.opened {
@@ -146,7 +151,8 @@ impl GroupReport {
         let mut all: Vec<Certificate> = self.opened.into_values().chain(unmatched).collect();
         all.sort_by_key(|certificate| certificate.new_epoch);
 
-        // A node without a replica reports the base 0. A replay would then skip every existing key as written since.
+        // A replay skips keys that were written after the last common entry, whose version is its index plus a base. A
+        // node without a replica reports the base 0, so take the base from the most advanced replica.
         for certificate in &mut all {
             let common = certificate.common.unwrap_or_default().index;
             let applied = self.versions.bases.iter().filter(|(first, _)| **first <= common);
@@ -165,11 +171,12 @@ impl GroupReport {
         let mut unmatched: Vec<Certificate> = Vec::new();
         for record in std::mem::take(&mut self.records) {
             let epoch = Epoch(record.old_epoch);
+            // The records of former primaries make an incomplete one unnecessary.
             if !record.extent_known && self.reports.covers(epoch, Epoch(record.new_epoch)) {
                 continue;
             }
             if let Some(certificate) = self.certificate_for(&record) {
-                fill(certificate, record);
+                copy_record(certificate, record);
             } else {
                 // Several holders can report the same lost entries. The last record has most of them.
                 unmatched.retain(|earlier| !is_same_loss(earlier, &record));
@@ -184,16 +191,16 @@ impl GroupReport {
     /// Returns the opened certificate to which a loss record belongs.
     fn certificate_for(&mut self, record: &Certificate) -> Option<&mut Certificate> {
         let epoch = Epoch(record.old_epoch);
-        let new_epoch = match self.last_due_on(epoch) {
+        let new_epoch = match self.newest_awaiting_report_of(epoch) {
             Some(new_epoch) if record.extent_known => new_epoch,
-            _ => self.first_open_after(epoch)?,
+            _ => self.next_with_unknown_extent(epoch)?,
         };
         self.opened.get_mut(&new_epoch)
     }
 
     /// Returns the `new_epoch` of the newest certificate for which the primary of `epoch` must report its lost writes.
     /// Skips certificates whose loss is not fully known.
-    fn last_due_on(&self, epoch: Epoch) -> Option<Epoch> {
+    fn newest_awaiting_report_of(&self, epoch: Epoch) -> Option<Epoch> {
         let mut due = self.opened.iter().rev();
         let (new, _) = due.find(|(new, certificate)| certificate.extent_known && self.reports.due(**new) == epoch)?;
         Some(*new)
@@ -201,7 +208,7 @@ impl GroupReport {
 
     /// Returns the `new_epoch` of the first certificate opened after `epoch`. Returns `None` if there is no such
     /// certificate or its loss is already fully known.
-    fn first_open_after(&self, epoch: Epoch) -> Option<Epoch> {
+    fn next_with_unknown_extent(&self, epoch: Epoch) -> Option<Epoch> {
         let (new, certificate) = self.opened.range(epoch.next()..).next()?;
         (!certificate.extent_known).then_some(*new)
     }
@@ -209,7 +216,7 @@ impl GroupReport {
 
 /// Copies a loss record into a certificate, but keeps the certificate's `extent_known` flag. While that flag is false,
 /// ignores a record with fewer lost acknowledged writes than the certificate already lists.
-fn fill(certificate: &mut Certificate, record: Certificate) {
+fn copy_record(certificate: &mut Certificate, record: Certificate) {
     let known = certificate.extent_known;
     if !known && record.acknowledged_lost < certificate.acknowledged_lost {
         return;

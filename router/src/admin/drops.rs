@@ -62,25 +62,26 @@ impl KeyspaceDrops {
     /// are resolved, then returns the cluster map without the keyspace. Several routers may run this at the same time.
     /// Gives up at `until`, even if groups do not answer.
     pub(crate) async fn finish(&self, keyspace: KeyspaceId, until: Instant) -> Result<Arc<ClusterMap>, DropError> {
-        let mut why = DropError::Late;
+        let mut last_error = DropError::Late;
         let attempts = async {
             loop {
-                match self.attempt(keyspace).await {
+                match self.drain_and_remove(keyspace).await {
                     Ok(map) => return map,
-                    Err(error) => why = error,
+                    Err(error) => last_error = error,
                 }
                 sleep(RETRY_PAUSE).await;
             }
         };
 
         let finished = timeout_at(until, attempts).await;
-        finished.map_err(|_| why)
+        finished.map_err(|_| last_error)
     }
 
-    async fn attempt(&self, keyspace: KeyspaceId) -> Result<Arc<ClusterMap>, DropError> {
+    async fn drain_and_remove(&self, keyspace: KeyspaceId) -> Result<Arc<ClusterMap>, DropError> {
         let map = self.store.load_map().await?;
         self.drain(&map, keyspace).await?;
-        Ok(self.store.finish_drop(keyspace, true).await?)
+        let is_drained = true;
+        Ok(self.store.finish_drop(keyspace, is_drained).await?)
     }
 
     /// Runs forever and periodically completes unfinished keyspace drops, regardless of which router began them.

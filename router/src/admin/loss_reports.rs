@@ -1,4 +1,7 @@
 //! Collects the loss certificates of the nodes, for reports and for the ledger of losses (module `losses`).
+//!
+//! A certificate lists the writes that a failover has lost. An operator's report asks all nodes at once. A background
+//! task also asks them every second, so that the ledger still knows a loss after its node is gone.
 
 use super::{AdminService, invalid, node_request, store_error};
 use fulcrum_api::wire::{internal, v1};
@@ -31,16 +34,16 @@ impl AdminService {
     /// Returns the certificates of all keyspaces, and the nodes that did not answer.
     pub(super) async fn loss_report(&self, request: v1::FailoverReportRequest) -> v1::FailoverReportResponse {
         let group = self.group_id(request.group);
-        let ask = internal::CertificatesRequest { group, with_entries: request.with_entries };
+        let query = internal::CertificatesRequest { group, with_entries: request.with_entries };
         let view = &self.dispatch.table.view();
-        let asked = view.map.nodes().keys().map(|&node| async move {
-            let answer = async { self.client(view, node).ok()?.certificates(node_request(ask)).await.ok() };
+        let calls = view.map.nodes().keys().map(|&node| async move {
+            let answer = async { self.client(view, node).ok()?.certificates(node_request(query)).await.ok() };
             (node, answer.await)
         });
 
         let mut answers = Vec::new();
         let mut unreachable = Vec::new();
-        for (node, answer) in join_all(asked).await {
+        for (node, answer) in join_all(calls).await {
             match answer {
                 Some(answer) => answers.push(answer.into_inner()),
                 None => unreachable.push(node.0),
@@ -55,7 +58,10 @@ impl AdminService {
     }
 
     /// Marks losses as replayed or dismissed.
-    pub(super) async fn close(&self, request: &v1::CloseLossesRequest) -> Result<v1::CloseLossesResponse, Status> {
+    pub(super) async fn mark_losses_closed(
+        &self,
+        request: &v1::CloseLossesRequest,
+    ) -> Result<v1::CloseLossesResponse, Status> {
         let group = GroupId(request.group);
         let is_closed = self.losses.close(group, &request.loss_ids).await.map_err(store_error)?;
         if !is_closed {
@@ -87,8 +93,8 @@ impl AdminService {
         }
     }
 
-    /// Reads the certificates of a node unless they still have the version `known`, because the node decodes them in
-    /// its event loop.
+    /// Returns `None` if the node does not answer, or if its certificates still have the version `known`. The check of
+    /// the version spares the node from decoding them in its event loop.
     async fn read_if_changed(
         &self,
         view: &RoutingView,
@@ -106,6 +112,8 @@ impl AdminService {
         Some(CertificateUpdate { node, version, certificates: answer.await.ok()?.into_inner() })
     }
 
+    /// Merges the ledger with the metadata store for at most `wait`, and updates the metrics. After an error or a
+    /// timeout, the next check tries again.
     async fn synchronize_losses(&self, view: &RoutingView, wait: Duration) {
         if let Ok(Err(error)) = timeout(wait, self.losses.synchronize(&view.map)).await {
             tracing::debug!(%error, "cannot copy the loss certificates to the metadata store; retrying");

@@ -5,6 +5,10 @@
 //! answers of the nodes. A loss is **open** until an operator has replayed or dismissed it, and then **closed**.
 //!
 //! A copy only grows, so two copies merge by their union, in any order.
+//!
+//! A copy has three lists. Its *parts* are the pieces of certificates that single nodes have reported. Its *notes* say
+//! what happened in each epoch. The third list has the ids of the closed losses. [`ReportAssembler`] turns parts and
+//! notes into whole certificates.
 
 use crate::admin::certificates::ReportAssembler;
 use crate::metrics::Metrics;
@@ -34,7 +38,7 @@ impl LossLedger {
     }
 
     fn add(&self, group: GroupId, losses: &GroupLosses) {
-        unite(self.copies.lock().entry(group).or_default(), losses);
+        merge_losses(self.copies.lock().entry(group).or_default(), losses);
     }
 
     /// Returns the id of a group with losses that has `given` as its id or number. A scale may have removed the group.
@@ -89,14 +93,14 @@ impl LossLedger {
             let is_dropped = |map: &ClusterMap| map.keyspace(keyspace).is_none() && !map.may_be_unreadable(group);
             let (mut losses, revision) = stored.remove(&group).unwrap_or_default();
 
-            // The router's own map can be older than the keyspace.
+            // The router's own map can be older than the keyspace, so confirm the drop with the newest map.
             if is_dropped(map) && is_dropped(&*self.store.load_map().await?) {
                 self.store.replace_losses(group, revision, None).await?;
                 self.copies.lock().remove(&group);
                 continue;
             }
 
-            let has_grown = unite(&mut losses, &known);
+            let has_grown = merge_losses(&mut losses, &known);
             if has_grown {
                 self.store.replace_losses(group, revision, Some(&losses)).await?;
             }
@@ -109,7 +113,7 @@ impl LossLedger {
         let stored = self.store.losses().await?.remove(&group);
         let (mut losses, revision): (GroupLosses, Revision) = stored.unwrap_or_default();
         if let Some(known) = self.copies.lock().get(&group) {
-            unite(&mut losses, known);
+            merge_losses(&mut losses, known);
         }
 
         let are_all_known = ids.iter().all(|id| losses.parts.iter().any(|part| part.loss_id == *id));
@@ -117,7 +121,7 @@ impl LossLedger {
             return Ok(false);
         }
 
-        extend(&mut losses.closed, ids, |id| *id);
+        append_new(&mut losses.closed, ids, |id| *id);
         self.store.replace_losses(group, revision, Some(&losses)).await?;
         self.add(group, &losses);
         Ok(true)
@@ -176,12 +180,10 @@ impl LossLedger {
 
         // The copies lack the groups that have no known loss yet.
         let mut unknown: BTreeMap<String, u64> = BTreeMap::new();
-        for certificate in self
-            .known_certificates(map)
-            .into_iter()
-            .filter(|certificate| !certificate.extent_known && !certificate.closed)
-        {
-            *unknown.entry(certificate.keyspace).or_default() += 1;
+        for certificate in self.known_certificates(map) {
+            if !certificate.extent_known && !certificate.closed {
+                *unknown.entry(certificate.keyspace).or_default() += 1;
+            }
         }
         for keyspace in map.keyspaces().values() {
             metrics.unknown_losses(&keyspace.name, unknown.get(&keyspace.name).copied().unwrap_or(0));
@@ -224,16 +226,16 @@ fn assemble<'a>(answers: Vec<CertificatesResponse>, copies: impl Iterator<Item =
 }
 
 /// Adds `more` to `losses`. Returns whether `losses` has changed.
-fn unite(losses: &mut GroupLosses, more: &GroupLosses) -> bool {
+fn merge_losses(losses: &mut GroupLosses, more: &GroupLosses) -> bool {
     losses.keyspace = losses.keyspace.max(more.keyspace);
-    let has_new_parts = extend(&mut losses.parts, &more.parts, |part| part.loss_id);
-    let has_new_notes = extend(&mut losses.notes, &more.notes, prost::Message::encode_to_vec);
-    let has_new_closures = extend(&mut losses.closed, &more.closed, |id| *id);
+    let has_new_parts = append_new(&mut losses.parts, &more.parts, |part| part.loss_id);
+    let has_new_notes = append_new(&mut losses.notes, &more.notes, prost::Message::encode_to_vec);
+    let has_new_closures = append_new(&mut losses.closed, &more.closed, |id| *id);
     has_new_parts || has_new_notes || has_new_closures
 }
 
 /// Appends the elements of `more` whose identity is new. Returns whether there was one.
-fn extend<T: Clone, I: Ord>(list: &mut Vec<T>, more: &[T], identity: impl Fn(&T) -> I) -> bool {
+fn append_new<T: Clone, I: Ord>(list: &mut Vec<T>, more: &[T], identity: impl Fn(&T) -> I) -> bool {
     let old_length = list.len();
     let mut known: BTreeSet<I> = list.iter().map(&identity).collect();
     for element in more {

@@ -100,7 +100,7 @@ impl v1::admin_server::Admin for AdminService {
         }
 
         let wanted = |name: &str| caller.sees(name) && (only.is_empty() || only == name);
-        let _reports = reserve_reports().await?;
+        let _reserved_memory = reserve_reports().await?;
         let scales = self.scales(wanted).await;
         Ok(Response::new(v1::ListMovesResponse { scales }))
     }
@@ -142,9 +142,10 @@ impl v1::admin_server::Admin for AdminService {
         let work = async {
             let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
             let dropped = if *force {
-                self.store.finish_drop(id, false).await.map_err(store_error)?
+                let is_drained = false;
+                self.store.finish_drop(id, is_drained).await.map_err(store_error)?
             } else {
-                self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| not_removed(name, &why))?
+                self.drops.finish(id, until - REPLY_MARGIN).await.map_err(|why| unfinished_drop_error(name, &why))?
             };
             self.wait_for_map(dropped.version(), until).await;
             Ok(v1::DropKeyspaceResponse {})
@@ -162,7 +163,7 @@ impl v1::admin_server::Admin for AdminService {
             Some(self.keyspace(&name)?.1)
         };
 
-        let _reports = reserve_reports().await?;
+        let _reserved_memory = reserve_reports().await?;
         let view = self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
         let answers = join_all(asked).await.into_iter().collect();
@@ -195,7 +196,7 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::FailoverReportRequest>,
     ) -> Result<Response<v1::FailoverReportResponse>, Status> {
         let caller = visible::reader_of(&request)?;
-        let _reports = reserve_reports().await?;
+        let _reserved_memory = reserve_reports().await?;
         let mut response = self.loss_report(request.into_inner()).await;
         response.certificates.retain(|certificate| visible::may_see_certificate(&caller, certificate));
         Ok(Response::new(response))
@@ -210,7 +211,7 @@ impl v1::admin_server::Admin for AdminService {
         let arguments = json!({"group": command.group, "losses": command.loss_ids.len()});
         let call = AuditedCall::by(&request, Verb::CloseLosses, arguments)?;
         let permitted = self.permitted_in(&call, GroupId(command.group));
-        let work = async { in_time(until, self.close(command)).await?.map(Response::new) };
+        let work = async { in_time(until, self.mark_losses_closed(command)).await?.map(Response::new) };
         self.audit.perform(call, permitted, work).await
     }
 
@@ -252,7 +253,7 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::PlacementSettings>, Status> {
         let until = deadline_of(&request, self.default_deadline);
         let wanted = *request.get_ref();
-        let work = async { in_time(until, self.settings(wanted)).await? };
+        let work = async { in_time(until, self.update_settings(wanted)).await? };
 
         // A request without a new value only reads the settings.
         if wanted == v1::PlacementRequest::default() {
@@ -389,7 +390,7 @@ async fn stream_maps(
     }
 }
 
-fn not_removed(name: &str, why: &DropError) -> Status {
+fn unfinished_drop_error(name: &str, why: &DropError) -> Status {
     let reason = format!(
         "keyspace '{name}' is hidden from clients, but its data is not removed yet: {why}; the routers keep \
          retrying; to remove the data now, run `fulcrum keyspace drop {name} --yes --force`"

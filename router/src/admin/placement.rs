@@ -54,13 +54,14 @@ impl AdminService {
     pub(crate) async fn drain(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, Status> {
         let node = NodeId(request.node);
         let view = self.store.placement_view().await.map_err(store_error)?;
-        let others =
-            view.cluster_state.nodes.iter().filter(|(id, other)| **id != node && other.alive && !other.draining);
-        let others = view.cluster_state.machines(others.map(|(id, _)| *id));
-        let wanted = assess(&view.cluster_state).wanted;
+        let cluster = &view.cluster_state;
+        let targets = cluster.nodes.iter().filter(|(id, other)| **id != node && other.alive && !other.draining);
+        let others = cluster.machines(targets.map(|(id, _)| *id));
+        let wanted = assess(cluster).wanted;
 
-        // The drain of a dead node only gives it up. Its groups may need that to accept writes on fewer nodes.
-        if !request.abort && others < wanted && view.cluster_state.is_alive(node) {
+        // The replicas of a live node need enough other machines. A dead node may always be drained, because its groups
+        // may have to drop it before they accept writes on fewer nodes.
+        if !request.abort && others < wanted && cluster.is_alive(node) {
             return Err(invalid(format!(
                 "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
                  on different machines, but the cluster has only {others}; start more nodes"
@@ -72,7 +73,7 @@ impl AdminService {
     }
 
     /// Changes the settings that the request contains, and returns all settings in force.
-    pub(crate) async fn settings(&self, request: v1::PlacementRequest) -> Result<v1::PlacementSettings, Status> {
+    pub(crate) async fn update_settings(&self, request: v1::PlacementRequest) -> Result<v1::PlacementSettings, Status> {
         let mut settings = self.store.placement_settings().await.map_err(store_error)?;
         let before = settings.clone();
 

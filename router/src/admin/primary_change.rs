@@ -153,7 +153,7 @@ impl AdminService {
     ) -> Result<Primary, Status> {
         let mut changes = self.dispatch.table.changes();
         change.command.send(&mut client).await?;
-        let mut asked = Instant::now();
+        let mut last_sent = Instant::now();
         let until = until - REPLY_MARGIN;
 
         loop {
@@ -171,11 +171,12 @@ impl AdminService {
                     ),
                 }));
             }
-            if now >= asked + REPEAT_INTERVAL {
-                asked = now;
+            if now >= last_sent + REPEAT_INTERVAL {
+                last_sent = now;
                 let _ = change.command.send(&mut client).await;
             }
 
+            // Check again after the interval, or as soon as the routing table changes.
             let _ = timeout_at(until.min(now + CHECK_INTERVAL), changes.changed()).await;
         }
     }

@@ -1,4 +1,8 @@
 //! Starts and cancels scales, and reports their progress from the cluster map and the reports of the shard-nodes.
+//!
+//! A *scale* changes the number of a keyspace's groups by a series of *moves*. Each move copies the keys of some slots
+//! from a source group, switches these slots to the destination in batches, and deletes the old keys. The cluster map
+//! has the plan. Only the move's *driver*, on a node of the source, knows how far the copy is.
 
 use super::cluster_status::NodeAnswers;
 use super::{AdminService, in_time, invalid, store_error};
@@ -107,17 +111,18 @@ fn report(view: &RoutingView, keyspace: &Keyspace, answers: &NodeAnswers, now_ms
     }
 
     // Each node that has driven a move of this scale reports its share of the work.
-    let shares = answers.values().flatten().flat_map(|status| &status.scales);
-    let shares = shares.filter(|share| (share.keyspace, share.first_move) == (keyspace.id.0, scale.first_move.0));
+    let node_reports = answers.values().flatten().flat_map(|status| &status.scales);
+    let node_reports = node_reports
+        .filter(|node_report| (node_report.keyspace, node_report.first_move) == (keyspace.id.0, scale.first_move.0));
     let mut report = Report {
         keyspace: keyspace.name.clone(),
         scale: Some(scale.into()),
         moves: scale.moves.iter().map(queued_move).collect(),
         done: 1.0,
         time_left_ms: None,
-        keys: shares.clone().map(|share| share.keys).sum(),
-        bytes: shares.clone().map(|share| share.bytes).sum(),
-        pauses: Some(pauses(shares.flat_map(|share| &share.pauses_us).copied().collect())),
+        keys: node_reports.clone().map(|node_report| node_report.keys).sum(),
+        bytes: node_reports.clone().map(|node_report| node_report.bytes).sum(),
+        pauses: Some(pauses(node_reports.flat_map(|node_report| &node_report.pauses_us).copied().collect())),
     };
 
     // The first of the remaining moves is in progress.
@@ -164,8 +169,8 @@ fn describe_current(
         current.waiting_ms = driver_silence_ms(view, keyspace, record.from, answers);
         return 0.0;
     };
-    let share = status.scales.iter().find(|share| share.keyspace == keyspace.id.0);
-    let driver = share.and_then(|share| share.driver.as_ref());
+    let node_report = status.scales.iter().find(|node_report| node_report.keyspace == keyspace.id.0);
+    let driver = node_report.and_then(|node_report| node_report.driver.as_ref());
     let Some(driver) = driver.filter(|driver| driver.move_id == record.id.0) else {
         current.waiting =
             Some(format!("{node} has not started the driver; it needs the current map and the metadata store"));
@@ -198,6 +203,7 @@ fn share_done(scale: &Scale, current: &Move, copied: f64) -> f64 {
     (of_earlier_moves + of_current) / f64::from(scale.slots.max(1))
 }
 
+/// Summarises for how long the batches of a scale have paused their slots.
 fn pauses(mut micros: Vec<u64>) -> Pauses {
     micros.sort_unstable();
     let percentile = |percent: usize| {

@@ -154,7 +154,7 @@ impl Inspector {
         mut request: v1::ScanRequest,
         after: Option<Bytes>,
     ) -> Result<v1::ScanPage, RequestError> {
-        request.resume_token = after.map(|key| crate::kv::scan::token(&key)).unwrap_or_default();
+        request.resume_token = after.map(|key| crate::kv::scan::token_after(&key)).unwrap_or_default();
         let kv = self.kv.clone();
         let request = request_from(caller, request, DEADLINE);
 

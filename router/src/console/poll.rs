@@ -127,11 +127,11 @@ impl Poller {
         let until = Instant::now() + wait;
         self.ask_metadata(inspector, map);
         let answers = self.ask_nodes(inspector, map, until).await;
-        self.ask_details(inspector, &answers, until).await;
+        self.await_other_sources(inspector, &answers, until).await;
 
         // The trackers add what only a comparison with earlier polls can show.
         let mut status = inspector.merge(&view, &answers);
-        let metadata = self.add_placement(&mut status);
+        let metadata_answers = self.add_placement(&mut status);
         let time_ms = inspector.wall_ms();
         self.history.note_certificates(&inspector.certificates(map));
         let certificates = self.history.certificates();
@@ -153,7 +153,7 @@ impl Poller {
                 version: env!("CARGO_PKG_VERSION"),
                 interval_ms: millis(options.interval),
                 values: options.values,
-                metadata,
+                metadata: metadata_answers,
             },
             nodes: self.cluster.nodes(&status, time_ms),
             keyspaces,
@@ -169,7 +169,7 @@ impl Poller {
     }
 
     fn ask_metadata(&mut self, inspector: &Inspector, map: &ClusterMap) {
-        let every = scaled(METADATA_EVERY, map.groups().len());
+        let every = scaled_by_groups(METADATA_EVERY, map.groups().len());
         let inspector = inspector.clone();
         self.placement.ask(every, async move { inspector.placement().await });
     }
@@ -200,7 +200,7 @@ impl Poller {
     }
 
     /// Asks for transactions if a node reports one in doubt, and waits for the slower sources.
-    async fn ask_details(&mut self, inspector: &Inspector, answers: &NodeAnswers, until: Instant) {
+    async fn await_other_sources(&mut self, inspector: &Inspector, answers: &NodeAnswers, until: Instant) {
         if answers.values().flatten().any(|status| status.in_doubt_ms >= IN_DOUBT_FROM_MS) {
             let inspector = inspector.clone();
             let list = async move { inspector.in_doubt().await.ok() };
@@ -215,7 +215,7 @@ impl Poller {
 
     /// Adds what the metadata store knows. Returns whether the store answers.
     fn add_placement(&self, status: &mut v1::StatusResponse) -> bool {
-        if self.placement.is_overdue(scaled(SILENCE_TIMEOUT, status.groups.len())) {
+        if self.placement.is_overdue(scaled_by_groups(SILENCE_TIMEOUT, status.groups.len())) {
             return false;
         }
         let Some(Some((placement, leases))) = self.placement.last() else { return false };
@@ -232,7 +232,7 @@ impl Poller {
 }
 
 /// Extends a time in proportion above 500 groups, because each read of the metadata store lists all groups.
-fn scaled(time: Duration, groups: usize) -> Duration {
+fn scaled_by_groups(time: Duration, groups: usize) -> Duration {
     time.mul_f64((groups as f64 / SMALL_CLUSTER_GROUPS).max(1.0))
 }
 

@@ -2,6 +2,13 @@
 //!
 //! Above the limit of requests in flight, the router rejects a request at once. Below it, the requests of a keyspace
 //! that floods the router wait in a [`FairQueue`] before their first attempt.
+//!
+//! A keyspace *floods* if its unanswered requests are much more work than those of another keyspace. A request takes
+//! these steps:
+//!
+//! 1. [`Permit::acquire`] counts it, and gets the [`Ticket`] by which the fair queue knows it.
+//! 2. [`Admission::start_or_queue`] lets it start, or queues it for the task [`release_waiting`].
+//! 3. Dropping the permit ends it, which can make room for a queued request.
 
 use super::client_request::ClientRequest;
 use super::released::ReleasedRequests;
@@ -27,6 +34,7 @@ pub(super) struct Admission {
     waiting: Mutex<WaitingRequests>,
     /// Wakes [`release_waiting`] when a request has completed.
     completed: Notify,
+    /// The requests that have left the queue, and that their own threads have yet to send.
     released: PerThread<Arc<ReleasedRequests>>,
 }
 
@@ -73,7 +81,7 @@ impl Admission {
         mut request: ClientRequest<D>,
     ) -> Option<ClientRequest<D>> {
         let mut waiting = self.waiting.lock();
-        let has_started = waiting.queue.start(&mut request.permit().ticket);
+        let has_started = waiting.queue.start(&mut request.permit_mut().ticket);
         if has_started {
             drop(waiting);
             // The request must not overtake those that have just left the queue.
@@ -86,14 +94,14 @@ impl Admission {
         // One task serves the whole queue, and exists only while requests wait.
         if !waiting.has_task {
             waiting.has_task = true;
-            tokio::spawn(release_waiting(request.permit().dispatch.clone()));
+            tokio::spawn(release_waiting(request.permit_mut().dispatch.clone()));
         }
 
-        let ticket = request.permit().ticket;
+        let ticket = request.permit_mut().ticket;
         let time_left = request.deadline() - now;
         let released = self.released.local(ReleasedRequests::new).clone();
         let release = move |released_at: Instant, started_ticket: Ticket| {
-            request.permit().ticket = started_ticket;
+            request.permit_mut().ticket = started_ticket;
             released.push(move || request.send_after_wait(released_at, released_at - now));
         };
         waiting.queue.push(&ticket, time_left, Box::new(release));
@@ -118,6 +126,7 @@ async fn release_waiting(dispatch: Arc<Dispatch>) {
             pause
         };
 
+        // Both the end of the pause and a completed request can let the next request start.
         let _ = tokio::time::timeout_at(now + pause, admission.completed.notified()).await;
     }
 }
@@ -158,6 +167,7 @@ impl Permit {
     /// Ends the request. The fair queue learns from the `response` of a successful one.
     pub(super) fn release(mut self, response: Option<Response>) {
         self.response = response;
+        drop(self);
     }
 }
 

@@ -1,9 +1,14 @@
 //! A client's request between its admission and its result.
 //!
-//! If the slot of a one-key request moves, the request continues at the new owner, with the same idempotency key. Other
-//! requests then end with `WrongGroup`, and their callers split them again.
+//! [`InFlightRequest`] makes the attempts within one group, and reports that group's result to
+//! [`RequestOwner::complete`]. The result decides what happens next:
 //!
-//! The retries within one group are those of [`InFlightRequest`].
+//! | result of the group | next step | counted in the metrics |
+//! | --- | --- | --- |
+//! | the slot of a one-key request has moved | resend to the new owner, with the same idempotency key | later |
+//! | a slot of a request for several keys has moved | return `WrongGroup`; the caller splits | only the parts |
+//! | an error that may concern only one coalesced operation | return it; the caller splits | only the parts |
+//! | anything else | return it | now |
 
 use super::admission::Permit;
 use super::key_issuer::IdempotencyKeyGuard;
@@ -24,12 +29,13 @@ use tokio::time::Instant;
 
 /// A client request in flight.
 pub(super) struct ClientRequest<D> {
+    /// Counts the request as in flight, and gives access to the [`Dispatch`].
     permit: Permit,
     request: RoutedRequest,
     /// Pays for the memory of the response.
     account: Account,
     span: Span,
-    /// The idempotency key that the router issued if the write had no key.
+    /// The idempotency key that the router issued if the write had none. It counts as in flight until this is dropped.
     _key_guard: Option<Box<IdempotencyKeyGuard>>,
     /// Time spent in the fair queue, and at the groups that have returned a result.
     time_spent: Duration,
@@ -37,11 +43,13 @@ pub(super) struct ClientRequest<D> {
     attempts_made: u32,
     /// Whether the response has a weaker level than the read asked for.
     is_lowered: bool,
-    done: D,
+    /// Receives the result, exactly once.
+    callback: D,
 }
 
 impl<D: RequestCallback> ClientRequest<D> {
-    pub(super) fn new(permit: Permit, mut request: RoutedRequest, parent: Option<TraceContext>, done: D) -> Self {
+    /// Starts the span of the request, and gives a write an idempotency key if it has none.
+    pub(super) fn new(permit: Permit, mut request: RoutedRequest, parent: Option<TraceContext>, callback: D) -> Self {
         let key_guard = permit.dispatch.key_issuer.add_missing_key(&mut request.operation);
         Self {
             permit,
@@ -52,11 +60,11 @@ impl<D: RequestCallback> ClientRequest<D> {
             time_spent: Duration::ZERO,
             attempts_made: 0,
             is_lowered: false,
-            done,
+            callback,
         }
     }
 
-    pub(super) fn permit(&mut self) -> &mut Permit {
+    pub(super) fn permit_mut(&mut self) -> &mut Permit {
         &mut self.permit
     }
 
@@ -66,7 +74,7 @@ impl<D: RequestCallback> ClientRequest<D> {
 
     /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
     pub(super) fn send(self, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
-        let attempts = dispatch.attempts(&self.request);
+        let attempts = dispatch.new_attempts(&self.request);
         if let Some(fallback) = self.request.fallback.clone()
             && let Operation::Read(read) = &self.request.operation
         {
@@ -95,7 +103,27 @@ impl<D: RequestCallback> ClientRequest<D> {
         self.is_lowered = best.lowered.is_some();
         self.complete(best.result, &best.attempts, reads.first_node(), started.elapsed());
 
-        reads.finish().await;
+        // The client has its response. The slower reads still improve the latency estimates.
+        reads.await_remaining().await;
+    }
+
+    /// Handles a group that has rejected the request because it does not own a slot. `Attempts::finally` turns an error
+    /// into `Unknown` if an earlier attempt may have been applied.
+    fn on_wrong_group(mut self, wrong_group: RequestError, attempts: &Attempts, first_node: NodeId) {
+        // Only a request for one key can follow its slot. Several keys may now belong to several groups.
+        let view = self.permit.dispatch.table.view();
+        let has_new_owner = self.request.follow_slot(&view);
+        if has_new_owner {
+            self.request.in_doubt = attempts.is_in_doubt();
+            match self.request.adapt_to_mode() {
+                Ok(()) => self.resend(&view),
+                Err(error) => self.count_and_return(Err(attempts.finally(error)), attempts, first_node),
+            }
+        } else if self.request.has_moved(&view) {
+            self.return_to_caller(Err(wrong_group), attempts, first_node);
+        } else {
+            self.count_and_return(Err(attempts.finally(wrong_group)), attempts, first_node);
+        }
     }
 
     /// Starts the request again, after [`RoutedRequest::follow_slot`] has addressed it to the new owner of its slot.
@@ -107,7 +135,7 @@ impl<D: RequestCallback> ClientRequest<D> {
     }
 
     /// Counts the request in the metrics, and returns its final result.
-    fn finish(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
+    fn count_and_return(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
         let result = result.map_err(|error| self.request.retryable_after_mode_change(error));
 
         let dispatch = &self.permit.dispatch;
@@ -121,9 +149,9 @@ impl<D: RequestCallback> ClientRequest<D> {
         self.return_to_caller(result, attempts, first_node);
     }
 
-    /// Ends the span, and passes the result to the callback.
+    /// Ends the span, releases the permit, and passes the result to the callback.
     fn return_to_caller(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
-        let Self { permit, mut request, mut span, done, .. } = self;
+        let Self { permit, mut request, mut span, callback, .. } = self;
         if span.is_recorded() {
             span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
             span.set("db.operation.name", request.name);
@@ -134,12 +162,12 @@ impl<D: RequestCallback> ClientRequest<D> {
         }
         span.end(result.as_ref().err());
 
-        // `done` may split the request and resend its operations. They must not be counted twice.
+        // Release the permit first. The callback may resend the operations, which then need permits of their own.
         let node = attempts.last_node();
         permit.release(result.as_ref().ok().map(|reply| Response { cost: reply_cost(reply), node }));
 
         request.in_doubt = attempts.is_in_doubt();
-        done(request, result);
+        callback(request, result);
     }
 }
 
@@ -160,31 +188,24 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         self.span.event(|| format!("{node} failed: {failure:?}").into());
     }
 
-    fn complete(mut self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration) {
+    fn complete(
+        mut self,
+        result: Result<Reply, RequestError>,
+        attempts: &Attempts,
+        first_node: NodeId,
+        took: Duration,
+    ) {
         self.time_spent += took;
         self.attempts_made += attempts.count();
 
         // If the caller splits the request, the metrics count only its parts.
         if self.request.must_split(&result) {
-            return self.return_to_caller(result, attempts, first);
+            return self.return_to_caller(result, attempts, first_node);
         }
         let Err(wrong_group @ RequestError::WrongGroup { .. }) = result else {
-            return self.finish(result, attempts, first);
+            return self.count_and_return(result, attempts, first_node);
         };
 
-        // Only a request for one key can follow its slot. Several keys may now belong to several groups.
-        let view = self.permit.dispatch.table.view();
-        let has_new_owner = self.request.follow_slot(&view);
-        if has_new_owner {
-            self.request.in_doubt = attempts.is_in_doubt();
-            match self.request.adapt_to_mode() {
-                Ok(()) => self.resend(&view),
-                Err(error) => self.finish(Err(attempts.finally(error)), attempts, first),
-            }
-        } else if self.request.has_moved(&view) {
-            self.return_to_caller(Err(wrong_group), attempts, first);
-        } else {
-            self.finish(Err(attempts.finally(wrong_group)), attempts, first);
-        }
+        self.on_wrong_group(wrong_group, attempts, first_node);
     }
 }

@@ -2,6 +2,10 @@
 //!
 //! The router prepares one [`PlainRead`] per level, strongest first. The pure [`LevelChoice`] decides which of them to
 //! send, how long to wait, and which result the client gets. [`LevelReads`] executes these decisions.
+//!
+//! For example, a client asks for `linearizable`, but accepts `eventual` after 20 ms. The router asks the primary. If
+//! that response is overdue, it also asks a near replica. If the client gets the weaker result, the read is *lowered*,
+//! and its receipt says why. A `position` is the index of a level in the list, so 0 is the strongest.
 
 use super::Dispatch;
 use crate::dispatch::RoutedRequest;
@@ -23,9 +27,10 @@ use tokio::time::{Instant, timeout_at};
 /// A batch of more keys is [bulk](ReadPath::is_bulk). No coalesced get is that large.
 const BULK_KEYS: usize = 64;
 
-/// The plain read at one level.
+/// An ordinary read at one level, without a fallback.
 pub(super) struct PlainRead {
     request: RoutedRequest,
+    /// What [`LevelChoice`] knows of this read: its first node and the round-trip time.
     candidate: Candidate,
     /// The retry state before the first attempt.
     attempts: Attempts,
@@ -46,6 +51,7 @@ pub(super) struct LevelResult {
 struct FirstAttempt {
     /// The retry state before that attempt.
     attempts: Attempts,
+    /// `NodeId::ZERO` if no replica can be asked at the moment.
     node: NodeId,
     /// Whether the read avoids a replica that is too stale.
     avoids_stale: bool,
@@ -58,7 +64,7 @@ pub(super) struct LevelReads<'a> {
     trace: Option<TraceContext>,
     choice: LevelChoice,
     /// The first node of each read that was sent.
-    sent: Vec<NodeId>,
+    asked_nodes: Vec<NodeId>,
     in_flight: FuturesUnordered<BoxFuture<'a, LevelResult>>,
 }
 
@@ -79,17 +85,18 @@ impl<'a> LevelReads<'a> {
             until.saturating_duration_since(now),
             &mut dispatch.read_history.lock(),
         );
-        Self { dispatch, reads, trace, choice, sent: Vec::new(), in_flight: FuturesUnordered::new() }
+        Self { dispatch, reads, trace, choice, asked_nodes: Vec::new(), in_flight: FuturesUnordered::new() }
     }
 
     /// The node that received the first read.
     pub(super) fn first_node(&self) -> NodeId {
-        self.sent.first().copied().unwrap_or_default()
+        self.asked_nodes.first().copied().unwrap_or_default()
     }
 
     /// Returns the result for a client that has `asked` for a level, and counts lowered and extra reads.
     pub(super) async fn run(&mut self, asked: Level) -> LevelResult {
-        let mut best = self.best().await.expect("the last level is never excluded, so a read ends with a result");
+        let mut best =
+            self.choose_result().await.expect("the last level is never excluded, so a read ends with a result");
 
         let PlainRead { request, candidate, .. } = &self.reads[best.position];
         let requests = request.operation.requests();
@@ -97,14 +104,14 @@ impl<'a> LevelReads<'a> {
             best.result = best.result.and_then(|reply| mark_lowered(reply, asked, reason));
             self.dispatch.metrics.lowered(&request.keyspace, asked, candidate.path.level, reason, requests);
         }
-        if self.sent.len() > 1 {
-            self.dispatch.metrics.extra_reads(&request.keyspace, (self.sent.len() - 1) * requests);
+        if self.asked_nodes.len() > 1 {
+            self.dispatch.metrics.extra_reads(&request.keyspace, (self.asked_nodes.len() - 1) * requests);
         }
         best
     }
 
     /// Follows the choice until it selects a result. If all levels fail, that is the error of the weakest one.
-    async fn best(&mut self) -> Option<LevelResult> {
+    async fn choose_result(&mut self) -> Option<LevelResult> {
         let mut results: Vec<LevelResult> = Vec::new();
 
         loop {
@@ -138,12 +145,13 @@ impl<'a> LevelReads<'a> {
     }
 
     fn send(&mut self, position: usize) {
-        // Reads at the primary cause no probes. Without one, a weaker read could wait for the same silent node.
-        if let Some(overdue) = self.sent.last() {
+        // Probe the node of the previous read, so that routing learns if it is silent. Reads at the primary cause no
+        // such probe, and the weaker read could then wait for the same node.
+        if let Some(overdue) = self.asked_nodes.last() {
             self.dispatch.backends.check_liveness(*overdue);
         }
         let read = &self.reads[position];
-        self.sent.push(read.candidate.path.node);
+        self.asked_nodes.push(read.candidate.path.node);
         self.in_flight.push(Box::pin(read.run(self.dispatch, position, self.trace)));
     }
 
@@ -170,7 +178,7 @@ impl<'a> LevelReads<'a> {
     }
 
     /// Waits for the remaining reads, because their responses tell a slow replica from a silent one.
-    pub(super) async fn finish(mut self) {
+    pub(super) async fn await_remaining(mut self) {
         let until = Instant::now() + SILENT_AFTER;
         while self.next_result(Some(until)).await.is_some() {}
         self.choice.finish(self.dispatch.mono(Instant::now()), &mut self.dispatch.read_history.lock());
@@ -230,6 +238,7 @@ impl Dispatch {
         reads
     }
 
+    /// Prepares `read`, which is the `original` request at one level.
     fn plain_read(
         &self,
         original: &RoutedRequest,
@@ -264,15 +273,16 @@ impl Dispatch {
     /// ask, so that one silent node cannot delay all levels.
     fn first_attempt(&self, request: &RoutedRequest, rotation: u64, stronger: &[PlainRead]) -> FirstAttempt {
         for offset in 0..=stronger.len() as u64 {
-            let attempt = self.try_rotation(request, rotation.wrapping_add(offset));
+            let attempt = self.preview_attempt(request, rotation.wrapping_add(offset));
             if stronger.iter().all(|read| read.candidate.path.node != attempt.node) {
                 return attempt;
             }
         }
-        self.try_rotation(request, rotation)
+        self.preview_attempt(request, rotation)
     }
 
-    fn try_rotation(&self, request: &RoutedRequest, rotation: u64) -> FirstAttempt {
+    /// Finds the node that a read would ask first, without sending it. `rotation` chooses among equally good replicas.
+    fn preview_attempt(&self, request: &RoutedRequest, rotation: u64) -> FirstAttempt {
         let attempts = Attempts::new(request.group, request.kind, rotation);
         let mut trial = attempts.clone();
         match self.route(request, None).next_step(&self.table.view(), &mut trial) {

@@ -95,7 +95,7 @@ pub(crate) fn check(table: &RoutingTable, request: &RoutedRequest, reply: &Reply
         Reply::Answered(answered) => check_claims(table, request, 0, &Claims::from(&answered.receipt)),
         Reply::Passthrough { message, .. } => {
             let claims =
-                receipt_of(message).and_then(Claims::read).map_err(|malformed| missing(request, &malformed))?;
+                receipt_of(message).and_then(Claims::read).map_err(|malformed| missing_receipt(request, &malformed))?;
             check_claims(table, request, 0, &claims)
         }
         Reply::PassthroughMany { messages, errors, .. } => check_coalesced(table, request, messages, errors),
@@ -119,7 +119,7 @@ fn check_coalesced(
         }
 
         // The receipts are usually identical. Coalesced gets also have equal options, so one check covers them.
-        let receipt = receipt_of(message).map_err(|malformed| missing(request, &malformed))?;
+        let receipt = receipt_of(message).map_err(|malformed| missing_receipt(request, &malformed))?;
         let claims = match previous {
             Some((bytes, claims)) if bytes == receipt => {
                 if matches!(request.operation, Operation::Read(_)) {
@@ -127,7 +127,7 @@ fn check_coalesced(
                 }
                 claims
             }
-            _ => Claims::read(receipt).map_err(|malformed| missing(request, &malformed))?,
+            _ => Claims::read(receipt).map_err(|malformed| missing_receipt(request, &malformed))?,
         };
         previous = Some((receipt, claims));
         check_claims(table, request, position, &claims)?;
@@ -135,7 +135,7 @@ fn check_coalesced(
     Ok(())
 }
 
-fn missing(request: &RoutedRequest, malformed: &Malformed) -> Violation {
+fn missing_receipt(request: &RoutedRequest, malformed: &Malformed) -> Violation {
     tracing::debug!(group = %request.group, %malformed, "a response has no valid receipt");
     Violation { reason: ViolationReason::Missing, group: request.group, responder: None }
 }
@@ -168,25 +168,27 @@ fn check_operation(table: &RoutingTable, request: &RoutedRequest, position: usiz
     let is_leaderless = request.keyspace.is_leaderless();
     match &request.operation {
         Operation::Read(read) if is_leaderless => {
-            with_options(table, request, claims, |options| check_leaderless_read(read, options, claims))
+            check_with_options(table, request, claims, |options| check_leaderless_read(read, options, claims))
         }
         Operation::Write(writes) if is_leaderless => {
             let asked = writes.get(position).map_or(0, |write| write.quorum);
-            with_options(table, request, claims, |options| check_quorum(claims, asked.max(options.write_quorum)))
+            check_with_options(table, request, claims, |options| check_quorum(claims, asked.max(options.write_quorum)))
         }
         Operation::Read(read) => check_read(read, claims),
         Operation::Write(writes) => {
             let seen = writes.get(position).and_then(|write| write.seen);
             require(!is_behind(claims.position, seen), ViolationReason::Session)?;
-            with_options(table, request, claims, |options| check_write(options, claims))
+            check_with_options(table, request, claims, |options| check_write(options, claims))
         }
-        Operation::Outcome { .. } => with_options(table, request, claims, |options| check_write_level(options, claims)),
+        Operation::Outcome { .. } => {
+            check_with_options(table, request, claims, |options| check_write_level(options, claims))
+        }
         Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => Ok(()),
     }
 }
 
 fn check_leaderless_read(read: &ReadRequest, options: &KeyspaceOptions, claims: &Claims) -> Verdict {
-    require(reaches(claims.achieved, read.level), ViolationReason::Level)?;
+    require(satisfies(claims.achieved, read.level), ViolationReason::Level)?;
 
     let has_proof = match claims.achieved {
         Level::Linearizable => false,
@@ -204,7 +206,7 @@ fn check_quorum(claims: &Claims, needed: u32) -> Verdict {
 }
 
 fn check_read(read: &ReadRequest, claims: &Claims) -> Verdict {
-    require(reaches(claims.achieved, read.level), ViolationReason::Level)?;
+    require(satisfies(claims.achieved, read.level), ViolationReason::Level)?;
     require(is_proved(claims, read.seen), ViolationReason::Proof)?;
     if matches!(claims.achieved, Level::Linearizable | Level::Session) {
         require(!is_behind(claims.position, read.seen), ViolationReason::Session)?;
@@ -217,7 +219,7 @@ fn check_read(read: &ReadRequest, claims: &Claims) -> Verdict {
 /// An operator can weaken the options while a request is in flight. If a receipt fails the check with the old options,
 /// the router repeats the check with the current options. If the responding node has a newer map than this router, the
 /// router does not know the current options and assumes the weakest possible ones.
-fn with_options(
+fn check_with_options(
     table: &RoutingTable,
     request: &RoutedRequest,
     claims: &Claims,
@@ -243,11 +245,11 @@ fn check_write(options: &KeyspaceOptions, claims: &Claims) -> Verdict {
 
 /// Checks the consistency level in the receipt of a write or of a write-outcome lookup.
 fn check_write_level(options: &KeyspaceOptions, claims: &Claims) -> Verdict {
-    require(reaches(claims.achieved, options.mode.level_of_writes()), ViolationReason::Level)
+    require(satisfies(claims.achieved, options.mode.level_of_writes()), ViolationReason::Level)
 }
 
 /// Returns whether the achieved level guarantees everything that the wanted level does.
-fn reaches(achieved: Level, wanted: Level) -> bool {
+fn satisfies(achieved: Level, wanted: Level) -> bool {
     match (achieved, wanted) {
         (Level::Linearizable, _) | (_, Level::Eventual) | (Level::Session, Level::Session) => true,
         (Level::Bounded(bound), Level::Bounded(most)) => bound <= most,

@@ -182,7 +182,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
         ..RoutedRequest::write(keyspace, old, operation(old), Instant::now())
     };
     let view = dispatch.table.view();
-    let mut attempts = dispatch.attempts(&request);
+    let mut attempts = dispatch.new_attempts(&request);
     attempts.after(&view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
     let (sender, ended) = oneshot::channel();
     let submitted = admitted(&dispatch, request, move |request, result| drop(sender.send((request, result))));

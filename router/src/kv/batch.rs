@@ -29,7 +29,7 @@ struct Part {
     positions: Vec<usize>,
 }
 
-/// Maps each group to those of `positions` whose keys it owns.
+/// Splits `positions`, which are indexes into `keys`, by the group that owns each key.
 fn by_group(keyspace: &Keyspace, keys: &[Bytes], positions: &[usize]) -> BTreeMap<GroupId, Vec<usize>> {
     let mut groups: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
     for position in positions {
@@ -66,7 +66,8 @@ async fn run_parts(
             continue;
         };
 
-        // `WrongGroup` tells the client that nothing was applied, so a part in doubt always continues.
+        // Split the part by the newest map. `WrongGroup` would tell the client that nothing was applied, so a part that
+        // may have been applied (`in_doubt`) is resent even if this map shows no move.
         let view = dispatch.table.view();
         let newest = view.map.keyspace(keyspace.id);
         let owners = by_group(newest.map_or(keyspace, Arc::as_ref), keys, &positions);

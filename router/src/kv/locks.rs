@@ -80,7 +80,7 @@ pub(crate) fn open(
         peer,
         entry_key,
         entry: None,
-        has_written: false,
+        may_have_entry: false,
         responses,
     };
 
@@ -119,10 +119,11 @@ struct Waiter {
     queue: QueueId,
     /// The address of the client's connection.
     peer: Option<SocketAddr>,
+    /// The key of this router's entry: the prefix of the queue, and the id of the router.
     entry_key: Bytes,
     entry: Option<QueueEntry>,
     /// Whether the entry may exist, even if its put has failed.
-    has_written: bool,
+    may_have_entry: bool,
     responses: mpsc::Sender<Result<v1::AwaitLockResponse, Status>>,
 }
 
@@ -134,37 +135,39 @@ impl Drop for Waiter {
 }
 
 impl Waiter {
+    /// Serves the client until its turn has ended. `head` is the mutex that the first client of this router holds.
     async fn run(mut self, head: Arc<tokio::sync::Mutex<()>>) {
         // Wait for the earlier clients of this router.
         let _head = tokio::select! {
             guard = head.lock() => guard,
-            () = self.ended() => return,
+            () = self.stream_ended() => return,
         };
 
         // Wait for the other routers, and for the holder of the lock.
-        match self.wait().await {
+        match self.await_free_lock().await {
             Ok(Some(receipt)) => self.give_turn(receipt).await,
             Ok(None) => {}
             // The client may have disconnected.
             Err(error) => drop(self.responses.try_send(Err(status::error_to_status(&error)))),
         }
 
-        if self.has_written {
+        if self.may_have_entry {
             // If the delete fails, the entry expires.
-            let _ = self.write(Condition::None, Mutation::Delete).await;
+            let _ = self.write_entry(Condition::None, Mutation::Delete).await;
         }
-        // The next client must not count this one.
+        // Leave the queue before `_head` is unlocked, so that the next client does not count this one.
         drop(self);
     }
 
     /// Returns when the client has closed the stream, or the router stops.
-    async fn ended(&self) {
+    async fn stream_ended(&self) {
         tokio::select! {
             () = self.responses.closed() => {}
             () = self.service.lifecycle.stopped() => {}
         }
     }
 
+    /// Fails if too many clients wait in this keyspace or on this connection.
     fn check_limit(&self) -> Result<(), RequestError> {
         if self.service.locks.is_overfull(&self.queue, self.peer) {
             return Err(RequestError::Overloaded);
@@ -175,9 +178,9 @@ impl Waiter {
     /// Waits until the client is first and the lock is free. Returns `None` if the stream ends before.
     ///
     /// The end of the stream cancels no write. A cancelled put could overtake the delete, and block the queue.
-    async fn wait(&mut self) -> Result<Option<Receipt>, RequestError> {
+    async fn await_free_lock(&mut self) -> Result<Option<Receipt>, RequestError> {
         let mut is_alone = self.service.locks.has_one_waiter(&self.queue);
-        while self.ended().now_or_never().is_none() {
+        while self.stream_ended().now_or_never().is_none() {
             let map_version = self.service.dispatch.table.view().map.version();
             self.keyspace = keyspace_with_locks(&self.service, &self.keyspace.name)?;
             if self.keyspace.id != self.queue.keyspace {
@@ -185,11 +188,11 @@ impl Waiter {
                 return Ok(None);
             }
 
-            let result = self.step(is_alone).await;
+            let result = self.check_queue(is_alone).await;
             is_alone = false;
             match result {
                 Ok(None) => {}
-                // The lock's slot has moved. The next step goes to its new owner.
+                // The lock's slot has moved. The next check goes to its new owner.
                 Err(RequestError::WrongGroup { .. })
                     if self.service.dispatch.table.view().map.version() > map_version => {}
                 result => return result,
@@ -198,11 +201,14 @@ impl Waiter {
         Ok(None)
     }
 
-    /// Reads the queue once. Returns the receipt of the free lock, or waits until the key in the way has changed. A
-    /// client that `is_alone` at this router has no entry yet, and does not wait.
-    async fn step(&mut self, is_alone: bool) -> Result<Option<Receipt>, RequestError> {
+    /// Reads the queue once. If the client is first and the lock is free, returns the receipt of that read. Otherwise
+    /// waits until the preceding entry or the lock may have changed, and returns `None`.
+    ///
+    /// The first check of a client that `is_alone` at this router writes no entry and does not wait. A lock without
+    /// contention thus costs no write here.
+    async fn check_queue(&mut self, is_alone: bool) -> Result<Option<Receipt>, RequestError> {
         if !is_alone {
-            self.keep_entry().await?;
+            self.write_or_renew_entry().await?;
         }
 
         // Only the first router of the queue watches the lock itself.
@@ -233,13 +239,13 @@ impl Waiter {
     }
 
     /// Writes the entry, or renews it when that is due. Returns whether the entry has kept its place.
-    async fn keep_entry(&mut self) -> Result<bool, RequestError> {
+    async fn write_or_renew_entry(&mut self) -> Result<bool, RequestError> {
         let now = Instant::now();
         if let Some(QueueEntry { version, renewed_at }) = self.entry {
             if now < renewed_at + RENEW_AFTER {
                 return Ok(true);
             }
-            let renewal = self.write(Condition::VersionIs(version), Mutation::Renew { ttl: ENTRY_TTL }).await?;
+            let renewal = self.write_entry(Condition::VersionIs(version), Mutation::Renew { ttl: ENTRY_TTL }).await?;
             if renewal.is_some() {
                 self.entry = Some(QueueEntry { version, renewed_at: now });
                 return Ok(true);
@@ -247,9 +253,10 @@ impl Waiter {
         }
 
         // The entry is new or has expired, so it goes to the end of the queue.
-        self.has_written = true;
+        self.may_have_entry = true;
         let put = Mutation::Put { value: Bytes::new(), ttl: Some(ENTRY_TTL) };
-        self.entry = self.write(Condition::None, put).await?.map(|version| QueueEntry { version, renewed_at: now });
+        self.entry =
+            self.write_entry(Condition::None, put).await?.map(|version| QueueEntry { version, renewed_at: now });
         Ok(false)
     }
 
@@ -257,7 +264,7 @@ impl Waiter {
     async fn await_change(&mut self, key: Bytes, receipt: &Receipt) -> Result<(), RequestError> {
         let mut cursor = Cursor::behind(receipt.position());
         loop {
-            let has_kept_place = self.keep_entry().await?;
+            let has_kept_place = self.write_or_renew_entry().await?;
             if !has_kept_place {
                 break;
             }
@@ -271,7 +278,7 @@ impl Waiter {
             poll.until = now + POLL_TIMEOUT;
             let reply = tokio::select! {
                 reply = self.service.dispatch.run_uncounted(&poll, now) => reply,
-                () = self.ended() => break,
+                () = self.stream_ended() => break,
             };
 
             match reply.and_then(into_answer).map(|answered| answered.answer) {
@@ -295,7 +302,7 @@ impl Waiter {
 
         let metrics = &self.service.dispatch.metrics;
         metrics.lock_turns_total.inc();
-        if tokio::time::timeout(TURN, self.ended()).await.is_err() {
+        if tokio::time::timeout(TURN, self.stream_ended()).await.is_err() {
             metrics.lock_turns_expired_total.inc();
         }
     }
@@ -314,7 +321,7 @@ impl Waiter {
     }
 
     /// Writes the entry. Returns its version, or `None` if the condition did not hold.
-    async fn write(&self, condition: Condition, mutation: Mutation) -> Result<Option<Version>, RequestError> {
+    async fn write_entry(&self, condition: Condition, mutation: Mutation) -> Result<Option<Version>, RequestError> {
         let op = WriteOp { condition, ..WriteOp::new(self.entry_key.clone(), mutation) };
         let request = self.request_to_owner(Operation::Write(vec![WriteRequest::new(None, vec![op])]));
         let (outcomes, _) = write_outcomes(self.service.dispatch.ask(request, None).await?)?;

@@ -33,7 +33,8 @@ use tonic::Status;
 
 /// Maximum number of operations in flight per pipeline. Above this limit, the router stops reading the stream.
 const IN_FLIGHT_MAX: usize = 4096;
-/// The same limit while the router is crowded. A client that is rejected instead can send again at once, without end.
+/// The same limit while more than half of the allowed requests of the router are in flight. Not reading slows a client
+/// down, whereas a rejected client would send again at once.
 const IN_FLIGHT_MAX_IF_CROWDED: usize = 64;
 
 /// What the task of a stream shares with its operations in flight.
@@ -80,6 +81,7 @@ pub(crate) async fn serve(
                 match account.enter(|| pipeline.receive(message, is_stopping)) {
                     Ok(count) => in_flight += count,
                     Err(error) => {
+                        // The stream ends even if the client has gone and misses the error.
                         let _ = answers.send(Err(status::error_to_status(&error))).await;
                         return;
                     }

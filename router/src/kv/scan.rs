@@ -1,13 +1,22 @@
 //! Scans a range of keys in either direction, page by page.
 //!
 //! Keys are distributed over the groups by hash, so a scan reads all groups side by side. A range within one partition
-//! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. The resume token is a key. It
-//! needs no state in the router, so any router can continue the scan.
+//! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. The resume token is a key.
+//! It needs no state in the router, so any router can continue the scan.
 //!
 //! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
 //! Each read names the slots that its group owns in one version of the cluster map. If one of them has moved, the read
 //! fails, and the scan continues with the new map.
+//!
+//! A *boundary* separates the keys that the scan has covered from the rest of its range. A resume token has one of
+//! three forms:
+//!
+//! | bytes | meaning |
+//! | --- | --- |
+//! | none | in a request, the start of the range; in a page, its end |
+//! | `1`, key | continue after this key, the last row of a page |
+//! | `2`, boundary | continue at this boundary, for example after a page without rows |
 
 mod merge;
 
@@ -32,14 +41,16 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted keys.
+/// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted
+/// keys.
 const ROUNDS_PER_PAGE: usize = 64;
 
 /// Only this many rounds at the start of a scan are traced. A complete trace of a large scan would be unreadable.
 const ROUNDS_TRACED: u64 = 8;
 
-/// Small responses need no reservation, so a scan pays in advance for this many rows of each group.
+/// Small responses bypass the memory budget, so a scan charges this many rows of each group at its start.
 const UNRESERVED_ROWS: u64 = 24;
+/// Estimated memory of one such row.
 const DECODED_ROW_BYTES: usize = 256;
 
 /// The first byte of a resume token says whether the scan continues after a key, or at a boundary.
@@ -48,6 +59,26 @@ const RESUME_AT: u8 = 2;
 
 /// Channel for the pages, or for the error that ends the scan.
 type PageSender = mpsc::Sender<Result<v1::ScanPage, Status>>;
+
+/// What the client wants to know about the rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PageContent {
+    KeysAndValues,
+    Keys,
+    Count,
+}
+
+impl PageContent {
+    fn of(request: &v1::ScanRequest) -> Self {
+        if request.count_only {
+            Self::Count
+        } else if request.keys_only {
+            Self::Keys
+        } else {
+            Self::KeysAndValues
+        }
+    }
+}
 
 /// A scan in progress.
 pub(crate) struct Scan {
@@ -58,8 +89,7 @@ pub(crate) struct Scan {
     direction: Direction,
     /// The slot of all keys of the range, if they share one partition key.
     slot: Option<Slot>,
-    keys_only: bool,
-    count_only: bool,
+    content: PageContent,
     /// Maximum number of rows in a page.
     page_rows: usize,
     merge: Merge,
@@ -74,6 +104,7 @@ pub(crate) struct Scan {
 impl Scan {
     /// Checks the request, and charges the memory of the scan to the current call. Reads nothing yet.
     pub(crate) fn new(service: KvService, request: v1::ScanRequest) -> Result<Self, RequestError> {
+        let content = PageContent::of(&request);
         let keyspace = service.keyspace(&request.keyspace)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         if !request.end.is_empty() && request.start > request.end {
@@ -103,8 +134,7 @@ impl Scan {
             range,
             direction,
             slot,
-            keys_only: request.keys_only || request.count_only,
-            count_only: request.count_only,
+            content,
             page_rows: usize::MAX,
             assigned_map: None,
             receipts: BTreeMap::new(),
@@ -122,7 +152,7 @@ impl Scan {
     pub(crate) async fn run(mut self, mut until: Instant, has_deadline: bool, span: Span, pages: PageSender) {
         let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
         if let Err(error) = self.service.catch_up(seen, until).await {
-            return end(span, 0, Err(error), &pages).await;
+            return send_last_page(span, 0, Err(error), &pages).await;
         }
 
         for pages_sent in 0.. {
@@ -137,7 +167,7 @@ impl Scan {
                         return;
                     }
                 }
-                last => return end(span, pages_sent + 1, last, &pages).await,
+                last => return send_last_page(span, pages_sent + 1, last, &pages).await,
             }
         }
     }
@@ -160,21 +190,27 @@ impl Scan {
             self.merge.fill(&mut page);
         }
 
+        Ok(self.page_to_wire(page))
+    }
+
+    /// Adds the resume token and the receipts to the page that was filled last.
+    fn page_to_wire(&self, mut page: Page) -> v1::ScanPage {
         let resume_token = match page.rows.last() {
             _ if self.merge.is_exhausted() => Bytes::new(),
-            Some((key, _)) => token(key),
+            Some((key, _)) => token_after(key),
             None => self.resume_token(),
         };
         let count = page.rows.len() as u64;
-        if self.count_only {
+        if self.content == PageContent::Count {
             page.rows.clear();
         }
-        Ok(v1::ScanPage {
+
+        v1::ScanPage {
             rows: page.rows.into_iter().map(|(key, values)| values.into_row(key)).collect(),
             resume_token,
             receipts: self.receipts.values().cloned().map(Into::into).collect(),
             count,
-        })
+        }
     }
 
     /// Returns a token for the rows that no page has contained yet. It is never empty.
@@ -203,7 +239,7 @@ impl Scan {
 
         let mut responses = FuturesUnordered::new();
         for read in self.merge.plan() {
-            let request = self.request(keyspace.clone(), &read, until);
+            let request = self.read_request(keyspace.clone(), &read, until);
             responses.push(async move { (read, dispatch.ask(request, trace).await) });
         }
 
@@ -220,11 +256,11 @@ impl Scan {
         Ok(())
     }
 
-    fn request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
+    fn read_request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
         let query = Query::Scan(ScanQuery {
             range: self.range.rest(self.direction, read.from.clone()),
             direction: self.direction,
-            keys_only: self.keys_only,
+            keys_only: self.content != PageContent::KeysAndValues,
             limit: read.limit,
             max_bytes: read.max_bytes,
         });
@@ -253,7 +289,7 @@ impl Scan {
 
 /// Ends a scan by sending the last page or an error. Ends the scan's span before sending, because the caller's span
 /// may end as soon as the response arrives.
-async fn end(mut span: Span, page_count: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
+async fn send_last_page(mut span: Span, page_count: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
     span.set("fulcrum.pages", page_count);
     span.end(last.as_ref().err());
     // The client may have disconnected.
@@ -280,7 +316,7 @@ fn rows_of(answer: Answer, direction: Direction, from: &Bytes) -> Result<(Vec<Ro
 }
 
 /// Returns the resume token for the rows after `key`.
-pub(crate) fn token(key: &[u8]) -> Bytes {
+pub(crate) fn token_after(key: &[u8]) -> Bytes {
     [&[RESUME_AFTER], key].concat().into()
 }
 
@@ -315,7 +351,7 @@ mod tests {
     #[test]
     fn a_resume_token_continues_after_its_key_or_at_its_boundary() {
         for (direction, after_k) in [(Direction::Forward, "k\0"), (Direction::Reverse, "k")] {
-            assert_eq!(resume_at(&token(b"k"), direction).unwrap(), after_k);
+            assert_eq!(resume_at(&token_after(b"k"), direction).unwrap(), after_k);
             assert_eq!(resume_at(&Bytes::from_static(&[RESUME_AT, b'k']), direction).unwrap(), "k");
             assert!(resume_at(&Bytes::from_static(b"\x09k"), direction).is_err());
             assert_eq!(resume_at(&Bytes::new(), direction).unwrap(), "");

@@ -25,6 +25,7 @@ mod limiter;
 mod members;
 mod output;
 mod poll;
+mod progress;
 mod start;
 mod subscription;
 mod task;
@@ -61,6 +62,8 @@ const GROUPS_PER_PERMIT: usize = 16;
 pub(crate) struct Watches {
     subscriptions: Arc<Subscriptions>,
     starts: start::SharedStarts,
+    /// Determines how often watches report their progress.
+    watched_groups: progress::WatchedGroups,
     /// Limits the new watches whose groups are not idle yet, and therefore need more memory.
     openings: StepLimiter,
     /// Limits the reads that watches send themselves.
@@ -70,11 +73,11 @@ pub(crate) struct Watches {
 }
 
 /// Opens a watch. Determines the start position of each group, then follows the groups until the client disconnects,
-/// `ends` is reached or an error occurs.
+/// `ends_at` is reached or an error occurs.
 pub(crate) async fn open(
     service: &KvService,
     request: v1::WatchRequest,
-    ends: Option<Instant>,
+    ends_at: Option<Instant>,
     trace: Option<TraceContext>,
 ) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
     let until = Instant::now() + service.default_deadline;
@@ -86,16 +89,13 @@ pub(crate) async fn open(
         service.catch_up(token.map_version, until).await?;
     }
 
-    let keyspace = service.keyspace(&request.keyspace)?;
-    if !keyspace.options.mode.is_ordered() {
-        return Err(RequestError::NotInMode { feature: Feature::Watches, mode: keyspace.options.mode });
-    }
+    let keyspace = keyspace_with_log(service, &request.keyspace)?;
     let selection = decode_selection(request.keys)?;
 
     // A resumed watch holds a position in every group from the start.
-    let owners = start::owners(&keyspace, &selection).len();
-    let active = if from.is_some() { owners } else { 0 };
-    let memory = Account::current().admit_watch(task::memory_for(owners, active))?;
+    let group_count = start::owners(&keyspace, &selection).len();
+    let active = if from.is_some() { group_count } else { 0 };
+    let memory = Account::current().admit_watch(task::memory_for(group_count, active))?;
 
     // Find the position at which the watch starts in each group.
     let mut opening = None;
@@ -113,24 +113,34 @@ pub(crate) async fn open(
                 trace,
             };
             let token = async {
-                opening = service.watches.openings.begin(keyspace.id, owners / GROUPS_PER_PERMIT).await;
-                Box::pin(new.token(keyspace.id, owners)).await
+                opening = service.watches.openings.begin(keyspace.id, group_count / GROUPS_PER_PERMIT).await;
+                Box::pin(new.token(keyspace.id, group_count)).await
             };
             tokio::time::timeout(poll::GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
         }
     };
+    // The token of a watch within one partition key names its slot, so that the watch follows only that slot.
     token.slot = if token.groups.len() == 1 { keyspace.slot_of_range(&selection.range()) } else { None };
 
     let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
     let watch = Watch {
         service: service.clone(),
         keyspace,
-        memberships: Memberships::new(&selection, owners),
+        memberships: Memberships::new(&selection, group_count),
         selection,
         output: WatchOutput::new(responses, token),
     };
-    Account::current().spawn(Box::pin(Arc::new(watch).run(ends, memory, opening)));
+    Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
     Ok(ReceiverStream::new(stream).map(|message| message.response))
+}
+
+/// Returns the keyspace if its groups have logs that a watch can follow.
+fn keyspace_with_log(service: &KvService, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+    let keyspace = service.keyspace(name)?;
+    if !keyspace.options.mode.is_ordered() {
+        return Err(RequestError::NotInMode { feature: Feature::Watches, mode: keyspace.options.mode });
+    }
+    Ok(keyspace)
 }
 
 fn decode_selection(keys: Option<v1::watch_request::Keys>) -> Result<Selection, LimitError> {
@@ -166,14 +176,14 @@ struct Watch {
 
 impl Watch {
     /// Runs the watch to its end, and reports the cause to the metrics and to the client.
-    async fn run(self: Arc<Self>, ends: Option<Instant>, memory: Charge, opening: Option<oneshot::Sender<()>>) {
+    async fn run(self: Arc<Self>, ends_at: Option<Instant>, memory: Charge, opening: Option<oneshot::Sender<()>>) {
         let metrics = self.service.dispatch.metrics.clone();
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
 
         let time_up = async {
-            match ends {
-                Some(ends) => tokio::time::sleep_until(ends).await,
+            match ends_at {
+                Some(ends_at) => tokio::time::sleep_until(ends_at).await,
                 None => std::future::pending().await,
             }
         };

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
 /// the two kinds of id do not collide.
-const OWN_PROPOSAL_BIT: u64 = 1 << 63;
+const INTERNAL_ID_BIT: u64 = 1 << 63;
 /// Limit for the large results of reads that are evaluated and have not left the node.
 const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
 /// All replicas together stop applying entries and evaluating reads after this much work in one iteration of the event
@@ -48,12 +48,12 @@ pub(crate) struct NodeContext {
     pub(crate) calls: PendingCalls,
     /// When the node last completed a write of a client.
     pub(crate) last_write: Option<Mono>,
-    /// Number of internal proposals so far.
-    own_proposals: u64,
+    /// Number of internal ids issued so far.
+    internal_ids: u64,
     /// The memory for large results of reads.
     read_results: Budget,
-    /// The shares of the read results in `io.out`.
-    pub(crate) replied: Vec<Share>,
+    /// The memory that is reserved for the responses in `io.out`. The node frees it when it hands them over.
+    pub(crate) reply_shares: Vec<Share>,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
     /// The peers whose disks are full, each with the time at which that report expires.
@@ -80,11 +80,11 @@ impl NodeContext {
             requests: Default::default(),
             calls: Default::default(),
             last_write: None,
-            own_proposals: 0,
+            internal_ids: 0,
             work: 0,
             full_peers: BTreeMap::new(),
             read_results: Budget::new(READ_RESULT_BYTES),
-            replied: Vec::new(),
+            reply_shares: Vec::new(),
         }
     }
 
@@ -143,8 +143,10 @@ impl NodeContext {
         done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
     }
 
-    /// Whether the disk keeps up well enough for a page of a slot move. A move alone leaves room for client writes.
-    /// While these complete, its window limits the move instead, because a flood of them would starve it.
+    /// Whether the disk keeps up well enough for a page of a slot move.
+    ///
+    /// Without recent client writes, a move may stage half of the limit, so that new writes find room. With them, it
+    /// may exceed the limit by half. Otherwise clients that keep the journal at its limit would starve the move.
     pub(crate) fn may_import(&self, group: GroupId, now: Mono) -> bool {
         let max = self.settings.staged_bytes_max;
         let has_writes = self.last_write.is_some_and(|last| now.since(last) <= WRITING_FOR);
@@ -172,7 +174,8 @@ impl NodeContext {
         self.map.as_ref().is_some_and(|map| map.is_drained(home))
     }
 
-    /// Counts the result of a read while the share lives. Fails if it is large and the node holds too many others.
+    /// Reserves memory for the result of a large read, until the returned share is dropped. A small result needs no
+    /// share. Fails if the node holds too many large results.
     pub(crate) fn hold_result(&self, answer: &Answer) -> Result<Option<Share>, RequestError> {
         match answer.read_bytes() {
             bytes if bytes < LARGE_BYTES => Ok(None),
@@ -187,10 +190,10 @@ impl NodeContext {
         self.io.out.push(Output::Reply { id, result });
     }
 
-    /// Returns an id for an internal proposal, which belongs to no request.
-    pub(crate) fn own_proposal(&mut self) -> ProposalId {
-        self.own_proposals += 1;
-        ProposalId(OWN_PROPOSAL_BIT | self.own_proposals)
+    /// Returns a new id for a proposal or other internal work. No request has this id.
+    pub(crate) fn next_internal_id(&mut self) -> ProposalId {
+        self.internal_ids += 1;
+        ProposalId(INTERNAL_ID_BIT | self.internal_ids)
     }
 
     /// Emits an observation for metrics and logs.

@@ -71,14 +71,17 @@ use write_table::{Acknowledgement, Writes};
 /// Serves the keys of one replica of a group with a log.
 pub(crate) struct KeyValueService {
     replica: LocalReplica,
+
     /// The earliest time of the next [`KeyValueService::repair_slots`].
     next_repair: Mono,
     /// The earliest time at which the primary proposes an upgrade again.
     next_upgrade: Mono,
     /// The work of the entries that were applied in this iteration of the event loop.
     apply_work: usize,
-    /// Loads the records of the next entry. `None` while the replica replays its log, which nothing overtakes.
+    /// Loads the records of the next entry in the background. `None` during the replay at the start, which waits for
+    /// the disk instead.
     apply_fetch: Option<Fetch>,
+
     writes: Writes,
     reads: Reads,
     watches: Watches,
@@ -102,7 +105,7 @@ pub(crate) struct Tick {
 
 /// How far a request had progressed when the service removed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Forgotten {
+pub(crate) enum RequestProgress {
     /// The request did not enter the log.
     #[default]
     NotOrdered,
@@ -140,7 +143,7 @@ impl KeyValueService {
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
         while self.replica.log.has_committed() {
             self.apply_work = 0;
-            self.drain(node, now)?;
+            self.run_core(node, now)?;
         }
         self.apply_fetch = Some(Fetch::default());
         Ok(())
@@ -169,7 +172,7 @@ impl KeyValueService {
     /// Tells the core how much of its log may stay in memory, if the node hosts this many replicas.
     fn limit_log_memory(&mut self, node: &NodeContext, replicas: usize) {
         if let Some(bytes) = node.settings.log_bytes {
-            // Beyond half of the data, a snapshot is cheaper than the log.
+            // The log for a lagging peer may grow to half the size of the data. Beyond that, a snapshot is cheaper.
             let has_room = node.io.store.fullness() == Fullness::Normal;
             let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
             let bytes = (bytes / replicas.max(1)).min(RETAIN_BYTES);
@@ -198,9 +201,9 @@ impl KeyValueService {
         }
 
         self.replica.log.receive(now, from, message);
-        self.drain(node, now)?;
+        self.run_core(node, now)?;
         if self.replica.log.needs_refresh(&node.io) {
-            self.refresh(node, now);
+            self.refresh_status(node, now);
         }
         Ok(())
     }
@@ -208,8 +211,8 @@ impl KeyValueService {
     /// Passes `input` to the core. Use it for inputs that can change this replica's role.
     pub(crate) fn control(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
         self.replica.log.input(input);
-        self.drain(node, now)?;
-        self.refresh(node, now);
+        self.run_core(node, now)?;
+        self.refresh_status(node, now);
         Ok(())
     }
 
@@ -219,9 +222,9 @@ impl KeyValueService {
         if !has_input {
             return Ok(());
         }
-        self.drain(node, now)?;
+        self.run_core(node, now)?;
         if self.replica.log.needs_refresh(&node.io) {
-            self.refresh(node, now);
+            self.refresh_status(node, now);
         }
         Ok(())
     }
@@ -236,8 +239,8 @@ impl KeyValueService {
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
-        if self.replica.log.has_committed() || self.replica.log.has_due_part(&node.io) {
-            self.drain(node, now)?;
+        if self.replica.log.has_committed() || self.replica.log.has_due_transfer(&node.io) {
+            self.run_core(node, now)?;
         }
         self.replica.log.end_iteration();
         self.apply_work = 0;
@@ -260,14 +263,14 @@ impl KeyValueService {
         let applied = self.replica.applied().index;
         self.reads.has_evaluated()
             || (self.replica.log.has_committed() && !self.awaits_records())
-            || self.replica.log.has_due_part(&node.io)
+            || self.replica.log.has_due_transfer(&node.io)
             || self.reads.has_due(applied)
             || self.writes.is_queued()
             || self.watches.is_behind(applied)
     }
 
     /// Steps the core until it has nothing left to do, and handles the events of the log.
-    fn drain(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+    fn run_core(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         loop {
             let may_apply = self.may_apply(node);
             match self.replica.log.next_event(&mut node.io, now, may_apply)? {
@@ -283,12 +286,12 @@ impl KeyValueService {
             LogEvent::Rejected { id, reason } => self.proposal_rejected(node, now, RequestId(id.0), &reason),
             LogEvent::Committed => self.apply(node, now)?,
             LogEvent::Acknowledged { through, by, has_waited, recheck_before } => {
-                let by = in_order(by);
+                let by = sorted_nodes(by);
                 self.acknowledge(node, now, through, &Acknowledgement { by, has_waited, recheck_before });
             }
             LogEvent::AcknowledgedAlone { at, by } => {
                 let acknowledgement =
-                    Acknowledgement { has_waited: by.len() > 1, by: in_order(by), recheck_before: None };
+                    Acknowledgement { has_waited: by.len() > 1, by: sorted_nodes(by), recheck_before: None };
                 self.acknowledge_alone(node, now.mono, &at, &acknowledgement);
             }
             LogEvent::Abandoned { through, reason } => self.abandon(node, through, reason),
@@ -300,7 +303,7 @@ impl KeyValueService {
     }
 
     /// Reads the core's status again. Call it whenever the role may have changed.
-    fn refresh(&mut self, node: &mut NodeContext, now: Now) {
+    fn refresh_status(&mut self, node: &mut NodeContext, now: Now) {
         let before = self.replica.log.refresh(&mut node.io, now);
         let status = self.replica.log.last_status();
         if (status.role, status.epoch) != (before.role, before.epoch) {
@@ -311,21 +314,21 @@ impl KeyValueService {
 
     /// Removes a request without answering it. Use it when the client has disconnected, or when the caller sends the
     /// response itself. Returns how far the request had progressed.
-    pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
+    pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> RequestProgress {
         let lock_holder = self.transactions.lock_queue.take(id).map(|waiter| waiter.holder);
         let intent_owner = self.transactions.pending_reads.forget(id);
         self.reads.forget(id);
         self.watches.forget(id);
 
         if let Some(progress) = self.writes.forget(id) {
-            if progress == Forgotten::NotOrdered {
+            if progress == RequestProgress::NotOrdered {
                 self.lock_waits().will_not_be_ordered(node, now, id);
             }
             return progress;
         }
         match lock_holder.or(intent_owner) {
-            Some(by) => Forgotten::Locked { by },
-            None => Forgotten::NotOrdered,
+            Some(by) => RequestProgress::Locked { by },
+            None => RequestProgress::NotOrdered,
         }
     }
 
@@ -348,7 +351,7 @@ impl KeyValueService {
 }
 
 /// Sorts nodes in ascending order, as receipts list them.
-fn in_order(mut nodes: Vec<NodeId>) -> Arc<[NodeId]> {
+fn sorted_nodes(mut nodes: Vec<NodeId>) -> Arc<[NodeId]> {
     nodes.sort_unstable();
     nodes.into()
 }

@@ -19,7 +19,7 @@ mod status;
 
 use crate::context::NodeContext;
 use crate::event::{Observation, Output, RequestId};
-use crate::kv::{Forgotten, HotSlots, Tick};
+use crate::kv::{HotSlots, RequestProgress, Tick};
 use crate::log::{ReplicaFault, durability};
 use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
@@ -47,8 +47,9 @@ pub(crate) struct LeaderlessService {
     keyspace: Arc<Keyspace>,
     /// The slots that `keyspace` assigns to this group.
     mapped_slots: SlotSet,
-    /// The mapped slots that no slot move has sealed.
+    /// The mapped slots, without those that a slot move has sealed in order to hand them over.
     served_slots: SlotSet,
+
     core: Core,
     /// The options that the core has.
     options: Options,
@@ -57,17 +58,22 @@ pub(crate) struct LeaderlessService {
     records: Records,
     membership: Membership,
     moves: Moves,
+
+    /// The requests that the core has not answered yet.
     requests: HashMap<RequestId, PendingRequest, RandomState>,
     large_gets: LargeRequests,
     large_writes: LargeRequests,
     /// Responses that wait for [`Self::release`].
     evaluated_reads: Vec<EvaluatedRead>,
+
     /// Disk writes of the core that are not durable yet, each with its storage batch, in order.
     writes: VecDeque<(WriteId, BatchId)>,
-    /// The core's timeline at its last disk write.
+    /// The core's timeline at its last disk write. A group begins a new timeline when all its members have lost their
+    /// data.
     synced_timeline: DataId,
     /// Reused buffer for the effects of one step.
     effects: Vec<Effect>,
+
     hot_slots: HotSlots,
     /// The counts of the last report. `None` before the first one.
     reported: Option<Counts>,
@@ -125,7 +131,7 @@ impl LeaderlessService {
 
         service.load_oldest_map(node)?;
         service.resume_membership(node, now)?;
-        service.check(node, now)?;
+        service.run_periodic_checks(node, now)?;
         service.flush(node, now)?;
         Ok(service)
     }
@@ -134,19 +140,19 @@ impl LeaderlessService {
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         self.disk_healthy = tick.disk_healthy;
         if now.mono >= self.next_check {
-            self.check(node, now)?;
+            self.run_periodic_checks(node, now)?;
         }
 
         if now.mono >= self.core.next_tick() {
             self.core.share_thread(tick.replicas);
             self.step(node, now, Input::Tick)?;
         }
-        self.tidy_moves(node)?;
+        self.clean_up_ended_move(node)?;
         self.flush(node, now)
     }
 
     /// Passes changed options to the core, follows the membership, and reports the counts.
-    fn check(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+    fn run_periodic_checks(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.next_check = now.mono + CHECK_EVERY;
         let options = options(node, self.id, &self.keyspace, self.is_disk_unchecked);
         if options != self.options {
@@ -170,8 +176,10 @@ impl LeaderlessService {
     ) -> Result<(), ReplicaFault> {
         // Peers that reach their quorums elsewhere do not wait for a stalled disk. Their writes would fill the memory,
         // so the service drops messages. Repair fetches the writes later.
-        let is_full = node.io.store.pending_bytes() / 2 > node.settings.staged_bytes_max;
-        if !self.admit_message(node, from, &message.header) {
+        let is_disk_behind = node.io.store.pending_bytes() / 2 > node.settings.staged_bytes_max;
+
+        self.raise_oldest_map_if_joining(node);
+        if !self.accepts_sender(node, from, &message.header) {
             return Ok(());
         }
 
@@ -180,7 +188,7 @@ impl LeaderlessService {
                 self.receive_probe(from, probe);
                 Ok(())
             }
-            Body::Leaderless(bytes) if !is_full => {
+            Body::Leaderless(bytes) if !is_disk_behind => {
                 let message = leaderless::Message(bytes);
                 self.step(node, now, Input::Message { from, message })
             }
@@ -228,6 +236,7 @@ impl LeaderlessService {
 
     /// Ends an iteration of the event loop. Returns whether the loop must iterate again even without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
+        // A slot move must see the writes of this iteration, and can add writes of its own.
         self.flush(node, now)?;
         self.continue_moves(node, now)?;
         self.flush(node, now)?;
@@ -294,10 +303,10 @@ impl LeaderlessService {
     }
 
     /// Removes a request without answering it. The core may still apply a write.
-    pub(crate) fn forget(&mut self, id: RequestId) -> Forgotten {
+    pub(crate) fn forget(&mut self, id: RequestId) -> RequestProgress {
         match self.requests.remove(&id) {
-            Some(request) if request.is_write() => Forgotten::Ordered,
-            _ => Forgotten::NotOrdered,
+            Some(request) if request.is_write() => RequestProgress::Ordered,
+            _ => RequestProgress::NotOrdered,
         }
     }
 

@@ -10,6 +10,9 @@
 //!
 //! **Durability.** A message can depend on a disk write. The log holds the message back until the storage batch that
 //! contains the write is durable.
+//!
+//! **Entries.** An appended entry waits in memory until the core reports it as committed. The service then takes it
+//! with [`ReplicatedLog::next_committed`], and confirms it with [`ReplicatedLog::note_applied`].
 
 mod failover;
 mod history;
@@ -85,7 +88,7 @@ pub(crate) struct LogStart {
     pub(crate) reverted: bool,
     /// The node could not compare its disk version with the metadata store yet.
     pub(crate) unchecked: bool,
-    /// See [`RestoredState::dropped_tail`].
+    /// The id of the last recovery that dropped a tail of the journal, or 0 if none did.
     pub(crate) dropped_tail: u64,
     /// Index of the last entry that was applied to the stored state.
     pub(crate) applied: Index,
@@ -101,23 +104,27 @@ pub(crate) struct ReplicatedLog {
     core: Box<dyn Replica + Send>,
     store: GroupStore,
     history: History,
+
     /// Entries that the service has not applied yet, in order.
     unapplied: VecDeque<Entry>,
     unapplied_bytes: usize,
     /// The highest index that the core has reported as committed.
     commit: Index,
+
     /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
     /// older copy.
     reverted_from: DataId,
     fsync: Fsync,
     pending: PendingWrites,
     transfers: Transfers,
+
     last_status: CoreStatus,
     failover: Failover,
     contacts: VoterContacts,
+
     /// Inputs for the core, in order.
     inputs: VecDeque<Input>,
-    /// Effects of the core that have not run yet, in reverse order.
+    /// Effects of the core that have not run yet. They are reversed, so that `pop` returns the next one.
     effects: Vec<Effect>,
 }
 
@@ -267,7 +274,7 @@ impl ReplicatedLog {
     }
 
     /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
-    pub(crate) fn has_due_part(&self, io: &NodeIo) -> bool {
+    pub(crate) fn has_due_transfer(&self, io: &NodeIo) -> bool {
         self.transfers.is_due(io, &*self.core)
     }
 
@@ -295,7 +302,7 @@ impl ReplicatedLog {
     }
 
     /// Records that the service has applied all entries through this index.
-    pub(crate) fn applied(&mut self, io: &mut NodeIo, through: Index) {
+    pub(crate) fn note_applied(&mut self, io: &mut NodeIo, through: Index) {
         self.store.note_applied(&mut io.store, through);
         self.input(Input::Applied { through });
     }

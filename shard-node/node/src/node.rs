@@ -40,7 +40,7 @@ pub use status::{NodeStatus, UnfinishedTransactions};
 
 use crate::context::NodeContext;
 use crate::event::{CallId, Event, Output, RequestId};
-use crate::kv::{Forgotten, Tick};
+use crate::kv::{RequestProgress, Tick};
 use crate::log::ReplicaFault;
 use disk_version::DiskVersion;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
@@ -68,24 +68,31 @@ pub struct Node {
     context: NodeContext,
     replicas: BTreeMap<GroupId, HostedReplica>,
     quiescence: Quiescence,
+
+    // Groups without an ordinary, healthy replica here.
     /// Replicas that must not continue, with the reason.
     stopped: BTreeMap<GroupId, String>,
     /// Groups found on disk at startup that no cluster map has placed on this node since.
     orphans: BTreeSet<GroupId>,
     /// Groups that have no replica on this node but may still have loss certificates on its disk.
-    certified: BTreeSet<GroupId>,
+    groups_with_certificates: BTreeSet<GroupId>,
     /// Groups that the cluster map places elsewhere but that still need their replica on this node.
     retained: BTreeSet<GroupId>,
     /// Replicas with an unreadable table.
     damaged: BTreeMap<GroupId, damage::Damage>,
     /// Replicas that read all their data on behalf of a damaged peer.
     verifications: BTreeMap<GroupId, verification::Verification>,
+
+    /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
+
+    // What the node needs to open a replica.
     cores: Cores,
     entropy: Box<dyn FnMut() -> u64 + Send>,
     /// See [`Boot::clean`].
     clean: bool,
     disk_version: DiskVersion,
+
     /// When keyspaces with `fsync = interval` are synced next.
     next_sync: Mono,
     /// When the node may next tell its peers that its disk is full.
@@ -119,7 +126,7 @@ impl Node {
     ) -> Result<Self, StorageError> {
         let disk_version = DiskVersion::read(&mut store, &mut entropy)?;
         let orphans = hosting::groups_on_disk(&store, Space::Meta)?;
-        let certified = hosting::groups_on_disk(&store, Space::Certificates)?;
+        let groups_with_certificates = hosting::groups_on_disk(&store, Space::Certificates)?;
         let next_sync = now.mono + settings.sync_interval;
         let context = NodeContext::new(settings, boot.id, store);
 
@@ -129,7 +136,7 @@ impl Node {
             quiescence: Quiescence::default(),
             stopped: BTreeMap::new(),
             orphans,
-            certified,
+            groups_with_certificates,
             retained: BTreeSet::new(),
             damaged: BTreeMap::new(),
             verifications: BTreeMap::new(),
@@ -148,7 +155,7 @@ impl Node {
     /// Handles one event.
     pub fn handle(&mut self, now: Now, event: Event) {
         if self.fatal.is_some() {
-            return self.refuse_after_death(event);
+            return self.reject_after_stop(event);
         }
 
         match event {
@@ -223,7 +230,8 @@ impl Node {
     fn take_outputs(&mut self, out: &mut Vec<Output>) {
         self.enforce_isolation();
         out.append(&mut self.context.io.out);
-        self.context.replied.clear();
+        // The responses have left the node, so their memory no longer counts.
+        self.context.reply_shares.clear();
     }
 
     /// The id of the open storage batch, which receives newly staged writes.
@@ -249,9 +257,9 @@ impl Node {
     }
 
     fn tick(&mut self, now: Now, disk_healthy: bool) {
-        self.expire(now);
+        self.expire_requests(now);
         self.tick_quiescence(now, disk_healthy);
-        self.survey_logs();
+        self.measure_logs();
 
         self.ticks = self.ticks.wrapping_add(1);
         let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.len() };
@@ -262,9 +270,13 @@ impl Node {
         self.tick_damage(now);
         self.tick_full_disk(now.mono);
         self.tend_disk_version(now.mono);
+        self.sync_if_due(now.mono);
+    }
 
-        if now.mono >= self.next_sync {
-            self.next_sync = now.mono + self.context.settings.sync_interval;
+    /// Syncs the store at a fixed interval, if a keyspace here has `fsync = interval`.
+    fn sync_if_due(&mut self, now: Mono) {
+        if now >= self.next_sync {
+            self.next_sync = now + self.context.settings.sync_interval;
             let by_interval = |replica: &HostedReplica| replica.keyspace().options.fsync == Fsync::Interval;
             if self.replicas.values().any(by_interval) {
                 self.context.io.store.flush(Durability::Synced);
@@ -272,7 +284,8 @@ impl Node {
         }
     }
 
-    /// Handles a message for the node itself, or passes it to its replica.
+    /// Handles a message for the node itself, or passes it to its replica. `fetch` holds the disk reads of a message
+    /// that was parked, and is new otherwise.
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
@@ -287,7 +300,7 @@ impl Node {
             return;
         }
 
-        let Some(message) = self.fetch_message(now.mono, from, group, message, fetch) else { return };
+        let Some(message) = self.prefetch_or_park_message(now.mono, from, group, message, fetch) else { return };
         self.resume(now, group);
         self.with_replica(now, group, |replica, node| replica.receive(node, now, from, message));
     }
@@ -296,11 +309,12 @@ impl Node {
         self.with_active(now, group, |replica, node| replica.control(node, now, input));
     }
 
+    /// Passes a request to its replica, unless it is rejected or must first wait for the disk.
     fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
         if let Err(error) = self.admit(&request) {
             return self.context.reply(id, Err(error));
         }
-        let Some(request) = self.fetch_request(now.mono, id, request, fetch) else { return };
+        let Some(request) = self.prefetch_or_park_request(now.mono, id, request, fetch) else { return };
         self.with_active(now, request.group, |replica, node| replica.request(node, now, id, request));
     }
 
@@ -339,19 +353,19 @@ impl Node {
 
     /// Fails the requests that have passed their deadline. A write that is already in the log gets an unknown outcome,
     /// because it may still be applied.
-    fn expire(&mut self, now: Now) {
+    fn expire_requests(&mut self, now: Now) {
         while let Some((id, group)) = self.context.requests.take_expired(now.mono) {
             let progress = match self.replicas.get_mut(&group) {
                 Some(replica) => replica.forget(&mut self.context, now, id),
-                None => Forgotten::NotOrdered,
+                None => RequestProgress::NotOrdered,
             };
 
             let error = match progress {
-                Forgotten::Ordered => {
+                RequestProgress::Ordered => {
                     RequestError::Unknown { reason: "the deadline passed before the write was acknowledged".into() }
                 }
-                Forgotten::Locked { by } => RequestError::Locked { by },
-                Forgotten::NotOrdered => RequestError::DeadlineExceeded,
+                RequestProgress::Locked { by } => RequestError::Locked { by },
+                RequestProgress::NotOrdered => RequestError::DeadlineExceeded,
             };
             self.context.reply(id, Err(error));
         }
@@ -359,7 +373,7 @@ impl Node {
 
     fn batch_done(&mut self, now: Now, done: BatchDone) {
         if let Err(error) = done.result {
-            return self.die(error.to_string());
+            return self.stop_node(error.to_string());
         }
         self.context.io.store.persisted(done.id);
         self.disk_version.batch_done(&mut self.context, done.id);
@@ -381,7 +395,7 @@ impl Node {
         }
 
         for (id, fault) in failed {
-            self.fail(now, id, fault);
+            self.on_replica_fault(now, id, fault);
         }
     }
 
@@ -407,24 +421,24 @@ impl Node {
             return;
         };
         if let Err(fault) = work(replica, &mut self.context) {
-            self.fail(now, id, fault);
+            self.on_replica_fault(now, id, fault);
         }
     }
 
     /// Stops or rebuilds a replica that cannot continue.
-    fn fail(&mut self, now: Now, id: GroupId, fault: ReplicaFault) {
+    fn on_replica_fault(&mut self, now: Now, id: GroupId, fault: ReplicaFault) {
         match fault {
-            ReplicaFault::Node(reason) => self.die(reason),
+            ReplicaFault::Node(reason) => self.stop_node(reason),
             ReplicaFault::Stopped(reason) => {
-                self.give_up(id, &reason);
+                self.stop_replica(id, &reason);
                 self.stopped.insert(id, reason);
             }
             ReplicaFault::Unreadable(reason) => {
                 self.note_damage(now.mono, id, reason.clone());
-                self.fail(now, id, ReplicaFault::Stopped(reason));
+                self.on_replica_fault(now, id, ReplicaFault::Stopped(reason));
             }
             ReplicaFault::Damaged(reason) => {
-                let Some(keyspace) = self.give_up(id, &reason) else {
+                let Some(keyspace) = self.stop_replica(id, &reason) else {
                     return;
                 };
                 self.rebuild(now, id, keyspace, reason);
@@ -433,18 +447,18 @@ impl Node {
     }
 
     /// Stops serving after a storage fault: fails all pending requests and acknowledges nothing more.
-    fn die(&mut self, reason: String) {
+    fn stop_node(&mut self, reason: String) {
         if self.fatal.is_some() {
             return;
         }
         for id in self.replicas.keys().copied().collect::<Vec<_>>() {
-            self.give_up(id, &reason);
+            self.stop_replica(id, &reason);
         }
         self.fatal = Some(reason.clone());
         self.context.io.out.push(Output::Fatal { reason });
     }
 
-    fn refuse_after_death(&mut self, event: Event) {
+    fn reject_after_stop(&mut self, event: Event) {
         if let (Event::Request { id, .. }, Some(reason)) = (event, &self.fatal) {
             let error = RequestError::Stopped { reason: reason.clone() };
             self.context.reply(id, Err(error));

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 /// Maximum number of queued calls, and maximum number of calls in flight.
-pub(super) const CALLS: usize = 1024;
+pub(super) const CALLS_MAX: usize = 1024;
 
 /// A call to the metadata store.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl CallRunner {
         loop {
             tokio::select! {
                 Some(_) = in_flight.join_next() => {}
-                call = waiting.recv(), if in_flight.len() < CALLS => match call {
+                call = waiting.recv(), if in_flight.len() < CALLS_MAX => match call {
                     Some(call) => { in_flight.spawn(self.clone().execute(self.store.borrow().clone(), call)); }
                     None => return,
                 },
@@ -55,12 +55,12 @@ impl CallRunner {
         match call {
             Call::CompareAndSwap { group, attempt, expected, proposal } => {
                 let swap = async { store.await?.compare_and_swap(group, expected, proposal).await };
-                let outcome = cas_outcome(group, self.measure("compare_and_swap", swap).await);
+                let outcome = cas_outcome(group, self.call_and_count("compare_and_swap", swap).await);
                 self.inbox.event(Event::CasOutcome { group, attempt, outcome });
             }
 
             Call::ReadLease { group, node } => {
-                let is_alive = self.measure("read_lease", async { store.await?.is_alive(node).await }).await;
+                let is_alive = self.call_and_count("read_lease", async { store.await?.is_alive(node).await }).await;
                 // An error does not prove that the lease has expired.
                 if let Ok(false) = is_alive {
                     self.inbox.event(Event::LeaseGone { group, node });
@@ -68,7 +68,8 @@ impl CallRunner {
             }
 
             Call::ReadConfiguration { group } => {
-                match self.measure("read_configuration", async { store.await?.configuration(group).await }).await {
+                let read = async { store.await?.configuration(group).await };
+                match self.call_and_count("read_configuration", read).await {
                     Ok(Some(configuration)) => self.inbox.event(Event::Configuration { group, configuration }),
                     Ok(None) => {}
                     Err(error) => tracing::debug!(%group, %error, "cannot read the group configuration; retrying"),
@@ -78,7 +79,7 @@ impl CallRunner {
     }
 
     /// Limits a call to the deadline, and counts its outcome.
-    async fn measure<T>(
+    async fn call_and_count<T>(
         &self,
         operation: &str,
         call: impl Future<Output = Result<T, StoreError>>,
@@ -89,8 +90,10 @@ impl CallRunner {
     }
 }
 
-/// Fails after a pause if the store was not open. A call never waits for the store, because its replica may turn out to
-/// be on an older copy of the disk.
+/// Fails if the store was not open when the call began. The pause keeps the core from retrying in a tight loop.
+///
+/// The call must not wait for the store instead. Opening the store can reveal that the disk is an older copy, and the
+/// call was decided from the data on that disk.
 async fn require_open(store: Option<ClusterStore>) -> Result<ClusterStore, StoreError> {
     if let Some(store) = store {
         return Ok(store);

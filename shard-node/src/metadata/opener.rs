@@ -1,4 +1,8 @@
 //! Opens the metadata store at the start of a node. If the store is down, the node may start from its last copy.
+//!
+//! The *disk version* is a number that the node increments on its disk and then in the store. A higher number in the
+//! store reveals that the disk is an older copy. The event loop must therefore learn that number, or that it is
+//! unknown, before the first cluster map starts any replica.
 
 use super::{BACKOFF, LONGEST_PAUSE, with_deadline};
 use crate::runtime::StopSignals;
@@ -23,8 +27,8 @@ pub(super) struct Opener {
 }
 
 impl Opener {
-    /// Retries until the store is open. Before the first map, the event loop learns either the recorded disk version or
-    /// that it is unknown.
+    /// Retries until the store is open, and then publishes it in `opened`. Sets `may_start` at that moment, or earlier
+    /// if the node can start from its copy.
     pub(super) async fn run(self, opened: watch::Sender<Option<ClusterStore>>, may_start: watch::Sender<bool>) {
         let mut pauses = BACKOFF.build();
         let (store, recorded) = loop {
@@ -63,7 +67,8 @@ impl Opener {
     /// Whether the store is unreachable, and a confirmed copy lists this process's address for the node. A process with
     /// another address would receive no messages. It may also be a second process on a copy of the data directory.
     fn may_start_from_copy(&self) -> bool {
-        let guarded = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy);
-        guarded.is_some_and(|guarded| guarded.node_addresses().0.as_ref() == Some(&self.address))
+        let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy) else { return false };
+        let (own_address, _) = guarded.node_addresses();
+        own_address.as_ref() == Some(&self.address)
     }
 }

@@ -39,11 +39,12 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The last status of each live node.
 #[derive(Default)]
 struct Survey {
-    last_at: Option<Mono>,
+    asked_at: Option<Mono>,
     reports: BTreeMap<NodeId, NodeStatusResponse>,
 }
 
 impl Survey {
+    /// Combines the reports. A group has the size of its largest replica, and the request rate of all its replicas.
     fn measurements(&self) -> Measurements {
         let mut measured = Measurements::default();
         for (node, report) in &self.reports {
@@ -89,7 +90,7 @@ impl Placer {
             tokio::time::sleep(interval).await;
             let Some(store) = self.store.borrow().clone() else { continue };
 
-            match self.view_as_leader(&store).await {
+            match self.try_to_lead(&store).await {
                 Ok(Some((leader, view))) => {
                     let active = active.get_or_insert_with(|| ActivePlacement {
                         core: Placement::new(gap_max),
@@ -116,14 +117,15 @@ impl Placer {
             self.run_effect(store, leader, effect).await;
         }
 
-        self.survey(&mut active.survey, &view.cluster_state).await;
+        self.refresh_survey(&mut active.survey, &view.cluster_state).await;
+        // After a failure, the gauges keep their last values.
         if let Ok(Some(space)) = with_deadline(store.space()).await {
             self.metrics.set_store_space(space);
         }
     }
 
     /// Returns the cluster state if placement is active on this node. Tries to become the active node if there is none.
-    async fn view_as_leader(&self, store: &ClusterStore) -> Result<Option<(Leader, PlacementView)>, StoreError> {
+    async fn try_to_lead(&self, store: &ClusterStore) -> Result<Option<(Leader, PlacementView)>, StoreError> {
         let Some(lease) = *self.lease.borrow() else { return Ok(None) };
         match with_deadline(store.placement_leader()).await? {
             Some(leader) if leader.node != self.node => return Ok(None),
@@ -140,14 +142,14 @@ impl Placer {
     }
 
     /// Asks the live nodes for their status, if that is due. Keeps the last report of a node that does not answer.
-    async fn survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
+    async fn refresh_survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
         let now = self.clock.now().mono;
         let settings = &cluster_state.settings;
         let interval = settings.rebalance_after / SURVEYS_PER_PERIOD;
-        if !settings.relocates() || survey.last_at.is_some_and(|last_at| now.since(last_at) < interval) {
+        if !settings.relocates() || survey.asked_at.is_some_and(|asked_at| now.since(asked_at) < interval) {
             return;
         }
-        survey.last_at = Some(now);
+        survey.asked_at = Some(now);
 
         survey.reports.retain(|node, _| cluster_state.is_alive(*node));
         let alive = cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node));
@@ -155,6 +157,7 @@ impl Placer {
         survey.reports.extend(reports.into_iter().flatten());
     }
 
+    /// Asks a node for its status. Returns `None` after any failure, because the next survey asks again.
     async fn status_of(&self, node: NodeId) -> Option<(NodeId, NodeStatusResponse)> {
         let mut client = self.backends.client(node, self.table.view().map.address(node)?).ok()?;
         let response = tokio::time::timeout(SURVEY_TIMEOUT, client.node_status(NodeStatusRequest {})).await;

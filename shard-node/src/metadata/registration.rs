@@ -1,4 +1,7 @@
 //! Keeps the node's own records in the metadata store: its address, its lease and its disk version.
+//!
+//! The *disk version* is a number that the node increments on its disk and then in the store. A higher number in the
+//! store reveals that the disk is an older copy.
 
 use super::{BACKOFF, RETRY_PAUSE, outcome_of, when_open, with_deadline};
 use crate::telemetry::metrics::NodeMetrics;
@@ -13,7 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How often an idle node checks that the store still has its disk version. A restored store has an older one.
-const DISK_VERSION_CHECK: Duration = Duration::from_secs(10);
+const DISK_VERSION_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// The node renews its lease this many times within the lease's duration.
 const RENEWALS_PER_LEASE: u32 = 3;
 
@@ -30,6 +33,7 @@ pub(super) struct Registration {
     pub(super) membership: Membership,
     /// Publishes the node's lease, while it has one.
     pub(super) lease: watch::Sender<Option<NodeLease>>,
+    /// Cancelled when the node shuts down.
     pub(super) leaving: CancellationToken,
     pub(super) metrics: Arc<NodeMetrics>,
 }
@@ -37,14 +41,14 @@ pub(super) struct Registration {
 impl Registration {
     /// Registers the node again whenever its lease has expired. Cancels `left` at the end.
     pub(super) async fn run(self, mut store: watch::Receiver<Option<ClusterStore>>, left: CancellationToken) {
-        let _left = left.drop_guard();
+        let _cancel_on_exit = left.drop_guard();
         let Some(store) = self.leaving.run_until_cancelled(when_open(&mut store)).await.flatten() else {
             return;
         };
 
         while let Some(lease) = self.register(&store).await {
             self.lease.send_replace(Some(lease));
-            self.hold(&store, lease).await;
+            self.renew_until_ended(&store, lease).await;
         }
     }
 
@@ -71,7 +75,7 @@ impl Registration {
     }
 
     /// Renews a lease until it has expired, or revokes it when the node leaves.
-    async fn hold(&self, store: &ClusterStore, lease: NodeLease) {
+    async fn renew_until_ended(&self, store: &ClusterStore, lease: NodeLease) {
         let node = self.membership.node;
         let interval = self.membership.lease / RENEWALS_PER_LEASE;
         while let Some(()) = self.leaving.run_until_cancelled(tokio::time::sleep(interval)).await {
@@ -100,7 +104,6 @@ impl Registration {
 pub(super) async fn record_disk_versions(
     mut store: watch::Receiver<Option<ClusterStore>>,
     node: NodeId,
-
     mut versions: watch::Receiver<u64>,
     metrics: Arc<NodeMetrics>,
 ) {
@@ -109,7 +112,8 @@ pub(super) async fn record_disk_versions(
     };
 
     loop {
-        let change = tokio::time::timeout(DISK_VERSION_CHECK, versions.changed()).await;
+        // A timeout also leads to a write, in case the store was restored.
+        let change = tokio::time::timeout(DISK_VERSION_CHECK_EVERY, versions.changed()).await;
         if let Ok(Err(_closed)) = change {
             return;
         }

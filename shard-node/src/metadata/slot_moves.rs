@@ -1,5 +1,9 @@
 //! Runs the drivers of slot moves.
 //!
+//! A *scale* changes the number of groups of a keyspace. It consists of *moves*, each of which transfers slots from a
+//! source group to a destination, in batches. A [`Driver`] is the pure state machine of one move. [`MoveRunner`] starts
+//! and stops the drivers, and a [`DriverTask`] makes the calls that its driver requests.
+//!
 //! A node drives a keyspace's move while its routing table names it as the primary of the source. The table can be
 //! outdated, so two nodes may drive the same move for a short time. The protocol tolerates that. It also tolerates that
 //! a driver stops at any point, so the node simply drops a driver that it no longer needs.
@@ -34,7 +38,7 @@ pub(crate) struct ScaleProgress {
     pub(crate) first_move: MoveId,
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
-    /// The pause of each batch. A scale has at most one batch per slot.
+    /// How long each batch was unavailable. A scale has at most one batch per slot.
     pub(crate) pauses: Vec<Duration>,
     /// The move that this node drives now, and the progress of its driver.
     pub(crate) driver: Option<(MoveId, Progress)>,
@@ -80,7 +84,7 @@ impl MoveRunner {
         let mut changes = runner.table.changes();
         let mut drivers = BTreeMap::new();
         loop {
-            runner.update(&store, &mut drivers);
+            runner.reconcile_drivers(&store, &mut drivers);
             if changes.changed().await.is_err() {
                 return;
             }
@@ -88,7 +92,7 @@ impl MoveRunner {
     }
 
     /// Makes `drivers` match the routing table.
-    fn update(self: &Arc<Self>, store: &ClusterStore, drivers: &mut BTreeMap<KeyspaceId, RunningDriver>) {
+    fn reconcile_drivers(self: &Arc<Self>, store: &ClusterStore, drivers: &mut BTreeMap<KeyspaceId, RunningDriver>) {
         let view = self.table.view();
 
         // Dropping a driver aborts its task.
@@ -112,7 +116,7 @@ impl MoveRunner {
 
         let mut reports = self.reports.lock();
         reports.retain(|keyspace, _| view.map.keyspace(*keyspace).is_some());
-        self.show_drivers(&reports);
+        self.set_driver_gauges(&reports);
     }
 
     /// Returns why this node no longer needs a driver, or `None` if it still does.
@@ -128,6 +132,7 @@ impl MoveRunner {
         None
     }
 
+    /// Removes a driver from the report of its scale, and logs what it has copied.
     fn report_stop(&self, keyspace: KeyspaceId, driver: &RunningDriver, reason: &str) {
         let last_report = match self.reports.lock().get_mut(&keyspace) {
             Some(scale) => scale.driver.take(),
@@ -151,12 +156,7 @@ impl MoveRunner {
         }
         report.driver = Some((id, Progress::default()));
 
-        // A node with little memory has fewer pages in flight, of the same size.
-        let mut settings = Settings::for_move(&assignment);
-        let page_bytes = settings.burst_bytes / settings.burst_pages;
-        settings.burst_bytes = settings.burst_bytes.min(self.burst_bytes);
-        settings.burst_pages = settings.burst_bytes.div_ceil(page_bytes);
-
+        let settings = self.driver_settings(&assignment);
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),
@@ -168,9 +168,18 @@ impl MoveRunner {
         RunningDriver { id, keyspace: keyspace.name.clone(), task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
     }
 
-    fn show_drivers(&self, reports: &BTreeMap<KeyspaceId, ScaleProgress>) {
+    /// Returns the settings of a driver. A node with little memory has fewer pages in flight, of the same size.
+    fn driver_settings(&self, assignment: &MoveAssignment) -> Settings {
+        let mut settings = Settings::for_move(assignment);
+        let page_bytes = settings.burst_bytes / settings.burst_pages;
+        settings.burst_bytes = settings.burst_bytes.min(self.burst_bytes);
+        settings.burst_pages = settings.burst_bytes.div_ceil(page_bytes);
+        settings
+    }
+
+    fn set_driver_gauges(&self, reports: &BTreeMap<KeyspaceId, ScaleProgress>) {
         let drivers = reports.values().filter_map(|report| report.driver.as_ref());
-        self.metrics.show_drivers(drivers.map(|(_, progress)| progress));
+        self.metrics.set_driver_gauges(drivers.map(|(_, progress)| progress));
     }
 }
 
@@ -196,13 +205,13 @@ impl DriverTask {
 
             let now = self.runner.clock.now().mono;
             let effect = self.driver.step(now, input);
-            self.report();
+            self.publish_progress();
             self.log_waiting();
 
             input = match effect {
                 Effect::Call { to, operation } => self.call(Participant::new(self.keyspace, to), operation).await,
                 Effect::Send { to, operation } => self.send(Participant::new(self.keyspace, to), operation),
-                Effect::Store { round, change } => self.store(round, &change).await,
+                Effect::Store { round, change } => self.store_change(round, &change).await,
                 Effect::Sleep(time) => {
                     tokio::time::sleep(time).await;
                     Input::Wake
@@ -232,7 +241,7 @@ impl DriverTask {
     }
 
     /// Changes the record of the move. Installs the resulting map at once, because the next call depends on it.
-    async fn store(&self, round: u64, change: &MoveChange) -> Input {
+    async fn store_change(&self, round: u64, change: &MoveChange) -> Input {
         let known_map = self.runner.table.view().map.clone();
         let stored = self.store.change_move(&known_map, self.keyspace, self.id, round, change);
         let map = match tokio::time::timeout(CALL_TIMEOUT, stored).await {
@@ -246,6 +255,8 @@ impl DriverTask {
 
         let assignment = map.keyspace(self.keyspace).and_then(|keyspace| keyspace.assignment());
         let assignment = assignment.filter(|current| current.record.id == self.id);
+
+        // The slots of a batch count as moved once the map has recorded the decision for that batch.
         if let (MoveChange::Decide(seal), Some(current)) = (change, &assignment)
             && current.record.decided == Some(**seal)
         {
@@ -257,7 +268,7 @@ impl DriverTask {
     }
 
     /// Adds the progress since the last step to the node's report and metrics.
-    fn report(&mut self) {
+    fn publish_progress(&mut self) {
         let pauses = self.driver.take_pauses();
         let progress = self.driver.progress();
         let mut reports = self.runner.reports.lock();
@@ -271,12 +282,12 @@ impl DriverTask {
         let keys = progress.keys.saturating_sub(reported.keys);
         let bytes = progress.bytes.saturating_sub(reported.bytes);
         reported.clone_from(progress);
-        self.runner.metrics.count(keys, bytes, &pauses);
+        self.runner.metrics.count_progress(keys, bytes, &pauses);
 
         report.keys += keys;
         report.bytes += bytes;
         report.pauses.extend(pauses);
-        self.runner.show_drivers(&reports);
+        self.runner.set_driver_gauges(&reports);
     }
 
     fn log_waiting(&mut self) {

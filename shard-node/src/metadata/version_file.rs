@@ -32,7 +32,7 @@ impl VersionFile {
 
     /// Records a version durably, unless the file has it or a newer one.
     pub(crate) async fn raise(&mut self, version: ClusterVersion) -> Result<(), String> {
-        if self.recorded >= Some(version) {
+        if self.recorded.is_some_and(|recorded| recorded >= version) {
             return Ok(());
         }
 

@@ -88,41 +88,9 @@ impl Claim {
         directory: &str,
         location: &Location,
     ) -> Result<ClaimOutcome, MetadataError> {
-        let record = format!("{directory} {location}");
         for _ in 0..ATTEMPTS_MAX {
-            let existing = metadata.get(&self.key).await?;
-            let revision = existing.as_ref().map_or(Revision::ABSENT, |existing| existing.mod_revision);
-            let mut conditions = vec![self.unchanged_since(revision)];
-
-            if let Some(existing) = &existing {
-                if existing.value == record.as_bytes() {
-                    return Ok(ClaimOutcome::Granted(self.unchanged_since(existing.mod_revision)));
-                }
-
-                // The record names another directory or location. Replace it only while its process has no lease.
-                let same_id = existing.value.split(|byte| *byte == b' ').next() == Some(directory.as_bytes());
-                if metadata.get(&self.alive_key).await?.is_some() {
-                    return Ok(if same_id {
-                        ClaimOutcome::StillLeased
-                    } else {
-                        ClaimOutcome::Rejected(self.rejection_message())
-                    });
-                }
-                conditions.push(Compare::new(self.alive_key.clone(), Revision::ABSENT));
-                if !same_id {
-                    tracing::warn!(node = %self.node, "this node was last registered with another data directory");
-                }
-            }
-
-            let put = Op::put(self.key.clone(), record.clone());
-            match metadata.txn(conditions, vec![put]).await {
-                Ok(TxnOutcome::Succeeded { revision }) => {
-                    return Ok(ClaimOutcome::Granted(self.unchanged_since(revision)));
-                }
-                // The write failed or its outcome is unknown. The next iteration reads the record again to see whether
-                // the write was applied.
-                Ok(TxnOutcome::Failed { .. }) | Err(MetadataError::Unknown(_)) => {}
-                Err(error) => return Err(error),
+            if let Some(outcome) = self.try_take(metadata, directory, location).await? {
+                return Ok(outcome);
             }
         }
 
@@ -134,8 +102,47 @@ impl Claim {
         Err(MetadataError::Unavailable(reason))
     }
 
-    /// Returns the error message for [`ClaimOutcome::StillLeased`]. The message must not claim that the data directory was copied,
-    /// because a reboot also changes the directory's `Location`.
+    /// Makes one attempt. Returns `None` if its write has lost a race or has an unknown outcome. The next attempt then
+    /// finds out from the record.
+    async fn try_take(
+        &self,
+        metadata: &dyn Metadata,
+        directory: &str,
+        location: &Location,
+    ) -> Result<Option<ClaimOutcome>, MetadataError> {
+        let record = format!("{directory} {location}");
+        let existing = metadata.get(&self.key).await?;
+        let revision = existing.as_ref().map_or(Revision::ABSENT, |existing| existing.mod_revision);
+        let mut conditions = vec![self.unchanged_since(revision)];
+
+        if let Some(existing) = &existing {
+            if existing.value == record.as_bytes() {
+                return Ok(Some(ClaimOutcome::Granted(self.unchanged_since(revision))));
+            }
+
+            // The record names another directory or location. Replace it only while its process has no lease.
+            let same_id = existing.value.split(|byte| *byte == b' ').next() == Some(directory.as_bytes());
+            let has_lease = metadata.get(&self.alive_key).await?.is_some();
+            if has_lease {
+                let outcome =
+                    if same_id { ClaimOutcome::StillLeased } else { ClaimOutcome::Rejected(self.rejection_message()) };
+                return Ok(Some(outcome));
+            }
+            conditions.push(Compare::new(self.alive_key.clone(), Revision::ABSENT));
+            if !same_id {
+                tracing::warn!(node = %self.node, "this node was last registered with another data directory");
+            }
+        }
+
+        match metadata.txn(conditions, vec![Op::put(self.key.clone(), record)]).await {
+            Ok(TxnOutcome::Succeeded { revision }) => Ok(Some(ClaimOutcome::Granted(self.unchanged_since(revision)))),
+            Ok(TxnOutcome::Failed { .. }) | Err(MetadataError::Unknown(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the error message for [`ClaimOutcome::StillLeased`]. The message must not claim that the data directory
+    /// was copied, because a reboot also changes the directory's `Location`.
     pub(crate) fn lease_message(&self) -> String {
         format!("the previous process of {} still has a lease; waiting for it to expire", self.node)
     }

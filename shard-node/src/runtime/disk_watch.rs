@@ -28,17 +28,17 @@ struct SpaceReading {
     /// The last measured disk space. `None` before the first measurement, and after a failed one.
     latest: Option<DiskSpace>,
     measuring: bool,
-    next: Mono,
+    next_measurement: Mono,
 }
 
 #[derive(Default)]
-struct DiskReadings {
+struct DiskActivity {
     /// Start time of the write in flight.
-    in_flight: Option<Mono>,
+    write_began: Option<Mono>,
     /// Start time of the probe in flight.
-    probing: Option<Mono>,
+    probe_began: Option<Mono>,
     /// When the last write or probe ended.
-    last_done: Mono,
+    idle_since: Mono,
 }
 
 /// Measures how long disk writes take. The event loop and the storage writer share it.
@@ -46,10 +46,10 @@ pub(crate) struct DiskWatch {
     clock: Arc<dyn Clock>,
     /// A write or probe that takes longer makes the disk unhealthy.
     overdue: Duration,
-    probe: PathBuf,
+    probe_file: PathBuf,
     data_dir: PathBuf,
     space: Mutex<SpaceReading>,
-    readings: Mutex<DiskReadings>,
+    activity: Mutex<DiskActivity>,
     probe_failed: AtomicBool,
     /// Number of probes so far. Each probe writes its number, so that the content changes.
     probes: AtomicU64,
@@ -57,41 +57,47 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     pub(crate) fn new(clock: Arc<dyn Clock>, data_dir: &Path, overdue: Duration) -> Arc<Self> {
-        let readings = DiskReadings { last_done: clock.now().mono, ..DiskReadings::default() };
+        let activity = DiskActivity { idle_since: clock.now().mono, ..DiskActivity::default() };
         Arc::new(Self {
             clock,
             overdue,
-            probe: data_dir.join(PROBE_FILE),
+            probe_file: data_dir.join(PROBE_FILE),
             data_dir: data_dir.to_owned(),
             space: Mutex::default(),
-            readings: Mutex::new(readings),
+            activity: Mutex::new(activity),
             probe_failed: AtomicBool::new(false),
             probes: AtomicU64::new(0),
         })
     }
 
+    /// Records that a batch goes to the storage writer.
+    fn write_begins(&self) {
+        self.activity.lock().write_began = Some(self.clock.now().mono);
+    }
+
     /// Records that the storage writer completed a batch.
-    pub(crate) fn done(&self) {
-        let mut readings = self.readings.lock();
-        readings.in_flight = None;
-        readings.last_done = self.clock.now().mono;
+    pub(crate) fn write_ended(&self) {
+        let mut activity = self.activity.lock();
+        activity.write_began = None;
+        activity.idle_since = self.clock.now().mono;
     }
 
     /// Whether no write or probe is overdue and the last probe succeeded.
     pub(crate) fn is_healthy(&self, now: Mono) -> bool {
-        let readings = self.readings.lock();
+        let activity = self.activity.lock();
         let overdue = |since: Option<Mono>| since.is_some_and(|since| now.since(since) > self.overdue);
-        !overdue(readings.in_flight) && !overdue(readings.probing) && !self.probe_failed.load(Ordering::Relaxed)
+        !overdue(activity.write_began) && !overdue(activity.probe_began) && !self.probe_failed.load(Ordering::Relaxed)
     }
 
     /// Probes the disk if it was idle. Call it regularly, within a tokio runtime.
     pub(crate) fn probe_if_idle(self: &Arc<Self>, now: Mono) {
-        let mut readings = self.readings.lock();
-        if readings.probing.is_some() || readings.in_flight.is_some() || now.since(readings.last_done) < PROBE_AFTER {
+        let mut activity = self.activity.lock();
+        let is_busy = activity.probe_began.is_some() || activity.write_began.is_some();
+        if is_busy || now.since(activity.idle_since) < PROBE_AFTER {
             return;
         }
-        readings.probing = Some(now);
-        drop(readings);
+        activity.probe_began = Some(now);
+        drop(activity);
 
         let watch = self.clone();
         tokio::task::spawn_blocking(move || watch.run_probe());
@@ -106,11 +112,11 @@ impl DiskWatch {
     /// cannot block the event loop. Call this method within a tokio runtime.
     pub(crate) fn measure_space(self: &Arc<Self>, now: Mono) {
         let mut space = self.space.lock();
-        if space.measuring || now < space.next {
+        if space.measuring || now < space.next_measurement {
             return;
         }
         space.measuring = true;
-        space.next = now + MEASURE_EVERY;
+        space.next_measurement = now + MEASURE_EVERY;
         drop(space);
 
         let watch = self.clone();
@@ -128,7 +134,7 @@ impl DiskWatch {
     /// Overwrites the probe file in place, so that the probe also succeeds on a full disk.
     fn write_probe(&self) -> std::io::Result<()> {
         let number = self.probes.fetch_add(1, Ordering::Relaxed);
-        let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe)?;
+        let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(&self.probe_file)?;
         file.write_all(&number.to_be_bytes())?;
         file.sync_data()
     }
@@ -136,14 +142,14 @@ impl DiskWatch {
     fn run_probe(&self) {
         let result = self.write_probe();
         if let Err(error) = &result {
-            let file = self.probe.display();
+            let file = self.probe_file.display();
             tracing::error!(%file, %error, "the disk probe failed; not renewing leases until a probe succeeds");
         }
 
         self.probe_failed.store(result.is_err(), Ordering::Relaxed);
-        let mut readings = self.readings.lock();
-        readings.probing = None;
-        readings.last_done = self.clock.now().mono;
+        let mut activity = self.activity.lock();
+        activity.probe_began = None;
+        activity.idle_since = self.clock.now().mono;
     }
 }
 
@@ -155,7 +161,7 @@ pub(crate) struct WatchedBackend<B> {
 
 impl<B: Backend> Backend for WatchedBackend<B> {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
-        self.watch.readings.lock().in_flight = Some(self.watch.clock.now().mono);
+        self.watch.write_begins();
         self.backend.submit(id, batch, sync);
     }
 
@@ -220,7 +226,7 @@ pub(crate) fn notifier(
     notify: impl Fn(BatchDone) + Send + Sync + 'static,
 ) -> fulcrum_storage::Notifier {
     Arc::new(move |done| {
-        watch.done();
+        watch.write_ended();
         notify(done);
     })
 }

@@ -1,4 +1,7 @@
 //! Runs the node's outputs. This is the only place where the node touches network, metadata store or clients.
+//!
+//! The node does no network I/O itself. It returns [`Output`]s, and none of them blocks here: messages and calls are
+//! queued, and the results of calls come back as events in the inbox.
 
 use crate::metadata::{Call, MetadataConnection};
 use crate::runtime::inbox::{Completion, Inbox, Reply};
@@ -22,6 +25,7 @@ struct ResponseWaiter {
     reply: Reply,
     arrived: Mono,
     labels: RequestLabels,
+    /// The scheduler's record of the request. It returns to the inbox when the request ends.
     ticket: Ticket,
 }
 
@@ -30,8 +34,8 @@ pub(crate) struct Effects {
     transport: Transport,
     metadata: Arc<MetadataConnection>,
     metrics: Arc<NodeMetrics>,
-    requests: RequestMetrics,
-    /// Requests do not start in the order of their ids, because keyspaces take turns.
+    request_metrics: RequestMetrics,
+    /// The requests that the node has received and not yet answered.
     waiters: HashMap<RequestId, ResponseWaiter, RandomState>,
     /// The requests that have ended in this iteration. The inbox still counts them.
     completed: Vec<Completion>,
@@ -66,13 +70,13 @@ impl Effects {
         metrics: Arc<NodeMetrics>,
         group_caller: GroupCaller,
     ) -> Self {
-        let requests = RequestMetrics::new(metrics.clone());
+        let request_metrics = RequestMetrics::new(metrics.clone());
         Self {
             transport,
             metadata,
             group_caller,
             metrics,
-            requests,
+            request_metrics,
             waiters: HashMap::default(),
             completed: Vec::new(),
             traces: Traces::default(),
@@ -81,14 +85,21 @@ impl Effects {
     }
 
     /// Registers the callback for the response to a request.
-    pub(crate) fn expect(&mut self, id: RequestId, labels: RequestLabels, arrived: Mono, ticket: Ticket, reply: Reply) {
+    pub(crate) fn add_waiter(
+        &mut self,
+        id: RequestId,
+        labels: RequestLabels,
+        arrived: Mono,
+        ticket: Ticket,
+        reply: Reply,
+    ) {
         let waiter = ResponseWaiter { reply, arrived, labels, ticket };
         self.waiters.insert(id, waiter);
     }
 
     /// Drops the callback of a cancelled request. Returns whether the request was still unanswered.
-    pub(crate) fn forget(&mut self, id: RequestId) -> bool {
-        self.traces.forget(id);
+    pub(crate) fn cancel_waiter(&mut self, id: RequestId) -> bool {
+        self.traces.request_cancelled(id);
         let Some(waiter) = self.waiters.remove(&id) else { return false };
         self.completed.push(Completion { ticket: waiter.ticket, response_cost: None });
         true
@@ -100,8 +111,8 @@ impl Effects {
     }
 
     /// Updates the names of groups and keyspaces for metrics.
-    pub(crate) fn follow(&mut self, map: &ClusterMap) {
-        self.requests.follow(map);
+    pub(crate) fn set_map(&mut self, map: &ClusterMap) {
+        self.request_metrics.set_map(map);
     }
 
     /// Returns the transport, so that its queue lengths can be exported as metrics.
@@ -123,7 +134,7 @@ impl Effects {
     pub(crate) fn run(&mut self, now: Mono, output: Output) -> Option<String> {
         match output {
             Output::Send { to, group, message } => {
-                let traced = self.traces.sends(to, group, &message, now);
+                let traced = self.traces.message_sent(to, group, &message, now);
                 self.transport.send(to, group, &message, traced);
             }
             Output::Reply { id, result } => self.reply(now, id, result),
@@ -148,9 +159,9 @@ impl Effects {
 
         let took = now.since(waiter.arrived);
         tracing::debug!(request = id.0, labels = ?waiter.labels, ?took, ok = result.is_ok(), "answered");
-        self.requests.answered(waiter.labels, took, &result);
-        let keyspace_of = |group| self.requests.keyspace_of(group);
-        self.traces.answered(id, keyspace_of, &result, now);
+        self.request_metrics.answered(waiter.labels, took, &result);
+        let keyspace_of = |group| self.request_metrics.keyspace_of(group);
+        self.traces.request_answered(id, keyspace_of, &result, now);
 
         let response_cost = result.as_ref().ok().map(|answered| answer_cost(&answered.answer));
         self.completed.push(Completion { ticket: waiter.ticket, response_cost });
@@ -158,7 +169,7 @@ impl Effects {
     }
 
     fn observe(&self, observation: &Observation) {
-        let keyspace = self.requests.keyspace_of(observations::group_of(observation));
+        let keyspace = self.request_metrics.keyspace_of(observations::group_of(observation));
         self.metrics.observe(keyspace, observation);
         observations::log(keyspace, observation);
     }

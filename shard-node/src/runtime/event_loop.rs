@@ -19,6 +19,7 @@ use fulcrum_node::{GroupStatus, Node, NodeStatus};
 use fulcrum_os::Clock;
 use fulcrum_storage::BatchDone;
 use fulcrum_types::{Mono, NodeId, Now, Operation};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -48,10 +49,12 @@ pub(crate) struct EventLoop {
     metrics: Arc<NodeMetrics>,
     /// Publishes once per second whether the node is ready, and the reason if it is not.
     ready: watch::Sender<Result<(), String>>,
+    /// The outputs of the node that have not run yet.
     outputs: Vec<Output>,
     /// Client writes since the last fsync, for a metric.
     writes_since_sync: u64,
     next_refresh: Mono,
+    /// An observer of all events and outputs. Only the lab installs one.
     tap: Option<Arc<dyn Tap>>,
 }
 
@@ -106,36 +109,22 @@ impl EventLoop {
         for notice in inbox_batch.notices.drain(..) {
             match notice {
                 Notice::Event(event) => self.handle_event(now, *event),
-                Notice::Inquiry(inquiry) => self.answer(now, inquiry),
+                Notice::Inquiry(inquiry) => self.answer_inquiry(now, inquiry),
                 Notice::Stop => exit = Some(LoopExit::Shutdown),
             }
         }
 
         for peer in inbox_batch.peers.drain(..) {
             let traces = self.effects.traces();
-            traces.received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
+            traces.message_received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
             let event = Event::Peer { from: peer.from, group: peer.group, message: peer.message };
-            self.handle(now, event);
+            self.pass_to_node(now, event);
         }
 
-        let mut unreleased = 0;
-        for submission in inbox_batch.requests.drain(..) {
-            unreleased += submission.request.operation.requests();
-            self.handle_request(now, submission);
-            // Send the finished responses now, while their data is still in the CPU caches. One iteration can evaluate
-            // hundreds of reads.
-            if unreleased >= REQUESTS_PER_RELEASE {
-                unreleased = 0;
-                // Update `now` for the call to `release`. The remaining requests of this iteration must also use the
-                // new reading, so that the node never sees time go backwards.
-                now = self.clock.now();
-                self.node.release(now, &mut self.outputs);
-                exit = exit.or(self.run_outputs());
-            }
-        }
+        let fatal = self.handle_requests(&mut now, &mut inbox_batch.requests);
 
         for id in inbox_batch.cancelled.drain(..) {
-            let was_unanswered = self.effects.forget(id);
+            let was_unanswered = self.effects.cancel_waiter(id);
             if was_unanswered {
                 self.node.handle(now, Event::Cancel { id });
             }
@@ -145,7 +134,29 @@ impl EventLoop {
             self.tick(now);
         }
 
-        self.end_iteration().or(exit)
+        self.end_iteration().or(exit).or(fatal)
+    }
+
+    /// Passes all requests to the node. One iteration can evaluate hundreds of reads, so it sends finished responses
+    /// at intervals, while their data is still in the CPU caches. Returns why the loop must end, if it must.
+    ///
+    /// Each interval advances `now`. The rest of the iteration uses that reading, so the node's time never goes back.
+    fn handle_requests(&mut self, now: &mut Now, requests: &mut VecDeque<Submission>) -> Option<LoopExit> {
+        let mut exit = None;
+        let mut unreleased = 0;
+        for submission in requests.drain(..) {
+            unreleased += submission.request.operation.requests();
+            self.handle_request(*now, submission);
+
+            if unreleased >= REQUESTS_PER_RELEASE {
+                unreleased = 0;
+                *now = self.clock.now();
+                self.node.release(*now, &mut self.outputs);
+                let fatal = self.run_outputs();
+                exit = exit.or(fatal);
+            }
+        }
+        exit
     }
 
     /// Lets the replicas propose and answer, and runs all outputs.
@@ -165,7 +176,7 @@ impl EventLoop {
         self.effects.traces().iteration_ended(&self.node, batch, now.mono);
 
         let exit = self.run_outputs();
-        self.inbox.done(now.mono, self.effects.take_completed());
+        self.inbox.complete(now.mono, self.effects.take_completed());
         exit
     }
 
@@ -184,19 +195,20 @@ impl EventLoop {
         exit
     }
 
+    /// Updates the metrics and traces that depend on an event, and passes it to the node.
     fn handle_event(&mut self, now: Now, event: Event) {
         match &event {
-            Event::Map(map) => self.effects.follow(map),
+            Event::Map(map) => self.effects.set_map(map),
             Event::BatchDone(done) => {
                 self.record_batch(done);
                 self.effects.traces().batch_done(done, now.mono);
             }
             _ => {}
         }
-        self.handle(now, event);
+        self.pass_to_node(now, event);
     }
 
-    fn handle(&mut self, now: Now, event: Event) {
+    fn pass_to_node(&mut self, now: Now, event: Event) {
         if let Some(tap) = &self.tap {
             tap.event(&self.node, now, &event);
         }
@@ -204,17 +216,17 @@ impl EventLoop {
     }
 
     fn handle_request(&mut self, now: Now, mut submission: Submission) {
-        submission.age(now.mono);
+        submission.deduct_queue_time(now.mono);
         let Submission { id, request, trace, reply, arrived, ticket } = submission;
         if let Operation::Write(_) = request.operation {
             self.writes_since_sync += request.operation.requests() as u64;
         }
 
-        self.effects.expect(id, RequestLabels::of(&request), arrived, ticket, reply);
+        self.effects.add_waiter(id, RequestLabels::of(&request), arrived, ticket, reply);
         if let Some(trace) = trace {
-            self.effects.traces().taken(id, &request, trace, arrived, now.mono);
+            self.effects.traces().request_dequeued(id, &request, trace, arrived, now.mono);
         }
-        self.handle(now, Event::Request { id, request });
+        self.pass_to_node(now, Event::Request { id, request });
     }
 
     fn record_batch(&mut self, done: &BatchDone) {
@@ -237,12 +249,12 @@ impl EventLoop {
 
         if now.mono >= self.next_refresh {
             self.next_refresh = now.mono + REFRESH_EVERY;
-            self.refresh(now, disk_healthy);
+            self.refresh_status(now, disk_healthy);
         }
     }
 
     /// Updates the gauges and the readiness.
-    fn refresh(&mut self, now: Now, disk_healthy: bool) {
+    fn refresh_status(&mut self, now: Now, disk_healthy: bool) {
         // Request rates keep decaying after all replicas have become quiescent.
         let was_active = self.node.take_activity();
         if was_active || self.metrics.has_traffic() {
@@ -250,7 +262,7 @@ impl EventLoop {
             self.metrics.refresh_replicas(&statuses);
         }
 
-        let _ = self.ready.send_replace(self.node.readiness(now, disk_healthy));
+        let _previous = self.ready.send_replace(self.node.readiness(now, disk_healthy));
         self.metrics.refresh_node(disk_healthy, &self.status());
         self.metrics.refresh_queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
     }
@@ -260,7 +272,7 @@ impl EventLoop {
     }
 
     /// Answers a query. The caller may be gone, so send errors are ignored.
-    fn answer(&mut self, now: Now, inquiry: Inquiry) {
+    fn answer_inquiry(&mut self, now: Now, inquiry: Inquiry) {
         match inquiry {
             Inquiry::Status(reply) => {
                 self.node.update_quiescent(now);

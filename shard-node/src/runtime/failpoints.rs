@@ -56,7 +56,9 @@ struct FailpointState {
 pub(crate) struct Failpoints {
     file: PathBuf,
     state: Mutex<FailpointState>,
+    /// Wakes a stalled fsync when the faults change.
     changed: Condvar,
+    /// A copy of the offset in `state`, so that reading the clock needs no lock.
     clock_seconds: AtomicI64,
     /// Number of invalid lines at the last read of the file. The node logs an error when this number changes.
     invalid_lines: AtomicU64,
@@ -71,7 +73,7 @@ pub(crate) struct FailpointWatcher {
 
 impl Failpoints {
     /// Starts to read the file that the setting names. Call it within a tokio runtime.
-    pub(crate) fn of(setting: Option<&Path>) -> Option<(Arc<Self>, FailpointWatcher)> {
+    pub(crate) fn start(setting: Option<&Path>) -> Option<(Arc<Self>, FailpointWatcher)> {
         let file = setting?.to_owned();
         tracing::warn!(
             file = %file.display(),
@@ -107,7 +109,7 @@ impl Failpoints {
         }
     }
 
-    /// Reads the faults from the file.
+    /// Reads the faults from the file. A missing or unreadable file lists none.
     fn load(&self) -> FailpointConfig {
         let text = std::fs::read_to_string(&self.file).unwrap_or_default();
         let (config, invalid_lines) = parse(&text);
@@ -130,12 +132,12 @@ impl Failpoints {
 
         *state = FailpointState { config, triggered: false };
         self.clock_seconds.store(config.clock_seconds, Ordering::Relaxed);
-        self.report(&state);
+        self.write_seen_file(&state);
         self.changed.notify_all();
     }
 
     /// Writes the active faults to the `.seen` file.
-    fn report(&self, state: &FailpointState) {
+    fn write_seen_file(&self, state: &FailpointState) {
         let mut text = String::new();
         let sync = match state.config.sync {
             SyncFault::Passes => None,
@@ -167,6 +169,7 @@ impl Failpoints {
         Arc::new(move |done: BatchDone| notify(failpoints.inject(done)))
     }
 
+    /// Applies the fsync fault to a batch that was synced successfully. Blocks while the fault is a stall.
     fn inject(&self, mut done: BatchDone) -> BatchDone {
         if done.sync.is_none() || done.result.is_err() {
             return done;
@@ -175,7 +178,7 @@ impl Failpoints {
         let mut state = self.state.lock();
         if state.config.sync != SyncFault::Passes && !state.triggered {
             state.triggered = true;
-            self.report(&state);
+            self.write_seen_file(&state);
         }
 
         while state.config.sync == SyncFault::Stalls {
@@ -245,7 +248,7 @@ mod tests {
     fn made() -> (TempDir, PathBuf, Arc<Failpoints>, FailpointWatcher) {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("node-1");
-        let (failpoints, watcher) = Failpoints::of(Some(&file)).unwrap();
+        let (failpoints, watcher) = Failpoints::start(Some(&file)).unwrap();
         (folder, file, failpoints, watcher)
     }
 
@@ -265,7 +268,7 @@ mod tests {
 
     #[tokio::test]
     async fn failpoints_are_off_by_default() {
-        assert!(Failpoints::of(None).is_none());
+        assert!(Failpoints::start(None).is_none());
     }
 
     #[tokio::test]

@@ -33,6 +33,7 @@ pub(crate) type Reply = Box<dyn FnOnce(Result<Answered, RequestError>) + Send>;
 
 /// A request that has ended.
 pub(crate) struct Completion {
+    /// The scheduler's record of the request.
     pub(crate) ticket: Ticket,
     /// The work of its response. `None` if it has failed or was cancelled.
     pub(crate) response_cost: Option<u64>,
@@ -52,7 +53,7 @@ pub(crate) struct Submission {
 impl Submission {
     /// Subtracts the time in the queue from the request's deadline. The node rejects an expired request before it
     /// writes anything to the log.
-    pub(crate) fn age(&mut self, now: Mono) {
+    pub(crate) fn deduct_queue_time(&mut self, now: Mono) {
         self.request.deadline = self.request.deadline.saturating_sub(now.since(self.arrived));
     }
 }
@@ -125,12 +126,13 @@ struct Queues {
     waiting: InboxBatch,
     requests: FairQueue<Submission>,
     last_id: u64,
+    /// Requests accepted and not yet answered, including the queued ones.
     outstanding: usize,
     shed: ShedCounts,
     /// Whether the event loop has already been woken to process the queued events.
     woken: bool,
     /// Reason why the event loop ended. `None` while it runs.
-    closed: Option<String>,
+    stop_reason: Option<String>,
 }
 
 impl Queues {
@@ -192,7 +194,7 @@ impl Inbox {
     }
 
     /// Unlocks the queues, and wakes the event loop unless it is woken already.
-    fn wake(&self, mut queues: MutexGuard<'_, Queues>) {
+    fn unlock_and_wake(&self, mut queues: MutexGuard<'_, Queues>) {
         let was_woken = std::mem::replace(&mut queues.woken, true);
         drop(queues);
         if !was_woken {
@@ -209,7 +211,7 @@ impl Inbox {
         reply: Reply,
     ) -> Result<RequestId, RequestError> {
         let mut queues = self.queues();
-        if let Some(reason) = &queues.closed {
+        if let Some(reason) = &queues.stop_reason {
             return Err(RequestError::Stopped { reason: reason.clone() });
         }
 
@@ -228,23 +230,23 @@ impl Inbox {
         let deadline = request.deadline;
         let submission = Submission { id, request, trace, reply, arrived, ticket };
         queues.requests.push(&ticket, deadline, submission);
-        self.wake(queues);
+        self.unlock_and_wake(queues);
         Ok(id)
     }
 
     /// Cancels a request because its response is no longer needed.
     pub(crate) fn cancel(&self, id: RequestId) {
         let mut queues = self.queues();
-        if queues.closed.is_none() {
+        if queues.stop_reason.is_none() {
             queues.waiting.cancelled.push(id);
-            self.wake(queues);
+            self.unlock_and_wake(queues);
         }
     }
 
     /// Queues messages from a peer.
     pub(crate) fn receive(&self, messages: impl Iterator<Item = FromPeer>) {
         let mut queues = self.queues();
-        if queues.closed.is_some() {
+        if queues.stop_reason.is_some() {
             return;
         }
 
@@ -252,46 +254,42 @@ impl Inbox {
         let surplus = queues.waiting.peers.len().saturating_sub(self.bounds.peer_messages);
         queues.waiting.peers.drain(..surplus);
         queues.shed.peer_messages += surplus as u64;
-        self.wake(queues);
+        self.unlock_and_wake(queues);
     }
 
+    /// Queues an event for the node.
     pub(crate) fn event(&self, event: Event) {
         self.notice(Notice::Event(Box::new(event)));
     }
 
+    /// Queues a notice. A closed inbox drops it.
     pub(crate) fn notice(&self, notice: Notice) {
         let mut queues = self.queues();
-        if queues.closed.is_none() {
+        if queues.stop_reason.is_none() {
             queues.waiting.notices.push(notice);
-            self.wake(queues);
+            self.unlock_and_wake(queues);
         }
     }
 
+    /// Requests a tick. Several requests before the next iteration give one tick.
     pub(crate) fn tick(&self) {
         let mut queues = self.queues();
         queues.waiting.tick = true;
-        self.wake(queues);
+        self.unlock_and_wake(queues);
     }
 
     /// Starts the next iteration even without new events.
     pub(crate) fn nudge(&self) {
-        self.wake(self.queues());
+        self.unlock_and_wake(self.queues());
     }
 
-    /// Waits for events and moves them into `into`, which must be empty. If requests were left by the last iteration,
-    /// this method only yields once to the other tasks of this thread.
+    /// Waits for new events or for queued requests to become due, and moves them into `into`. That is the drained batch
+    /// of the last iteration, whose buffers the inbox reuses.
     pub(crate) async fn take(&self, into: &mut InboxBatch, clock: impl Fn() -> Mono) {
-        // The requests that the last iteration has answered can have opened a window.
-        let more_after = if into.has_more { self.queues().requests.idle_for(clock()) } else { None };
-        match more_after {
-            None => {
-                self.wake.notified().await;
-                // The other connections that have data can then add their events to this iteration.
-                tokio::task::yield_now().await;
-            }
-            Some(Duration::ZERO) => tokio::task::yield_now().await,
-            Some(pause) => drop(tokio::time::timeout(pause, self.wake.notified()).await),
-        }
+        // The scheduler can delay requests while others are unanswered. Ask it only now, because the last iteration may
+        // have answered those.
+        let requests_due_in = if into.has_more { self.queues().requests.idle_for(clock()) } else { None };
+        self.wait_for_work(requests_due_in).await;
 
         let now = clock();
         let mut queues = self.queues();
@@ -302,8 +300,24 @@ impl Inbox {
         into.has_more = queues.requests.queued() > 0;
     }
 
+    /// Waits until the next iteration should begin. `requests_due_in` is `None` if no requests were left in the queue.
+    async fn wait_for_work(&self, requests_due_in: Option<Duration>) {
+        match requests_due_in {
+            None => {
+                self.wake.notified().await;
+                // The other connections that have data can then add their events to this iteration.
+                tokio::task::yield_now().await;
+            }
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
+            Some(pause) => {
+                // A timeout is no error: the requests are then due.
+                let _ = tokio::time::timeout(pause, self.wake.notified()).await;
+            }
+        }
+    }
+
     /// Reports requests that were answered or cancelled.
-    pub(crate) fn done(&self, now: Mono, requests: impl Iterator<Item = Completion>) {
+    pub(crate) fn complete(&self, now: Mono, requests: impl Iterator<Item = Completion>) {
         let mut queues = self.queues();
         for request in requests {
             queues.complete(now, request);
@@ -314,7 +328,7 @@ impl Inbox {
     /// ignored.
     pub(crate) fn close(&self, reason: String) {
         let mut queues = self.queues();
-        queues.closed.get_or_insert(reason);
+        queues.stop_reason.get_or_insert(reason);
         let waiting = std::mem::take(&mut queues.waiting);
         let requests = std::mem::take(&mut queues.requests);
 
@@ -384,7 +398,7 @@ mod tests {
         // next.
         assert!(submit(&inbox).is_ok());
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
-        inbox.done(
+        inbox.complete(
             Mono(0),
             batch.requests.drain(..2).map(|request| Completion { ticket: request.ticket, response_cost: None }),
         );
@@ -442,9 +456,9 @@ mod tests {
         let mut batch = InboxBatch::default();
         inbox.take(&mut batch, || Mono(0)).await;
         let submission = &mut batch.requests[0];
-        submission.age(Mono(0) + Duration::from_millis(300));
+        submission.deduct_queue_time(Mono(0) + Duration::from_millis(300));
         assert_eq!(submission.request.deadline, Duration::from_millis(700));
-        submission.age(Mono(0) + Duration::from_secs(5));
+        submission.deduct_queue_time(Mono(0) + Duration::from_secs(5));
         assert!(submission.request.deadline.is_zero());
     }
 

@@ -13,7 +13,7 @@ const LEAVE_SETS_WITHIN: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// The role that a stopping node still has in its groups.
+/// The most important duty that a stopping node still has in any of its groups.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RemainingDuty {
     /// The node is primary of a group that has other in-sync replicas.
@@ -63,9 +63,10 @@ fn has_only_copy(group: &GroupStatus) -> bool {
 pub(super) async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
     inbox.event(Event::Drain);
 
+    // `checks_left` counts down only while the node has no primary role left to transfer.
     let mut duty = RemainingDuty::Primary;
     let mut checks_left = LEAVE_SETS_WITHIN.as_millis() / DRAIN_CHECK_EVERY.as_millis();
-    let relieved = async {
+    let wait_for_peers = async {
         loop {
             let (reply, status) = oneshot::channel();
             inbox.notice(Notice::Inquiry(Inquiry::Status(reply)));
@@ -83,7 +84,12 @@ pub(super) async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
     };
 
     // Ignore a timeout. `duty` then contains the node's last known role, which selects the warning below.
-    let _ = tokio::time::timeout(within, relieved).await;
+    let _ = tokio::time::timeout(within, wait_for_peers).await;
+    warn_about(duty);
+}
+
+/// Logs what it means for the groups that the node stops with this duty.
+fn warn_about(duty: RemainingDuty) {
     match duty {
         RemainingDuty::Primary => tracing::warn!(
             "stopping while still the primary of some groups; their backups take over when their promises end"
@@ -101,7 +107,7 @@ pub(super) async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
 }
 
 /// Waits up to 1 s until all requests are answered, then another 20 ms so that the responses can be sent.
-pub(super) async fn answer_all(inbox: &Inbox) {
+pub(super) async fn await_responses(inbox: &Inbox) {
     let answered = async {
         while inbox.outstanding() > 0 {
             tokio::time::sleep(DRAIN_CHECK_EVERY).await;

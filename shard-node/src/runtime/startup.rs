@@ -1,4 +1,7 @@
 //! Starts a node: opens its data directory and its port, and connects its tasks to each other.
+//!
+//! [`start`] reserves the port first, so that a wrong address fails before the recovery of the data. It listens only
+//! after the data is open. All components reach the event loop through one [`Inbox`].
 
 use super::{NodeTasks, StopSignals, run_until_stopped};
 use crate::config::ShardNodeConfig;
@@ -62,11 +65,11 @@ pub(crate) async fn start(
 ) -> Result<(NodeEndpoints, impl Future<Output = Result<(), String>>), StartError> {
     let cluster_id = config.cluster()?;
     let listen = config.listen;
-    let bind = |error| StartError::bind("the shard-node", listen, error);
-    let port = ReservedPort::at(config.listen).map_err(bind)?;
-    let address = port.address().map_err(bind)?;
+    let bind_error = |error| StartError::bind("the shard-node", listen, error);
+    let port = ReservedPort::at(config.listen).map_err(bind_error)?;
+    let address = port.address().map_err(bind_error)?;
 
-    let (failpoints, watcher) = Failpoints::of(config.failpoints.as_deref()).unzip();
+    let (failpoints, watcher) = Failpoints::start(config.failpoints.as_deref()).unzip();
     let (map_sender, map) = watch::channel(Arc::new(ClusterMap::new(cluster_id.clone())));
     let parts = SharedParts::new(config, cluster_id, map, clock, network, failpoints)?;
 
@@ -75,6 +78,7 @@ pub(crate) async fn start(
     let disk = DiskWatch::new(parts.clock.clone(), &parts.config.data_dir, parts.config.times.sync_overdue);
     let node = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
 
+    // The metrics port reports the node as not ready until the event loop says otherwise.
     let (ready_sender, ready) = watch::channel(Err("the node is starting".to_owned()));
     let ready = readiness(ready, signals.shutdown.clone());
     let registry = parts.metrics.served().registry().clone();
@@ -91,24 +95,25 @@ pub(crate) async fn start(
         version_file,
         signals: signals.clone(),
     };
-    let cluster = Arc::new(parts.connect_metadata(metadata, address, followers));
+    let connection = Arc::new(parts.connect_metadata(metadata, address, followers));
     let groups = groups.unwrap_or_else(|| parts.group_client());
-    let slot_moves = tokio::spawn(parts.move_runner(groups.clone()).run(cluster.store.clone()));
-    let effects = parts.effects(cluster.clone(), groups);
+    let slot_moves = tokio::spawn(parts.move_runner(groups.clone()).run(connection.store.clone()));
+    let effects = parts.effects(connection.clone(), groups);
 
     // Incoming connections.
     let closing = CancellationToken::new();
-    let port = parts.grpc_port(port).map_err(bind)?;
+    let port = parts.grpc_port(port).map_err(bind_error)?;
     let serving =
         serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
 
+    // The event loop, and the tasks that live as long as it does.
     let SharedParts { config, local, clock, network, metrics, guard, inbox, map, .. } = parts;
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
     let background = [slot_moves, tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map))];
     let tasks = NodeTasks {
         inbox,
-        cluster,
+        metadata: connection,
         closing,
         server,
         _tasks: background.map(AbortOnDropHandle::new),
@@ -133,13 +138,19 @@ struct SharedParts {
     memory: MemoryShares,
     local: LocalPeer,
     clock: Arc<dyn Clock>,
+    metrics: Arc<NodeMetrics>,
+    inbox: Arc<Inbox>,
+
+    // Injected faults.
     network: Network,
     failpoints: Option<Arc<Failpoints>>,
-    metrics: Arc<NodeMetrics>,
+
+    // Authentication and encryption.
     guard: Arc<Guard>,
     tls: Option<Arc<Tls>>,
     dialer: Dialer,
-    inbox: Arc<Inbox>,
+
+    // What the node knows about the cluster.
     map: watch::Receiver<Arc<ClusterMap>>,
     table: Arc<RoutingTable>,
     scales: Arc<ScaleReports>,
@@ -161,7 +172,7 @@ impl SharedParts {
         guard.warn_if_open(config.listen);
         let tls = Tls::open(&config.tls, metrics.served())?;
 
-        // The guard keeps the real clock.
+        // Authentication already has the real clock, so an injected clock jump expires no tokens.
         if let Some(failpoints) = &failpoints {
             clock = failpoints.wrap_clock(clock);
         }
@@ -268,7 +279,7 @@ impl SharedParts {
         }
     }
 
-    fn effects(&self, cluster: Arc<MetadataConnection>, groups: Arc<dyn GroupClient>) -> Effects {
+    fn effects(&self, metadata: Arc<MetadataConnection>, groups: Arc<dyn GroupClient>) -> Effects {
         let transport = Transport::new(
             self.local.clone(),
             self.network.clone(),
@@ -277,7 +288,7 @@ impl SharedParts {
             self.inbox.clone(),
             QUEUED_BYTES_PER_PEER.min(self.memory.staged),
         );
-        Effects::new(transport, cluster, self.metrics.clone(), GroupCaller { groups, inbox: self.inbox.clone() })
+        Effects::new(transport, metadata, self.metrics.clone(), GroupCaller { groups, inbox: self.inbox.clone() })
     }
 
     fn grpc_port(&self, port: ReservedPort) -> std::io::Result<GrpcPort> {

@@ -1,4 +1,8 @@
 //! Converts this node's loss certificates to wire types. A router combines the certificates of all nodes.
+//!
+//! A loss certificate records the log entries that an `async` failover or a forced start has lost. No node needs to
+//! have all of it. The promoted replica stores the *opening*, which says where its log ended. Each replica with the old
+//! history stores its *diverged* entries. *Notes* about epochs tell the router whose reports it must still expect.
 
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::internal::epoch_note::{EpochNeverLed, Note};

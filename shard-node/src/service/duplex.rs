@@ -21,17 +21,17 @@ const MESSAGES_PER_POLL: usize = 16;
 /// The stream accepts no requests while so many bytes of responses wait to be sent.
 const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-struct ResponseQueue<A> {
+struct ResponseQueue<Out> {
     /// The encoded responses that the next poll sends.
-    ready: BatchBuilder<A>,
+    ready: BatchBuilder<Out>,
     /// Number of accepted requests without a response.
     outstanding: usize,
     waker: Option<Waker>,
 }
 
 /// Responses that wait to be sent to one client.
-pub(crate) struct Outbox<A> {
-    state: Mutex<ResponseQueue<A>>,
+pub(crate) struct Outbox<Out> {
+    state: Mutex<ResponseQueue<Out>>,
 }
 
 /// A response on a stream.
@@ -43,7 +43,7 @@ pub(crate) trait StreamResponse: Message {
     fn failure(id: u64, error: RequestError) -> Self;
 }
 
-impl<A: StreamResponse> Outbox<A> {
+impl<Out: StreamResponse> Outbox<Out> {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(ResponseQueue {
@@ -54,27 +54,27 @@ impl<A: StreamResponse> Outbox<A> {
         })
     }
 
-    /// Increments the count of outstanding responses for a newly accepted request. Returns the previous count.
-    pub(super) fn expect(&self) -> usize {
+    /// Counts a new request, which must get exactly one response. Returns how many others are outstanding.
+    pub(super) fn begin_request(&self) -> usize {
         let mut state = self.state.lock();
         state.outstanding += 1;
         state.outstanding - 1
     }
 
     /// Queues a finished response and decrements the outstanding count.
-    pub(super) fn deliver(&self, answer: &A) {
-        self.fill(answer.id(), |batch| batch.push(answer));
+    pub(super) fn deliver(&self, answer: &Out) {
+        self.deliver_with(answer.id(), |batch| batch.push(answer));
     }
 
-    /// Queues a finished response, which `put` encodes, and decrements the outstanding count. A response that
+    /// Queues a finished response, which `encode` writes, and decrements the outstanding count. A response that
     /// exceeds a message becomes an error, because it would break the stream.
-    pub(super) fn fill(&self, id: u64, put: impl FnOnce(&mut BatchBuilder<A>)) {
+    pub(super) fn deliver_with(&self, id: u64, encode: impl FnOnce(&mut BatchBuilder<Out>)) {
         let mut state = self.state.lock();
         state.outstanding = state.outstanding.saturating_sub(1);
-        put(&mut state.ready);
+        encode(&mut state.ready);
         if let Some(oversized) = state.ready.remove_oversized() {
             let reason = format!("cannot send the response: {}", oversized.0);
-            state.ready.push(&A::failure(id, RequestError::Unknown { reason }));
+            state.ready.push(&Out::failure(id, RequestError::Unknown { reason }));
         }
 
         let waker = state.waker.take();
@@ -90,7 +90,7 @@ impl<A: StreamResponse> Outbox<A> {
     }
 
     /// Takes all finished responses. If none is ready, waits, or returns `None` if no more will come.
-    fn poll_take(&self, context: &mut Context<'_>, has_input_ended: bool) -> Poll<Option<Batch<A>>> {
+    fn poll_take(&self, context: &mut Context<'_>, has_input_ended: bool) -> Poll<Option<Batch<Out>>> {
         let mut state = self.state.lock();
         if !state.ready.is_empty() {
             return Poll::Ready(Some(state.ready.take()));
@@ -104,37 +104,38 @@ impl<A: StreamResponse> Outbox<A> {
 }
 
 /// Submits the requests of a batch. Their responses go to the outbox. Returns an error if a request is malformed.
-pub(super) type SubmitBatch<In, A> = Box<dyn FnMut(Batch<In>, &Arc<Outbox<A>>) -> Result<(), Malformed> + Send>;
+pub(super) type SubmitBatch<In, Out> = Box<dyn FnMut(Batch<In>, &Arc<Outbox<Out>>) -> Result<(), Malformed> + Send>;
 
 /// Accepts batches of requests and sends batches of responses.
-pub(crate) struct Duplex<In, A> {
+pub(crate) struct Duplex<In, Out> {
     input: Batches<In>,
-    outbox: Arc<Outbox<A>>,
-    submit: SubmitBatch<In, A>,
+    outbox: Arc<Outbox<Out>>,
+    submit: SubmitBatch<In, Out>,
     /// Whether the stream accepts no more requests.
-    ended: bool,
+    has_input_ended: bool,
 }
 
-impl<In: Message + Default, A: StreamResponse> Duplex<In, A> {
-    pub(super) fn new(input: Batches<In>, submit: SubmitBatch<In, A>) -> Self {
-        Self { input, outbox: Outbox::new(), submit, ended: false }
+impl<In: Message + Default, Out: StreamResponse> Duplex<In, Out> {
+    pub(super) fn new(input: Batches<In>, submit: SubmitBatch<In, Out>) -> Self {
+        Self { input, outbox: Outbox::new(), submit, has_input_ended: false }
     }
 
     fn accept_messages(&mut self, context: &mut Context<'_>) {
         for _ in 0..MESSAGES_PER_POLL {
-            if self.ended || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX {
+            if self.has_input_ended || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX {
                 return;
             }
 
             match self.input.poll_next_unpin(context) {
                 // After a malformed request, accept nothing more from this client.
                 Poll::Ready(Some(Ok((batch, account)))) => {
+                    // Submit the requests under the memory account that came with their batch.
                     let result = account.enter(|| (self.submit)(batch, &self.outbox));
-                    self.ended = result.is_err();
+                    self.has_input_ended = result.is_err();
                 }
                 // The input has failed or ended. Earlier requests still get their responses, if the client can be
                 // reached.
-                Poll::Ready(Some(Err(_)) | None) => self.ended = true,
+                Poll::Ready(Some(Err(_)) | None) => self.has_input_ended = true,
                 Poll::Pending => return,
             }
         }
@@ -144,14 +145,14 @@ impl<In: Message + Default, A: StreamResponse> Duplex<In, A> {
     }
 }
 
-impl<In, A> Unpin for Duplex<In, A> {}
+impl<In, Out> Unpin for Duplex<In, Out> {}
 
-impl<In: Message + Default, A: StreamResponse> Stream for Duplex<In, A> {
-    type Item = Result<Batch<A>, Status>;
+impl<In: Message + Default, Out: StreamResponse> Stream for Duplex<In, Out> {
+    type Item = Result<Batch<Out>, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.accept_messages(context);
-        self.outbox.poll_take(context, self.ended).map(|answers| answers.map(Ok))
+        self.outbox.poll_take(context, self.has_input_ended).map(|answers| answers.map(Ok))
     }
 }
 
@@ -185,7 +186,7 @@ mod tests {
     async fn responses_that_are_ready_together_share_a_batch() {
         let outbox = Outbox::new();
         for _ in 0..3 {
-            outbox.expect();
+            outbox.begin_request();
         }
         let waiting = tokio::spawn({
             let outbox = outbox.clone();
@@ -206,7 +207,7 @@ mod tests {
         let outbox = Outbox::new();
         let oversized = vec![0; fulcrum_cluster::limits::MAX_MESSAGE_BYTES].into();
         outbox.deliver(&answer(1));
-        outbox.fill(2, |batch| batch.push_encoded(2, PassthroughKind::Get, &oversized));
+        outbox.deliver_with(2, |batch| batch.push_encoded(2, PassthroughKind::Get, &oversized));
         assert!(outbox.unsent_bytes() < 1000);
         for (id, is_error) in [(1, false), (2, true)] {
             let batch = poll_fn(|context| outbox.poll_take(context, true)).await.unwrap();

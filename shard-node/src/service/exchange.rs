@@ -1,8 +1,15 @@
 //! The stream of a router. It carries the requests of all the router's clients to all groups on this node.
+//!
+//! Responses return in any order, each with the id of its request. A router can use three options:
+//!
+//! - An *allowance* is the largest read result that the router has memory for. The node *throttles* a larger result: it
+//!   returns only the size, and the router retries.
+//! - A *passthrough* response is already in the client's format, so the router forwards it without decoding it.
+//! - A *coalesced* request combines the gets or writes of several operations. Each has its own result.
 
 use super::convert;
 use super::duplex::{Duplex, Outbox, StreamResponse};
-use super::{ServiceContext, bounded};
+use super::{ServiceContext, cap_deadline};
 use fulcrum_api::wire::batch::{PassthroughMetadata, RequestBatch};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::kv::KeyValues;
@@ -16,7 +23,7 @@ use std::sync::Arc;
 use tonic::Streaming;
 
 /// Large read results are throttled while so many bytes wait to be sent to their router. Small ones queue behind them.
-const UNSENT_BYTES: usize = 8 * 1024 * 1024;
+const THROTTLE_AT_UNSENT_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of requests of one stream that are accepted and not yet answered.
 const OUTSTANDING_MAX: usize = 8_192;
 
@@ -44,20 +51,20 @@ pub(super) fn open(
 fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: &Arc<Outbox<internal::Response>>) {
     let internal::Request { id, passthrough, allowance, .. } = wire;
     let reject = |error| outbox.deliver(&response_to_wire(id, Err(error)));
-    let outstanding = outbox.expect();
+    let outstanding = outbox.begin_request();
     if outstanding >= OUTSTANDING_MAX {
         return reject(RequestError::Overloaded);
     }
 
     let trace = trace::from_wire(&wire.trace);
     let request = match request_from_wire(wire) {
-        Ok(request) => GroupRequest { deadline: bounded(request.deadline), ..request },
+        Ok(request) => GroupRequest { deadline: cap_deadline(request.deadline), ..request },
         Err(malformed) => return reject(malformed.into()),
     };
 
     let outbox = outbox.clone();
     let reply = move |result: Result<Answered, RequestError>| {
-        let result = result.and_then(|answered| outbox.admit(answered, allowance as usize));
+        let result = result.and_then(|answered| outbox.throttle_if_too_large(answered, allowance as usize));
         outbox.answer(id, passthrough, result);
     };
     if let Err(error) = context.submit(request, trace, now, reply) {
@@ -82,10 +89,10 @@ fn single_outcome(mut outcomes: Vec<WriteOutcome>) -> Result<Option<WriteOutcome
 
 impl Outbox<internal::Response> {
     /// Drops a read result that the router or this stream has no memory for. An `allowance` of 0 is unlimited.
-    fn admit(&self, answered: Answered, allowance: usize) -> Result<Answered, RequestError> {
+    fn throttle_if_too_large(&self, answered: Answered, allowance: usize) -> Result<Answered, RequestError> {
         let bytes = answered.answer.read_bytes();
         let exceeds_allowance = allowance > 0 && bytes > allowance;
-        let is_stream_full = bytes >= LARGE_BYTES && self.unsent_bytes() >= UNSENT_BYTES;
+        let is_stream_full = bytes >= LARGE_BYTES && self.unsent_bytes() >= THROTTLE_AT_UNSENT_BYTES;
         if exceeds_allowance || is_stream_full {
             return Err(RequestError::throttled(bytes));
         }
@@ -95,49 +102,53 @@ impl Outbox<internal::Response> {
     /// Queues the response to a request. A passthrough response is encoded in the client's format, so the router does
     /// not have to decode it.
     fn answer(&self, id: u64, passthrough: bool, result: Result<Answered, RequestError>) {
-        let result = match result {
-            Ok(answered) if passthrough => match self.answer_passthrough(id, answered) {
-                Ok(()) => return,
-                Err(error) => Err(error),
-            },
-            result => result,
-        };
-        self.deliver(&response_to_wire(id, result));
+        match result {
+            Ok(answered) if passthrough => {
+                if let Err(error) = self.answer_passthrough(id, answered) {
+                    self.deliver(&response_to_wire(id, Err(error)));
+                }
+            }
+            result => self.deliver(&response_to_wire(id, result)),
+        }
     }
 
-    /// Adds a passthrough response. Returns an error if the response has the wrong type.
+    /// Queues a passthrough response. Queues nothing and returns an error if a single write has failed, or if the
+    /// response has the wrong type.
     fn answer_passthrough(&self, id: u64, answered: Answered) -> Result<(), RequestError> {
-        let about = PassthroughMetadata { staleness: answered.receipt.staleness };
+        let metadata = PassthroughMetadata { staleness: answered.receipt.staleness };
         match answered.answer {
             // The operations of a coalesced request share one receipt.
             Answer::Values(values) if values.len() != 1 => {
                 let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();
                 let receipt = answered.receipt.into();
-                self.fill(id, |batch| batch.push_passthrough_many(id, &values, receipt, &about, Default::default()));
+                self.deliver_with(id, |batch| {
+                    batch.push_passthrough_many(id, &values, receipt, &metadata, Default::default())
+                });
             }
             Answer::Written(results) if results.len() != 1 => {
                 let results: Vec<_> = results.into_iter().map(|result| result.and_then(single_outcome)).collect();
+                // A failed operation has no outcome. Its error travels in a separate list.
                 let errors = operation_errors(&results);
                 let outcomes: Vec<Option<v1::WriteOutcome>> =
                     results.into_iter().map(|result| result.unwrap_or(None).map(Into::into)).collect();
                 let receipt = answered.receipt.into();
-                self.fill(id, |batch| batch.push_passthrough_many(id, &outcomes, receipt, &about, errors));
+                self.deliver_with(id, |batch| batch.push_passthrough_many(id, &outcomes, receipt, &metadata, errors));
             }
             Answer::Objects(objects) if objects.len() != 1 => {
                 let responses: Vec<_> =
                     objects.into_iter().map(|object| KeyValues::from(object).into_response(None)).collect();
                 let receipt = answered.receipt.into();
-                self.fill(id, |batch| batch.push_passthrough_objects(id, &responses, receipt, &about));
+                self.deliver_with(id, |batch| batch.push_passthrough_objects(id, &responses, receipt, &metadata));
             }
 
             // A single get or write.
             Answer::Values(_) | Answer::Objects(_) => {
                 let message = convert::get_response(answered)?;
-                self.fill(id, |batch| batch.push_passthrough(id, &message, &about));
+                self.deliver_with(id, |batch| batch.push_passthrough(id, &message, &metadata));
             }
             _ => {
                 let message = convert::write_response(answered)?;
-                self.fill(id, |batch| batch.push_passthrough(id, &message, &about));
+                self.deliver_with(id, |batch| batch.push_passthrough(id, &message, &metadata));
             }
         }
         Ok(())

@@ -1,4 +1,7 @@
 //! Checks whether an operator may force a group to start without its in-sync set (`fulcrum failover force`).
+//!
+//! A forced start can lose acknowledged writes, so it must be the last resort and must use the longest surviving log.
+//! The replica knows the logs of its peers from their recent reports (`Status::probed`).
 
 use fulcrum_replication::Status;
 use fulcrum_types::{GroupId, LogPosition, Member, Mode, NodeId, Role};
@@ -21,6 +24,19 @@ pub(super) fn may_force(
         return Err(format!("this node leads {group} already"));
     }
 
+    check_no_election_possible(group, mode, node, replica, dead)?;
+    check_all_have_reported(group, node, replica, dead)?;
+    check_log_is_longest(group, replica, dead)
+}
+
+/// Fails if the in-sync set can still elect a primary by itself.
+fn check_no_election_possible(
+    group: GroupId,
+    mode: Mode,
+    node: NodeId,
+    replica: &Status,
+    dead: &BTreeSet<NodeId>,
+) -> Result<(), String> {
     let in_sync = &replica.configuration.in_sync;
     let alive: Vec<String> = in_sync
         .iter()
@@ -36,9 +52,16 @@ pub(super) fn may_force(
             alive.join(" ")
         ));
     }
+    Ok(())
+}
 
-    // After a restart, this replica does not know how long the other replicas' logs are. Reject the forced start until
-    // every live replica has reported, because one may have a longer log.
+/// Fails until every live peer has reported its log position. After a restart, this replica knows none of them.
+fn check_all_have_reported(
+    group: GroupId,
+    node: NodeId,
+    replica: &Status,
+    dead: &BTreeSet<NodeId>,
+) -> Result<(), String> {
     let is_silent = |other: &NodeId| {
         *other != node && !dead.contains(other) && replica.probed.iter().all(|peer| peer.member.node != *other)
     };
@@ -50,11 +73,15 @@ pub(super) fn may_force(
              (`times.node_lease`, default 10 s)"
         ));
     }
+    Ok(())
+}
 
-    let reach = |last: LogPosition| (last.epoch, last.index);
+/// Fails if the log of a live peer ends in a later epoch, or later in the same epoch.
+fn check_log_is_longest(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<(), String> {
+    let log_rank = |last: LogPosition| (last.epoch, last.index);
     let live_peers = replica.probed.iter().filter(|peer| !dead.contains(&peer.member.node));
-    match live_peers.max_by_key(|peer| reach(peer.last)) {
-        Some(ahead) if reach(ahead.last) > reach(replica.last) => Err(format!(
+    match live_peers.max_by_key(|peer| log_rank(peer.last)) {
+        Some(ahead) if log_rank(ahead.last) > log_rank(replica.last) => Err(format!(
             "{group} was not started: {node} has a longer log (it ends at {}, the requested node's log at {}); run \
              `fulcrum failover force {group} {node} --accept-loss`",
             ahead.last,
@@ -67,7 +94,8 @@ pub(super) fn may_force(
 
 /// Whether an in-sync member can take part in an election, as far as the `replica` on `node` knows.
 fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<NodeId>) -> bool {
-    // A restarted member that waits for a dead one never takes part in an election.
+    // A restarted member can wait for others that may have writes which it lacks. It does not vote meanwhile, so it
+    // counts as stuck if a member is dead.
     let is_any_dead = replica.configuration.in_sync.iter().any(|other| dead.contains(&other.node));
 
     if member.node == node {

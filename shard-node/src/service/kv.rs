@@ -19,22 +19,23 @@ pub(crate) struct KvService {
 }
 
 impl KvService {
-    /// Handles a unary call. `ask` converts the public request into a group request, and `answer` converts the group's
-    /// response.
+    /// Handles a unary call. `to_request` converts the public request into a group request, and `to_response` converts
+    /// the group's response.
     async fn call<In: Needs, Out>(
         &self,
         request: Request<In>,
-        ask: impl FnOnce(&RequestConverter, In) -> Result<GroupRequest, RequestError>,
-        answer: fn(Answered) -> Result<Out, RequestError>,
+        to_request: impl FnOnce(&RequestConverter, In) -> Result<GroupRequest, RequestError>,
+        to_response: fn(Answered) -> Result<Out, RequestError>,
     ) -> Result<Response<Out>, Status> {
         let deadline = self.context.deadline(&request);
         let trace = caller_span(&request);
         let converter = RequestConverter { map: self.context.map(), deadline };
-        let request = ask(&converter, permitted(request)?).map_err(|error| error_to_status(&error))?;
+        let request = to_request(&converter, permitted(request)?).map_err(|error| error_to_status(&error))?;
 
         let (answered, charge) = self.context.ask(request, trace).await;
+        // The result stays in memory after this method returns, so the call's account keeps its charge.
         Account::current().keep(charge);
-        respond(answered.and_then(answer))
+        respond(answered.and_then(to_response))
     }
 }
 

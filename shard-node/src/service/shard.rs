@@ -1,5 +1,9 @@
 //! The API for routers and operators: batched requests, status, loss certificates, transfer of the primary role, and
 //! forced starts.
+//!
+//! The event loop owns the node. A handler therefore reads state with an [`Inquiry`], and requests a change with an
+//! [`Event`]. Its response means that the change is queued, not that it is complete. On the wire, a group or node id of
+//! 0 means that the caller has named none.
 
 use super::certificates::{certificate_to_wire, notes_to_wire};
 use super::duplex::Duplex;
@@ -40,6 +44,35 @@ impl ServiceContext {
             None => Err(error_to_status(&RequestError::WrongGroup { map_version: node.map_version })),
         }
     }
+}
+
+/// Checks that a replica can transfer its primary role to `to`, or to any in-sync replica if `to` is `None`.
+fn check_hand_over(status: &GroupStatus, to: Option<NodeId>) -> Result<(), RequestError> {
+    let GroupStatus { group, core: replica, .. } = status;
+
+    // Only a serving primary can transfer its role.
+    if replica.role != Role::Primary {
+        return Err(RequestError::NotPrimary { hint: replica.primary });
+    }
+    if !replica.ready {
+        return Err(RequestError::NotReady);
+    }
+
+    // The successor must be another in-sync replica.
+    if replica.configuration.in_sync.len() < 2 || to == replica.primary {
+        let reason = format!(
+            "{group} keeps its primary: no other replica is in sync, or the requested node is already the primary"
+        );
+        return Err(RequestError::Invalid { reason });
+    }
+    if let Some(to) = to
+        && !replica.configuration.is_in_sync(to)
+    {
+        let reason =
+            format!("{group} keeps its primary: {to} is not in sync; choose an in-sync replica (see `fulcrum status`)");
+        return Err(RequestError::Invalid { reason });
+    }
+    Ok(())
 }
 
 #[tonic::async_trait]
@@ -105,7 +138,8 @@ impl internal::shard_server::Shard for ShardService {
             response.parts.extend(parts);
         }
 
-        // The router needs the version bases to compare lost entries with current values.
+        // A version base turns a log index into a version. The router needs the bases to compare lost entries with
+        // current values.
         let is_wanted = |status: &&GroupStatus| request.with_entries && group.is_none_or(|only| only == status.group);
         for status in groups.iter().filter(is_wanted) {
             let rows = bases.entry(status.group).or_default().rows();
@@ -135,30 +169,8 @@ impl internal::shard_server::Shard for ShardService {
         let group = GroupId(group);
         let to = if to == 0 { None } else { Some(NodeId(to)) };
 
-        // Only a serving primary can transfer its role.
-        let (_, GroupStatus { core: replica, .. }) = self.context.replica(group).await?;
-        if replica.role != Role::Primary {
-            return Err(error_to_status(&RequestError::NotPrimary { hint: replica.primary }));
-        }
-        if !replica.ready {
-            return Err(error_to_status(&RequestError::NotReady));
-        }
-
-        // The successor must be another in-sync replica.
-        if replica.configuration.in_sync.len() < 2 || to == replica.primary {
-            let reason = format!(
-                "{group} keeps its primary: no other replica is in sync, or the requested node is already the primary"
-            );
-            return Err(error_to_status(&RequestError::Invalid { reason }));
-        }
-        if let Some(to) = to
-            && !replica.configuration.is_in_sync(to)
-        {
-            let reason = format!(
-                "{group} keeps its primary: {to} is not in sync; choose an in-sync replica (see `fulcrum status`)"
-            );
-            return Err(error_to_status(&RequestError::Invalid { reason }));
-        }
+        let (_, replica) = self.context.replica(group).await?;
+        check_hand_over(&replica, to).map_err(|error| error_to_status(&error))?;
 
         self.context.inbox.event(Event::HandOver { group, to });
         Ok(Response::new(internal::HandOverResponse {}))

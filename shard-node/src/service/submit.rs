@@ -2,6 +2,11 @@
 //!
 //! A large request or read result that finds no memory is [throttled](RequestError::Throttled). A router retries it.
 //! For a client without a router, the node itself waits and retries.
+//!
+//! Two kinds of limits apply. In both, dropping the value that stands for the memory releases it.
+//!
+//! - **Requests** hold a [`Share`] of the node's [`RequestBudgets`] until they are answered.
+//! - **Read results** for a client without a router hold a [`Charge`] on the call's [`Account`].
 
 use super::ServiceContext;
 use crate::runtime::inbox::Inbox;
@@ -15,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The limit on the number of requests bounds the memory of requests below this size.
-const COUNTED_BYTES: usize = 1024;
+/// Smaller requests need no budget. The limit on the number of requests bounds their memory.
+const COUNTED_BYTES_MIN: usize = 1024;
 /// Number and size of the reserves of one size class.
 const RESERVES: usize = 16;
 const RESERVE_BYTES: usize = 512 * 1024;
@@ -35,15 +40,16 @@ pub(crate) struct RequestBudgets {
     large: Arc<SizeClass>,
 }
 
+/// The budgets for either the small or the large requests.
 struct SizeClass {
-    all: Budget,
-    /// What each keyspace may hold while others have spent `all`. Keyspaces share these by their ids.
+    shared: Budget,
+    /// What a keyspace may still hold after others have spent `shared`. The index is its id modulo [`RESERVES`].
     reserves: [Budget; RESERVES],
 }
 
 impl SizeClass {
     fn new(bytes: usize) -> Self {
-        Self { all: Budget::new(bytes), reserves: std::array::from_fn(|_| Budget::new(RESERVE_BYTES)) }
+        Self { shared: Budget::new(bytes), reserves: std::array::from_fn(|_| Budget::new(RESERVE_BYTES)) }
     }
 }
 
@@ -53,19 +59,20 @@ impl RequestBudgets {
         Self { small: Arc::new(SizeClass::new(bytes)), large: Arc::new(SizeClass::new(bytes)) }
     }
 
-    /// Counts a request until the shares are dropped, or throttles it.
+    /// Counts a request in the shared budget and in its reserve, until the two shares are dropped. Returns `None` for a
+    /// request that is too small to count. Throttles a request that fits neither budget.
     fn admit(&self, keyspace: KeyspaceId, bytes: usize) -> Result<Option<[Share; 2]>, RequestError> {
-        if bytes < COUNTED_BYTES {
+        if bytes < COUNTED_BYTES_MIN {
             return Ok(None);
         }
 
         let class = if bytes >= LARGE_BYTES { &self.large } else { &self.small };
         let reserve = &class.reserves[keyspace.0 as usize % RESERVES];
         let fits_reserve = !reserve.is_spent() && bytes <= 2 * MAX_VALUE_BYTES;
-        if class.all.is_spent() && !fits_reserve {
+        if class.shared.is_spent() && !fits_reserve {
             return Err(RequestError::throttled(bytes));
         }
-        Ok(Some([class.all.take(bytes), reserve.take(bytes)]))
+        Ok(Some([class.shared.take(bytes), reserve.take(bytes)]))
     }
 }
 
@@ -94,9 +101,10 @@ impl ServiceContext {
         let share = self.budgets.admit(request.keyspace, bytes)?;
 
         let reply = move |outcome| {
+            // The callback owns the request's shares, so they last until the response or the cancellation.
             drop(share);
             reply(match outcome {
-                // The disk or a replica is behind.
+                // The disk or a replica is behind. Throttling makes the sender wait and retry.
                 Err(RequestError::Overloaded) if bytes >= LARGE_BYTES => Err(RequestError::throttled(bytes)),
                 outcome => outcome,
             });
@@ -107,7 +115,7 @@ impl ServiceContext {
     /// Runs the request of a client until it has a result that is not `Throttled`. The current account pays for the
     /// result. Dropping the future cancels the request.
     pub(super) async fn ask(&self, mut request: GroupRequest, trace: Option<TraceContext>) -> (Outcome, Charge) {
-        let until = self.clock.now().mono + request.deadline;
+        let deadline_at = self.clock.now().mono + request.deadline;
         let mut reserved = Charge::default();
         for pause in std::iter::once(Duration::ZERO).chain(BACKOFF.build()) {
             let bytes = match self.attempt(request.clone(), trace, reserved).await {
@@ -121,9 +129,9 @@ impl ServiceContext {
                 tokio::time::sleep(pause).await;
                 if is_read { Account::current().reserve_response(bytes).await } else { Ok(Charge::default()) }
             };
-            let ready = tokio::time::timeout(until.since(self.clock.now().mono), ready).await;
+            let ready = tokio::time::timeout(deadline_at.since(self.clock.now().mono), ready).await;
 
-            request.deadline = until.since(self.clock.now().mono);
+            request.deadline = deadline_at.since(self.clock.now().mono);
             reserved = match ready {
                 Ok(Ok(reserved)) if !request.deadline.is_zero() => reserved,
                 _ => break,
@@ -142,13 +150,12 @@ impl ServiceContext {
             let _ = reply.send(charge_for(outcome, reserved, &account));
         };
         let id = match self.submit(request, trace, self.clock.now().mono, deliver) {
-            Ok(id) => Some(id),
+            Ok(id) => id,
             Err(error) => return (Err(error), Charge::default()),
         };
 
         // The guard acts only if the caller drops this future while it waits.
-        let inbox = &self.inbox;
-        let mut cancel = CancelGuard { inbox, id };
+        let mut cancel = CancelGuard { inbox: &self.inbox, id: Some(id) };
         let result = answer.await;
         cancel.id = None;
 
@@ -163,6 +170,7 @@ impl ServiceContext {
 /// Cancels a request in flight when it is dropped.
 struct CancelGuard<'a> {
     inbox: &'a Inbox,
+    /// `None` once the request has ended.
     id: Option<RequestId>,
 }
 
@@ -184,7 +192,7 @@ mod tests {
         let admit = |keyspace, bytes| budgets.admit(KeyspaceId(keyspace), bytes);
         let held: Vec<_> = (0..100).map_while(|_| admit(1, MAX_VALUE_BYTES).ok()).collect();
         assert_eq!(held.len(), 4);
-        assert!(admit(1, COUNTED_BYTES).is_ok() && admit(2, MAX_VALUE_BYTES).is_ok());
+        assert!(admit(1, COUNTED_BYTES_MIN).is_ok() && admit(2, MAX_VALUE_BYTES).is_ok());
         drop(held);
         assert!(admit(1, MAX_VALUE_BYTES).is_ok());
     }

@@ -157,14 +157,15 @@ impl NodeMetrics {
             }
             Observation::ElectionStarted { .. } => self.elections_total.with_label_values(&[keyspace, "started"]).inc(),
             Observation::TookOver { epoch, phases, .. } => {
+                // The lookup creates the series at 0, so that the first failover shows as an increase.
                 let failovers = self.failovers_total.with_label_values(&[keyspace]);
                 if is_failover(*epoch, phases) {
                     failovers.inc();
                 }
-                self.took_over(keyspace, phases);
+                self.record_takeover_phases(keyspace, phases);
             }
             Observation::FirstAcknowledgement { phases, .. } => {
-                self.phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
+                self.record_phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
             }
 
             // Replication.
@@ -213,13 +214,13 @@ impl NodeMetrics {
         }
     }
 
-    fn took_over(&self, keyspace: &str, phases: &FailoverPhases) {
-        self.phase(keyspace, "detect", phases.detect);
-        self.phase(keyspace, "fence", phases.fence);
-        self.phase(keyspace, "catch_up", phases.catch_up);
+    fn record_takeover_phases(&self, keyspace: &str, phases: &FailoverPhases) {
+        self.record_phase(keyspace, "detect", phases.detect);
+        self.record_phase(keyspace, "fence", phases.fence);
+        self.record_phase(keyspace, "catch_up", phases.catch_up);
     }
 
-    fn phase(&self, keyspace: &str, phase: &str, took: Duration) {
+    fn record_phase(&self, keyspace: &str, phase: &str, took: Duration) {
         self.failover_phase_seconds.with_label_values(&[keyspace, phase]).observe(took.as_secs_f64());
     }
 }

@@ -50,7 +50,7 @@ impl Traces {
     }
 
     /// Called when the event loop takes a traced request from the inbox.
-    pub(crate) fn taken(
+    pub(crate) fn request_dequeued(
         &mut self,
         id: RequestId,
         request: &GroupRequest,
@@ -58,7 +58,7 @@ impl Traces {
         arrived: Mono,
         now: Mono,
     ) {
-        self.requests.taken(id, request, trace, arrived, now);
+        self.requests.request_dequeued(id, request, trace, arrived, now);
     }
 
     /// Called when an event loop iteration ends. `batch` holds everything that the iteration wrote.
@@ -71,12 +71,12 @@ impl Traces {
     /// Called when the storage has completed a batch.
     pub(crate) fn batch_done(&mut self, done: &BatchDone, now: Mono) {
         if !self.requests.is_empty() && done.result.is_ok() {
-            self.requests.durable(done, now);
+            self.requests.batch_done(done, now);
         }
     }
 
     /// Called when the event loop takes a message of a peer from the inbox.
-    pub(crate) fn received(
+    pub(crate) fn message_received(
         &mut self,
         from: NodeId,
         group: GroupId,
@@ -95,7 +95,13 @@ impl Traces {
     }
 
     /// Called when a message is sent. Returns the trace contexts of the entries in it, for the receiver.
-    pub(crate) fn sends(&mut self, to: NodeId, group: GroupId, message: &Message, now: Mono) -> Vec<TracedEntry> {
+    pub(crate) fn message_sent(
+        &mut self,
+        to: NodeId,
+        group: GroupId,
+        message: &Message,
+        now: Mono,
+    ) -> Vec<TracedEntry> {
         if self.is_empty() {
             return Vec::new();
         }
@@ -104,7 +110,7 @@ impl Traces {
             Body::Append { entries, .. } => match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) => {
                     let range = first.position.index..=last.position.index;
-                    self.requests.sends(to, group, range, now)
+                    self.requests.message_sent(to, group, range, now)
                 }
                 _ => Vec::new(),
             },
@@ -117,7 +123,7 @@ impl Traces {
     }
 
     /// Called when a request is answered. `keyspace_of` is called only for traced requests.
-    pub(crate) fn answered<'a>(
+    pub(crate) fn request_answered<'a>(
         &mut self,
         id: RequestId,
         keyspace_of: impl FnOnce(GroupId) -> &'a str,
@@ -125,14 +131,14 @@ impl Traces {
         now: Mono,
     ) {
         if !self.requests.is_empty() {
-            self.requests.answered(id, keyspace_of, result, now);
+            self.requests.request_answered(id, keyspace_of, result, now);
         }
     }
 
     /// Called when a request was cancelled.
-    pub(crate) fn forget(&mut self, id: RequestId) {
+    pub(crate) fn request_cancelled(&mut self, id: RequestId) {
         if !self.requests.is_empty() {
-            self.requests.forget(id);
+            self.requests.request_cancelled(id);
         }
     }
 

@@ -84,8 +84,8 @@ impl PeerService {
         let from = NodeId(hello.from);
         let boot = BootId(hello.boot);
 
-        // A peer with an old cluster map may not know that it must stop. A version that is too old proves nothing,
-        // because this node's own map may be old.
+        // Reject a peer whose release is too old for the cluster version. With an old map, it may not know that yet.
+        // Accept a release that seems too new, because this node's own map may be the old one.
         let release = Release::from(&hello.release.unwrap_or_default());
         let checked = release.check(self.map.borrow().cluster_version.max(release.oldest));
         checked.map_err(|error| Status::failed_precondition(format!("{from} cannot take part: {error}")))?;

@@ -1,4 +1,8 @@
 //! The task that keeps a link to one peer open.
+//!
+//! A link is one connection with two streams: for snapshots, and for all other messages. The task looks up the peer's
+//! address in the cluster map, connects, and sends until a stream ends or the address changes. It reconnects at once
+//! after an established connection, and with growing pauses after failed attempts.
 
 use super::queue::{LinkQueues, StreamQueue};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
@@ -31,7 +35,7 @@ const BACKOFF: ExponentialBuilder =
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sends the queued messages and reconnects when the connection ends. Calls `report` after each attempt that fails.
+/// Sends the queued messages and reconnects when the connection ends. Calls `on_failure` after each attempt that fails.
 /// Runs until the task is aborted.
 pub(super) async fn run(
     local: LocalPeer,
@@ -39,12 +43,12 @@ pub(super) async fn run(
     mut map: watch::Receiver<Arc<ClusterMap>>,
     dialer: Dialer,
     queues: LinkQueues,
-    report: impl Fn() + Send,
+    on_failure: impl Fn() + Send,
 ) {
     let mut pauses = BACKOFF.build();
-    while let Some(address) = address_of(peer, &mut map).await {
+    while let Some(address) = await_address(peer, &mut map).await {
         let has_failed = tokio::select! {
-            lasted = connection(&local, peer, &address, &dialer, &queues) => lasted < ESTABLISHED_AFTER,
+            lasted = run_connection(&local, peer, &address, &dialer, &queues) => lasted < ESTABLISHED_AFTER,
             () = address_changed(peer, &address, &mut map) => {
                 tracing::debug!(%peer, %address, "the address of a peer changed; reconnecting");
                 false
@@ -57,7 +61,7 @@ pub(super) async fn run(
         }
 
         // A new address ends the pause.
-        report();
+        on_failure();
         tokio::select! {
             () = tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)) => {}
             () = address_changed(peer, &address, &mut map) => pauses = BACKOFF.build(),
@@ -66,7 +70,13 @@ pub(super) async fn run(
 }
 
 /// Opens one connection and sends messages until it ends. Returns how long it was open.
-async fn connection(local: &LocalPeer, peer: NodeId, address: &str, dialer: &Dialer, queues: &LinkQueues) -> Duration {
+async fn run_connection(
+    local: &LocalPeer,
+    peer: NodeId,
+    address: &str,
+    dialer: &Dialer,
+    queues: &LinkQueues,
+) -> Duration {
     let channel = match connect(dialer, address).await {
         Ok(channel) => channel,
         Err(error) => {
@@ -79,7 +89,7 @@ async fn connection(local: &LocalPeer, peer: NodeId, address: &str, dialer: &Dia
 
     // The end of either stream ends the connection.
     let opened = Instant::now();
-    let send = |queue| stream(channel.clone(), local.credentials.clone(), hello(local, peer), queue);
+    let send = |queue| run_stream(channel.clone(), local.credentials.clone(), hello(local, peer), queue);
     let reason = tokio::select! {
         reason = send(&queues.ordinary) => reason,
         reason = send(&queues.snapshots) => reason,
@@ -90,7 +100,7 @@ async fn connection(local: &LocalPeer, peer: NodeId, address: &str, dialer: &Dia
 
 /// Waits until the cluster map has the peer's address. Returns `None` if the channel that delivers map updates is
 /// closed.
-async fn address_of(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) -> Option<String> {
+async fn await_address(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) -> Option<String> {
     let is_known = |map: &Arc<ClusterMap>| map.address(peer).is_some();
     // A group configuration can name a peer before the cluster map with that peer's address arrives.
     if tokio::time::timeout(MAP_WITHIN, map.wait_for(is_known)).await.is_err() {
@@ -131,7 +141,7 @@ fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
 }
 
 /// Sends messages until the stream ends. Returns the reason.
-async fn stream(channel: Channel, credentials: Internal, hello: PeerBatch, queue: &Arc<StreamQueue>) -> String {
+async fn run_stream(channel: Channel, credentials: Internal, hello: PeerBatch, queue: &Arc<StreamQueue>) -> String {
     let batches = queue.batches(Some(hello));
     let mut client =
         PeerClient::with_interceptor(channel, credentials).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);

@@ -21,39 +21,58 @@ const KEPT_OFFLINE: usize = 64;
 /// Approximate size limit of a batch in bytes. A larger message is sent in a batch of its own.
 const BATCH_BYTES: usize = 1024 * 1024;
 /// Estimated size of a message without its body, in bytes.
-const MESSAGE_BYTES: usize = 48;
+const MESSAGE_OVERHEAD_BYTES: usize = 48;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum LinkState {
+    /// The first attempt to connect has not ended yet.
+    #[default]
+    Connecting,
+    Online,
+    Offline,
+}
 
 #[derive(Default)]
-struct PeerQueue {
+struct QueueState {
     messages: VecDeque<PeerMessage>,
     bytes: usize,
-    /// `None` until the first attempt to connect has ended.
-    online: Option<bool>,
-    /// Number of connections that have ended.
-    connection: u64,
+    link: LinkState,
+    /// Grows whenever the link goes offline, which ends the [`Batches`] of the old connection.
+    connection_number: u64,
     waker: Option<Waker>,
     dropped: u64,
     sent: u64,
     has_logged_oversized: bool,
 }
 
-impl PeerQueue {
+impl QueueState {
     fn shrink_for_offline(&mut self) {
         while self.messages.len() > KEPT_OFFLINE {
             self.drop_oldest();
         }
     }
 
+    /// Counts a message that is too large to send. Logs only the first one.
+    fn drop_oversized(&mut self, message: &PeerMessage) {
+        self.dropped += 1;
+        if !self.has_logged_oversized {
+            self.has_logged_oversized = true;
+            let group = message.group;
+            let bytes = message.body.len();
+            tracing::error!(group, bytes, "dropped a message to a peer that exceeds the size limit; this is a bug");
+        }
+    }
+
     fn drop_oldest(&mut self) {
         if let Some(oldest) = self.messages.pop_front() {
-            self.bytes -= size(&oldest.body);
+            self.bytes -= queued_size(&oldest.body);
             self.dropped += 1;
         }
     }
 }
 
-fn size(body: &Bytes) -> usize {
-    MESSAGE_BYTES + body.len()
+fn queued_size(body: &Bytes) -> usize {
+    MESSAGE_OVERHEAD_BYTES + body.len()
 }
 
 /// The queues of the two streams to one peer. Clones share them.
@@ -89,7 +108,7 @@ impl LinkQueues {
 
 /// The queue of one stream.
 pub(crate) struct StreamQueue {
-    state: Mutex<PeerQueue>,
+    state: Mutex<QueueState>,
     bound_bytes: usize,
 }
 
@@ -110,24 +129,18 @@ impl StreamQueue {
 
     pub(crate) fn push(&self, message: PeerMessage) {
         let mut state = self.state.lock();
-        // Such a message would break the link that all groups share, and again with each retransmission.
-        if message.encoded_len() + MESSAGE_BYTES > MAX_PEER_MESSAGE_BYTES {
-            state.dropped += 1;
-            if !state.has_logged_oversized {
-                state.has_logged_oversized = true;
-                let group = message.group;
-                let bytes = message.body.len();
-                tracing::error!(group, bytes, "dropped a message to a peer that exceeds the size limit; this is a bug");
-            }
+        // An oversized message would break the link that all groups share, and again with each retransmission.
+        if message.encoded_len() + MESSAGE_OVERHEAD_BYTES > MAX_PEER_MESSAGE_BYTES {
+            state.drop_oversized(&message);
             return;
         }
 
-        state.bytes += size(&message.body);
+        state.bytes += queued_size(&message.body);
         state.messages.push_back(message);
         while state.messages.len() > 1 && state.bytes > self.bound_bytes {
             state.drop_oldest();
         }
-        if state.online == Some(false) {
+        if state.link == LinkState::Offline {
             state.shrink_for_offline();
         }
 
@@ -140,9 +153,11 @@ impl StreamQueue {
 
     pub(crate) fn set_online(&self, online: bool) {
         let mut state = self.state.lock();
-        state.online = Some(online);
-        if !online {
-            state.connection += 1;
+        if online {
+            state.link = LinkState::Online;
+        } else {
+            state.link = LinkState::Offline;
+            state.connection_number += 1;
             state.shrink_for_offline();
         }
         if let Some(waker) = state.waker.take() {
@@ -155,7 +170,7 @@ impl StreamQueue {
         Depth {
             messages: state.messages.len(),
             bytes: state.bytes,
-            online: state.online == Some(true),
+            online: state.link == LinkState::Online,
             dropped: state.dropped,
             sent: state.sent,
         }
@@ -163,12 +178,12 @@ impl StreamQueue {
 
     /// Returns the stream for the current connection. It begins with `introduction`.
     pub(crate) fn batches(self: &Arc<Self>, introduction: Option<PeerBatch>) -> Batches {
-        Batches { queue: self.clone(), connection: self.state.lock().connection, introduction }
+        Batches { queue: self.clone(), connection_number: self.state.lock().connection_number, introduction }
     }
 
-    fn poll_batch(&self, connection: u64, context: &mut Context<'_>) -> Poll<Option<PeerBatch>> {
+    fn poll_batch(&self, connection_number: u64, context: &mut Context<'_>) -> Poll<Option<PeerBatch>> {
         let mut state = self.state.lock();
-        if state.connection != connection {
+        if state.connection_number != connection_number {
             return Poll::Ready(None);
         }
         if state.messages.is_empty() {
@@ -179,7 +194,7 @@ impl StreamQueue {
         let mut batch = PeerBatch::default();
         let mut bytes = 0;
         while let Some(next) = state.messages.front() {
-            let next_bytes = size(&next.body);
+            let next_bytes = queued_size(&next.body);
             if bytes > 0 && bytes + next_bytes > BATCH_BYTES {
                 break;
             }
@@ -197,7 +212,7 @@ impl StreamQueue {
 /// an abandoned stream, which would then take the messages of the next connection.
 pub(crate) struct Batches {
     queue: Arc<StreamQueue>,
-    connection: u64,
+    connection_number: u64,
     introduction: Option<PeerBatch>,
 }
 
@@ -207,7 +222,7 @@ impl Stream for Batches {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PeerBatch>> {
         match self.introduction.take() {
             Some(first) => Poll::Ready(Some(first)),
-            None => self.queue.poll_batch(self.connection, context),
+            None => self.queue.poll_batch(self.connection_number, context),
         }
     }
 }

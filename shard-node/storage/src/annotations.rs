@@ -7,7 +7,7 @@
 use super::error::StorageError;
 use super::keys::annotation_key;
 use super::reader::Reader;
-use super::record::{seal_bytes, unseal_bytes};
+use super::record::{add_checksum, strip_checksum};
 use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 /// Stages the annotation of an entry.
 pub fn put_annotation(store: &mut Store, group: GroupId, index: Index, content: &[u8]) {
-    store.put(Space::Meta, annotation_key(group, index), seal_bytes(content));
+    store.put(Space::Meta, annotation_key(group, index), add_checksum(content));
 }
 
 /// Returns the annotations of the entries from `first` through `last`.
@@ -34,7 +34,7 @@ pub fn annotations(
     for record in reader.range(Space::Meta, &start, &end) {
         let (key, value) = record?;
         let index = index_of(&key, start.len()).map_err(|error| corrupt(group, first, error))?;
-        let content = unseal_bytes(&value).map_err(|error| corrupt(group, index, error))?;
+        let content = strip_checksum(&value).map_err(|error| corrupt(group, index, error))?;
         by_index.insert(index, content);
     }
     Ok(by_index)

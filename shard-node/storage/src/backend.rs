@@ -1,4 +1,12 @@
 //! Interface between a [`Store`](super::Store) and its storage engine.
+//!
+//! A change reaches the engine in one of two ways:
+//!
+//! - In a *batch* ([`Backend::submit`]), which the engine writes to its journal at once.
+//! - As a *deferred* change ([`Backend::checkpoint`]), which bypasses the journal. The store defers only changes that a
+//!   restart can rebuild from the log.
+//!
+//! A *pin* is a snapshot of one group's state that survives a restart. Backups use pins.
 
 use super::batch::Batch;
 use super::error::StorageError;

@@ -1,10 +1,17 @@
 //! Log records before the base of the log, kept for watches and peers that lag behind.
 //!
-//! By default nothing is kept. [`Backlog::keep`] sets how many bytes to keep for watches. The kept records are stored
+//! By default nothing is kept. [`Backlog::keep_for_watches`] sets how many bytes to keep. The kept records are stored
 //! only on disk.
 //!
 //! While entries are appended, the backlog periodically records a mark: an index and the total bytes appended up to it.
 //! The backlog can therefore choose which records to drop without reading them.
+//!
+//! The *base* is the last entry that a compaction has removed from the log in memory:
+//!
+//! ```text
+//!    deleted   |   backlog: only on disk   |   log: on disk and in memory
+//!          kept_after                     base
+//! ```
 
 use fulcrum_types::Command;
 use fulcrum_types::{Entry, Index, Payload};
@@ -58,7 +65,7 @@ impl Backlog {
     }
 
     /// Sets how many bytes to keep, approximately.
-    pub(super) fn keep(&mut self, bytes: usize) {
+    pub(super) fn keep_for_watches(&mut self, bytes: usize) {
         self.limit_bytes = bytes as u64;
     }
 
@@ -92,9 +99,10 @@ impl Backlog {
         self.appended_bytes = self.marked_bytes();
     }
 
-    /// Returns the index through which a log with this base can delete its records.
+    /// Advances `kept_after` as far as watches and peers allow, and returns it. The log can delete its records through
+    /// that index.
     pub(super) fn trim(&mut self, base: Index) -> Index {
-        let deletable = self.surplus(base).min(self.needed_after.unwrap_or(base));
+        let deletable = self.unneeded_by_watches_through(base).min(self.needed_after.unwrap_or(base));
         self.kept_after = self.kept_after.max(deletable);
 
         while self.marks.get(1).is_some_and(|mark| mark.index <= self.kept_after) {
@@ -104,7 +112,7 @@ impl Backlog {
     }
 
     /// Returns the index through which entries must be dropped to bring the backlog within its size limit.
-    fn surplus(&self, base: Index) -> Index {
+    fn unneeded_by_watches_through(&self, base: Index) -> Index {
         if self.limit_bytes == 0 {
             return base;
         }
@@ -148,11 +156,11 @@ mod tests {
     #[test]
     fn the_backlog_keeps_about_the_requested_size() {
         let mut backlog = appended(100);
-        backlog.keep(1024 * 1024);
+        backlog.keep_for_watches(1024 * 1024);
         assert_eq!(backlog.trim(Index(20)), Index(0), "the backlog is still below its limit");
         assert_eq!(backlog.trim(Index(60)), Index(28), "32 entries have 1 MiB");
         assert_eq!(backlog.trim(Index(61)), Index(28));
-        backlog.keep(0);
+        backlog.keep_for_watches(0);
         assert_eq!(backlog.trim(Index(62)), Index(62));
     }
 
@@ -169,7 +177,7 @@ mod tests {
             let payload = payload.clone();
             backlog.append(&Entry { payload, ..entry(index) });
         }
-        backlog.keep(1024 * 1024);
+        backlog.keep_for_watches(1024 * 1024);
         assert_eq!(backlog.trim(Index(20)), Index(12));
     }
 
@@ -180,7 +188,7 @@ mod tests {
         for index in 51..=60 {
             backlog.append(&entry(index));
         }
-        backlog.keep(1024 * 1024);
+        backlog.keep_for_watches(1024 * 1024);
         assert_eq!(backlog.trim(Index(60)), Index(28));
     }
 }

@@ -1,8 +1,10 @@
 //! Write batches: sets of changes that become durable atomically. Reads can see a batch's changes before they are
 //! durable.
+//!
+//! A batch consists of cleared ranges and of changes to single keys. The clears apply first: clearing a range drops the
+//! earlier changes within it, so all remaining changes are newer.
 
 use super::changes::{Changes, group_of};
-
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
@@ -27,7 +29,7 @@ struct SpaceChanges {
 }
 
 impl SpaceChanges {
-    /// Changes the partition of a group.
+    /// Changes the partition of a group, and keeps the totals `bytes` and `len` up to date.
     fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
         let part = self.by_group.entry(group).or_default();
         self.bytes -= part.bytes();
@@ -50,7 +52,7 @@ impl Batch {
         self.spaces[space as usize].update(group_of(&key), |part| part.set(&key, value));
     }
 
-    /// Adds a copy of a value.
+    /// Like [`Batch::set`], for a borrowed value. A small value needs no allocation of its own.
     pub(super) fn set_copy(&mut self, space: Space, key: &[u8], value: &[u8]) {
         self.spaces[space as usize].update(group_of(key), |part| part.set_copy(key, value));
     }
@@ -60,7 +62,11 @@ impl Batch {
         self.spaces[space as usize].update(group_of(&key), |part| part.set_new(&key, value));
     }
 
-    /// Returns the change of a key, if there is one.
+    /// Returns what the batch says about a key:
+    ///
+    /// - `None`: nothing, so older data decides.
+    /// - `Some(None)`: the key is removed, or lies in a cleared range.
+    /// - `Some(Some(value))`: the key has this value.
     #[must_use]
     pub fn change(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         self.spaces[space as usize].by_group.get(&group_of(key))?.get(key)

@@ -13,7 +13,7 @@
 use super::error::StorageError;
 use super::keys::{GROUP_BYTES, certificate_key, group_range};
 use super::reader::Reader;
-use super::record::{seal, unseal};
+use super::record::{decode_record, encode_record};
 use super::space::Space;
 use super::store::Store;
 use bytes::{Buf, Bytes};
@@ -71,24 +71,24 @@ pub struct EpochNeverLed {
 /// Stores the opening of a certificate.
 pub(super) fn open(store: &mut Store, group: GroupId, new_epoch: Epoch, opening: &Opening) {
     let key = certificate_key(group, new_epoch, OPENING);
-    store.put_certificate(key, seal(opening));
+    store.put_certificate(key, encode_record(opening));
 }
 
 /// Records that no write was acknowledged in an epoch.
 pub(super) fn note_empty(store: &mut Store, group: GroupId, epoch: Epoch) {
     let key = certificate_key(group, epoch, EMPTY);
-    store.put_certificate(key, seal(&epoch));
+    store.put_certificate(key, encode_record(&epoch));
 }
 
 /// Records that this node led no epoch from `never_led.first` through `last`.
 pub(super) fn note_never_led(store: &mut Store, group: GroupId, last: Epoch, never_led: &EpochNeverLed) {
     let key = certificate_key(group, last, NEVER_LED);
-    store.put_certificate(key, seal(never_led));
+    store.put_certificate(key, encode_record(never_led));
 }
 
 /// Stores diverged entries, unless the same record exists already.
 pub(super) fn record(store: &mut Store, group: GroupId, divergence: &Divergence) -> Result<(), StorageError> {
-    let record = seal(divergence);
+    let record = encode_record(divergence);
     let first = certificate_key(group, divergence.new_epoch, OPENING + 1);
     let end = certificate_key(group, divergence.new_epoch, NEVER_LED);
 
@@ -124,10 +124,10 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
         });
 
         match number {
-            OPENING => certificate.opening = Some(unseal(&value).map_err(damaged)?),
-            NEVER_LED => certificate.never_led = Some(unseal(&value).map_err(damaged)?),
-            EMPTY => certificate.empty = unseal::<Epoch>(&value).map_err(damaged)? == epoch,
-            _ => certificate.diverged.push(unseal(&value).map_err(damaged)?),
+            OPENING => certificate.opening = Some(decode_record(&value).map_err(damaged)?),
+            NEVER_LED => certificate.never_led = Some(decode_record(&value).map_err(damaged)?),
+            EMPTY => certificate.empty = decode_record::<Epoch>(&value).map_err(damaged)? == epoch,
+            _ => certificate.diverged.push(decode_record(&value).map_err(damaged)?),
         }
     }
     Ok(by_epoch.into_values().collect())

@@ -2,6 +2,12 @@
 //!
 //! Every write passes through this map, and CPU cache misses dominate the cost. The map therefore stores short keys
 //! inline in its tree nodes, and small values in one shared buffer. Most changes need no allocation of their own.
+//!
+//! A key is split into three parts. The map omits the group id, because all its keys share it:
+//!
+//! ```text
+//! | group id: 8 bytes | head: up to 23 bytes, inline | tail: the rest, on the heap |
+//! ```
 
 use super::keys::GROUP_BYTES;
 use bytes::Bytes;
@@ -44,7 +50,7 @@ impl Key {
         padded[..start.len()].copy_from_slice(start);
         padded[HEAD_END] = start.len() as u8;
 
-        let word = |at: usize| u64::from_be_bytes(padded.as_chunks().0[at]);
+        let word = |index: usize| u64::from_be_bytes(padded.as_chunks().0[index]);
         let tail = if tail.is_empty() { None } else { Some(Box::new(Tail(tail.into()))) };
         Key { head: (word(1), word(2), word(3)), tail }
     }
@@ -77,7 +83,7 @@ struct Change {
     value: Value,
     /// Whether the key is absent from all older batches and from the backend. Removing such a key before this batch is
     /// written drops the change and leaves no tombstone.
-    fresh: bool,
+    is_new_key: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -153,13 +159,13 @@ impl Changes {
             Some(value) => Value::new(value, &mut self.small),
             None => Value::Removed,
         };
-        self.insert(Key::new(key), Change { value, fresh: false });
+        self.insert(Key::new(key), Change { value, is_new_key: false });
     }
 
     /// Adds the value of a key that does not exist yet.
     pub(super) fn set_new(&mut self, key: &[u8], value: Bytes) {
         let value = Value::new(value, &mut self.small);
-        self.insert(Key::new(key), Change { value, fresh: true });
+        self.insert(Key::new(key), Change { value, is_new_key: true });
     }
 
     /// Adds a copy of a value.
@@ -168,7 +174,7 @@ impl Changes {
             return self.set(key, Some(Bytes::copy_from_slice(value)));
         }
         let value = Value::push(value, &mut self.small);
-        self.insert(Key::new(key), Change { value, fresh: false });
+        self.insert(Key::new(key), Change { value, is_new_key: false });
     }
 
     /// Removes all records of a range, including older ones.
@@ -183,8 +189,10 @@ impl Changes {
         for (key, change) in self.by_key.extract_if(bounds, |_, _| true) {
             self.bytes -= key.len() + change.value.len();
         }
-        self.cleared.retain(|cleared| cleared.clone().intersect(range.clone()) != *cleared);
-        self.drop_replaced_values();
+
+        let is_covered = |cleared: &KeyRange| cleared.clone().intersect(range.clone()) == *cleared;
+        self.cleared.retain(|cleared| !is_covered(cleared));
+        self.compact_buffer();
     }
 
     /// Merges the changes of `later` into this set. For a key in both sets, the change from `later` wins.
@@ -216,9 +224,9 @@ impl Changes {
         };
 
         self.bytes -= existing.get().value.len();
-        let fresh = existing.get().fresh;
+        let is_new_key = existing.get().is_new_key;
         match (&mut existing.get_mut().value, change.value) {
-            (_, Value::Removed) if fresh => {
+            (_, Value::Removed) if is_new_key => {
                 let (key, _) = existing.remove_entry();
                 self.bytes -= key.len();
             }
@@ -230,11 +238,11 @@ impl Changes {
             }
             (old, new) => *old = new,
         }
-        self.drop_replaced_values();
+        self.compact_buffer();
     }
 
     /// Shrinks the buffer if most of it is stale.
-    fn drop_replaced_values(&mut self) {
+    fn compact_buffer(&mut self) {
         if self.small.len() <= 2 * self.bytes + 8 * SMALL_BYTES {
             return;
         }
@@ -245,7 +253,11 @@ impl Changes {
         }
     }
 
-    /// Returns the change of a key, if there is one.
+    /// Returns what these changes say about a key:
+    ///
+    /// - `None`: nothing, so older data decides.
+    /// - `Some(None)`: the key is removed, or lies in a cleared range.
+    /// - `Some(Some(value))`: the key has this value.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         match self.by_key.get(&Key::new(key)) {
             Some(change) => Some(change.value.to_bytes(&self.small)),

@@ -2,6 +2,14 @@
 //!
 //! A file system frees and discards the blocks of a file at once, and every fsync on the disk waits for that. After a
 //! crash, the next start deletes the files that were left.
+//!
+//! The thread therefore unlinks an open file, and then truncates it step by step. Two rules set the speed:
+//!
+//! - *Paced* bytes cost a pause. Their rate grows with the time that the file has waited.
+//! - *Unpaced* bytes cost none. Each byte of new table files is a credit for freeing one byte, so deletion keeps up
+//!   with the merges.
+//!
+//! The thread never pauses while disk space is short.
 
 use super::engine::Engine;
 use fulcrum_os::clock::{Clock, SystemClock};
@@ -17,9 +25,9 @@ const STEP_BYTES: u64 = 256 * 1024;
 /// One step frees at most this many bytes without a pause.
 const UNPACED_BYTES_MAX: u64 = 16 * STEP_BYTES;
 /// The thread takes this many steps within `idle_after`: 16 MiB per second by default.
-const STEPS: f64 = 640.0;
+const STEPS_PER_IDLE_PERIOD: f64 = 640.0;
 /// The rate doubles whenever a file has waited this many times `idle_after`. A terabyte thus takes 6 minutes.
-const DOUBLING: f64 = 3.0;
+const IDLE_PERIODS_PER_DOUBLING: f64 = 3.0;
 const DOUBLINGS_MAX: u32 = 16;
 
 /// A file that no table uses.
@@ -31,7 +39,7 @@ pub(super) struct UnusedFile {
 /// Deletes files until the channel closes.
 pub(super) fn run(engine: &Engine, inbox: &Receiver<UnusedFile>) {
     while let Ok(first) = inbox.recv() {
-        let mut deleter = Deleter { engine, matched_bytes: engine.written_bytes.load(Ordering::Relaxed) };
+        let mut deleter = Deleter { engine, spent_credit_bytes: engine.written_bytes.load(Ordering::Relaxed) };
         deleter.delete(&first);
         for unused in inbox.try_iter() {
             deleter.delete(&unused);
@@ -43,7 +51,7 @@ pub(super) fn run(engine: &Engine, inbox: &Receiver<UnusedFile>) {
 struct Deleter<'a> {
     engine: &'a Engine,
     /// The part of [`Engine::written_bytes`] for which the thread has already freed as many bytes.
-    matched_bytes: u64,
+    spent_credit_bytes: u64,
 }
 
 impl Deleter<'_> {
@@ -63,7 +71,7 @@ impl Deleter<'_> {
     /// Frees the blocks of a file, from its end.
     #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     fn shrink(&mut self, file: &File, unused_since: Mono) -> io::Result<()> {
-        // A copy of the data directory may consist of hard links.
+        // A copy of the data directory may have a hard link to the file. Truncating it would destroy that copy.
         let metadata = file.metadata()?;
         if metadata.nlink() > 0 {
             return Ok(());
@@ -75,12 +83,12 @@ impl Deleter<'_> {
             let unpaced = self.unpaced_bytes().min(length);
             let step = paced.max(unpaced).min(length);
             length -= step;
-            self.matched_bytes += unpaced;
+            self.spent_credit_bytes += unpaced;
             file.set_len(length)?;
 
             if self.engine.reserve.is_ample() {
                 let paced_share = (step - unpaced) as f64 / paced as f64;
-                std::thread::sleep(self.engine.idle_after.mul_f64(paced_share / STEPS));
+                std::thread::sleep(self.engine.idle_after.mul_f64(paced_share / STEPS_PER_IDLE_PERIOD));
             }
         }
         Ok(())
@@ -89,13 +97,13 @@ impl Deleter<'_> {
     /// The bytes to free between two pauses. They grow with the time that the file has waited.
     fn paced_bytes(&self, unused_since: Mono) -> u64 {
         let waited = SystemClock.now().mono.since(unused_since);
-        let doublings = waited.div_duration_f64(self.engine.idle_after) / DOUBLING;
+        let doublings = waited.div_duration_f64(self.engine.idle_after) / IDLE_PERIODS_PER_DOUBLING;
         STEP_BYTES << (doublings as u32).min(DOUBLINGS_MAX)
     }
 
     /// The bytes that need no pause, because the node has written as many. The thread thus keeps up with the merges.
     fn unpaced_bytes(&self) -> u64 {
         let written = self.engine.written_bytes.load(Ordering::Relaxed);
-        (written - self.matched_bytes).min(UNPACED_BYTES_MAX)
+        (written - self.spent_credit_bytes).min(UNPACED_BYTES_MAX)
     }
 }

@@ -55,7 +55,7 @@ impl Directory {
         }
 
         let mut directory = Directory { path: path.to_owned(), tag: entropy::random_u64(), _lock: lock };
-        let is_new = directory.check_identity(owner)?;
+        let is_new = directory.load_or_create_identity(owner)?;
         let clean = if is_new { true } else { directory.take_clean_mark().map_err(failed)? };
         Ok((directory, clean))
     }
@@ -108,7 +108,7 @@ impl Directory {
     }
 
     /// Checks the owner of the directory. Returns true if the directory was empty and now belongs to this node.
-    fn check_identity(&mut self, owner: &DataDirectoryOwner) -> Result<bool, StorageError> {
+    fn load_or_create_identity(&mut self, owner: &DataDirectoryOwner) -> Result<bool, StorageError> {
         match fs::read_to_string(self.path.join("identity")) {
             Ok(text) => {
                 self.tag = self.check_identity_text(&text, owner)?;
@@ -118,7 +118,7 @@ impl Directory {
                 self.create_identity(owner)?;
                 Ok(true)
             }
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(self.damaged(error)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(self.damaged_identity(error)),
             // A failed read does not prove damage, so the error must not advise giving up the directory.
             Err(error) => Err(self.io_error(error)),
         }
@@ -127,10 +127,10 @@ impl Directory {
     /// Assigns an empty directory to `owner`.
     fn create_identity(&self, owner: &DataDirectoryOwner) -> Result<(), StorageError> {
         if self.tables().exists() {
-            return Err(self.damaged("the file is missing"));
+            return Err(self.damaged_identity("the file is missing"));
         }
         if owner.cluster.lines().count() != 1 {
-            return Err(self.damaged("the cluster id must be a single line"));
+            return Err(self.damaged_identity("the cluster id must be a single line"));
         }
 
         let fields = format!("format {FORMAT}\ncluster {}\nnode {}\ntag {}\n", owner.cluster, owner.node.0, self.tag);
@@ -143,17 +143,17 @@ impl Directory {
         let path = self.display_path();
         let field = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            line.ok_or_else(|| self.damaged(format!("the line '{name}' is missing")))
+            line.ok_or_else(|| self.damaged_identity(format!("the line '{name}' is missing")))
         };
 
         // Compare the checksum first. A damaged number would otherwise look like another format, cluster or node.
         if let Some((fields, checksum)) = text.rsplit_once("checksum ")
             && checksum.trim().parse() != Ok(crc32fast::hash(fields.as_bytes()))
         {
-            return Err(self.damaged("wrong checksum"));
+            return Err(self.damaged_identity("wrong checksum"));
         }
 
-        let found: u64 = field("format")?.parse().map_err(|error| self.damaged(error))?;
+        let found: u64 = field("format")?.parse().map_err(|error| self.damaged_identity(error))?;
         if found > FORMAT {
             return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
         }
@@ -165,12 +165,12 @@ impl Directory {
         if cluster != owner.cluster {
             return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: owner.cluster.clone() });
         }
-        let node = NodeId(field("node")?.parse().map_err(|error| self.damaged(error))?);
+        let node = NodeId(field("node")?.parse().map_err(|error| self.damaged_identity(error))?);
         if node != owner.node {
             return Err(StorageError::OtherNode { path, found: node, expected: owner.node });
         }
 
-        field("tag")?.parse().map_err(|error| self.damaged(error))
+        field("tag")?.parse().map_err(|error| self.damaged_identity(error))
     }
 
     /// Durably removes the mark of a clean shutdown. Returns whether it existed.
@@ -197,7 +197,7 @@ impl Directory {
         File::open(self.tables())?.sync_all()
     }
 
-    fn damaged(&self, reason: impl Display) -> StorageError {
+    fn damaged_identity(&self, reason: impl Display) -> StorageError {
         StorageError::Identity { path: self.display_path(), reason: reason.to_string() }
     }
 }

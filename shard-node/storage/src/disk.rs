@@ -18,7 +18,7 @@ use super::pins::{Pin, PinId};
 use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use super::tables::Tables;
-use super::writer::{Job, Writer};
+use super::writer::{Job, StorageThreads};
 use bytes::Bytes;
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
@@ -30,31 +30,72 @@ use std::sync::atomic::Ordering;
 /// two files of the journal.
 const IDLE_CHECKPOINTS: u32 = 3;
 /// Changes wait for a checkpoint at most this many times `idle_after`.
-const CHECKPOINT_INTERVAL: u32 = 2;
+const CHECKPOINT_IDLE_PERIODS: u32 = 2;
 /// If a checkpoint would free disk space, they wait at most `idle_after` divided by this number.
 const URGENT_DIVISOR: u32 = 10;
 
 /// An open data directory.
 pub struct DiskBackend {
     engine: Arc<Engine>,
-    writer: Writer,
+    threads: StorageThreads,
     /// The last submitted batch. It is merged into `recent` only after the writer thread has dropped its reference, so
     /// that the merge needs no copy.
-    last: Option<Arc<Batch>>,
+    last_batch: Option<Arc<Batch>>,
     /// The changes since the last checkpoint began.
     recent: Batch,
-    /// [`Batch::footprint`] of the batches since the last checkpoint began.
-    submitted_bytes: u64,
     /// The changes that running checkpoints write, newest first.
     checkpointing: Vec<Arc<Batch>>,
     tables: Tables,
     /// Number of checkpoints begun since the backend was opened.
-    checkpoints: u64,
-    last_checkpoint: Mono,
+    checkpoints_begun: u64,
+    schedule: CheckpointSchedule,
+}
+
+/// Decides when the next checkpoint begins: after enough bytes, or after enough time.
+struct CheckpointSchedule {
+    /// When the last checkpoint began.
+    last_began: Mono,
+    /// [`Batch::footprint`] of the batches since then.
+    submitted_bytes: u64,
+    /// Whether state was cleared since then.
+    has_cleared: bool,
     /// How many of the [`IDLE_CHECKPOINTS`] are left.
     idle_checkpoints: u32,
-    /// Whether state was cleared since the last checkpoint began.
-    has_cleared: bool,
+}
+
+impl CheckpointSchedule {
+    fn new() -> Self {
+        Self { last_began: SystemClock.now().mono, submitted_bytes: 0, has_cleared: false, idle_checkpoints: 0 }
+    }
+
+    fn record_batch(&mut self, batch: &Batch) {
+        self.submitted_bytes += batch.footprint();
+        self.has_cleared |= batch.clears().any(|(space, _)| space == Space::State);
+        if self.has_cleared || batch.bytes_in(Space::State) + batch.bytes_in(Space::Log) > 0 {
+            self.idle_checkpoints = IDLE_CHECKPOINTS;
+        }
+    }
+
+    fn record_checkpoint(&mut self) {
+        self.idle_checkpoints = self.idle_checkpoints.saturating_sub(1);
+        self.submitted_bytes = 0;
+        self.has_cleared = false;
+        self.last_began = SystemClock.now().mono;
+    }
+
+    fn is_due(&self, engine: &Engine, deferred: &Batch) -> bool {
+        let reserve = &engine.reserve;
+        if self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes {
+            return true;
+        }
+
+        // An operator may be waiting for the disk space.
+        let is_urgent = self.has_cleared || reserve.fullness() != Fullness::Normal;
+        let idle_after = engine.idle_after;
+        let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_IDLE_PERIODS };
+        let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
+        has_changes && SystemClock.now().mono.since(self.last_began) >= interval
+    }
 }
 
 impl DiskBackend {
@@ -72,21 +113,18 @@ impl DiskBackend {
     ) -> Result<(Self, bool), StorageError> {
         let (directory, clean) = Directory::open(path, owner)?;
         let engine = Arc::new(Engine::new(directory, options, Arc::new(wake)));
-        let writer = Writer::start(engine.clone(), notifier)?;
+        let threads = StorageThreads::start(engine.clone(), notifier)?;
         let tables = engine.published.lock().take().expect("the recovery publishes the tables");
 
         let backend = DiskBackend {
             engine,
-            writer,
-            last: None,
+            threads,
+            last_batch: None,
             recent: Batch::default(),
-            submitted_bytes: 0,
             checkpointing: Vec::new(),
             tables,
-            checkpoints: 0,
-            last_checkpoint: SystemClock.now().mono,
-            idle_checkpoints: 0,
-            has_cleared: false,
+            checkpoints_begun: 0,
+            schedule: CheckpointSchedule::new(),
         };
         Ok((backend, clean))
     }
@@ -94,22 +132,22 @@ impl DiskBackend {
     /// The changes in memory, newest first.
     fn layers(&self) -> impl DoubleEndedIterator<Item = &Batch> + Clone {
         let checkpointing = self.checkpointing.iter().map(|batch| &**batch);
-        self.last.as_deref().into_iter().chain([&self.recent]).chain(checkpointing)
+        self.last_batch.as_deref().into_iter().chain([&self.recent]).chain(checkpointing)
     }
 
     /// Takes the newest tables, and drops the changes that they hold. Returns whether no checkpoint is running.
-    fn follow_tables(&mut self) -> bool {
+    fn adopt_published_tables(&mut self) -> bool {
         // Read the counter first. A checkpoint publishes its tables before it counts.
-        let is_finished = self.engine.checkpoints.load(Ordering::Acquire) == self.checkpoints;
+        let is_finished = self.engine.checkpoints_finished.load(Ordering::Acquire) == self.checkpoints_begun;
 
         // Another thread frees the old values, because that would block the event loop.
         let published = self.engine.published.lock().take();
         if let Some(tables) = published {
             let old_tables = std::mem::replace(&mut self.tables, tables);
-            self.writer.send(Job::Free(Box::new(old_tables)));
+            self.threads.send(Job::Free(Box::new(old_tables)));
         }
         if is_finished && !self.checkpointing.is_empty() {
-            self.writer.send(Job::Free(Box::new(std::mem::take(&mut self.checkpointing))));
+            self.threads.send(Job::Free(Box::new(std::mem::take(&mut self.checkpointing))));
         }
         is_finished
     }
@@ -117,52 +155,31 @@ impl DiskBackend {
 
 impl Backend for DiskBackend {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
-        if let Some(last) = self.last.replace(batch.clone()) {
-            self.recent.absorb(Arc::unwrap_or_clone(last));
+        if let Some(last_batch) = self.last_batch.replace(batch.clone()) {
+            self.recent.absorb(Arc::unwrap_or_clone(last_batch));
         }
 
-        self.submitted_bytes += batch.footprint();
-        self.has_cleared |= batch.clears().any(|(space, _)| space == Space::State);
-        if self.has_cleared || batch.bytes_in(Space::State) + batch.bytes_in(Space::Log) > 0 {
-            self.idle_checkpoints = IDLE_CHECKPOINTS;
-        }
-
-        self.writer.send(Job::Write { id, batch, sync });
+        self.schedule.record_batch(&batch);
+        self.threads.send(Job::Write { id, batch, sync });
     }
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
-        let is_finished = self.follow_tables();
-        if !is_finished {
-            return false;
-        }
-
-        let reserve = &self.engine.reserve;
-        if self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes {
-            return true;
-        }
-
-        // An operator may be waiting for the disk space.
-        let is_urgent = self.has_cleared || reserve.fullness() != Fullness::Normal;
-        let idle_after = self.engine.idle_after;
-        let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_INTERVAL };
-        let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
-        has_changes && SystemClock.now().mono.since(self.last_checkpoint) >= interval
+        // The store asks regularly, so this is also where the backend picks up the results of maintenance.
+        let is_finished = self.adopt_published_tables();
+        is_finished && self.schedule.is_due(&self.engine, deferred)
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        // The changes stay readable in `checkpointing`, newest first, until the tables have them.
         let recent = Arc::new(std::mem::take(&mut self.recent));
         let mut changes = vec![deferred];
-        changes.extend(self.last.take());
+        changes.extend(self.last_batch.take());
         changes.push(recent);
         self.checkpointing.splice(..0, changes.iter().cloned());
 
-        self.checkpoints += 1;
-        self.idle_checkpoints = self.idle_checkpoints.saturating_sub(1);
-        self.submitted_bytes = 0;
-        self.has_cleared = false;
-        self.last_checkpoint = SystemClock.now().mono;
-
-        self.writer.send(Job::Checkpoint(changes));
+        self.checkpoints_begun += 1;
+        self.schedule.record_checkpoint();
+        self.threads.send(Job::Checkpoint(changes));
     }
 
     fn forget(&mut self, space: Space, range: &KeyRange) {
@@ -221,7 +238,7 @@ impl Backend for DiskBackend {
     }
 
     fn close(mut self: Box<Self>) -> Result<(), StorageError> {
-        self.writer.close()
+        self.threads.close()
     }
 }
 

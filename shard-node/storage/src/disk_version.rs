@@ -10,7 +10,7 @@ use super::batch::Batch;
 use super::changes::group_of;
 use super::error::StorageError;
 use super::reader::Reader;
-use super::record::{seal, unseal};
+use super::record::{decode_record, encode_record};
 use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
@@ -20,8 +20,8 @@ use fulcrum_types::{GroupId, KeyRange};
 /// Key of the disk version record. It is shorter than the 8-byte group id that starts every group's keys, so the node
 /// never deletes it as a leftover of a removed group. It sorts after all group records, because group ids begin with
 /// zero bytes.
-const KEY: &[u8] = b"disk";
-/// Key of the record about the last dropped tail. It is chosen like [`KEY`].
+const VERSION_KEY: &[u8] = b"disk";
+/// Key of the record about the last dropped tail. It is chosen like [`VERSION_KEY`].
 pub(super) const TAIL_KEY: &[u8] = b"tail";
 
 /// Returns the version of this disk, or 0 before the first increment.
@@ -29,7 +29,7 @@ pub(super) const TAIL_KEY: &[u8] = b"tail";
 /// # Errors
 /// The disk cannot be read, or the record is damaged.
 pub fn disk_version(store: &Store) -> Result<u64, StorageError> {
-    read_number(store, KEY, "the disk version record")
+    read_number(store, VERSION_KEY, "the disk version record")
 }
 
 /// Returns the id of the last recovery that dropped a tail of the journal, or 0 if none did.
@@ -42,14 +42,14 @@ pub fn dropped_tail(store: &Store) -> Result<u64, StorageError> {
 
 /// Adds the record of a dropped tail to `changes`. `id` must differ from the ids of earlier recoveries.
 pub(super) fn note_dropped_tail(changes: &mut Batch, id: u64) {
-    changes.set(Space::Meta, Bytes::from_static(TAIL_KEY), Some(seal(&id.max(1))));
+    changes.set(Space::Meta, Bytes::from_static(TAIL_KEY), Some(encode_record(&id.max(1))));
 }
 
 fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageError> {
     let Some(record) = store.get(Space::Meta, key)? else {
         return Ok(0);
     };
-    unseal(&record).map_err(|malformed| StorageError::Io {
+    decode_record(&record).map_err(|malformed| StorageError::Io {
         path: name.to_owned(),
         reason: format!("{name} is damaged: {malformed}"),
     })
@@ -57,18 +57,19 @@ fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageErro
 
 /// Stages a new version.
 pub fn put_disk_version(store: &mut Store, version: u64) {
-    store.put(Space::Meta, Bytes::from_static(KEY), seal(&version));
+    store.put(Space::Meta, Bytes::from_static(VERSION_KEY), encode_record(&version));
 }
 
-/// Whether a report of damage with this group concerns one of the two records.
+/// Whether a report of damage concerns one of the two records. Such a report takes the first 8 bytes of a table's keys
+/// as its group id, although these records belong to no group.
 pub fn is_node_record(group: GroupId) -> bool {
-    [KEY, TAIL_KEY].map(group_of).contains(&group.0)
+    [VERSION_KEY, TAIL_KEY].map(group_of).contains(&group.0)
 }
 
-/// Stages both records, and removes their old tables.
-pub fn replace_node_records(store: &mut Store, version: u64, dropped_tail: u64) {
-    for (key, number) in [(KEY, version), (TAIL_KEY, dropped_tail)] {
+/// Stages both records, and removes their old tables. `recovery_id` is what [`dropped_tail`] then returns.
+pub fn replace_node_records(store: &mut Store, version: u64, recovery_id: u64) {
+    for (key, number) in [(VERSION_KEY, version), (TAIL_KEY, recovery_id)] {
         store.clear(Space::Meta, KeyRange::new(Bytes::from_static(key), successor(key)));
-        store.put(Space::Meta, Bytes::from_static(key), seal(&number));
+        store.put(Space::Meta, Bytes::from_static(key), encode_record(&number));
     }
 }

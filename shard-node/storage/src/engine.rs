@@ -20,9 +20,9 @@ use std::time::Duration;
 
 const MIB: u64 = 1024 * 1024;
 /// Interval at which a thread checks whether a slower thread has caught up.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_EVERY: Duration = Duration::from_millis(2);
 /// Interval at which a thread repeats a write that has found no space.
-const RETRY_FULL: Duration = Duration::from_millis(200);
+const RETRY_FULL_EVERY: Duration = Duration::from_millis(200);
 
 /// Memory limits of the disk backend, and when it frees disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,19 +52,23 @@ impl Default for DiskOptions {
 /// The shared state of an open data directory.
 pub(super) struct Engine {
     pub(super) files: Arc<TableFiles>,
+    /// The threads that load blocks for the event loop.
     pub(super) pool: Arc<Pool>,
     pub(super) reserve: Reserve,
+    /// See [`DiskOptions::idle_after`].
     pub(super) idle_after: Duration,
     pub(super) is_temporary: bool,
-    /// The tables of the manifest, unless the event loop has taken them.
+    /// Passes the newest tables from the maintenance thread to the event loop, which takes them out.
     pub(super) published: Mutex<Option<Tables>>,
     /// The pins that the manifest should list.
     pub(super) pins: Mutex<BTreeMap<PinId, Pin>>,
     /// Number of checkpoints that were finished since the start. Their tables are published.
-    pub(super) checkpoints: AtomicU64,
+    pub(super) checkpoints_finished: AtomicU64,
     /// Size of the table files that were written since the start.
     pub(super) written_bytes: AtomicU64,
+    /// Whether checkpoints run at full speed.
     pub(super) checkpoint_urgency: Urgency,
+    /// Whether merges run at full speed.
     pub(super) merge_urgency: Urgency,
     /// The node is stopping, so no write may wait for disk space.
     pub(super) is_stopping: AtomicBool,
@@ -82,7 +86,7 @@ impl Engine {
             is_temporary: options.is_temporary,
             published: Mutex::default(),
             pins: Mutex::default(),
-            checkpoints: AtomicU64::default(),
+            checkpoints_finished: AtomicU64::default(),
             written_bytes: AtomicU64::default(),
             checkpoint_urgency: Urgency::default(),
             merge_urgency: Urgency::default(),
@@ -124,7 +128,10 @@ impl Engine {
 
     /// Repeats `write` while it finds no space on the disk.
     #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
-    pub(super) fn with_space(&self, mut write: impl FnMut() -> Result<(), StorageError>) -> Result<(), StorageError> {
+    pub(super) fn retry_while_full(
+        &self,
+        mut write: impl FnMut() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         let mut has_released = false;
         loop {
             match write() {
@@ -132,21 +139,21 @@ impl Engine {
                 other => return other,
             }
 
-            // The first retry needs no pause, because the ballast makes room.
+            // The first retry needs no pause, because deleting the ballast file makes room.
             if has_released {
-                std::thread::sleep(RETRY_FULL);
+                std::thread::sleep(RETRY_FULL_EVERY);
             }
             self.reserve.release_ballast();
             has_released = true;
         }
     }
 
-    /// Waits until this many checkpoints are finished, or the storage has failed.
+    /// Waits until this many checkpoints are finished, or the storage has failed. They run at full speed meanwhile.
     #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     pub(super) fn await_checkpoints(&self, count: u64) {
-        while self.checkpoints.load(Ordering::Acquire) < count && self.health().is_ok() {
+        while self.checkpoints_finished.load(Ordering::Acquire) < count && self.health().is_ok() {
             self.checkpoint_urgency.raise();
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_EVERY);
         }
     }
 }

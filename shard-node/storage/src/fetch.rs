@@ -8,6 +8,12 @@
 //! block is damaged or too large for the cache.
 //!
 //! The running attempt is a property of the thread, so that it covers the store and all snapshots.
+//!
+//! ```text
+//! event loop:  attempt, misses a block --> serves other requests --> attempt, finds the block
+//!                        |                                            ^
+//! pool:                  +--> loads the block into the cache --wake---+
+//! ```
 
 use super::tables::FileOffset;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -27,9 +33,9 @@ const THREADS_MAX: usize = 32;
 /// The pool has one thread for this many bytes of the block cache.
 const CACHE_PER_THREAD: u64 = 512 * 1024;
 /// A new thread replaces one that has read this many bytes. The allocator keeps freed memory for each thread.
-const THREAD_BYTES: usize = 1024 * 1024;
+const THREAD_READ_BYTES_MAX: usize = 1024 * 1024;
 /// A thread of the pool ends after this time without work.
-const IDLE: Duration = Duration::from_secs(5);
+const THREAD_IDLE_MAX: Duration = Duration::from_secs(5);
 
 thread_local! {
     /// The fetch whose attempt runs on this thread.
@@ -52,14 +58,14 @@ struct Misses {
     /// The blocks that the running attempt has missed.
     latest: Vec<FileOffset>,
     /// Number of reads that have not ended.
-    reading: Arc<AtomicUsize>,
+    pending_reads: Arc<AtomicUsize>,
 }
 
 impl Fetch {
     /// Whether the pool still reads for the last attempt.
     #[must_use]
     pub fn is_pending(&self) -> bool {
-        self.misses.as_ref().is_some_and(|misses| misses.reading.load(Ordering::Acquire) > 0)
+        self.misses.as_ref().is_some_and(|misses| misses.pending_reads.load(Ordering::Acquire) > 0)
     }
 
     /// Runs `read`. Returns `None` if it has missed a block, whatever its result.
@@ -77,7 +83,8 @@ impl Fetch {
         }
     }
 
-    /// Begins an attempt on this thread.
+    /// Begins an attempt on this thread. The state of the fetch moves to the thread until [`Fetch::end`]. Attempts
+    /// cannot nest. [`Fetch::attempt`] pairs both calls.
     pub fn begin(&mut self) {
         RUNNING.set(Some(std::mem::take(self)));
     }
@@ -135,8 +142,8 @@ impl PendingRead {
             if misses.latest.len() > READS_PER_ATTEMPT {
                 return None;
             }
-            misses.reading.fetch_add(1, Ordering::Relaxed);
-            Some(Self(Arc::downgrade(&misses.reading)))
+            misses.pending_reads.fetch_add(1, Ordering::Relaxed);
+            Some(Self(Arc::downgrade(&misses.pending_reads)))
         })
     }
 
@@ -148,8 +155,8 @@ impl PendingRead {
 
 impl Drop for PendingRead {
     fn drop(&mut self) {
-        if let Some(reading) = self.0.upgrade() {
-            reading.fetch_sub(1, Ordering::Release);
+        if let Some(pending_reads) = self.0.upgrade() {
+            pending_reads.fetch_sub(1, Ordering::Release);
         }
     }
 }
@@ -213,7 +220,7 @@ impl Pool {
             MutexGuard::unlocked(&mut queue, || self.execute(job));
             queue.busy -= 1;
 
-            if READ_BYTES.get() >= THREAD_BYTES {
+            if READ_BYTES.get() >= THREAD_READ_BYTES_MAX {
                 let is_replaced = self.spawn().is_ok();
                 if is_replaced {
                     return;
@@ -223,10 +230,10 @@ impl Pool {
         queue.threads -= 1;
     }
 
-    /// Returns the next job, or `None` if none arrives within [`IDLE`].
+    /// Returns the next job, or `None` if none arrives within [`THREAD_IDLE_MAX`].
     fn await_job(&self, queue: &mut MutexGuard<'_, Queue>) -> Option<Job> {
         while queue.jobs.is_empty() {
-            let wait = self.has_jobs.wait_for(queue, IDLE);
+            let wait = self.has_jobs.wait_for(queue, THREAD_IDLE_MAX);
             if wait.timed_out() {
                 break;
             }
@@ -243,7 +250,7 @@ impl Pool {
         (self.wake)();
     }
 
-    /// Waits until all reads have ended. They keep the data directory locked.
+    /// Drops the queued reads, and waits until the running ones have ended. They keep the data directory locked.
     pub(super) fn drain(&self) {
         let mut queue = self.queue.lock();
         queue.jobs.clear();

@@ -6,6 +6,15 @@
 //!
 //! Short runs between live records are rarely worth a gap. A walk records them only after it has spent
 //! [`SCATTERED_WORK`] on dead records. The next walk over the same range then gets further with the same work.
+//!
+//! A record is *dead* if the walk gets no value for it. *Work* is the cost of reading records: see [`Record::work`]. A
+//! *boundary* lies between two keys, and is represented by the lowest key above it.
+//!
+//! ```text
+//! records:      a  x x x x x x x x  k      x is dead
+//! first walk:   reads all of them, and records the gaps [x x x x][x x x x]
+//! later walks:  read a and the first x, and seek to k
+//! ```
 
 use super::error::StorageError;
 use super::reader::{Record, RecordIter};
@@ -166,6 +175,8 @@ impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
         }
     }
 
+    /// Jumps over the gaps at a dead record, or adds the record to the current run. After a jump, `record` stands for
+    /// all skipped records, and gets their highest hidden version.
     fn pass_dead(&mut self, record: &mut Record) {
         self.dead_work += record.work();
         let direction = self.direction;

@@ -6,6 +6,9 @@
 //! Applied state is [deferred](Store::deferring). So is a compaction, because the effects of compacted entries exist
 //! only in that state. The applied index is written at once ([`GroupStore::note_applied`]). It tells a restarted
 //! replica that the entries up to that index were committed and are not an unacknowledged tail.
+//!
+//! A *generation* is a number in all state keys. A received snapshot is stored under the next generation, and one small
+//! write then makes it current. The *base* is the last log entry that a compaction or a snapshot has removed.
 
 use super::annotations;
 use super::applied::Applied;
@@ -16,7 +19,7 @@ use super::error::StorageError;
 use super::keys::{Generation, MetaField, generation_range, group_range, group_until, meta_key};
 use super::log::{LoadedLog, Log, LogBase};
 use super::reader::Reader;
-use super::record::{seal, unseal};
+use super::record::{decode_record, encode_record};
 use super::snapshot::Staging;
 use super::space::Space;
 use super::store::Store;
@@ -61,7 +64,7 @@ pub struct GroupStore {
     /// The snapshot that is being received.
     staging: Option<Staging>,
     /// Whether the next generation may hold a snapshot that a restart has interrupted.
-    has_leftovers: bool,
+    has_interrupted_snapshot: bool,
 }
 
 impl GroupStore {
@@ -94,6 +97,7 @@ impl GroupStore {
             return Err(corrupt(group, applied, "the applied state does not match the log"));
         }
 
+        // Records in the next generation belong to a snapshot that was never installed.
         let staged = generation_range(group, generation.next());
         let first_staged = store.range(Space::State, &staged.start, &staged.end).next();
         let kept_after = match log.first() {
@@ -109,7 +113,7 @@ impl GroupStore {
             log,
             hard_state: hard_state.clone(),
             staging: None,
-            has_leftovers: first_staged.is_some(),
+            has_interrupted_snapshot: first_staged.is_some(),
         };
         Ok(OpenedGroup { storage, hard_state, base, log: entries, evicted })
     }
@@ -172,7 +176,7 @@ impl GroupStore {
     /// Records the last applied index. The index is written with the next batch. The applied state itself may be
     /// written much later.
     pub fn note_applied(&self, store: &mut Store, through: Index) {
-        let record = seal(&through);
+        let record = encode_record(&through);
         store.put(Space::Meta, meta_key(self.group, MetaField::AppliedThrough), record);
     }
 
@@ -220,7 +224,7 @@ impl GroupStore {
 
     fn put_hard_state(&mut self, store: &mut Store, state: &HardState) {
         self.hard_state = Some(state.clone());
-        store.put(Space::Meta, meta_key(self.group, MetaField::HardState), seal(state));
+        store.put(Space::Meta, meta_key(self.group, MetaField::HardState), encode_record(state));
     }
 
     fn append(&mut self, store: &mut Store, entries: &[Entry]) {
@@ -262,20 +266,21 @@ impl GroupStore {
     fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase) {
         let group = self.group;
         store.clear(Space::Log, group_range(group));
+        // The records before the hard state are the annotations and the base of the log.
         store.clear(Space::Meta, group_until(group, meta_key(group, MetaField::HardState)));
         store.clear(Space::State, generation_range(group, self.generation));
 
         self.log = Log::empty(group, base.position.index);
         self.backlog = Backlog::new(base.position.index, base.position.index, &[]);
         self.generation = generation;
-        store.put(Space::Meta, meta_key(group, MetaField::Generation), seal(&generation.0));
+        store.put(Space::Meta, meta_key(group, MetaField::Generation), encode_record(&generation.0));
         self.set_base(store, base);
         self.note_applied(store, base.position.index);
     }
 
     fn set_base(&mut self, store: &mut Store, base: LogBase) {
         self.base = base;
-        store.put(Space::Meta, meta_key(self.group, MetaField::LogBase), seal(&base));
+        store.put(Space::Meta, meta_key(self.group, MetaField::LogBase), encode_record(&base));
     }
 
     /// Stores a part of an incoming snapshot next to the current state.
@@ -298,13 +303,13 @@ impl GroupStore {
     /// Whether parts of a snapshot are stored that is not installed.
     #[must_use]
     pub fn has_leftovers(&self) -> bool {
-        self.has_leftovers || self.staging.is_some()
+        self.has_interrupted_snapshot || self.staging.is_some()
     }
 
     /// Removes the parts of a snapshot that is not installed. Its transfer cannot continue afterwards.
     pub fn clear_leftovers(&mut self, store: &mut Store) {
         if self.has_leftovers() {
-            self.has_leftovers = false;
+            self.has_interrupted_snapshot = false;
             self.staging = None;
             store.clear(Space::State, generation_range(self.group, self.generation.next()));
             store.require(Durability::Written);
@@ -320,7 +325,7 @@ fn read_meta<T: DeserializeOwned>(store: &Store, group: GroupId, field: MetaFiel
     let Some(record) = store.get(Space::Meta, &meta_key(group, field))? else {
         return Ok(None);
     };
-    unseal(&record).map(Some).map_err(|reason| corrupt(group, Index::ZERO, reason))
+    decode_record(&record).map(Some).map_err(|reason| corrupt(group, Index::ZERO, reason))
 }
 
 fn corrupt(group: GroupId, index: Index, reason: impl ToString) -> StorageError {

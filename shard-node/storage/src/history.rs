@@ -26,7 +26,7 @@ impl GroupStore {
 
     /// Sets how many bytes of log to keep for watches, in addition to what replication needs. The limit is approximate.
     pub fn keep_for_watches(&mut self, bytes: usize) {
-        self.backlog.keep(bytes);
+        self.backlog.keep_for_watches(bytes);
     }
 
     /// Keeps the entries after this index for lagging peers. `None` releases them.

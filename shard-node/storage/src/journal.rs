@@ -10,6 +10,11 @@
 //! lower numbers and are ignored. An end marker follows the last frame of a file: a header with the number 0, which the
 //! next frame overwrites.
 //!
+//! ```text
+//! file:   | frame | frame | ... | end marker | zeros or old frames |
+//! frame:  | magic | number | last synced number | length | checksum of changes | checksum of header | changes |
+//! ```
+//!
 //! **Recovery.** Recovery starts at the first batch after the checkpoint, and reads as long as the frames are intact
 //! and their numbers have no gap. L is the number of the last batch read. S is the highest synced batch number in the
 //! [`Watermark`] file or in any header in the unread parts of the journal files.
@@ -48,7 +53,7 @@ const BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// A file keeps at least this many bytes when it is reused.
 const KEPT_BYTES: u64 = 1024 * 1024;
 /// The tag of a cleared range is this number plus its space.
-const CLEAR: u8 = 0x80;
+const CLEAR_TAG: u8 = 0x80;
 
 /// The files of the journal, and the position for the next batch.
 pub(super) struct Journal {
@@ -67,6 +72,7 @@ pub(super) struct Journal {
     tag: u64,
     /// The buffer in which each frame is built.
     frame: Vec<u8>,
+    /// The system call that syncs batches. See [`Journal::use_plain_fsync`].
     sync_file: fn(&File) -> io::Result<()>,
 }
 
@@ -116,8 +122,8 @@ impl Journal {
             return Err(directory.corrupt(&directory.file(FILES[newest_file]), reason));
         }
 
-        let is_whole = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
-        let has_dropped_tail = !is_whole(&first, &unread[0]) || !is_whole(&second, &unread[1]);
+        let ends_cleanly = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
+        let has_dropped_tail = !ends_cleanly(&first, &unread[0]) || !ends_cleanly(&second, &unread[1]);
 
         // The files may be new.
         directory.sync().map_err(failed)?;
@@ -159,19 +165,7 @@ impl Journal {
 
     /// Passes a batch to the operating system. The call may be repeated if the disk was full.
     pub(super) fn append(&mut self, batch: &Batch) -> io::Result<()> {
-        // The header has the checksum of the changes, so it is filled in last.
-        self.frame.clear();
-        self.frame.shrink_to(BUFFER_BYTES);
-        self.frame.resize(HEADER_BYTES, 0);
-        encode(batch, &mut self.frame);
-        let (head, payload) = self.frame.split_at_mut(HEADER_BYTES);
-        let header = Header {
-            number: self.last + 1,
-            synced: self.synced.through(),
-            length: payload.len() as u64,
-            payload_checksum: checksum(self.tag, payload),
-        };
-        header.write(head, self.tag);
+        self.encode_frame(batch);
 
         // The same write adds the end marker, and the zeros by which the file grows.
         let JournalFile { file, length } = &mut self.files[self.active];
@@ -188,8 +182,25 @@ impl Journal {
         file.write_all_at(&self.frame, self.end)?;
         *length = (*length).max(self.end + self.frame.len() as u64);
         self.end = end;
-        self.last = header.number;
+        self.last += 1;
         Ok(())
+    }
+
+    /// Replaces the content of `frame` with the frame of the next batch.
+    fn encode_frame(&mut self, batch: &Batch) {
+        // The header has the checksum of the changes, so it is filled in last.
+        self.frame.clear();
+        self.frame.shrink_to(BUFFER_BYTES);
+        self.frame.resize(HEADER_BYTES, 0);
+        encode(batch, &mut self.frame);
+        let (head, payload) = self.frame.split_at_mut(HEADER_BYTES);
+        let header = Header {
+            number: self.last + 1,
+            synced: self.synced.through(),
+            length: payload.len() as u64,
+            payload_checksum: checksum(self.tag, payload),
+        };
+        header.write(head, self.tag);
     }
 
     /// Size of the frames that the next sync must write.
@@ -216,16 +227,16 @@ impl Journal {
     /// batches must already be in the tables.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.sync()?;
-        let enough = (2 * self.end).max(KEPT_BYTES).next_multiple_of(GROWTH_BYTES);
+        let needed_bytes = (2 * self.end).max(KEPT_BYTES).next_multiple_of(GROWTH_BYTES);
         self.active = 1 - self.active;
         self.end = 0;
         self.synced_end = 0;
 
         // Return disk space if the writes have slowed down.
         let JournalFile { file, length } = &mut self.files[self.active];
-        if *length > 2 * enough {
-            file.set_len(enough)?;
-            *length = enough;
+        if *length > 2 * needed_bytes {
+            file.set_len(needed_bytes)?;
+            *length = needed_bytes;
         }
         Ok(())
     }
@@ -233,7 +244,7 @@ impl Journal {
     /// Makes all batches and the watermark durable.
     pub(super) fn close(mut self) -> io::Result<()> {
         self.sync()?;
-        self.synced.settle(self.last)
+        self.synced.raise_durably(self.last)
     }
 }
 
@@ -321,7 +332,7 @@ fn headers_in(bytes: &[u8], tag: u64) -> impl Iterator<Item = Header> {
 /// The cleared ranges come first, each with its start and end.
 fn encode(batch: &Batch, frame: &mut Vec<u8>) {
     for (space, range) in batch.clears() {
-        frame.put_u8(CLEAR + space as u8);
+        frame.put_u8(CLEAR_TAG + space as u8);
         codec::put_bytes(frame, &range.start);
         codec::put_bytes(frame, &range.end);
     }
@@ -339,8 +350,8 @@ fn encode(batch: &Batch, frame: &mut Vec<u8>) {
 fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
     while !payload.is_empty() {
         let tag: u8 = codec::take(&mut payload)?;
-        let is_clear = tag >= CLEAR;
-        let space_number = if is_clear { tag - CLEAR } else { tag / 2 };
+        let is_clear = tag >= CLEAR_TAG;
+        let space_number = if is_clear { tag - CLEAR_TAG } else { tag / 2 };
         let space = *Space::ALL.get(usize::from(space_number)).ok_or(Malformed::Invalid)?;
         let key = codec::take_bytes(&mut payload)?;
 

@@ -1,4 +1,11 @@
 //! Keys of all records in the spaces. Numbers are big-endian, so that they sort in numeric order.
+//!
+//! | space | key |
+//! | --- | --- |
+//! | `Meta` | group (8 bytes), [`MetaField`] (1), and for an annotation its log index (8) |
+//! | `Log` | group (8), index of the first entry in the record (8) |
+//! | `State` | group (8), [`Generation`] (4), [`StateKind`] (1), key within the kind |
+//! | `Certificates` | group (8), epoch (8), record number (8) |
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::range::after_prefix;

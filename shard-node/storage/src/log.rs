@@ -5,11 +5,19 @@
 //!
 //! A run ends where the next one begins. A truncation therefore writes an empty run, and need not read the run that it
 //! cuts. Compacting inside a run keeps the whole run. Readers skip the entries at or before the log's base.
+//!
+//! For example, after appending the entries 1 to 3 and 4 to 6, and truncating from 6:
+//!
+//! ```text
+//! key 1: [1, 2, 3]    key 4: [4, 5, 6]    key 6: []
+//! ```
+//!
+//! Entry 6 is still stored, but the run with key 6 hides it. The next append replaces that empty run.
 
 use super::error::StorageError;
 use super::keys::{GROUP_BYTES, group_range, group_until, log_key};
 use super::reader::Reader;
-use super::record::{seal, unseal};
+use super::record::{decode_record, encode_record};
 use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
@@ -131,7 +139,7 @@ impl Log {
 
     /// Stages the last run. It replaces an empty run with the same key.
     fn put_run(&mut self, store: &mut Store, first: Index, run: &[Entry]) {
-        store.put(Space::Log, log_key(self.group, first), seal(run));
+        store.put(Space::Log, log_key(self.group, first), encode_record(run));
         if self.runs.back() != Some(&first) {
             self.runs.push_back(first);
         }
@@ -170,7 +178,7 @@ impl Log {
         let mut expected = first;
         let runs = store.range(Space::Log, &start, &end).map(move |record| {
             let (_, record) = record?;
-            let mut run = unseal::<Vec<Entry>>(&record).map_err(|error| self.corrupt(expected, error))?;
+            let mut run = decode_record::<Vec<Entry>>(&record).map_err(|error| self.corrupt(expected, error))?;
 
             // A run can still hold entries that a truncation has replaced.
             let wanted = first..=last.min(self.end_of_run(expected));
@@ -230,7 +238,7 @@ impl LogLoader {
             return Err(self.log.corrupt(expected, "the entry is missing"));
         }
 
-        let run = unseal::<Vec<Entry>>(record).map_err(|error| self.log.corrupt(expected, error))?;
+        let run = decode_record::<Vec<Entry>>(record).map_err(|error| self.log.corrupt(expected, error))?;
         if run.first().is_some_and(|entry| entry.position.index != first) {
             return Err(self.log.corrupt(expected, "an entry is missing or out of order"));
         }

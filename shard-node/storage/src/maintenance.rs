@@ -5,6 +5,14 @@
 //!
 //! An edit writes about as much as a checkpoint. A merge of any size therefore needs little free space, and delays a
 //! checkpoint only briefly.
+//!
+//! The *manifest* is the file that lists all tables. A table file passes through three states:
+//!
+//! | state | meaning |
+//! | --- | --- |
+//! | listed | a tree or a pin in the manifest has a table in it |
+//! | obsolete | the manifest no longer lists it, but a snapshot or a running read may use it |
+//! | unused | nothing refers to it, and it waits for the deleter thread |
 
 mod checkpoint;
 mod garbage;
@@ -121,15 +129,16 @@ impl Maintenance {
             match job {
                 Ok(Job::Checkpoint { changes, through }) => {
                     // After a failure, the changes stay in memory, and the next batch reports the error.
-                    let result = engine.guard(|| engine.with_space(|| self.checkpoint(&changes, through)));
+                    let result = engine.guard(|| engine.retry_while_full(|| self.checkpoint(&changes, through)));
                     drop(changes);
                     if result.is_ok() {
-                        engine.checkpoints.fetch_add(1, Ordering::Release);
+                        engine.checkpoints_finished.fetch_add(1, Ordering::Release);
                     }
                 }
                 Ok(Job::Free(unused)) => drop(unused),
                 Err(RecvTimeoutError::Timeout) => {
-                    let has_more = engine.guard(|| self.tidy()).unwrap_or(false);
+                    // `guard` records an error, and the next batch reports it.
+                    let has_more = engine.guard(|| self.background_step()).unwrap_or(false);
                     if !has_more {
                         wait = engine.idle_after / TICKS_UNTIL_IDLE;
                     }
@@ -140,14 +149,15 @@ impl Maintenance {
     }
 
     /// Does one step of background work. Returns whether more may be due.
-    fn tidy(&mut self) -> Result<bool, StorageError> {
+    fn background_step(&mut self) -> Result<bool, StorageError> {
         self.store_pins()?;
         self.delete_obsolete();
-        self.engine.reserve.keep_ballast();
+        self.engine.reserve.restore_ballast();
         let now = SystemClock.now().mono;
         self.scrub.step(&self.engine, &self.manifest, now);
 
         match self.reclaim_space(now) {
+            // The failed edit has changed nothing, and a later step tries again.
             Err(StorageError::Full { .. }) => Ok(false),
             other => other,
         }
@@ -156,14 +166,14 @@ impl Maintenance {
     /// Takes one step of each kind of work that frees disk space. Returns whether more may be due.
     fn reclaim_space(&mut self, now: Mono) -> Result<bool, StorageError> {
         let has_rewritten = self.rewrite_files(now)?;
-        let has_more_to_sample = self.estimate_garbage(now)?;
-        let has_merged = self.merge()?;
+        let has_more_to_sample = self.begin_garbage_merges(now)?;
+        let has_merged = self.merge_step()?;
         Ok(has_rewritten || has_more_to_sample || has_merged)
     }
 
-    /// Passes the files that have lost their last reader to the deleter.
+    /// Passes the files that have lost their last reader to the deleter, and measures the free space.
     fn delete_obsolete(&mut self) {
-        for (number, _) in self.obsolete.extract_if(.., |(_, summary)| Arc::strong_count(&summary.users) == 1) {
+        for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
             // If the thread has ended, the next start deletes the file.
             let _ = self.deleter.send(UnusedFile { number, unused_since: SystemClock.now().mono });
         }
@@ -219,7 +229,7 @@ impl Maintenance {
             files.directory.sync_tables().map_err(failed)?;
             self.engine.written_bytes.fetch_add(summary.bytes, Ordering::Relaxed);
             manifest.files.insert(number, summary);
-            files.add(number, file);
+            files.keep_open(number, file);
         }
 
         manifest.store(&files.directory)?;

@@ -3,6 +3,12 @@
 //! The disk outlives the backends opened on it, as a real disk outlives processes. Batches complete on a call to
 //! [`MemoryDisk::complete`], or at once on a disk from [`MemoryDisk::immediate`]. A crash rolls back unsynced batches.
 //! The caller chooses how many of them survive, so tests can try every prefix that the guarantees allow.
+//!
+//! | a batch is | it is kept in | after a crash |
+//! | --- | --- | --- |
+//! | submitted | `queue` | it may survive |
+//! | written | `spaces`, with the old values in `undo_log` | it may survive |
+//! | synced | `spaces` only | it survives |
 
 use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
@@ -37,7 +43,7 @@ pub struct MemoryDisk {
 struct Disk {
     spaces: [Arc<Map>; Space::ALL.len()],
     /// Previous values of everything written since the last sync, oldest batch first.
-    undo: Vec<Vec<Undo>>,
+    undo_log: Vec<Vec<Undo>>,
     queue: VecDeque<QueuedBatch>,
     /// Whether batches complete without waiting in `queue`.
     immediate: bool,
@@ -114,7 +120,7 @@ impl MemoryDisk {
     pub fn complete(&self) -> Option<BatchDone> {
         let mut disk = self.lock();
         let submitted = disk.queue.pop_front()?;
-        Some(disk.perform(submitted))
+        Some(disk.complete_batch(submitted))
     }
 
     /// Simulates a power loss. Only the oldest `survivors` unsynced batches remain. Batches that still wait to be
@@ -124,11 +130,11 @@ impl MemoryDisk {
         while let Some(submitted) = disk.queue.pop_front() {
             disk.write(&submitted.batches);
         }
-        while disk.undo.len() > survivors {
+        while disk.undo_log.len() > survivors {
             disk.roll_back();
         }
 
-        disk.undo.clear();
+        disk.undo_log.clear();
         disk.incarnation += 1;
         disk.failure = None;
     }
@@ -137,15 +143,15 @@ impl MemoryDisk {
     #[must_use]
     pub fn unsynced(&self) -> usize {
         let disk = self.lock();
-        disk.undo.len() + disk.queue.len()
+        disk.undo_log.len() + disk.queue.len()
     }
 
     /// Returns a copy of the disk with only the data that is guaranteed to survive a crash now.
     #[must_use]
     pub fn survivor(&self) -> MemoryDisk {
         let disk = self.lock();
-        let mut copy = Disk { spaces: disk.spaces.clone(), undo: disk.undo.clone(), ..Disk::default() };
-        while !copy.undo.is_empty() {
+        let mut copy = Disk { spaces: disk.spaces.clone(), undo_log: disk.undo_log.clone(), ..Disk::default() };
+        while !copy.undo_log.is_empty() {
             copy.roll_back();
         }
         Self::from_disk(copy)
@@ -158,7 +164,7 @@ impl MemoryDisk {
         super::disk_version::note_dropped_tail(&mut record, id);
         let mut disk = self.lock();
         disk.write(&[Arc::new(record)]);
-        disk.undo.clear();
+        disk.undo_log.clear();
     }
 
     /// Makes every later batch fail with this error.
@@ -183,11 +189,12 @@ impl MemoryDisk {
         std::mem::take(&mut disk.blocking_reads)
     }
 
-    /// Makes a key of a group's state unreadable until it is cleared. Reports that if a scrub `has_found` it.
-    pub fn damage(&self, group: GroupId, key: Bytes, has_found: bool) {
+    /// Makes a key of a group's state unreadable until it is cleared. With `is_reported`, [`Backend::take_damage`] also
+    /// returns the damage, as if a scrub had found it.
+    pub fn damage(&self, group: GroupId, key: Bytes, is_reported: bool) {
         let mut disk = self.lock();
         disk.unreadable.push(key);
-        if has_found {
+        if is_reported {
             disk.unreported.push(unreadable(group));
         }
     }
@@ -232,13 +239,13 @@ impl Default for MemoryDisk {
 }
 
 impl Disk {
-    fn perform(&mut self, submitted: QueuedBatch) -> BatchDone {
+    fn complete_batch(&mut self, submitted: QueuedBatch) -> BatchDone {
         let result = match self.failure.clone() {
             Some(error) => Err(error),
             None => {
                 self.write(&submitted.batches);
                 if submitted.sync {
-                    self.undo.clear();
+                    self.undo_log.clear();
                 }
                 Ok(())
             }
@@ -268,10 +275,10 @@ impl Disk {
                 undo.push(Undo { space, key, old });
             }
         }
-        self.undo.push(undo);
+        self.undo_log.push(undo);
     }
 
-    /// Fails if a read that begins at `key` needs a held or damaged record.
+    /// Fails if a read that begins at `key` needs a held or damaged record. Records a held read as pending or blocking.
     fn check_read(&mut self, space: Space, key: &[u8]) -> Result<(), StorageError> {
         if space != Space::State {
             return Ok(());
@@ -293,7 +300,7 @@ impl Disk {
 
     /// Undoes the newest unsynced batch.
     fn roll_back(&mut self) {
-        for Undo { space, key, old } in self.undo.pop().unwrap_or_default().into_iter().rev() {
+        for Undo { space, key, old } in self.undo_log.pop().unwrap_or_default().into_iter().rev() {
             let map = Arc::make_mut(&mut self.spaces[space as usize]);
             match old {
                 Some(value) => map.insert(key, value),
@@ -362,7 +369,7 @@ impl Backend for MemoryBackend {
             return;
         }
 
-        let done = disk.perform(submitted);
+        let done = disk.complete_batch(submitted);
         drop(disk);
         (self.notifier)(done);
     }
@@ -381,10 +388,10 @@ impl Backend for MemoryBackend {
         }
 
         // The batch is complete already. The deferred changes become as durable as it is.
-        let is_synced = disk.undo.is_empty();
+        let is_synced = disk.undo_log.is_empty();
         disk.write(&[deferred]);
         if is_synced {
-            disk.undo.clear();
+            disk.undo_log.clear();
         }
     }
 
@@ -412,7 +419,7 @@ impl Backend for MemoryBackend {
         while let Some(submitted) = disk.queue.pop_front() {
             disk.write(&submitted.batches);
         }
-        disk.undo.clear();
+        disk.undo_log.clear();
         disk.is_dirty = false;
         Ok(())
     }
@@ -436,18 +443,18 @@ impl Reader for MemorySnapshot {
 /// borrows the map.
 struct MapRange {
     map: Arc<Map>,
-    /// The keys after `piece`.
+    /// The keys after `buffered`.
     rest: KeyRange,
     direction: Direction,
-    piece: VecDeque<(Bytes, Bytes)>,
+    buffered: VecDeque<(Bytes, Bytes)>,
 }
 
 impl MapRange {
-    const PIECE: usize = 64;
+    const BUFFERED_MAX: usize = 64;
 
     fn new(map: Arc<Map>, start: &[u8], end: &[u8], direction: Direction) -> Self {
         let rest = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        MapRange { map, rest, direction, piece: VecDeque::new() }
+        MapRange { map, rest, direction, buffered: VecDeque::new() }
     }
 
     fn refill(&mut self) {
@@ -455,9 +462,10 @@ impl MapRange {
             return;
         }
         let range = self.map.range(bounds(&self.rest));
-        self.piece
-            .extend(self.direction.order(range).take(Self::PIECE).map(|(key, value)| (key.clone(), value.clone())));
-        if let Some((last, _)) = self.piece.back() {
+        self.buffered.extend(
+            self.direction.order(range).take(Self::BUFFERED_MAX).map(|(key, value)| (key.clone(), value.clone())),
+        );
+        if let Some((last, _)) = self.buffered.back() {
             self.rest = self.rest.rest(self.direction, self.direction.after(last));
         }
     }
@@ -467,9 +475,9 @@ impl Iterator for MapRange {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.piece.is_empty() {
+        if self.buffered.is_empty() {
             self.refill();
         }
-        self.piece.pop_front().map(|(key, value)| Ok(Record::new(key, Some(value))))
+        self.buffered.pop_front().map(|(key, value)| Ok(Record::new(key, Some(value))))
     }
 }

@@ -1,4 +1,7 @@
 //! The interface for reads, and the unit in which they count their work.
+//!
+//! A *walk* iterates over a key range, and also returns the deleted records that it passes. *Work* estimates the cost
+//! of a read: 1 for each record, plus 1 for each KiB. Callers add it up to bound their time on the event loop.
 
 use super::error::StorageError;
 use super::space::Space;

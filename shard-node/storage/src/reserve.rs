@@ -12,13 +12,13 @@ use std::path::PathBuf;
 
 const MIB: u64 = 1024 * 1024;
 /// The reserve holds this many checkpoints: both journal files, the changes in memory, and the output of a merge.
-const CHECKPOINTS: u64 = 8;
+const RESERVED_CHECKPOINTS: u64 = 8;
 /// The reserve is at most the size of the disk divided by this number.
-const DISK_SHARE: u64 = 8;
+const DISK_DIVISOR: u64 = 8;
 /// On a large disk, the reserve is at least this large. It covers the requests that were admitted before.
 const RESERVE_MIN: u64 = 256 * MIB;
 /// The disk has ample space while this many times the reserve is free.
-const AMPLE: u64 = 4;
+const AMPLE_FACTOR: u64 = 4;
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 const BALLAST_MAX: u64 = 8 * MIB;
 
@@ -34,10 +34,10 @@ pub(super) struct Reserve {
 impl Reserve {
     /// Chooses the reserve for checkpoints of at most `checkpoint_bytes`.
     pub(super) fn new(directory: &Directory, checkpoint_bytes: u64) -> Self {
-        let bytes_max = space(directory.path()).map_or(u64::MAX, |space| space.size / DISK_SHARE);
+        let bytes_max = space(directory.path()).map_or(u64::MAX, |space| space.size / DISK_DIVISOR);
         let reserve = Self {
-            checkpoint_bytes: checkpoint_bytes.min(bytes_max / CHECKPOINTS),
-            bytes: checkpoint_bytes.saturating_mul(CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
+            checkpoint_bytes: checkpoint_bytes.min(bytes_max / RESERVED_CHECKPOINTS),
+            bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
             directory: directory.path().to_owned(),
             fullness: Mutex::default(),
         };
@@ -52,7 +52,7 @@ impl Reserve {
 
     /// Whether the disk has so much room that unused files can wait.
     pub(super) fn is_ample(&self) -> bool {
-        space(&self.directory).is_none_or(|space| space.free / AMPLE >= self.bytes)
+        space(&self.directory).is_none_or(|space| space.free / AMPLE_FACTOR >= self.bytes)
     }
 
     /// Measures the free space. Logs when the disk becomes full, and when it has room again.
@@ -91,7 +91,7 @@ impl Reserve {
     }
 
     /// Creates the ballast file if it is missing and the disk has room. The node also works without it.
-    pub(super) fn keep_ballast(&self) {
+    pub(super) fn restore_ballast(&self) {
         #[cfg(any(target_os = "linux", target_os = "macos"))]
         if self.fullness() == Fullness::Normal
             && let Ok(file) = fs::File::create_new(self.ballast())

@@ -15,7 +15,7 @@ use super::fetch::Fetch;
 use super::keys::{Generation, STATE_PREFIX, StateKind, generation_range, state_key};
 use super::log::LogBase;
 use super::reader::{Reader, Record};
-use super::record::{seal_bytes, unseal_bytes};
+use super::record::{add_checksum, strip_checksum};
 use super::space::Space;
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -38,7 +38,7 @@ pub struct SnapshotSource {
     group: GroupId,
     generation: Generation,
     /// First key not sent yet. `None` once all are sent.
-    next: Option<Bytes>,
+    next_key: Option<Bytes>,
     /// Number of the next part.
     number: u64,
     /// Approximate size of a part.
@@ -54,7 +54,7 @@ impl SnapshotSource {
             snapshot: store.snapshot_of(group),
             group,
             generation,
-            next: Some(generation_range(group, generation).start),
+            next_key: Some(generation_range(group, generation).start),
             number: 0,
             part_bytes: SNAPSHOT_PART_BYTES,
             fetch: Fetch::default(),
@@ -76,7 +76,7 @@ impl SnapshotSource {
     /// Returns the next part, or `None` after the last one. The last part carries the snapshot's position. A part
     /// ends at the first record that is not in memory.
     pub fn next_part(&mut self) -> Result<Option<SnapshotChunk>, StorageError> {
-        let Some(start) = self.next.clone() else {
+        let Some(start) = self.next_key.clone() else {
             return Ok(None);
         };
 
@@ -90,20 +90,20 @@ impl SnapshotSource {
         });
         let applied = attempt.transpose()?;
 
-        if part.next_key != self.next {
+        if part.next_key != self.next_key {
             self.fetch.forget_earlier();
         }
-        self.next = part.next_key;
+        self.next_key = part.next_key;
         let number = self.number;
         self.number += 1;
 
         let last = match applied {
-            Some(Applied { position, time, .. }) if self.next.is_none() => {
+            Some(Applied { position, time, .. }) if self.next_key.is_none() => {
                 Some(SnapshotMeta { position, time, epoch_starts: Vec::new() })
             }
             _ => None,
         };
-        Ok(Some(SnapshotChunk { number, data: seal_bytes(&part.content), last }))
+        Ok(Some(SnapshotChunk { number, data: add_checksum(&part.content), last }))
     }
 }
 
@@ -164,13 +164,13 @@ pub(super) struct Staging {
     transfer: TransferId,
     generation: Generation,
     /// Number of the part that must arrive next.
-    next: u64,
-    complete: bool,
+    next_number: u64,
+    has_last_part: bool,
 }
 
 impl Staging {
     pub(super) fn new(transfer: TransferId, generation: Generation) -> Self {
-        Staging { transfer, generation, next: 0, complete: false }
+        Staging { transfer, generation, next_number: 0, has_last_part: false }
     }
 
     /// Stages the records of the next part. Ignores a part that has arrived before.
@@ -181,11 +181,14 @@ impl Staging {
         transfer: TransferId,
         chunk: &SnapshotChunk,
     ) -> Result<(), StorageError> {
-        if transfer == self.transfer && chunk.number < self.next {
+        if transfer == self.transfer && chunk.number < self.next_number {
             return Ok(());
         }
-        if transfer != self.transfer || chunk.number != self.next || self.complete {
-            return Err(bad_snapshot(group, format!("received part {} instead of part {}", chunk.number, self.next)));
+        if transfer != self.transfer || chunk.number != self.next_number || self.has_last_part {
+            return Err(bad_snapshot(
+                group,
+                format!("received part {} instead of part {}", chunk.number, self.next_number),
+            ));
         }
 
         let records =
@@ -196,8 +199,8 @@ impl Staging {
         // Write the part in this iteration of the event loop, because it is too large to stay in memory.
         store.require(Durability::Written);
 
-        self.next += 1;
-        self.complete = chunk.last.is_some();
+        self.next_number += 1;
+        self.has_last_part = chunk.last.is_some();
         Ok(())
     }
 
@@ -209,7 +212,7 @@ impl Staging {
         transfer: TransferId,
         base: LogBase,
     ) -> Result<Generation, StorageError> {
-        let Some(staging) = staging.filter(|staging| staging.transfer == transfer && staging.complete) else {
+        let Some(staging) = staging.filter(|staging| staging.transfer == transfer && staging.has_last_part) else {
             return Err(bad_snapshot(group, "parts are missing".into()));
         };
 
@@ -232,7 +235,7 @@ struct PartRecord {
 }
 
 fn parse(part: &Bytes) -> Result<Vec<PartRecord>, Malformed> {
-    let mut rest = unseal_bytes(part)?;
+    let mut rest = strip_checksum(part)?;
     let mut records = Vec::new();
     while !rest.is_empty() {
         let kind = StateKind::from_tag(codec::take(&mut rest)?).ok_or(Malformed::Invalid)?;

@@ -1,4 +1,19 @@
 //! The store of a node: the deferred changes, the open batch and the batch in flight, on top of a backend.
+//!
+//! A read checks these layers from the top:
+//!
+//! | layer | holds | moves on |
+//! | --- | --- | --- |
+//! | deferred | changes that a restart can rebuild from the log | with the next checkpoint |
+//! | open batch | all other new changes | in [`Store::close_iteration`] |
+//! | in flight | what the backend is writing | in [`Store::persisted`] |
+//! | backend | everything older | |
+//!
+//! To write durably, stage changes with [`Store::put`], call [`Store::require`], and wait until the backend reports the
+//! batch that `require` has returned.
+//!
+//! Reads have two side effects. They add their cost to a counter of *work*, which lets callers bound their time on the
+//! event loop. They also remember long ranges of deleted or hidden records as [`Gaps`], which later walks skip.
 
 use super::backend::{Backend, BatchId, Durability};
 use super::batch::Batch;
@@ -48,19 +63,19 @@ pub struct Store {
     open_durability: Durability,
     in_flight: Option<BatchInFlight>,
     /// Something was written without a sync since the last sync.
-    unsynced: bool,
+    has_unsynced_writes: bool,
     /// Number of records added to loss certificates since the store was opened.
     certificate_writes: u64,
 
     /// Ranges of the state that hold only deleted records.
-    deleted: RefCell<Gaps>,
+    deleted_gaps: RefCell<Gaps>,
     /// Ranges of the state that hold no record which [`Store::visible`] returns.
-    hidden: RefCell<Gaps>,
+    hidden_gaps: RefCell<Gaps>,
 
     /// See [`Store::take_work`].
     work: Cell<usize>,
     /// The buffer of [`Store::put_encoded`].
-    record: Vec<u8>,
+    encode_buffer: Vec<u8>,
     /// `None` until a test calls [`Store::take_accesses`].
     accesses: RefCell<Option<Vec<(Bytes, bool)>>>,
 }
@@ -77,12 +92,12 @@ impl Store {
             open_id: BatchId(1),
             open_durability: Durability::Lazy,
             in_flight: None,
-            unsynced: false,
+            has_unsynced_writes: false,
             certificate_writes: 0,
-            deleted: RefCell::default(),
-            hidden: RefCell::default(),
+            deleted_gaps: RefCell::default(),
+            hidden_gaps: RefCell::default(),
             work: Cell::default(),
-            record: Vec::new(),
+            encode_buffer: Vec::new(),
             accesses: RefCell::default(),
         }
     }
@@ -99,7 +114,7 @@ impl Store {
     }
 
     /// Returns the batch for a change of this key.
-    fn target(&mut self, space: Space, key: &[u8]) -> &mut Batch {
+    fn batch_for_change(&mut self, space: Space, key: &[u8]) -> &mut Batch {
         self.note_access(key, AccessKind::Write);
         debug_assert!(
             self.is_deferring || self.deferred.change(space, key).is_none(),
@@ -127,13 +142,13 @@ impl Store {
     /// Sets a value. Reads see it at once. It becomes durable with the batch that [`Store::require`] returns.
     pub fn put(&mut self, space: Space, key: Bytes, value: Bytes) {
         self.before_put(space, &key, &value);
-        self.target(space, &key).set(space, key, Some(value));
+        self.batch_for_change(space, &key).set(space, key, Some(value));
     }
 
     /// Like [`Store::put`], for a record of the state. `encode` appends the value to a buffer, so a small record needs
     /// no allocation. Returns the value.
     pub fn put_encoded(&mut self, prefix: StatePrefix, suffix: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
-        let mut record = std::mem::take(&mut self.record);
+        let mut record = std::mem::take(&mut self.encode_buffer);
         record.clear();
         record.extend_from_slice(&prefix);
         record.extend_from_slice(suffix);
@@ -142,16 +157,17 @@ impl Store {
 
         let (key, value) = record.split_at(key_length);
         self.before_put(Space::State, key, value);
-        self.target(Space::State, key).set_copy(Space::State, key, value);
-        self.record = record;
-        &self.record[key_length..]
+        self.batch_for_change(Space::State, key).set_copy(Space::State, key, value);
+        self.encode_buffer = record;
+        &self.encode_buffer[key_length..]
     }
 
+    /// Counts the work of a put, and removes the gaps that contain its key.
     fn before_put(&mut self, space: Space, key: &[u8], value: &[u8]) {
         self.add_work(1 + value.len() / BYTES_PER_WORK);
         if space == Space::State {
-            self.deleted.get_mut().invalidate(key);
-            self.hidden.get_mut().invalidate(key);
+            self.deleted_gaps.get_mut().invalidate(key);
+            self.hidden_gaps.get_mut().invalidate(key);
         }
     }
 
@@ -172,13 +188,13 @@ impl Store {
             record
         };
 
-        Box::new(Walk::new(&self.hidden, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {
-            let records = self.all_records(Space::State, &rest.start, &rest.end, direction);
+        Box::new(Walk::new(&self.hidden_gaps, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {
+            let records = self.walk_all_records(Space::State, &rest.start, &rest.end, direction);
             Box::new(records.map(move |record| record.map(hide)))
         }))
     }
 
-    fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+    fn walk_all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         self.note_access(&start[..start.len().min(super::STATE_PREFIX)], AccessKind::Read);
         let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
         self.add_work(SEEK_WORK);
@@ -205,13 +221,13 @@ impl Store {
             "`put_new` was called for a key that has a value"
         );
         self.before_put(space, &key, &value);
-        self.target(space, &key).set_new(space, key, value);
+        self.batch_for_change(space, &key).set_new(space, key, value);
     }
 
     /// Removes a key.
     pub fn delete(&mut self, space: Space, key: Bytes) {
         self.add_work(1);
-        self.target(space, &key).set(space, key, None);
+        self.batch_for_change(space, &key).set(space, key, None);
     }
 
     /// Removes all keys of a range within one group. The cost does not depend on the records on disk.
@@ -221,7 +237,7 @@ impl Store {
             self.deferred.clear(space, range);
         } else {
             // The gaps would otherwise report the versions of cleared records.
-            self.hidden.take();
+            *self.hidden_gaps.get_mut() = Gaps::default();
             self.deferred.forget(space, &range);
             self.open.clear(space, range);
         }
@@ -269,7 +285,7 @@ impl Store {
         let batch = Arc::new(std::mem::take(&mut self.open));
         self.open_id = BatchId(id.0 + 1);
         self.open_durability = Durability::Lazy;
-        self.unsynced = !sync;
+        self.has_unsynced_writes = !sync;
 
         self.in_flight = Some(BatchInFlight { id, batch: batch.clone(), deferred: deferred.clone() });
         self.backend.submit(id, batch, sync);
@@ -282,8 +298,8 @@ impl Store {
     /// Writes the open batch with the given durability. Also syncs earlier writes, if `durability` requires it. Returns
     /// the batch to wait for, or `None` if nothing is left to do.
     pub fn flush(&mut self, durability: Durability) -> Option<BatchId> {
-        let resync = durability == Durability::Synced && self.unsynced;
-        if self.open.is_empty() && !resync {
+        let must_sync_earlier_writes = durability == Durability::Synced && self.has_unsynced_writes;
+        if self.open.is_empty() && !must_sync_earlier_writes {
             return self.in_flight.as_ref().map(|in_flight| in_flight.id);
         }
         let id = self.require(durability);
@@ -390,11 +406,11 @@ impl Reader for Store {
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         if space != Space::State {
-            return self.all_records(space, start, end, direction);
+            return self.walk_all_records(space, start, end, direction);
         }
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        let seek = move |rest: &KeyRange| self.all_records(space, &rest.start, &rest.end, direction);
-        Box::new(Walk::new(&self.deleted, range, direction, seek))
+        let seek = move |rest: &KeyRange| self.walk_all_records(space, &rest.start, &rest.end, direction);
+        Box::new(Walk::new(&self.deleted_gaps, range, direction, seek))
     }
 }
 

@@ -5,6 +5,9 @@
 //! does not depend on the number of groups. The [`Manifest`] lists the tables of all trees.
 //!
 //! Clearing a key range narrows or drops tables, and writes no tombstones.
+//!
+//! The event loop reads through [`Tables`]. A read that would wait for the disk can fail with
+//! [`StorageError::NotInMemory`]. A [`Pool`] of threads then repeats it, which fills the block cache for the retry.
 
 mod block;
 mod file;
@@ -18,7 +21,7 @@ pub(super) use file::{FileOffset, FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::Manifest;
 pub(super) use table::{Table, TableWriter};
-pub(super) use tree::{Run, Tree, merged};
+pub(super) use tree::{Run, Tree, walk_runs};
 
 use super::changes::group_of;
 use super::error::StorageError;
@@ -32,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use table::Lookup;
 
 /// After a miss, the pool reads twice as far ahead as the walk has come, within these limits in bytes.
 const READ_AHEAD_BYTES: RangeInclusive<usize> = 8 * 1024..=1024 * 1024;
@@ -95,7 +99,7 @@ impl Tables {
 
     /// Returns the records of one tree. If the walk misses a block, the pool loads the blocks from there on.
     fn walk_tree<'a>(&'a self, tree: &'a Arc<Tree>, range: KeyRange, direction: Direction) -> RecordIter<'a> {
-        let mut records = merged(&tree.runs, &self.files, &range, direction, Access::Request);
+        let mut records = walk_runs(tree.runs(), &self.files, &range, direction, Access::Request);
         let mut last_key: Option<Bytes> = None;
         let mut bytes = 0;
 
@@ -126,7 +130,7 @@ impl Tables {
         let mut bytes_left = bytes.clamp(*READ_AHEAD_BYTES.start(), *READ_AHEAD_BYTES.end());
 
         self.pool.fetch(move || {
-            for record in merged(&tree.runs, &files, &range, direction, Access::Fetch).map_while(Result::ok) {
+            for record in walk_runs(tree.runs(), &files, &range, direction, Access::Fetch).map_while(Result::ok) {
                 bytes_left = bytes_left.saturating_sub(record.read_bytes());
                 if bytes_left == 0 {
                     return;
@@ -142,15 +146,19 @@ impl Reader for Tables {
             return Ok(None);
         };
 
-        let found = tree::find(&tree.runs, &self.files, key, Access::Request);
+        let found = tree::find(tree.runs(), &self.files, key, Access::Request);
         if let Err(StorageError::NotInMemory) = found {
             // The same lookup in the pool loads the blocks for the next attempt.
             let tree = tree.clone();
             let files = self.files.clone();
             let key = key.to_vec();
-            self.pool.fetch(move || drop(tree::find(&tree.runs, &files, &key, Access::Fetch)));
+            self.pool.fetch(move || drop(tree::find(tree.runs(), &files, &key, Access::Fetch)));
         }
-        Ok(found?.flatten())
+
+        match found? {
+            Lookup::Value(value) => Ok(Some(value)),
+            Lookup::Tombstone | Lookup::Absent => Ok(None),
+        }
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {

@@ -60,7 +60,7 @@ impl Watermark {
     }
 
     /// Like [`Watermark::raise`], but syncs the file.
-    pub(super) fn settle(&mut self, number: u64) -> io::Result<()> {
+    pub(super) fn raise_durably(&mut self, number: u64) -> io::Result<()> {
         self.raise(number)?;
         self.file.sync_data()
     }

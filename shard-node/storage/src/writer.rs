@@ -1,4 +1,12 @@
-//! Recovers a data directory, and runs the thread that appends batches to the journal.
+//! Starts and stops the storage threads, and implements the one that appends batches to the journal.
+//!
+//! ```text
+//! event loop --Job--> journal writer --checkpoints--> maintenance --unused files--> deleter
+//! ```
+//!
+//! The journal is the write-ahead log. A *checkpoint* moves its changes into the sorted tables, so that its files can
+//! be reused. Checkpoints pass through the journal writer, which orders them among the batches. Checkpoints and merges
+//! run slowly, to leave the CPU to requests, until a thread raises their *urgency*.
 //!
 //! After a failure of any storage thread, every later batch fails with the same error. Only a write that has found no
 //! space is retried.
@@ -21,20 +29,17 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
 /// A checkpoint runs at full speed once later batches fill the journal to its limit divided by this number.
-const URGENT_SHARE: u64 = 8;
+const URGENT_DIVISOR: u64 = 8;
 /// The thread measures the free space after this many bytes.
-const MEASURE_BYTES: u64 = 256 * 1024;
+const MEASURE_EVERY_BYTES: u64 = 256 * 1024;
 /// The thread syncs after this many bytes, even if no batch requires it. A small write would otherwise wait until the
 /// disk has taken megabytes of a snapshot.
 const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Work for the journal's thread. The queue stays short, because a store has at most one batch in flight.
 pub(super) enum Job {
-    Write {
-        id: BatchId,
-        batch: Arc<Batch>,
-        sync: bool,
-    },
+    /// Appends a batch, and reports the result to the notifier.
+    Write { id: BatchId, batch: Arc<Batch>, sync: bool },
     /// Writes all changes since the previous checkpoint to the tables. They are ordered newest first.
     Checkpoint(Vec<Arc<Batch>>),
     /// See [`maintenance::Job::Free`].
@@ -43,19 +48,20 @@ pub(super) enum Job {
 
 /// Handle of the storage threads. Dropping it stops them without a clean close, as in a crash. The batch in flight may
 /// still become durable.
-pub(super) struct Writer {
+pub(super) struct StorageThreads {
     engine: Arc<Engine>,
-    threads: Option<Threads>,
+    /// `None` after the threads have stopped.
+    threads: Option<ThreadHandles>,
 }
 
-struct Threads {
+struct ThreadHandles {
     jobs: Sender<Job>,
     journal: JoinHandle<Journal>,
     maintenance: JoinHandle<()>,
     deleter: JoinHandle<()>,
 }
 
-impl Writer {
+impl StorageThreads {
     /// Recovers the store of a directory and starts its threads. Fails if synced data is missing.
     pub(super) fn start(engine: Arc<Engine>, notifier: Notifier) -> Result<Self, StorageError> {
         // The deleter starts first, because the recovery may need the space of the files that it replaces.
@@ -63,10 +69,10 @@ impl Writer {
         let deleter_engine = engine.clone();
         let deleter = spawn(&engine, "storage-deleter", move || deleter::run(&deleter_engine, &unused_inbox))?;
 
-        let (tables, journal) = match recover(&engine, unused) {
+        let (maintenance, journal) = match recover(&engine, unused) {
             Ok(recovered) => recovered,
-            // The thread keeps the directory locked until it ends.
             Err(error) => {
+                // The thread keeps the directory locked until it ends. Its result must not hide the error.
                 let _ = deleter.join();
                 return Err(error);
             }
@@ -74,13 +80,23 @@ impl Writer {
 
         let (jobs, inbox) = channel();
         let (maintenance_jobs, maintenance_inbox) = channel();
-        let appender =
-            JournalWriter { engine: engine.clone(), journal, bytes: 0, maintenance_jobs, checkpoints_begun: 0 };
-        let maintenance = spawn(&engine, "storage-tables", move || tables.run(&maintenance_inbox))?;
-        let journal = spawn(&engine, "storage-writer", move || appender.run(&inbox, &notifier))?;
-        Ok(Writer { engine, threads: Some(Threads { jobs, journal, maintenance, deleter }) })
+        let writer = JournalWriter {
+            engine: engine.clone(),
+            journal,
+            bytes_since_checkpoint: 0,
+            maintenance_jobs,
+            checkpoints_begun: 0,
+        };
+        let threads = ThreadHandles {
+            maintenance: spawn(&engine, "storage-tables", move || maintenance.run(&maintenance_inbox))?,
+            journal: spawn(&engine, "storage-writer", move || writer.run(&inbox, &notifier))?,
+            jobs,
+            deleter,
+        };
+        Ok(Self { engine, threads: Some(threads) })
     }
 
+    /// Queues a job for the journal writer.
     pub(super) fn send(&self, job: Job) {
         if let Some(threads) = &self.threads {
             // The send fails only if the journal thread has panicked. `DiskWatch` then reports the batch as overdue.
@@ -98,13 +114,15 @@ impl Writer {
         directory.mark_clean()
     }
 
-    /// Ends the threads in order. Each one ends when the one before it drops its channel.
+    /// Ends the threads in order. Each one ends when the one before it drops its channel. Returns the journal, unless
+    /// its thread has panicked or was stopped before.
     fn stop(&mut self) -> Option<Journal> {
         let threads = self.threads.take()?;
         self.engine.is_stopping.store(true, Ordering::Relaxed);
         drop(threads.jobs);
         let journal = threads.journal.join().ok();
 
+        // Finish the remaining work at full speed.
         self.engine.checkpoint_urgency.raise();
         self.engine.merge_urgency.raise();
         // Ignore the join result. If the thread panicked, `Engine::guard` has already recorded the panic.
@@ -115,7 +133,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for StorageThreads {
     fn drop(&mut self) {
         self.stop();
     }
@@ -134,6 +152,7 @@ fn spawn<T: Send + 'static>(
 fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Maintenance, Journal), StorageError> {
     let directory = engine.directory();
     if engine.reserve.fullness() == Fullness::Exhausted {
+        // The checkpoint below needs space. The ballast is a file that exists only to be deleted in such a case.
         engine.reserve.release_ballast();
     }
 
@@ -149,17 +168,17 @@ fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Mainten
     }
 
     let failed = |error| directory.io_error(error);
-    let mut tables = Maintenance::open(engine.clone(), manifest, deleter).map_err(failed)?;
+    let mut maintenance = Maintenance::open(engine.clone(), manifest, deleter).map_err(failed)?;
     // Sync the journal first. After a process crash, it can contain batches that have not reached the device yet.
     journal.sync_all().map_err(failed)?;
     engine.checkpoint_urgency.raise();
-    engine.guard(|| tables.checkpoint(&[Arc::new(changes)], journal.last()))?;
+    engine.guard(|| maintenance.checkpoint(&[Arc::new(changes)], journal.last()))?;
     journal.clear().map_err(failed)?;
 
     if engine.is_temporary && cfg!(target_vendor = "apple") {
         journal.use_plain_fsync();
     }
-    Ok((tables, journal))
+    Ok((maintenance, journal))
 }
 
 /// The state of the thread that appends to the journal.
@@ -167,13 +186,14 @@ struct JournalWriter {
     engine: Arc<Engine>,
     journal: Journal,
     /// [`Batch::footprint`] of the batches since the last checkpoint began.
-    bytes: u64,
+    bytes_since_checkpoint: u64,
     maintenance_jobs: Sender<maintenance::Job>,
     /// Number of checkpoints that this thread has begun.
     checkpoints_begun: u64,
 }
 
 impl JournalWriter {
+    /// Runs jobs until the channel closes. Returns the journal, so that the caller can close it cleanly.
     fn run(mut self, inbox: &Receiver<Job>, notifier: &Notifier) -> Journal {
         for job in inbox {
             match job {
@@ -185,29 +205,21 @@ impl JournalWriter {
                     notifier(done);
                 }
                 Job::Checkpoint(changes) => self.begin_checkpoint(changes),
-                Job::Free(unused) => self.send(maintenance::Job::Free(unused)),
+                Job::Free(unused) => self.send_to_maintenance(maintenance::Job::Free(unused)),
             }
         }
         self.journal
     }
 
+    /// Appends a batch, and syncs the journal if `sync` is set or too many bytes are unsynced.
     fn write(&mut self, id: BatchId, batch: &Batch, sync: bool) -> BatchDone {
         let start = SystemClock.now().mono;
-        let bytes_before = self.bytes;
+        let bytes_before = self.bytes_since_checkpoint;
+        self.apply_backpressure(batch);
+
         let Self { engine, journal, .. } = self;
-
-        // The journal must not outgrow the checkpoints. Hurry a running one, and at the limit wait for it.
-        let bytes_max = 2 * engine.reserve.checkpoint_bytes;
-        if bytes_before >= bytes_max {
-            engine.await_checkpoints(self.checkpoints_begun);
-        }
-        self.bytes += batch.footprint();
-        if self.bytes >= bytes_max / URGENT_SHARE {
-            engine.checkpoint_urgency.raise();
-        }
-
         let failed = |error| engine.directory().io_error(error);
-        let mut result = engine.guard(|| engine.with_space(|| journal.append(batch).map_err(failed)));
+        let mut result = engine.guard(|| engine.retry_while_full(|| journal.append(batch).map_err(failed)));
         let written = SystemClock.now().mono;
 
         let must_sync = sync || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
@@ -217,12 +229,29 @@ impl JournalWriter {
             sync_time = Some(SystemClock.now().mono.since(written));
         }
 
-        if bytes_before / MEASURE_BYTES != self.bytes / MEASURE_BYTES {
+        let is_measurement_due =
+            bytes_before / MEASURE_EVERY_BYTES != self.bytes_since_checkpoint / MEASURE_EVERY_BYTES;
+        if is_measurement_due {
             engine.reserve.measure();
         }
         BatchDone { id, result, write: written.since(start), sync: sync_time }
     }
 
+    /// Counts a batch towards the size limit of the journal. At the limit, it first waits for the running checkpoint.
+    /// Well before the limit, it makes that checkpoint run at full speed.
+    fn apply_backpressure(&mut self, batch: &Batch) {
+        let bytes_max = 2 * self.engine.reserve.checkpoint_bytes;
+        if self.bytes_since_checkpoint >= bytes_max {
+            self.engine.await_checkpoints(self.checkpoints_begun);
+        }
+
+        self.bytes_since_checkpoint += batch.footprint();
+        if self.bytes_since_checkpoint >= bytes_max / URGENT_DIVISOR {
+            self.engine.checkpoint_urgency.raise();
+        }
+    }
+
+    /// Switches to the other journal file, and passes the changes of the old one to the maintenance thread.
     fn begin_checkpoint(&mut self, changes: Vec<Arc<Batch>>) {
         let Self { engine, journal, .. } = self;
         // The other journal file is free only after the previous checkpoint.
@@ -234,15 +263,15 @@ impl JournalWriter {
             return;
         }
 
-        self.bytes = 0;
+        self.bytes_since_checkpoint = 0;
         self.checkpoints_begun += 1;
         engine.checkpoint_urgency.clear();
-        // A running merge delays the checkpoint.
+        // The checkpoint cannot start before the running merge step ends, so hurry that step.
         engine.merge_urgency.raise();
-        self.send(maintenance::Job::Checkpoint { changes, through: self.journal.last() });
+        self.send_to_maintenance(maintenance::Job::Checkpoint { changes, through: self.journal.last() });
     }
 
-    fn send(&self, job: maintenance::Job) {
+    fn send_to_maintenance(&self, job: maintenance::Job) {
         // Ignore the result: the thread that receives the job outlives this thread.
         let _ = self.maintenance_jobs.send(job);
     }

@@ -1,4 +1,15 @@
 //! Compares the file of `fulcrum apply` with the cluster, and finds the changes that must be refused.
+//!
+//! The plan has one step for each declared keyspace, and prints one line per keyspace:
+//!
+//! | mark | meaning |
+//! | --- | --- |
+//! | `+` | The keyspace will be created. |
+//! | `~` | An **alter** will change its options, or a **scale** its number of groups. |
+//! | `=` | It has the declared options, or is already changing to them. |
+//! | `?` | The file does not name it. |
+//!
+//! The whole plan is refused if a step changes a fixed option, weakens durability, or exceeds the cluster's capacity.
 
 use super::file::Declaration;
 use crate::commands::keyspace::{options_of, state, summary, target_of, weakenings};
@@ -143,29 +154,14 @@ impl<'a> Step<'a> {
         let before = KeyspaceOptions { groups, ..target_of(keyspace).clone() };
         let altered = altered(&before, &declaration.alteration()).map_err(|error| error.to_string())?;
         let target = KeyspaceOptions { groups: declaration.spec.groups.unwrap_or(groups), ..altered };
-
-        // A declared option that still differs after the alter and the scale can never change.
-        if let Some(fixed) = differences(&target, &declaration.options).find(|fixed| declaration.sets(fixed.option)) {
-            let Change { option, from, to } = fixed;
-            return Err(format!(
-                "{option} cannot change from {from} to {to}; declare {from}, or copy the keys to a new keyspace with \
-                 `fulcrum export` and `fulcrum import`"
-            ));
-        }
-
-        // A return to the stated options cancels a change in progress. It weakens nothing that clients rely on.
-        let weaker = weakenings(&keyspace.options, &target);
-        if !weaker.is_empty() && !weakenings(&before, &target).is_empty() {
-            let weaker = weaker.join("; ");
-            let name = &keyspace.name;
-            return Err(format!("{weaker}; if you accept that, make the change with `fulcrum keyspace alter {name}`"));
-        }
+        check_fixed_options(declaration, &target)?;
+        check_durability(keyspace, &before, &target)?;
 
         let changes: Vec<Change> = differences(&before, &target).collect();
-        let is_busy = keyspace.becoming.is_some() || (keyspace.scaling.is_some() && declaration.sets("groups"));
+        let must_wait = keyspace.becoming.is_some() || (keyspace.scaling.is_some() && declaration.sets("groups"));
         let action = if !changes.is_empty() {
             Action::Change
-        } else if is_busy {
+        } else if must_wait {
             Action::Wait
         } else {
             Action::Keep
@@ -227,6 +223,30 @@ impl<'a> Step<'a> {
     }
 }
 
+/// Fails if a declared option differs from `target`, the result of the alter and the scale. It can never change.
+fn check_fixed_options(declaration: &Declaration, target: &KeyspaceOptions) -> Result<(), String> {
+    if let Some(fixed) = differences(target, &declaration.options).find(|fixed| declaration.sets(fixed.option)) {
+        let Change { option, from, to } = fixed;
+        return Err(format!(
+            "{option} cannot change from {from} to {to}; declare {from}, or copy the keys to a new keyspace with \
+             `fulcrum export` and `fulcrum import`"
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if `target` is less durable than both the current options and `before`, to which a change in progress leads.
+/// Cancelling such a change is allowed, because clients cannot rely on its guarantees yet.
+fn check_durability(keyspace: &KeyspaceInfo, before: &KeyspaceOptions, target: &KeyspaceOptions) -> Result<(), String> {
+    let weaker = weakenings(&keyspace.options, target);
+    if !weaker.is_empty() && !weakenings(before, target).is_empty() {
+        let weaker = weaker.join("; ");
+        let name = &keyspace.name;
+        return Err(format!("{weaker}; if you accept that, make the change with `fulcrum keyspace alter {name}`"));
+    }
+    Ok(())
+}
+
 /// Returns the number of groups after the scale in progress, if any. `None` while a cancelled scale is ending.
 pub(super) fn target_groups(keyspace: &KeyspaceInfo) -> Option<u32> {
     match keyspace.scaling {
@@ -238,6 +258,7 @@ pub(super) fn target_groups(keyspace: &KeyspaceInfo) -> Option<u32> {
 
 /// Returns the options that `fulcrum keyspace alter` would lead to, by the rules that the metadata store applies.
 fn altered(options: &KeyspaceOptions, spec: &KeyspaceSpec) -> Result<KeyspaceOptions, OptionsError> {
+    // Only the options affect the result. The other fields have arbitrary values.
     let mut keyspace = Keyspace {
         id: KeyspaceId::default(),
         name: String::new(),

@@ -2,6 +2,15 @@
 //!
 //! The restored keyspace can have different shard groups than the backup, so the comparison merges the records of the
 //! backup's groups. It keeps a part of one file per group and one scan page in memory.
+//!
+//! | backup | keyspace | counts as |
+//! | --- | --- | --- |
+//! | a value | the same value | `same` |
+//! | a value | another value | `changed`, or `newer` if a client wrote it while the restore was interrupted |
+//! | an unexpired value | nothing | `missing` |
+//! | nothing | a value | `extra` |
+//!
+//! In a leaderless keyspace, a key can have several concurrent values (siblings). Each is compared separately.
 
 use super::{SortKey, blocking, sort_key, sorted_pages};
 use crate::backup::KeyValueRecord;
@@ -65,53 +74,55 @@ impl Differences {
         )
     }
 
-    fn add_example(&mut self, key: &Bytes, what: &str) {
+    fn add_example(&mut self, key: &Bytes, difference: &str) {
         if self.examples.len() < LISTED_MAX {
-            self.examples.push(format!("'{}' {what}", key.escape_ascii()));
+            self.examples.push(format!("'{}' {difference}", key.escape_ascii()));
         }
     }
 
-    fn only_in_backup(&mut self, record: &KeyValueRecord, now_ms: u64) {
+    fn count_only_in_backup(&mut self, record: &KeyValueRecord, now_ms: u64) {
         if !record.has_expired(now_ms) {
             self.missing += 1;
             self.add_example(&record.key, "is missing");
         }
     }
 
-    fn only_in_keyspace(&mut self, key: &Bytes) {
+    fn count_only_in_keyspace(&mut self, key: &Bytes) {
         self.extra += 1;
         self.add_example(key, "is not in the backup");
     }
 
-    fn in_both(&mut self, record: &KeyValueRecord, found: &VersionedValue, continued: Option<Version>) {
+    fn count_in_both(&mut self, record: &KeyValueRecord, found: &VersionedValue, continued_from: Option<Version>) {
         let has_same_expiry = record.expires_at_ms == found.expires_at_ms;
         if record.value == found.value && has_same_expiry {
             self.same += 1;
             return;
         }
-        if continued.is_some_and(|start| found.version > start) {
+        if continued_from.is_some_and(|start| found.version > start) {
             self.newer += 1;
             return;
         }
 
         self.changed += 1;
-        let what = if has_same_expiry { "has another value" } else { "expires at another time" };
-        self.add_example(&record.key, what);
+        let difference = if has_same_expiry { "has another value" } else { "expires at another time" };
+        self.add_example(&record.key, difference);
     }
 }
 
 /// Compares a keyspace with its backup.
 ///
 /// The restore skips records that had expired when it began (`began_ms`). If the keyspace contains such a key, the key
-/// counts as not in the backup. `continued` is the start of a restore that was interrupted. Later values then count as
-/// newer. In a leaderless keyspace, all other values of a saved key do.
+/// counts as not in the backup.
+///
+/// `continued_from` is the version at which an interrupted restore first began. Values with a higher version count as
+/// newer. A leaderless keyspace has no versions; there, a missing sibling counts as newer if its key has other values.
 pub(super) async fn compare(
     directory: &Directory,
     entry: &KeyspaceEntry,
     client: &Client,
     keyspace: &Keyspace,
     began_ms: u64,
-    continued: Option<Version>,
+    continued_from: Option<Version>,
 ) -> Result<Differences, CliError> {
     let name = keyspace.name();
     let damaged = |why: String| CliError::file(format!("cannot compare '{name}' with its backup"), why);
@@ -138,17 +149,17 @@ pub(super) async fn compare(
             (Some(record), _) if order.is_lt() => {
                 // The other siblings of a key are next to the missing one.
                 let has_other_value = previous.iter().chain(&found).any(|row| row.key == record.key);
-                if continued.is_some() && has_other_value {
+                if continued_from.is_some() && has_other_value {
                     differences.newer += 1;
                 } else {
                     let now_ms = retry(|| client.time_ms()).await.map_err(unreadable)?;
-                    differences.only_in_backup(record, now_ms);
+                    differences.count_only_in_backup(record, now_ms);
                 }
             }
             (Some(record), Some(row)) if order.is_eq() && !record.has_expired(began_ms) => {
-                differences.in_both(record, &row.value, continued);
+                differences.count_in_both(record, &row.value, continued_from);
             }
-            (_, Some(row)) => differences.only_in_keyspace(&row.key),
+            (_, Some(row)) => differences.count_only_in_keyspace(&row.key),
             (_, None) => break,
         }
 

@@ -1,5 +1,8 @@
 //! `fulcrum backup create`: makes a consistent cut and writes it to a directory, one shard group after another.
 //!
+//! A **consistent cut** is a snapshot of all groups as of one moment. The command reserves the directory, makes the
+//! cut, copies its data, writes the manifest, and publishes the directory. `--verify` and `--keep` follow.
+//!
 //! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C arrives while the
 //! cut is being made. The cut can be lost early if all replicas of a group lose it. The command then starts again
 //! with a new cut, for up to `ATTEMPTS_MAX` attempts. Reading runs a few pages ahead of compression and writing.
@@ -7,6 +10,7 @@
 //! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
 mod copier;
+mod cut_guard;
 
 use super::{blocking, conclude, open, page_deadline, summary};
 use crate::args::BackupCreateArgs;
@@ -19,14 +23,14 @@ use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, span};
 use crate::stop_signals::StopSignals;
 use copier::CutCopier;
-use fulcrum_client::{Client, Cut, Error, KeyspaceInfo, RequestError, v1};
+use cut_guard::CutGuard;
+use fulcrum_client::{Client, Error, KeyspaceInfo, RequestError, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{CutId, ErrorAction, Mode, Now};
+use fulcrum_types::{ErrorAction, Mode, Now};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 /// Maximum number of backup attempts, including the first. Each attempt makes a new consistent cut.
@@ -36,10 +40,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(300);
 /// Range of the random jitter added to the pause between attempts. It is much longer than the time needed to make a
 /// cut.
 const PAUSE_SPREAD_MS: u64 = 2_000;
-/// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
-const RENEW_EVERY: Duration = Duration::from_secs(15);
-/// Pause after a failed renewal.
-const RENEW_RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
 /// the cut, then for the file writers to finish.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,6 +59,7 @@ const LEADERLESS_RECEIPT: &str = "not of one moment: each key was read from read
 
 /// Creates a backup.
 pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
+    // A trailing slash names a series: a directory in which each backup is named after its start time.
     let is_series = args.directory.as_os_str().as_encoded_bytes().ends_with(b"/");
     if args.keep.is_some() && !is_series {
         let failure = CliError::usage("cannot use --keep", "it applies only to backups that are named after the time");
@@ -90,6 +91,21 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
         }
     };
 
+    let text = result_text(args, &directory, &manifest, took, &removed);
+    let mut result = summary(&directory, &manifest, took);
+    result["verified"] = args.verify.into();
+    result["removed"] = removed.into();
+    context.show(result, text)
+}
+
+/// Describes a finished backup. `removed` names the old backups that `--keep` has removed.
+fn result_text(
+    args: &BackupCreateArgs,
+    directory: &Directory,
+    manifest: &Manifest,
+    took: Duration,
+    removed: &[String],
+) -> String {
     let mut text = format!(
         "{directory} contains {} from {}; the backup took {}\n",
         number_of(manifest.keys(), "key"),
@@ -100,11 +116,7 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
         text += "verified: the backup is complete and undamaged\n";
     }
     text.extend(removed.iter().map(|name| format!("removed the old backup {name}\n")));
-
-    let mut result = summary(&directory, &manifest, took);
-    result["verified"] = args.verify.into();
-    result["removed"] = removed.into();
-    context.show(result, text)
+    text
 }
 
 /// Writes a complete backup, or removes what it has written. `parent` is the series of the backup, if it has one.
@@ -193,7 +205,7 @@ async fn write_with_retries(
     let client = context.client().await?;
     let mut attempts = 1;
     let manifest = loop {
-        match attempt(context, &client, args, writer.directory(), begun_at_ms, background).await {
+        match copy_new_cut(context, &client, args, writer.directory(), begun_at_ms, background).await {
             Err(BackupError::Temporary(failure)) if attempts < ATTEMPTS_MAX => {
                 note(format!("{failure}\nrestarting the backup with a new cut"));
                 attempts += 1;
@@ -278,100 +290,8 @@ impl BackgroundTasks {
     }
 }
 
-/// Guard for a consistent cut that has been requested or made. Dropping the guard releases the cut.
-///
-/// The cut's id is chosen before the request. The cut can therefore be released even if the response never arrives.
-struct CutGuard {
-    client: Client,
-    name: CutId,
-    background: BackgroundTasks,
-    cut: Option<Cut>,
-    renewal: Option<JoinHandle<()>>,
-    /// Whether the cluster may have a cut that must be released.
-    needs_release: bool,
-}
-
-impl CutGuard {
-    fn new(client: &Client, background: &BackgroundTasks) -> Self {
-        CutGuard {
-            client: client.clone(),
-            name: CutId(random_u64()),
-            background: background.clone(),
-            cut: None,
-            renewal: None,
-            needs_release: false,
-        }
-    }
-
-    /// Requests the cut and starts to renew it.
-    async fn begin(&mut self, keyspaces: &[String]) -> Result<&Cut, BackupError> {
-        self.needs_release = true;
-        match self.client.cut_as(self.name, keyspaces).await {
-            Ok(cut) => {
-                self.renewal = Some(tokio::spawn(renew_forever(cut.clone())));
-                Ok(self.cut.insert(cut))
-            }
-            Err(error) => {
-                self.needs_release = !error.nothing_applied();
-                Err(cut_error(&error))
-            }
-        }
-    }
-}
-
-/// Renews the cut forever. If no renewal arrives within 60 s, reading the cut fails.
-async fn renew_forever(cut: Cut) {
-    loop {
-        tokio::time::sleep(RENEW_EVERY).await;
-        while let Err(error) = cut.keep().await {
-            note(format!(
-                "cannot renew {} on all nodes, retrying in {} s: {error}",
-                cut.name(),
-                RENEW_RETRY_PAUSE.as_secs()
-            ));
-            tokio::time::sleep(RENEW_RETRY_PAUSE).await;
-        }
-    }
-}
-
-impl Drop for CutGuard {
-    fn drop(&mut self) {
-        if let Some(renewal) = &self.renewal {
-            renewal.abort();
-        }
-        if !self.needs_release {
-            return;
-        }
-
-        let client = self.client.clone();
-        let name = self.name;
-        let cut = self.cut.take();
-        self.background.releases.spawn(async move {
-            let ended = match cut {
-                Some(cut) => cut.end().await,
-                None => client.end_cut(name).await,
-            };
-            if let Err(error) = ended {
-                note(format!("cannot release {name} ({error}); the nodes release it within 60 s"));
-            }
-        });
-    }
-}
-
-fn cut_error(error: &Error) -> BackupError {
-    let what = "cannot make a consistent cut";
-    match error.request_error() {
-        Some(RequestError::Unknown { reason }) => {
-            let why = format!("the response of the router was lost ({reason})");
-            let failure = CliError::new(Exit::Unreachable, "UNREACHABLE", what, why);
-            BackupError::Temporary(failure.remedy("check `fulcrum status`, and repeat the command"))
-        }
-        _ => BackupError::classify(what, error),
-    }
-}
-
 /// Makes a cut, and copies its keyspaces to `directory`. Returns the manifest, which is not written yet.
-async fn attempt(
+async fn copy_new_cut(
     context: &Context,
     client: &Client,
     args: &BackupCreateArgs,

@@ -1,4 +1,11 @@
 //! Decides what `fulcrum backup restore` does to each keyspace. Making the plan changes nothing.
+//!
+//! | the target keyspace | action |
+//! | --- | --- |
+//! | does not exist | create it with the saved options |
+//! | is empty | fill it |
+//! | holds an unfinished restore of this backup | continue after the stored position |
+//! | has other data | overwrite it, but only with `--over-existing` |
 
 use super::page_deadline;
 use super::progress::{Progress, ProgressStore};
@@ -49,7 +56,7 @@ pub(super) async fn make<'a>(
     manifest: &'a Manifest,
 ) -> Result<Vec<Target<'a>>, CliError> {
     let mut targets = Vec::new();
-    for (entry, name) in choose(manifest, args)? {
+    for (entry, name) in select_keyspaces(manifest, args)? {
         let existing = existing_options(&client.admin(), args, entry, &name).await?;
         let exists = existing.is_some();
         let options = match existing {
@@ -65,7 +72,8 @@ pub(super) async fn make<'a>(
         let keyspace = client.keyspace(&name).in_session(&Session::new()).at(level).within(page_deadline(context));
         let progress = ProgressStore::new(keyspace.clone(), LoadedValues::of(&options), manifest, entry);
 
-        let action = if exists { retry(|| examine(&keyspace, &progress)).await } else { Ok(Action::Create) };
+        let action =
+            if exists { retry(|| action_for_existing(&keyspace, &progress)).await } else { Ok(Action::Create) };
         let action = action.or_fail(format!("cannot read keyspace '{name}'"))?;
         let target = Target { entry, keyspace, options, progress, action };
         target.check_consent(args, manifest)?;
@@ -98,12 +106,13 @@ impl Target<'_> {
         json!({"name": name, "from": self.entry.name, "action": action, "keys": self.entry.keys})
     }
 
-    /// Without a tombstone, a key that was restored and then deleted looks like one that was never restored.
+    /// Warns if a continued restore can bring back deleted keys. It repeats the batches that were in flight, and
+    /// recognises a later delete only by its tombstone. That works only in ordered modes, until tombstones expire.
     fn warn_of_forgotten_deletes(&self) {
         let Action::Continue(Progress { start, was_in_flight: true, .. }) = self.action else { return };
         let retention_ms = self.options.tombstone_retention.as_millis() as u64;
-        let forgotten = Version::bound_at(SystemClock.now().wall_ms.saturating_sub(retention_ms));
-        if self.options.mode.is_ordered() && Version(start) > forgotten {
+        let tombstone_horizon = Version::bound_at(SystemClock.now().wall_ms.saturating_sub(retention_ms));
+        if self.options.mode.is_ordered() && Version(start) > tombstone_horizon {
             return;
         }
 
@@ -125,8 +134,8 @@ impl Target<'_> {
         admin.create_keyspace(name, spec).await.map(drop).or_fail(format!("cannot create keyspace '{name}'"))
     }
 
-    /// Data is overwritten only with `--over-existing`, and only if the command names its keyspace. A backup of one
-    /// keyspace names it too.
+    /// Data is overwritten only with `--over-existing`, and only if the command names its keyspace. The name may be
+    /// omitted if the backup has only one keyspace.
     fn check_consent(&self, args: &BackupRestoreArgs, manifest: &Manifest) -> Result<(), CliError> {
         let is_named = !selects_all(args) || manifest.keyspaces.len() == 1;
         if !matches!(self.action, Action::Overwrite) || (args.over_existing && is_named) {
@@ -147,7 +156,7 @@ impl Target<'_> {
 }
 
 /// Returns the action for a keyspace that exists.
-async fn examine(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, Error> {
+async fn action_for_existing(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, Error> {
     let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
     let has_data = rows.try_next().await?.is_some();
     Ok(action_for(progress.load().await?, has_data))
@@ -167,7 +176,10 @@ fn selects_all(args: &BackupRestoreArgs) -> bool {
 }
 
 /// Selects the keyspaces to restore, with their new names.
-fn choose<'a>(manifest: &'a Manifest, args: &BackupRestoreArgs) -> Result<Vec<(&'a KeyspaceEntry, String)>, CliError> {
+fn select_keyspaces<'a>(
+    manifest: &'a Manifest,
+    args: &BackupRestoreArgs,
+) -> Result<Vec<(&'a KeyspaceEntry, String)>, CliError> {
     let saved: Vec<&str> = manifest.keyspaces.iter().map(|entry| entry.name.as_str()).collect();
     for name in args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old)) {
         if !saved.contains(&name.as_str()) {

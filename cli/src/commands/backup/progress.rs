@@ -1,5 +1,8 @@
 //! Reads and writes the progress of a restore. `fulcrum_cluster::restore_progress` defines its keys.
 //!
+//! The progress consists of four numbers under reserved keys of the restored keyspace. `Source` identifies the backup,
+//! and the others are the fields of [`Progress`]. A repeated command reads them to continue an interrupted restore.
+//!
 //! The fields can lie in different groups. `Source` makes the others valid, so it is written last and removed first.
 
 use crate::backup::manifest::KeyspaceEntry;
@@ -10,10 +13,14 @@ use fulcrum_client::{Error, Keyspace};
 use fulcrum_cluster::restore_progress::Field;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// The value of `Source` while the other fields are not valid yet.
+const NO_SOURCE: u64 = 0;
+
 /// How far the restore of one keyspace has come. See [`Field`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
-    /// Later writes stay. It is a version in an ordered keyspace, and a time in milliseconds in a leaderless one.
+    /// When the restore began: a version in an ordered keyspace, and a time in milliseconds in a leaderless one. The
+    /// restore does not overwrite what clients have written since.
     pub(super) start: u64,
     /// Number of records that are done, in the order of [`order`].
     pub(super) position: u64,
@@ -35,7 +42,7 @@ pub(super) struct ProgressStore {
 
 impl ProgressStore {
     pub(super) fn new(keyspace: Keyspace, values: LoadedValues, manifest: &Manifest, entry: &KeyspaceEntry) -> Self {
-        // 48 bits, so that the increments of a counter cannot overflow.
+        // A keyspace of counters stores the hash by an increment. Keep only 48 bits, so that it cannot overflow.
         let source = xxh3_64(format!("{} {} {}", manifest.cut, entry.id, order::VERSION).as_bytes()) >> 16;
         Self { keyspace, values, source }
     }
@@ -46,7 +53,7 @@ impl ProgressStore {
         let mut numbers = Vec::new();
         for item in found.items {
             let values = item.map_err(Error::Request)?.values;
-            // Among siblings, the lowest position is safe.
+            // A leaderless key can have several values. The lowest position is safe, because it only repeats records.
             numbers.push(values.iter().filter_map(|sibling| parse_number(&sibling.value)).min());
         }
 
@@ -59,7 +66,7 @@ impl ProgressStore {
 
     /// Records a new restore in place of any other.
     pub(super) async fn begin(&self, start: u64) -> Result<Progress, Error> {
-        self.set(&[(Field::Source, 0)]).await?;
+        self.set(&[(Field::Source, NO_SOURCE)]).await?;
         self.set(&[(Field::Start, start), (Field::Position, 0), (Field::InFlight, 0)]).await?;
         self.set(&[(Field::Source, self.source)]).await?;
         Ok(Progress { start, ..Progress::default() })
@@ -86,6 +93,7 @@ impl ProgressStore {
         }
     }
 
+    /// Deletes the progress of a finished restore.
     pub(super) async fn remove(&self) -> Result<(), Error> {
         for field in Field::ALL {
             retry(|| self.keyspace.delete(field.key())).await?;

@@ -9,49 +9,38 @@
 //!
 //! Tokens come last, so that applications cannot use the cluster before its data is complete.
 
-use super::compare::{Differences, compare};
+mod records;
+mod report;
+
+use super::compare::compare;
 use super::plan::{self, Action, Target};
 use super::progress::Progress;
 use super::verify::check_backup;
 use super::{blocking, open, rejection, versions};
 use crate::args::BackupRestoreArgs;
-use crate::backup::manifest::GroupEntry;
 use crate::backup::storage::Directory;
-use crate::backup::{Backup, Manifest, order};
-use crate::context::{CommandResult, Context, note, print, show_plan};
+use crate::backup::{Backup, Manifest};
+use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
-use crate::outage::{OUTAGE, retry};
-use crate::render::{ProgressDisplay, count, number_of, rate, span, visible, words};
+use crate::loader::LoadResult;
+use crate::outage::retry;
+use crate::render::number_of;
 use crate::stop_signals::StopSignals;
 use fulcrum_client::{Admin, Client, Error, PlacementChange, v1};
-use fulcrum_cluster::restore_progress::Field;
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Version;
+use records::write_records;
+use report::{RestoreResult, fail_on_differences, print_result, print_summaries};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// How long an interrupted restore waits for its batches in flight.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
+/// The remedy for an incomplete restore.
 const CONTINUE: &str = "repeat the same command; it continues where it stopped, and keeps newer writes";
-
-/// Result of restoring one keyspace.
-struct RestoreResult {
-    name: String,
-    written: u64,
-    /// Number of records whose keys a client or an earlier attempt had written since the start of the restore.
-    kept: u64,
-    /// Number of records that were skipped because they had expired.
-    expired: u64,
-    took: Duration,
-    /// `None` with `--no-verify`.
-    differences: Option<Differences>,
-    matches_backup: bool,
-}
 
 /// What a restore shares with its handler of signals.
 #[derive(Default)]
@@ -60,6 +49,7 @@ struct Interruption {
     has_begun: Cell<bool>,
     /// Cancelled by the first signal.
     stop: CancellationToken,
+    /// The writes that may still end after a signal.
     writes: TaskTracker,
 }
 
@@ -77,7 +67,7 @@ impl Interruption {
     }
 
     /// Runs writes for which [`Self::wait`] waits. Never returns after a signal, because they may be incomplete.
-    async fn delay_for<T>(&self, writes: impl Future<Output = T>) -> T {
+    async fn shield<T>(&self, writes: impl Future<Output = T>) -> T {
         let written = self.writes.track_future(writes).await;
         if self.stop.is_cancelled() { std::future::pending().await } else { written }
     }
@@ -163,23 +153,24 @@ async fn restore_all(
 ) -> Result<Vec<RestoreResult>, CliError> {
     let mut failures = Vec::new();
     // Each further attempt would only wait for its deadline.
-    let is_cut_off = |failures: &[CliError]| failures.last().is_some_and(|last| last.exit == Exit::Unreachable);
+    let is_unreachable = |failures: &[CliError]| failures.last().is_some_and(|last| last.exit == Exit::Unreachable);
 
-    // All keyspaces begin now. After an interruption, the last one must keep newer writes too.
+    // Record the start in all keyspaces before writing to any. After an interruption, clients may write to a keyspace
+    // that the restore has not reached, and a continued restore must keep those writes too.
     let mut begun = Vec::new();
     for target in targets {
-        if is_cut_off(&failures) {
+        if is_unreachable(&failures) {
             break;
         }
-        match retry(|| begin(client, target)).await {
+        match retry(|| record_start(client, target)).await {
             Ok(progress) => begun.push((target, progress)),
-            Err(error) => failures.push(unfinished(target, &error)),
+            Err(error) => failures.push(incomplete_error(target, &error)),
         }
     }
 
     let mut restored = Vec::new();
     for (target, progress) in begun {
-        if is_cut_off(&failures) {
+        if is_unreachable(&failures) {
             break;
         }
         match restore_keyspace(args, directory, client, target, progress, interruption).await {
@@ -235,19 +226,20 @@ async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v
     admin.restore_tokens(saved.tokens.clone()).await.map_err(failed)
 }
 
-fn unfinished(target: &Target<'_>, error: &Error) -> CliError {
+fn incomplete_error(target: &Target<'_>, error: &Error) -> CliError {
     CliError::client(format!("the restore of keyspace '{}' is not complete", target.keyspace.name()), error)
         .remedy(CONTINUE)
 }
 
 /// Raises the versions of a keyspace, and records the start of its restore.
-async fn begin(client: &Client, target: &Target<'_>) -> Result<Progress, Error> {
+async fn record_start(client: &Client, target: &Target<'_>) -> Result<Progress, Error> {
     let start = match target.action {
         Action::Continue(progress) => return Ok(progress),
         _ if target.options.mode.is_ordered() => {
             let floor = versions::floor(target.entry, client.time_ms().await?);
             versions::raise(&target.keyspace, target.options.partitioning(), floor).await?.0
         }
+        // A leaderless keyspace has no versions, so its start is a time. An empty one has nothing to overwrite.
         Action::Overwrite => client.time_ms().await?,
         Action::Create | Action::Fill => 0,
     };
@@ -264,14 +256,15 @@ async fn restore_keyspace(
     interruption: &Interruption,
 ) -> Result<RestoreResult, CliError> {
     let began = SystemClock.now();
-    let now_ms = retry(|| client.time_ms()).await.map_err(|error| unfinished(target, &error))?;
-    // Either time can be ahead of the target's groups. They expire a value themselves if it is written needlessly.
+    let now_ms = retry(|| client.time_ms()).await.map_err(|error| incomplete_error(target, &error))?;
+    // Skip only records that have expired by both clocks, because either can be ahead. Writing an expired record is
+    // harmless: its group expires it.
     let expired_ms = now_ms.min(began.wall_ms);
 
     let writing = write_records(args, directory, target, progress, expired_ms, interruption.stop.clone());
-    let (LoadResult { written, kept, refused }, expired) = interruption.delay_for(writing).await?;
+    let (LoadResult { written, kept, refused }, expired) = interruption.shield(writing).await?;
     if let Some(first) = refused.first() {
-        return Err(unfinished(target, &first.error));
+        return Err(incomplete_error(target, &first.error));
     }
 
     let took = SystemClock.now().mono.since(began.mono);
@@ -285,169 +278,4 @@ async fn restore_keyspace(
     let differences = compare(directory, target.entry, client, &target.keyspace, expired_ms, continued).await?;
     let matches_backup = differences.agree(args.over_existing || target.is_continued());
     Ok(RestoreResult { differences: Some(differences), matches_backup, ..result })
-}
-
-/// Writes the records after `progress`. Also returns the number of those that had expired at `expired_ms`.
-async fn write_records(
-    args: &BackupRestoreArgs,
-    directory: &Directory,
-    target: &Target<'_>,
-    progress: Progress,
-    expired_ms: u64,
-    stop: CancellationToken,
-) -> Result<(LoadResult, u64), CliError> {
-    let name = target.keyspace.name();
-    let values = LoadedValues::of(&target.options);
-    let overwrite = if target.options.mode.is_ordered() {
-        Overwrite::UpToVersion(Version(progress.start))
-    } else {
-        Overwrite::BeforeTime(progress.start)
-    };
-    let parallel = usize::try_from(args.parallel).unwrap_or(1);
-    let options = LoadOptions { parallel, values, overwrite, keep_going: false, retry_for: OUTAGE };
-    target.progress.set(&[(Field::InFlight, 1)]).await.map_err(|error| unfinished(target, &error))?;
-
-    let (sender, source) = BatchSender::new(BatchSender::records_for(&target.options), values);
-    let directory = directory.clone();
-    let groups = target.entry.groups.clone();
-    let reading = blocking(move || read_records(&directory, &groups, progress.position, expired_ms, &stop, sender));
-
-    // Reading, loading and saving the position run concurrently. Each ends after the one before it.
-    let left = target.entry.keys.saturating_sub(progress.position);
-    let display = &ProgressDisplay::start(&format!("restore '{name}'"), Some(left));
-    let (position, positions) = watch::channel(progress.position);
-    let report = move |records, line: u64| {
-        display.add(records);
-        if line > *position.borrow() {
-            position.send_replace(line);
-        }
-    };
-    let (read, loaded, is_saved) =
-        tokio::join!(reading, load(&target.keyspace, source, options, report), save_positions(target, positions));
-    display.finish();
-
-    if is_saved && loaded.refused.is_empty() {
-        target.progress.set(&[(Field::InFlight, 0)]).await.map_err(|error| unfinished(target, &error))?;
-    }
-    read.map(|expired| (loaded, expired)).map_err(|why| {
-        let failure = CliError::file(format!("keyspace '{name}' is only partly restored"), why);
-        failure.remedy(format!("run `fulcrum backup verify`; if it succeeds, {CONTINUE}"))
-    })
-}
-
-/// Stores the newest position, until the loader has ended. Returns whether the last one is stored.
-async fn save_positions(target: &Target<'_>, mut positions: watch::Receiver<u64>) -> bool {
-    let mut is_saved = true;
-    while positions.changed().await.is_ok() {
-        let position = *positions.borrow_and_update();
-        is_saved = target.progress.set(&[(Field::Position, position)]).await.is_ok();
-        let loader_has_ended = positions.has_changed().is_err();
-        if !is_saved && loader_has_ended {
-            break;
-        }
-    }
-    is_saved
-}
-
-/// Sends the records after the first `done` ones to the loader, until it stops. Skips the records that had expired at
-/// `expired_ms`, and returns their number.
-fn read_records(
-    directory: &Directory,
-    groups: &[GroupEntry],
-    done: u64,
-    expired_ms: u64,
-    stop: &CancellationToken,
-    mut sender: BatchSender,
-) -> Result<u64, String> {
-    let mut expired = 0;
-    let read = order::read(directory, groups, done, |line, record| {
-        if stop.is_cancelled() {
-            return false;
-        }
-        if record.has_expired(expired_ms) {
-            expired += 1;
-            return true;
-        }
-        sender.send(NumberedRecord { line, record })
-    });
-
-    if read.is_err() || stop.is_cancelled() {
-        // The position must not end among the siblings of a key.
-        sender.abandon();
-    }
-    read.map(|()| expired)
-}
-
-fn print_result(
-    context: &Context,
-    restored: &[RestoreResult],
-    tokens: Option<&v1::RestoreTokensResponse>,
-) -> Result<(), CliError> {
-    if context.json() {
-        let as_json = |result: &RestoreResult| {
-            json!({
-                "name": result.name, "written": result.written, "over": result.expired,
-                "seconds": result.took.as_secs_f64(), "kept": result.kept, "verified": result.differences,
-            })
-        };
-        let keyspaces: Vec<Value> = restored.iter().map(as_json).collect();
-        let tokens = tokens.map(|tokens| json!({"restored": tokens.restored, "skipped": tokens.skipped}));
-        return context.print_json(&json!({"keyspaces": keyspaces, "tokens": tokens}));
-    }
-
-    print_summaries(restored)?;
-
-    let Some(tokens) = tokens else { return Ok(()) };
-    if !tokens.skipped.is_empty() {
-        let names = visible(words(&tokens.skipped).as_bytes());
-        note(format!(
-            "warning: these tokens are not restored, because they have expired or their names are taken: {names}"
-        ));
-    }
-    let names = if tokens.restored.is_empty() { "none".to_owned() } else { words(&tokens.restored) };
-    print(format!("restored the placement timeouts, and these tokens: {names}\n"))
-}
-
-/// Fails if a restored keyspace differs from its backup.
-fn fail_on_differences(restored: &[RestoreResult]) -> CommandResult {
-    let Some(first) = restored.iter().find(|result| !result.matches_backup) else {
-        return Ok(Exit::Ok);
-    };
-    if let Some(found) = &first.differences {
-        found.examples.iter().for_each(note);
-    }
-
-    let what = format!("keyspace '{}' is restored, but differs from the backup", first.name);
-    let failure = CliError::new(
-        Exit::Failed,
-        "DIFFERENT",
-        what,
-        "the differences are listed above; another client may be writing to the keyspace",
-    );
-    Err(failure
-        .remedy("if clients have made these changes, nothing is wrong; otherwise restore with --as or --over-existing"))
-}
-
-fn print_summaries(restored: &[RestoreResult]) -> Result<(), CliError> {
-    for result in restored {
-        let expired = match result.expired {
-            0 => String::new(),
-            expired => format!(", {} skipped because they had expired", count(expired)),
-        };
-        let speed = rate(result.written, result.took);
-        print(format!(
-            "restored '{}': {} in {} ({speed}/s){expired}\n",
-            result.name,
-            number_of(result.written, "key"),
-            span(result.took)
-        ))?;
-
-        if result.kept > 0 {
-            print(format!("  kept {} written since the restore began\n", number_of(result.kept, "key")))?;
-        }
-        if let Some(differences) = &result.differences {
-            print(format!("  {}\n", differences.summary()))?;
-        }
-    }
-    Ok(())
 }

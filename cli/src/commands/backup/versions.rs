@@ -2,6 +2,10 @@
 //!
 //! Clients use versions as fencing tokens, and the source may have issued more of them after the backup. A restore
 //! therefore starts above every version that the source can have reached by now.
+//!
+//! That version is the **floor**. It follows from the time, because a group issues less than one version per
+//! microsecond ([`Version::bound_at`]). A write with a **restore context** makes its group continue above the floor.
+//! One such write to each slot reaches all groups.
 
 use crate::backup::manifest::KeyspaceEntry;
 use bytes::Bytes;

@@ -25,6 +25,13 @@ const KILLED_BY_SIGNAL: i32 = 128;
 /// The bit of SIGHUP in the signal masks of `/proc`.
 const HANGUP_BIT: u64 = 1;
 
+/// Whether this process has children left.
+#[derive(PartialEq, Eq)]
+enum Children {
+    Running,
+    AllEnded,
+}
+
 /// A running command.
 pub(super) struct Child {
     pid: Pid,
@@ -38,7 +45,7 @@ impl Child {
     pub(super) fn start(words: &[OsString], variable: Option<(&str, String)>) -> Result<Self, CliError> {
         let (program, arguments) = words.split_first().ok_or_else(|| CliError::usage("cannot run", "no command"))?;
         let child_signals = unix::signal(SignalKind::child()).or_fail("cannot handle signals")?;
-        // Orphans then become children of this process, and remain its descendants.
+        // Orphans then become children of this process, and remain its descendants. The command can run without that.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
 
@@ -64,7 +71,7 @@ impl Child {
     pub(super) async fn end_all(&mut self, kill_deadline: impl Future<Output = ()>) {
         self.signal_all(Signal::TERM);
         tokio::pin!(kill_deadline);
-        while self.reap() {
+        while self.reap() == Children::Running {
             tokio::select! {
                 _ = self.child_signals.recv() => {}
                 () = &mut kill_deadline => break,
@@ -72,7 +79,7 @@ impl Child {
         }
 
         for _ in 0..KILL_ATTEMPTS {
-            if !self.reap() {
+            if self.reap() == Children::AllEnded {
                 return;
             }
             self.signal_all(Signal::KILL);
@@ -80,14 +87,15 @@ impl Child {
         }
     }
 
-    /// Collects the children that have ended. Returns whether any child is left.
-    fn reap(&mut self) -> bool {
+    /// Collects the children that have ended. Records the exit code if the command is among them.
+    fn reap(&mut self) -> Children {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.pid => self.code = Some(shell_exit_code(status)),
                 Ok(Some(_)) => {}
-                Ok(None) => return true,
-                Err(_) => return false,
+                Ok(None) => return Children::Running,
+                // `wait` fails if this process has no children.
+                Err(_) => return Children::AllEnded,
             }
         }
     }

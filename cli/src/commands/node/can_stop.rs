@@ -1,6 +1,11 @@
 //! `fulcrum node can-stop`: checks that stopping a node or a machine leaves no group with two missing replicas.
 //!
 //! The check reserves nothing. The caller must stop one node or machine at a time.
+//!
+//! A replica is **missing** if it is down, not in sync, silent or lagging. For example, a group has replicas on n1, n2
+//! and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
+//!
+//! Below, `stopping` lists the ids of the nodes to stop together. An empty list asks whether any one node can stop.
 
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
@@ -21,7 +26,7 @@ const SILENCE_MAX_MS: u64 = 5000;
 /// Checks one node, or all nodes of a machine together. Without either, checks each node.
 pub(super) async fn run(context: &Context, node: Option<NodeId>, machine: Option<&str>) -> CommandResult {
     let admin = context.admin().await?;
-    let answers = tokio::try_join!(admin.status(None), admin.list_keyspaces(), may_read_all(&admin));
+    let answers = tokio::try_join!(admin.status(None), admin.list_keyspaces(), check_may_read_all(&admin));
     let (status, keyspaces, ()) = answers.or_fail("cannot read the status of all keyspaces")?;
 
     let name = match (node, machine) {
@@ -86,16 +91,18 @@ fn warn_of_outages(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping:
     }
 }
 
-/// Fails if the token cannot read all keyspaces, because the status then omits groups. The router checks the right
-/// before it rejects the name.
-async fn may_read_all(admin: &Admin) -> Result<(), Error> {
+/// Fails if the token cannot read all keyspaces, because the status then omits groups.
+///
+/// The request names the keyspace `*`, which does not exist. The router checks the right first, so only a denial
+/// matters here.
+async fn check_may_read_all(admin: &Admin) -> Result<(), Error> {
     match admin.status(Some(Scope::ALL)).await {
         Err(error) if matches!(error.request_error(), Some(RequestError::Denied { .. })) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Such a keyspace can never spare a node. It causes only a warning, because waiting would not help.
+/// Whether requests fail with one replica down. That causes only a warning, because waiting would not help.
 fn needs_all_replicas(keyspace: &KeyspaceInfo) -> bool {
     let options = &keyspace.options;
     options.min_in_sync.max(options.write_quorum).max(options.read_quorum) >= options.replication_factor
@@ -109,6 +116,7 @@ struct Obstacles {
     nodes: Vec<u64>,
 }
 
+/// Finds the groups that would lose a serving replica while another one is missing.
 fn find_obstacles(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) -> Obstacles {
     let heartbeats_ms: BTreeMap<&str, u64> =
         keyspaces.iter().map(|keyspace| (keyspace.name.as_str(), millis(keyspace.options.timing.heartbeat))).collect();
@@ -154,11 +162,14 @@ fn additional_learners(status: &ClusterStatus) -> BTreeSet<(u64, u64)> {
     rebuilds.map(|rebuild| (rebuild.group, rebuild.node)).collect()
 }
 
-/// Voters and `leaderless` replicas stay in the in-sync set while they are down.
+/// Whether a replica is in sync and reachable. Voters and `leaderless` replicas stay in the in-sync set while they
+/// are down.
 fn is_live_member(group: &GroupStatus, replica: &ReplicaStatus) -> bool {
     replica.reachable && group.in_sync.contains(&replica.node)
 }
 
+/// Whether a replica is up to date, and therefore not missing.
+///
 /// An idle group has no lag. There, only the role or the silence reveals a voter that has stopped, has lost its data,
 /// or is partitioned from its peers.
 fn is_current(group: &GroupStatus, replica: &ReplicaStatus, silence_max_ms: u64) -> bool {

@@ -1,4 +1,8 @@
 //! `fulcrum txn resolve`: ends a transaction that stays in doubt. Asks for confirmation first.
+//!
+//! A transaction is **in doubt** in a group that has prepared it and does not know the decision. Its keys stay locked
+//! meanwhile. One participant, the **home group**, stores the decision. The command finds that group and asks it to
+//! decide. A decision that exists already stays.
 
 use super::{outcome_in_words, outcome_json};
 use crate::args::TxnResolveArgs;

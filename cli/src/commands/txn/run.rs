@@ -1,4 +1,7 @@
 //! `fulcrum txn run`: runs a script as one transaction.
+//!
+//! The whole script is parsed before anything is sent. The client library runs it again after a conflict, so the
+//! command prints only the reads of the last attempt.
 
 use crate::args::TxnRunArgs;
 use crate::context::{CommandResult, Context, note, print};

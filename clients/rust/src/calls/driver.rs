@@ -19,6 +19,8 @@ use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::RequestError;
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
@@ -45,11 +47,13 @@ pub(super) struct Driver<K: StreamKind> {
     in_flight: InFlightTable<BoxedCall<K>>,
     last_id: u64,
     expiry: ExpiryTimer,
+    /// How often the stream has broken or failed to open. A pipeline reads it to choose its router.
+    failures: Arc<AtomicU64>,
 }
 
 impl<K: StreamKind> Driver<K> {
     /// Starts a driver and returns its queue. The driver ends when the queue is dropped and all calls are complete.
-    pub(super) fn spawn(transport: Transport) -> mpsc::UnboundedSender<BoxedCall<K>> {
+    pub(super) fn spawn(transport: Transport, failures: Arc<AtomicU64>) -> mpsc::UnboundedSender<BoxedCall<K>> {
         let (sender, queue) = mpsc::unbounded_channel();
         let driver = Self {
             queue,
@@ -58,6 +62,7 @@ impl<K: StreamKind> Driver<K> {
             in_flight: InFlightTable::default(),
             last_id: 0,
             expiry: ExpiryTimer::new(),
+            failures,
         };
         tokio::spawn(driver.run(transport));
         sender
@@ -71,7 +76,7 @@ impl<K: StreamKind> Driver<K> {
             let responses = match self.open(&transport, outbound).await {
                 Ok(responses) => responses,
                 Err(failure) => {
-                    self.fail_waiting(&failure);
+                    self.on_stream_failure(&failure);
                     continue;
                 }
             };
@@ -81,7 +86,7 @@ impl<K: StreamKind> Driver<K> {
                 for (_, call) in self.in_flight.extract(|_, _| true) {
                     call.complete(Err(AttemptError::Lost(reason.clone())));
                 }
-                self.fail_waiting(&AttemptError::NotSent(reason));
+                self.on_stream_failure(&AttemptError::NotSent(reason));
             }
         }
     }
@@ -224,10 +229,12 @@ impl<K: StreamKind> Driver<K> {
         }
     }
 
-    fn fail_waiting(&mut self, failure: &AttemptError) {
+    /// Counts a failure of the stream, and fails all calls that are not sent yet.
+    fn on_stream_failure(&mut self, failure: &AttemptError) {
         for call in self.waiting.drain(..) {
             call.complete(Err(failure.clone()));
         }
+        self.failures.fetch_add(1, Ordering::Relaxed);
 
         // On the next stream, the queued calls would overtake those that have just failed.
         for _ in 0..self.queue.len() {

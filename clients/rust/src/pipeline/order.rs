@@ -1,4 +1,7 @@
 //! Keeps the requests of a broken stream in the order of their submission, although each retries in its own task.
+//!
+//! Each request has a position. A request that must be resent reserves a [`Turn`], waits until it has the lowest
+//! reserved position, enqueues itself and drops the turn. New requests also wait while any turn is reserved.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -69,7 +69,7 @@ impl Attempt {
         };
 
         let mut contents = contents.into_inner();
-        contents.check_inner_calls();
+        contents.fail_if_inner_call_is_incomplete();
         let finished = FinishedAttempt {
             id: reader.id(),
             started_at,
@@ -107,7 +107,7 @@ impl FinishedAttempt {
     }
 
     /// Whether a read failed because the deadline had passed.
-    pub(super) fn has_late_read(&self) -> bool {
+    pub(super) fn has_timed_out_read(&self) -> bool {
         self.contents.failure().and_then(Error::request_error) == Some(&RequestError::DeadlineExceeded)
     }
 
@@ -121,8 +121,9 @@ impl FinishedAttempt {
     }
 
     /// Builds the commit request. Returns `None` if there is nothing to commit or check, or if a read failed.
-    pub(super) fn request(&self, priority: Priority) -> Option<CommitRequest> {
-        // One read of a key is always consistent. A range may have been read in the middle of a commit.
+    pub(super) fn commit_request(&self, priority: Priority) -> Option<CommitRequest> {
+        // A read-only attempt commits only to validate that its reads belong to one moment. A snapshot or a single key
+        // needs no such check. A single range does, because it may have been read in the middle of another commit.
         let is_consistent = self.is_snapshot || self.contents.has_read_at_most_one_key();
         let needs_no_commit = self.is_read_only() && is_consistent;
         if needs_no_commit || self.contents.failure().is_some() {

@@ -29,7 +29,7 @@ const RECEIPTS_MISSING: &str =
 /// Why an attempt did not commit.
 pub(super) enum CommitError {
     /// Nothing was or will be applied. Another attempt may commit.
-    Again(RequestError),
+    Retryable(RequestError),
     /// The attempt was not applied and could be retried, but no time is left for another attempt.
     TooLate(RequestError),
     /// The client must not run the transaction again on its own.
@@ -39,10 +39,10 @@ pub(super) enum CommitError {
 impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Request(error) if may_commit_anew(&error) => CommitError::Again(error),
+            Error::Request(error) if may_commit_anew(&error) => CommitError::Retryable(error),
             // Only a transaction without writes gets `OutcomeExpired` here, so a retry is safe. For a transaction with
             // writes, `send_commit` reports an unknown outcome instead.
-            Error::Request(error @ RequestError::OutcomeExpired) => CommitError::Again(error),
+            Error::Request(error @ RequestError::OutcomeExpired) => CommitError::Retryable(error),
             other => CommitError::Final(other),
         }
     }
@@ -59,7 +59,8 @@ pub(super) fn is_lock_conflict(error: &RequestError) -> bool {
     matches!(error, RequestError::Aborted { cause: AbortCause::Conflict { .. } | AbortCause::LockTimeout { .. }, .. })
 }
 
-/// Such a commit stays valid after a lock conflict, so the client repeats it without running the closure again.
+/// Whether a commit has an increment and no reads. After a lock conflict, the client repeats such a commit without
+/// running the closure again.
 pub(super) fn increments_without_reads(request: &CommitRequest) -> bool {
     let increments = request.writes.iter().any(|write| matches!(write.what.mutation, Mutation::Increment { .. }));
     increments && request.reads.is_empty() && request.ranges.is_empty()
@@ -82,6 +83,7 @@ impl ClientInner {
             Err(CommitSendError::Unknown(reason)) => reason,
         };
 
+        // The outcome is unknown. The lookup finds the decision, or aborts the transaction.
         let settle = true;
         let Ok(OutcomeResponse { outcome, receipt }) = self.outcome_of(unfinished.request(settle), until).await else {
             return Err(unfinished.into_error(reason).into());
@@ -98,6 +100,7 @@ impl ClientInner {
         }
 
         match outcome {
+            // The lookup has only the home group's receipt, but a session needs those of all groups.
             TransactionOutcome::Committed(parts) if session.is_some() && parts.len() > 1 => {
                 Err(unfinished.into_error(RECEIPTS_MISSING.into()).into())
             }
@@ -159,7 +162,7 @@ enum CommitSendError {
 fn settled_abort(abort: RequestError, send_until: Instant) -> CommitError {
     let is_late = Instant::now() + backoff::LONGEST >= send_until;
     match CommitError::from(Error::Request(abort)) {
-        CommitError::Again(error) if is_late => CommitError::TooLate(error),
+        CommitError::Retryable(error) if is_late => CommitError::TooLate(error),
         error => error,
     }
 }
@@ -181,6 +184,7 @@ fn committed_without_details(receipt: Receipt) -> Committed {
     Committed { outcome, receipts }
 }
 
+/// Returns the deadline for sending a commit. It leaves time for a lookup before `until`.
 fn before_settle_reserve(until: Instant) -> Instant {
     let left = until.saturating_duration_since(Instant::now());
     until - (left / 4).min(SETTLE_RESERVE)

@@ -2,6 +2,16 @@
 //!
 //! The closure sees its own writes, so this module lays them over the values that the servers have returned. It does no
 //! I/O.
+//!
+//! | Buffered write | Value that the closure sees | Needs the stored value |
+//! | --- | --- | --- |
+//! | none | the stored value | yes |
+//! | put | the written value | no |
+//! | delete | none | no |
+//! | increment | the stored counter plus the amount | yes |
+//!
+//! A failed read or an impossible increment **fails the attempt**. The attempt keeps the first error and never commits,
+//! even if the closure ignores that error.
 
 use super::increment;
 use super::reader::ReadSet;
@@ -21,22 +31,26 @@ pub(super) type Rows = Vec<(Bytes, VersionedValue)>;
 #[derive(Default)]
 pub(super) struct AttemptContents {
     reads: BTreeMap<NamedKey, Observed>,
-    /// The check of each range read.
+    /// For each range read, the opaque bytes by which the commit detects a change of the range.
     range_checks: Vec<InKeyspace<Bytes>>,
-    /// The request of each range read.
+    /// The request of each range read, which the next attempt can prefetch.
     range_reads: Vec<InKeyspace<RangeRead>>,
     receipts: Vec<Receipt>,
     conditions: Vec<InKeyspace<KeyCondition>>,
-    writes: Vec<InKeyspace<KeyWrite>>,
-    /// Index in `writes` of each written key.
-    write_positions: BTreeMap<NamedKey, usize>,
+    writes: WriteBuffer,
     /// The error of the first read or increment that failed. The closure may have made decisions without that result,
     /// so the attempt must not commit.
     failure: Option<Error>,
-    /// Number of writes, including repeated ones of a key.
+    /// Number of writes, including repeated ones of a key. It shows whether an inner call has written.
     write_count: usize,
     /// Inner calls that are running, were cancelled, or failed after a write. A commit would apply a part of them.
     incomplete_calls: usize,
+}
+
+/// An inner transaction that has begun. Unless it is passed to [`AttemptContents::end_inner_call`], it counts as
+/// cancelled.
+pub(super) struct InnerCall {
+    writes_before: usize,
 }
 
 /// Reads.
@@ -45,7 +59,7 @@ impl AttemptContents {
     pub(super) fn unknown_keys(&self, keys: &[NamedKey]) -> Vec<NamedKey> {
         let mut unknown = BTreeSet::new();
         for key in keys {
-            let needs_stored_value = matches!(self.mutation(key), None | Some(Mutation::Increment { .. }));
+            let needs_stored_value = matches!(self.writes.get(key), None | Some(Mutation::Increment { .. }));
             if needs_stored_value && !self.reads.contains_key(key) {
                 unknown.insert(key);
             }
@@ -69,23 +83,25 @@ impl AttemptContents {
         self.receipts.extend(receipts);
     }
 
-    /// Returns the value that the transaction sees for a key.
-    pub(super) fn value(&mut self, key: &NamedKey) -> Result<Option<Bytes>, Error> {
-        Ok(self.versioned(key)?.map(|versioned| versioned.value))
+    /// Returns the value that the transaction sees for a key. Fails the attempt if a buffered increment of the key is
+    /// impossible.
+    pub(super) fn value_or_fail(&mut self, key: &NamedKey) -> Result<Option<Bytes>, Error> {
+        Ok(self.versioned_or_fail(key)?.map(|versioned| versioned.value))
     }
 
-    /// Like [`Self::value`], with the version.
-    pub(super) fn versioned(&mut self, key: &NamedKey) -> Result<Option<VersionedValue>, Error> {
+    /// Like [`Self::value_or_fail`], with the version.
+    pub(super) fn versioned_or_fail(&mut self, key: &NamedKey) -> Result<Option<VersionedValue>, Error> {
         let stored = self.reads.get(key).and_then(|observed| observed.value.clone());
-        self.value_over(key, stored)
+        self.overlay_or_fail(key, stored)
     }
 
-    /// Returns the rows that the transaction sees in a range whose rows before the transaction are `stored`.
-    pub(super) fn rows_over(&mut self, keyspace: &str, range: &KeyRange, stored: Rows) -> Result<Rows, Error> {
+    /// Returns the rows that the transaction sees in a range: `stored`, changed by the buffered writes. Fails the
+    /// attempt as [`Self::value_or_fail`] does.
+    pub(super) fn rows_or_fail(&mut self, keyspace: &str, range: &KeyRange, stored: Rows) -> Result<Rows, Error> {
         let mut rows: BTreeMap<Bytes, VersionedValue> = stored.into_iter().collect();
-        for key in self.written_in(keyspace, range) {
+        for key in self.writes.keys_in(keyspace, range) {
             let stored = rows.remove(&key.what);
-            if let Some(value) = self.value_over(&key, stored)? {
+            if let Some(value) = self.overlay_or_fail(&key, stored)? {
                 rows.insert(key.what, value);
             }
         }
@@ -93,8 +109,12 @@ impl AttemptContents {
     }
 
     /// Applies the buffered write of a key to its stored value. A written value has version 0 and no expiry.
-    fn value_over(&mut self, key: &NamedKey, stored: Option<VersionedValue>) -> Result<Option<VersionedValue>, Error> {
-        let value = match self.mutation(key) {
+    fn overlay_or_fail(
+        &mut self,
+        key: &NamedKey,
+        stored: Option<VersionedValue>,
+    ) -> Result<Option<VersionedValue>, Error> {
+        let value = match self.writes.get(key) {
             None => return Ok(stored),
             Some(&Mutation::Increment { by, .. }) => match increment::add(stored.as_ref().map(|old| &old.value), by) {
                 Ok(counter) => Some(counter.to_string().into()),
@@ -115,58 +135,47 @@ impl AttemptContents {
         self.conditions.push(InKeyspace { keyspace: key.keyspace, what: KeyCondition { key: key.what, condition } });
     }
 
+    /// Buffers a write. A commit has one write per key, so a second write is combined with the first. Fails the attempt
+    /// if that is impossible.
     pub(super) fn write(&mut self, key: NamedKey, mutation: Mutation) {
         self.write_count += 1;
-        if let Some(&position) = self.write_positions.get(&key) {
-            return self.write_again(key, position, mutation);
-        }
+        let Some(buffered) = self.writes.get_mut(&key) else {
+            return self.writes.push(key, mutation);
+        };
 
-        self.write_positions.insert(key.clone(), self.writes.len());
-        self.writes.push(InKeyspace { keyspace: key.keyspace, what: KeyWrite { key: key.what, mutation } });
-    }
-
-    /// Combines a write with the buffered write of the same key, which is at `position`.
-    fn write_again(&mut self, key: NamedKey, position: usize, mutation: Mutation) {
-        let buffered = &mut self.writes[position].what.mutation;
         let combined = match increment::combine(buffered, mutation, self.reads.get(&key)) {
             Ok(combined) => combined,
             Err(error) => return self.fail(&error),
         };
         *buffered = combined.mutation;
-
-        // One of these conditions must fail. The servers report that only after they have validated the reads.
         if !combined.bounds_hold {
-            self.add_condition(key.clone(), Condition::Absent);
-            self.add_condition(key, Condition::Exists);
+            self.add_impossible_condition(key);
         }
+    }
+
+    /// Makes the commit report a failed condition on `key`, for an increment that violates its `at_least`.
+    ///
+    /// The client cannot report that itself, because the violation may follow from an outdated read. The servers report
+    /// a failed condition only after they have validated the reads.
+    fn add_impossible_condition(&mut self, key: NamedKey) {
+        self.add_condition(key.clone(), Condition::Absent);
+        self.add_condition(key, Condition::Exists);
     }
 
     /// Sets the time to live of a buffered put.
     pub(super) fn set_ttl(&mut self, key: &NamedKey, after: Duration) {
-        let Some(&position) = self.write_positions.get(key) else { return };
-        if let Mutation::Put { ttl, .. } = &mut self.writes[position].what.mutation {
+        if let Some(Mutation::Put { ttl, .. }) = self.writes.get_mut(key) {
             *ttl = Some(after);
         }
     }
 
+    /// Counts the buffered deletes in a range.
     pub(super) fn deletes_in(&self, keyspace: &str, range: &KeyRange) -> usize {
-        self.written_in(keyspace, range).iter().filter(|key| self.mutation(key) == Some(&Mutation::Delete)).count()
-    }
-
-    /// Returns the keys of a range that the transaction has written.
-    fn written_in(&self, keyspace: &str, range: &KeyRange) -> Vec<NamedKey> {
-        let first = InKeyspace { keyspace: keyspace.to_owned(), what: range.start.clone() };
-        self.write_positions
-            .range(first..)
-            .map(|(key, _)| key)
-            .take_while(|key| key.keyspace == keyspace && range.contains(&key.what))
-            .cloned()
-            .collect()
-    }
-
-    fn mutation(&self, key: &NamedKey) -> Option<&Mutation> {
-        let position = *self.write_positions.get(key)?;
-        Some(&self.writes[position].what.mutation)
+        self.writes
+            .keys_in(keyspace, range)
+            .iter()
+            .filter(|key| self.writes.get(key) == Some(&Mutation::Delete))
+            .count()
     }
 }
 
@@ -181,20 +190,21 @@ impl AttemptContents {
         self.failure.as_ref()
     }
 
-    /// Returns the number of writes so far.
-    pub(super) fn begin_inner_call(&mut self) -> usize {
+    pub(super) fn begin_inner_call(&mut self) -> InnerCall {
         self.incomplete_calls += 1;
-        self.write_count
+        InnerCall { writes_before: self.write_count }
     }
 
-    pub(super) fn end_inner_call(&mut self, writes_before: usize, has_succeeded: bool) {
-        if has_succeeded || self.write_count == writes_before {
+    /// Ends an inner call. One that has failed after a write stays incomplete, because its writes cannot be undone.
+    pub(super) fn end_inner_call<T, E>(&mut self, call: InnerCall, result: &Result<T, E>) {
+        let has_written = self.write_count != call.writes_before;
+        if result.is_ok() || !has_written {
             self.incomplete_calls -= 1;
         }
     }
 
     /// Fails the attempt if an inner call is incomplete.
-    pub(super) fn check_inner_calls(&mut self) {
+    pub(super) fn fail_if_inner_call_is_incomplete(&mut self) {
         if self.incomplete_calls > 0 {
             let reason =
                 "an inner transaction was cancelled or failed after a write; nothing was applied; return its error";
@@ -206,7 +216,7 @@ impl AttemptContents {
 /// The end of the attempt.
 impl AttemptContents {
     pub(super) fn is_read_only(&self) -> bool {
-        self.writes.is_empty() && self.conditions.is_empty()
+        self.writes.in_order.is_empty() && self.conditions.is_empty()
     }
 
     pub(super) fn has_read_at_most_one_key(&self) -> bool {
@@ -228,7 +238,7 @@ impl AttemptContents {
             reads: read_checks.collect(),
             ranges: self.range_checks.clone(),
             conditions: self.conditions.clone(),
-            writes: self.writes.clone(),
+            writes: self.writes.in_order.clone(),
             session,
         }
     }
@@ -236,5 +246,43 @@ impl AttemptContents {
     /// Returns what the next attempt will probably read again.
     pub(super) fn into_read_set(self) -> ReadSet {
         ReadSet { keys: self.reads.into_keys().collect(), ranges: self.range_reads }
+    }
+}
+
+/// The buffered writes, one for each key.
+#[derive(Default)]
+struct WriteBuffer {
+    /// In the order in which the keys were first written. The group of the first key records the decision.
+    in_order: Vec<InKeyspace<KeyWrite>>,
+    /// The position of each key in `in_order`.
+    positions: BTreeMap<NamedKey, usize>,
+}
+
+impl WriteBuffer {
+    /// Adds the first write of a key.
+    fn push(&mut self, key: NamedKey, mutation: Mutation) {
+        self.positions.insert(key.clone(), self.in_order.len());
+        self.in_order.push(InKeyspace { keyspace: key.keyspace, what: KeyWrite { key: key.what, mutation } });
+    }
+
+    fn get(&self, key: &NamedKey) -> Option<&Mutation> {
+        let position = *self.positions.get(key)?;
+        Some(&self.in_order[position].what.mutation)
+    }
+
+    fn get_mut(&mut self, key: &NamedKey) -> Option<&mut Mutation> {
+        let position = *self.positions.get(key)?;
+        Some(&mut self.in_order[position].what.mutation)
+    }
+
+    /// Returns the written keys of a range, in ascending order.
+    fn keys_in(&self, keyspace: &str, range: &KeyRange) -> Vec<NamedKey> {
+        let first = InKeyspace { keyspace: keyspace.to_owned(), what: range.start.clone() };
+        self.positions
+            .range(first..)
+            .map(|(key, _)| key)
+            .take_while(|key| key.keyspace == keyspace && range.contains(&key.what))
+            .cloned()
+            .collect()
     }
 }

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A transaction takes read locks after this many attempts and this much time. Writers thus keep most of the time.
+/// A transaction counts as starving after this many attempts and this much time, and then takes read locks. It does not
+/// take them earlier, because they block writers.
 const ATTEMPTS_WITHOUT_LOCKS: u32 = 2;
 const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 
@@ -75,7 +76,7 @@ impl AttemptController {
         let now = Instant::now();
         let is_starving = self.attempts > ATTEMPTS_WITHOUT_LOCKS && now >= self.started_at + TIME_WITHOUT_LOCKS;
         if is_starving {
-            reader.take_locks();
+            reader.enable_locks();
         }
 
         // The closure will probably repeat its reads. One request can lock them all, or read them as a snapshot.
@@ -90,7 +91,7 @@ impl AttemptController {
 
     /// Begins an attempt that only reads, without locks.
     pub(super) async fn begin_reads(&mut self, client: &Client, options: &TransactionOptions) -> Result<Reader, Error> {
-        let id = client.inner.transaction_id(self.until).await.map_err(|error| self.explain(error))?;
+        let id = client.inner.transaction_id(self.until).await.map_err(|error| self.explain_timeout(error))?;
         let reader = Reader::new(client.clone(), id, self.first_id, self.until, options.session.clone());
 
         self.attempts += 1;
@@ -108,17 +109,22 @@ impl AttemptController {
         if self.attempts >= self.attempts_max {
             return Err(self.gave_up(error));
         }
-        self.pause(client, error).await
+        self.back_off(client, error).await
     }
 
     /// Pauses after an aborted commit. Returns the new id under which the same attempt repeats it.
-    pub(super) async fn repeat_commit(&mut self, client: &Client, error: RequestError) -> Result<TransactionId, Error> {
-        self.pause(client, error).await?;
+    pub(super) async fn prepare_repetition(
+        &mut self,
+        client: &Client,
+        error: RequestError,
+    ) -> Result<TransactionId, Error> {
+        self.back_off(client, error).await?;
         self.last_id = client.inner.transaction_id(self.until).await?;
         Ok(self.last_id)
     }
 
-    async fn pause(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
+    /// Records an abort and sleeps. Gives up if the pause would reach the deadline.
+    async fn back_off(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
         let failures = self.retries.values().sum::<u32>() + 1;
         let pause = backoff::pause_after(failures);
         if Instant::now() + pause >= self.until {
@@ -151,7 +157,7 @@ impl AttemptController {
 
     /// If `error` is a deadline error and an earlier attempt was aborted, returns `GaveUp` with the last abort, which
     /// explains the failure better. Otherwise returns `error` unchanged.
-    pub(super) fn explain(&self, error: Error) -> Error {
+    pub(super) fn explain_timeout(&self, error: Error) -> Error {
         match (&error, &self.last_abort) {
             (Error::Request(RequestError::DeadlineExceeded), Some(last)) => self.gave_up(last.clone()),
             _ => error,
@@ -200,17 +206,17 @@ mod tests {
     fn an_expired_deadline_reports_the_last_abort() {
         let late = || Error::Request(RequestError::DeadlineExceeded);
         let mut controller = AttemptController::new(Instant::now(), 5);
-        assert_eq!(controller.explain(late()).request_error(), Some(&RequestError::DeadlineExceeded));
+        assert_eq!(controller.explain_timeout(late()).request_error(), Some(&RequestError::DeadlineExceeded));
         let id = TransactionId::default();
         let cause = AbortCause::LockTimeout { by: id };
         let aborted = RequestError::Aborted { id, cause };
         controller.record_abort(&aborted);
         controller.record_abort(&RequestError::OutcomeExpired);
         controller.record_abort(&aborted);
-        let explained = controller.explain(late());
+        let explained = controller.explain_timeout(late());
         assert!(matches!(explained, Error::GaveUp { .. }), "{explained}");
         assert_eq!(explained.request_error(), Some(&aborted));
-        let other = controller.explain(Error::Request(RequestError::Overloaded));
+        let other = controller.explain_timeout(Error::Request(RequestError::Overloaded));
         assert_eq!(other.request_error(), Some(&RequestError::Overloaded));
         assert_eq!(controller.retries, [("lock_timeout", 2), ("expired", 1)].into());
     }

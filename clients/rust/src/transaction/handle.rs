@@ -58,7 +58,7 @@ impl Transaction {
         self.attempt.read_keys(&keys).await?;
 
         let mut contents = self.attempt.contents();
-        keys.iter().map(|key| contents.value(key)).collect()
+        keys.iter().map(|key| contents.value_or_fail(key)).collect()
     }
 
     /// Sets the value of a key when the transaction commits. The group of the first written key records the decision.

@@ -1,4 +1,11 @@
 //! Increments in a transaction. A commit has one write per key, so the client combines the writes of a key.
+//!
+//! | Earlier write | Later write | Combined write |
+//! | --- | --- | --- |
+//! | increment by 2 | increment by 3 | increment by 5 |
+//! | put `7` | increment by 3 | put `10` |
+//! | delete | increment by 3 | put `3` |
+//! | any | put or delete | the later write |
 
 use super::handle::Transaction;
 use crate::error::Error;

@@ -52,9 +52,9 @@ impl Scope {
         let transaction = self.transaction();
         let id = transaction.id();
 
-        let writes_before = self.attempt.contents().begin_inner_call();
+        let call = self.attempt.contents().begin_inner_call();
         let result = Self::enter(&self.attempt, run(transaction)).await;
-        self.attempt.contents().end_inner_call(writes_before, result.is_ok());
+        self.attempt.contents().end_inner_call(call, &result);
 
         // Nothing is committed yet. Only the result of the outermost call has versions and receipts.
         Ok(TransactionResult {

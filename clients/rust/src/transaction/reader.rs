@@ -1,7 +1,10 @@
-//! The reads of one attempt. After an abort, they protect the transaction from starving.
+//! Sends the reads of one attempt of a transaction.
 //!
-//! The attempt then begins with one request for everything that the last attempt has read. That request returns a
-//! snapshot, which needs no validation, or takes read locks, or both.
+//! A first attempt reads without locks, and its commit validates the results. Frequent writers could invalidate every
+//! such attempt. A retry can therefore **prefetch** in one request everything that the aborted attempt has read:
+//!
+//! - A read-only transaction prefetches a snapshot. If the closure reads nothing else, it needs no validation.
+//! - A transaction that was aborted repeatedly takes read locks, with the prefetch and with all further reads.
 
 use crate::answer::check_count;
 use crate::client::Client;
@@ -55,6 +58,7 @@ struct ReaderState {
     prefetched_keys: BTreeMap<NamedKey, Observed>,
     prefetched_ranges: Vec<(InKeyspace<RangeRead>, RangeRows)>,
     prefetched_receipts: Vec<Receipt>,
+    /// Whether the prefetch was a snapshot, and no other read has followed.
     is_snapshot: bool,
     /// The requests that release the read locks.
     releases: Vec<TransactionRead>,
@@ -72,7 +76,7 @@ impl Reader {
     }
 
     /// Makes all further reads take read locks.
-    pub(super) fn take_locks(&mut self) {
+    pub(super) fn enable_locks(&mut self) {
         self.takes_locks = true;
     }
 
@@ -105,7 +109,7 @@ impl Reader {
 
     /// Returns prefetched results if all are present, and otherwise asks the servers.
     pub(super) async fn read(&self, wanted: ReadSet) -> Result<TransactionValues, Error> {
-        if let Some(values) = self.state.lock().prefetched(&wanted) {
+        if let Some(values) = self.state.lock().serve_prefetched(&wanted) {
             return Ok(values);
         }
         self.state.lock().is_snapshot = false;
@@ -127,7 +131,8 @@ impl Reader {
             session: self.session_token(),
         };
 
-        // Note the release first, because a read whose response is lost may have taken its locks.
+        // The id of a read names its locks, so each locking read has its own. Store the release before sending, because
+        // a read whose response is lost may have taken its locks.
         if self.takes_locks {
             read.id = self.client.inner.transaction_id(self.until).await?;
             read.locking = Locking::Acquire;
@@ -155,7 +160,7 @@ impl Reader {
 
 impl ReaderState {
     /// Returns the results if all were prefetched. Only the first such call gets the receipts.
-    fn prefetched(&mut self, wanted: &ReadSet) -> Option<TransactionValues> {
+    fn serve_prefetched(&mut self, wanted: &ReadSet) -> Option<TransactionValues> {
         let observed = wanted.keys.iter().map(|key| self.prefetched_keys.get(key).cloned()).collect::<Option<_>>()?;
 
         let mut ranges = Vec::new();
@@ -175,6 +180,7 @@ impl Drop for Reader {
             let client = self.client.clone();
             runtime.spawn(async move {
                 let request = v1::TransactionReadRequest::from(release);
+                // If the release fails, the locks expire.
                 let _ = client.inner.call(&request, Instant::now() + RELEASE_WITHIN).await;
             });
         }

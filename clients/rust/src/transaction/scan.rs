@@ -60,7 +60,7 @@ impl Transaction {
 
         self.attempt.read_keys(&wanted.keys).await?;
         for key in &wanted.keys {
-            snapshot.values.push(self.attempt.contents().versioned(key)?);
+            snapshot.values.push(self.attempt.contents().versioned_or_fail(key)?);
         }
 
         for InKeyspace { keyspace, what: read } in wanted.ranges {
@@ -135,7 +135,7 @@ impl TransactionScan<'_> {
 
         let mut contents = self.attempt.contents();
         contents.add_range_read(request, found.check, values.receipts);
-        let page = contents.rows_over(&self.keyspace, &covered, found.rows)?;
+        let page = contents.rows_or_fail(&self.keyspace, &covered, found.rows)?;
         rows.extend(direction.order(page.into_iter()));
         Ok(next_key)
     }

@@ -1,8 +1,8 @@
 //! Tests that a pipeline answers every request, even if its stream breaks.
 
-use crate::support::{Reaction, connected};
+use crate::support::{FakeServer, Reaction, connected};
 use fulcrum_client::v1::pipeline_op::Op;
-use fulcrum_client::{ErrorAction, RequestError};
+use fulcrum_client::{Client, Config, ErrorAction, RequestError};
 use std::time::Duration;
 
 #[tokio::test]
@@ -126,4 +126,26 @@ async fn writes_keep_their_order_after_a_broken_stream() {
     for (n, op) in arrivals[arrivals.len() - WRITES..].iter().enumerate() {
         assert!(matches!(op, Op::Put(put) if put.key == n.to_string()), "write {n}");
     }
+}
+
+#[tokio::test]
+async fn a_pipeline_keeps_its_router_until_its_own_stream_fails() {
+    let first = FakeServer::new(1);
+    let second = FakeServer::new(2);
+    let config = Config::new(first.start().await.to_string()).or(second.start().await.to_string());
+    let client = Client::connect(config.connect_timeout(Duration::from_secs(60))).await.unwrap();
+    let pipeline = client.pipeline();
+    let orders = client.keyspace("k").within(Duration::from_secs(60));
+    let server_of_next_put = async || {
+        let pending = orders.put("a", "v").submit(&pipeline).await.unwrap();
+        pending.await.unwrap().receipt.replica.0
+    };
+    assert_eq!(server_of_next_put().await, 1);
+
+    first.react([Reaction::Vanish]);
+    assert_eq!(orders.get("a").await.unwrap().receipt.replica.0, 2, "the client has switched");
+    assert_eq!(server_of_next_put().await, 1);
+
+    first.react([Reaction::Vanish]);
+    assert_eq!(server_of_next_put().await, 2);
 }

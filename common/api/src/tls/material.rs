@@ -99,7 +99,7 @@ pub fn client(contents: &Contents) -> Result<Arc<ClientConfig>, ConfigError> {
         // Check only the validity period of the client's certificate, not its issuer. The servers may trust a different
         // authority than this client does.
         if let Err(error) = as_client(&roots, identity)
-            && is_about_time(&error)
+            && is_outside_validity_period(&error)
         {
             return Err(invalid("tls.cert", own_certificate(&error)));
         }
@@ -160,7 +160,7 @@ pub fn mismatch(error: &rustls::Error) -> ConfigError {
 }
 
 /// Whether the error concerns only the period of validity.
-fn is_about_time(error: &rustls::Error) -> bool {
+fn is_outside_validity_period(error: &rustls::Error) -> bool {
     matches!(
         error,
         rustls::Error::InvalidCertificate(

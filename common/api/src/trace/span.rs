@@ -215,6 +215,7 @@ impl Span {
     }
 }
 
+/// Passes the span to the recorder. [`Span::end`] only stores the outcome, and then drops the span.
 impl Drop for Span {
     fn drop(&mut self) {
         let Some(SpanState::Open(mut open)) = self.0.take().map(|state| *state) else {

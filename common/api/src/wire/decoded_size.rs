@@ -33,7 +33,7 @@ impl Method {
         SCHEMA.method(path)
     }
 
-    /// Returns a hash of this method and the keyspace, given the beginning of a request.
+    /// Returns a hash that is equal for requests of one type to one keyspace. It needs only their first bytes.
     pub fn class(self, beginning: &[u8]) -> usize {
         let keyspace = find_keyspace(self.request, beginning, DEPTH_MAX).unwrap_or_default();
         (xxhash_rust::xxh3::xxh3_64(keyspace) as usize).wrapping_add(self.request)
@@ -51,7 +51,7 @@ impl Method {
             return Ok((request, bytes));
         }
         if self.is_pipeline {
-            return self.empty_large_items(request);
+            return self.strip_excess_items(request);
         }
 
         Err(Malformed(format!(
@@ -60,7 +60,11 @@ impl Method {
         )))
     }
 
-    fn empty_large_items(self, request: Bytes) -> Result<(Bytes, usize), Malformed> {
+    /// Rebuilds a message of a pipeline that exceeds the limit. Returns it with the memory that it needs.
+    ///
+    /// An operation that exceeds the limit by itself is reduced to its id. So is the first operation that does not fit
+    /// beside the earlier ones, and every operation after that one.
+    fn strip_excess_items(self, request: Bytes) -> Result<(Bytes, usize), Malformed> {
         let batch = Batch::<()>::of(request.clone());
         if batch.count() > MAX_BATCH_OPS {
             // The service rejects the message without decoding it.

@@ -1,4 +1,8 @@
 //! Envelopes of the requests and responses between routers and shard-nodes. [`codec`] encodes their contents.
+//!
+//! An envelope is a protobuf message whose id matches a response to its request. A response has one of the three forms
+//! of [`Reply`]. A **passthrough** response is already in the client's format, so the router need not decode it. A
+//! **coalesced** request combines several operations of a client, each of which has its own result.
 
 use super::batch::BatchBuilder;
 use super::types::check_idempotency;
@@ -18,7 +22,8 @@ pub fn push_request(
     push_traced_request(batch, id, request, passthrough, None, 0);
 }
 
-/// Like [`push_request`], with a trace and with the size of the sender's allowance, or 0.
+/// Like [`push_request`], with a trace. `allowance` is the size of the largest read result for which the sender has
+/// reserved memory, or 0 if it states none.
 pub fn push_traced_request(
     batch: &mut BatchBuilder<internal::Request>,
     id: u64,

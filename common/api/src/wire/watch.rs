@@ -1,4 +1,7 @@
 //! Conversions of watch requests and responses.
+//!
+//! A watch that still loads current values has two fields for that in its position. `loading_slots` lists the last sent
+//! key for each set of slots. `loading` is the lowest of these keys, and counts only if that list is empty.
 
 use super::{Malformed, v1};
 use fulcrum_types::{

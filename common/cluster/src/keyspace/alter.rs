@@ -5,6 +5,16 @@
 //!
 //! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change
 //! is complete. The cluster map holds all state, so any router can continue after a crash.
+//!
+//! A change between `async` and `raft` or `paxos` passes through `sync`. Three modes can therefore differ. For example,
+//! from `async` to `raft`:
+//!
+//! | step | guaranteed to clients | requested from the groups | target |
+//! | --- | --- | --- | --- |
+//! | the change has begun | `async` | `async` | `raft` |
+//! | first request | `async` | `sync` | `raft` |
+//! | all groups are in `sync` | `async` | `raft` | `raft` |
+//! | all groups are in `raft` | `raft` | `raft` | `raft` |
 
 use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, invalid_value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
@@ -137,11 +147,12 @@ impl Keyspace {
         options.wait_after_restart = target.wait_after_restart;
         options.primary_zone.clone_from(&target.primary_zone);
 
-        // The numbers of `sync` and `async` can be invalid in `raft` and `paxos`, so they wait for the new mode.
+        // Lower numbers apply at once, unless the keyspace is leaving `raft` or `paxos`. They could be invalid there.
         if !options.mode.is_voting() || target.mode.is_voting() {
             options.replication_factor = options.replication_factor.min(target.replication_factor);
             options.min_in_sync = options.min_in_sync.min(target.min_in_sync);
         }
+        // `async` cannot serve linearizable reads, so that default waits for the new mode.
         if target.default_level != Level::Linearizable || !options.mode.may_lose_writes() {
             options.default_level = target.default_level;
         }
@@ -187,12 +198,12 @@ impl Keyspace {
 
         // Start a change from `sync` to another mode only when all groups are ready and every replica is in sync. The
         // reasons: `async` disables transactions, and a group that is still in `async` cannot change to `raft` or
-        // `paxos`. A return to the kind of mode that the keyspace still states cancels a change and need not wait.
-        let stated = self.options.mode;
-        let cancels = next == stated || (next.is_voting() && stated.is_voting());
+        // `paxos`. A return to the kind of mode that the keyspace guarantees cancels a change and need not wait.
+        let guaranteed = self.options.mode;
+        let cancels = next == guaranteed || (next.is_voting() && guaranteed.is_voting());
         let leaves_sync = from == Mode::Sync && !cancels;
-        let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
-        if leaves_sync && (is_waiting || !groups.iter().all(is_whole)) {
+        let is_fully_in_sync = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
+        if leaves_sync && (is_waiting || !groups.iter().all(is_fully_in_sync)) {
             return false;
         }
 

@@ -1,4 +1,10 @@
 //! The options of `leaderless` keyspaces, and the requests that each kind of keyspace accepts.
+//!
+//! A leaderless group has no primary and no log. A write needs `write_quorum` replicas, and concurrent writes of a key
+//! can remain side by side as **siblings**. All other modes are **ordered**.
+//!
+//! - Only leaderless keyspaces accept quorums and causal contexts in requests.
+//! - Only ordered keyspaces accept conditions, expiring counters, watches, outcome lookups and transactions.
 
 use super::{Keyspace, KeyspaceOptions, OptionsError, contradiction, invalid_value};
 use crate::map::ClusterMap;
@@ -80,7 +86,7 @@ impl KeyspaceOptions {
         }
     }
 
-    /// Checks the quorum of a request. 0 means `least`.
+    /// Checks the quorum of a request. It must lie between `least` and the replication factor, or be 0 for the default.
     fn check_quorum(&self, field: &str, quorum: u32, least: u32) -> Result<(), RequestError> {
         let most = self.replication_factor;
         if quorum == 0 || (least..=most).contains(&quorum) {

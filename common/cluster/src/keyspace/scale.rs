@@ -5,6 +5,19 @@
 //!
 //! A group that a scale leaves without slots is **retired**. It never receives slots again; watches rely on that. It
 //! still answers watches and lookups of transactions until a router removes it.
+//!
+//! The **driver** of a move is the task that copies its keys. It records each step here with a [`MoveChange`]:
+//!
+//! | change | effect |
+//! | --- | --- |
+//! | `Claim` | The sender becomes the driver. |
+//! | `Seal` | A leaderless source stops serving a batch of slots. An ordered source seals in its own log instead. |
+//! | `Decide` | The map assigns the sealed batch to the destination. |
+//! | `Cancel` | The remaining slots stay at the source. |
+//! | `Finish` | The move ends, and the next one starts. |
+//!
+//! Each change of a move begins a new **round**. A batch can be decided only in the round in which it was sealed, which
+//! fences a driver that has been replaced.
 
 use super::Keyspace;
 use fulcrum_types::{GroupId, MoveAssignment, MoveChange, MoveId, SlotMove, SlotSet};
@@ -110,10 +123,15 @@ impl Scaling {
     pub(crate) fn cancel_move(&mut self) {
         if let Some(record) = &mut self.current {
             record.cancelled = true;
-            record.sealed = SlotSet::EMPTY;
-            record.round += 1;
+            begin_round(record, SlotSet::EMPTY);
         }
     }
+}
+
+/// Begins the next round of a move, in which only the slots `sealed` are sealed.
+fn begin_round(record: &mut SlotMove, sealed: SlotSet) {
+    record.round += 1;
+    record.sealed = sealed;
 }
 
 impl Keyspace {
@@ -150,15 +168,19 @@ impl Keyspace {
         let both_groups = [(record.from, record.id), (record.to, record.id)];
 
         match change {
-            MoveChange::Claim { driver } => record.driver = *driver,
-            MoveChange::Cancel => record.cancelled = true,
+            MoveChange::Claim { driver } => {
+                record.driver = *driver;
+                begin_round(record, SlotSet::EMPTY);
+            }
+            MoveChange::Cancel => {
+                record.cancelled = true;
+                begin_round(record, SlotSet::EMPTY);
+            }
             MoveChange::Seal(slots) => {
                 if record.cancelled || !slots.is_subset(&record.remaining) {
                     return false;
                 }
-                record.round += 1;
-                record.sealed = **slots;
-                return true;
+                begin_round(record, **slots);
             }
             MoveChange::Decide(seal) => {
                 if record.cancelled || seal.round != record.round || !seal.slots.is_subset(&record.remaining) {
@@ -169,6 +191,7 @@ impl Keyspace {
                 record.decided = Some(**seal);
                 scale.slots_moved += seal.slots.len() as u32;
                 scaling.last_moves.extend(both_groups);
+                begin_round(record, SlotSet::EMPTY);
             }
             MoveChange::Finish => {
                 // Slots remain if the driver has cancelled the move. The next move then copies them again.
@@ -180,13 +203,8 @@ impl Keyspace {
                 }
                 scaling.last_moves.extend(both_groups);
                 self.continue_scale(groups);
-                return true;
             }
         }
-
-        // A seal is valid only in its own round.
-        record.round += 1;
-        record.sealed = SlotSet::EMPTY;
         true
     }
 

@@ -75,7 +75,7 @@ impl ClusterMap {
     ) -> Result<Vec<GroupId>, MapError> {
         let replication_factor = options.replication_factor;
         let primary_zone = options.primary_zone.as_deref();
-        let groups: Vec<GroupId> = (0..count as u64).map(|at| self.next_group.advanced_by(at)).collect();
+        let groups: Vec<GroupId> = (0..count as u64).map(|offset| self.next_group.advanced_by(offset)).collect();
 
         let mut loads = self.loads(unfit);
         let nodes = self.machines_without(&unfit.drained);
@@ -98,8 +98,8 @@ impl ClusterMap {
     #[must_use]
     pub fn first_configuration(&self, group: GroupId) -> GroupConfiguration {
         let mut replicas = self.replicas(group).to_vec();
-        let places = u64::try_from(replicas.len()).unwrap_or(1).max(1);
-        replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
+        let replica_count = u64::try_from(replicas.len()).unwrap_or(1).max(1);
+        replicas.rotate_right(usize::try_from(group.prev().0 % replica_count).unwrap_or(0));
         GroupConfiguration {
             replicas,
             mode_change: self.keyspace_of(group).and_then(|keyspace| keyspace.alteration.mode_change),

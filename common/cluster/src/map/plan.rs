@@ -2,6 +2,13 @@
 //!
 //! The plan has the property of consistent hashing: only slots for new groups and slots of leaving groups move, and no
 //! slot moves twice. It also has few moves, because every move reads all keys of its source once.
+//!
+//! Planning has three steps. For example, from the groups A and B with 512 slots each to four groups:
+//!
+//! 1. [`target_counts`] decides how many slots each group will own: 256.
+//! 2. [`SlotChooser`] pairs each source with few destinations: A and B each fill one new group. It then picks the
+//!    slots, beginning with the **hot** ones, which have the most traffic.
+//! 3. [`order_by_benefit`] puts the moves that even out the most first.
 
 use crate::keyspace::PlannedMove;
 use crate::ring::{StableBuildHasher, load_bound};
@@ -12,26 +19,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 
 /// Number of slots of each group.
-type Counts = BTreeMap<GroupId, usize>;
+type SlotCounts = BTreeMap<GroupId, usize>;
 
 /// Returns the moves after which exactly `groups` own slots. With `even_out`, they also balance the groups that have
 /// slots before and after.
 pub(super) fn plan(table: &SlotTable, groups: &[GroupId], even_out: bool, traffic: &Traffic) -> Vec<PlannedMove> {
-    let mut before = Counts::new();
+    let mut before = SlotCounts::new();
     for slot in (0..SLOTS).map(Slot) {
         *before.entry(table.group_of(slot)).or_default() += 1;
     }
-    let after = shares(&before, groups, even_out);
+    let after = target_counts(&before, groups, even_out);
 
     let mut chooser = SlotChooser::new(&before, &after);
     chooser.spread_hot_slots(table, traffic);
-    order_by_benefit(chooser.fill(table), before)
+    order_by_benefit(chooser.into_moves(table), before)
 }
 
 /// Returns the number of slots that each of `groups` owns after the scale.
-fn shares(before: &Counts, groups: &[GroupId], even_out: bool) -> Counts {
+fn target_counts(before: &SlotCounts, groups: &[GroupId], even_out: bool) -> SlotCounts {
     let owned = |group: &GroupId| (*group, before.get(group).copied().unwrap_or(0));
-    let mut after: Counts = groups.iter().map(owned).collect();
+    let mut after: SlotCounts = groups.iter().map(owned).collect();
 
     // The slots of leaving groups go to the emptiest groups.
     for _ in after.values().sum::<usize>()..usize::from(SLOTS) {
@@ -45,7 +52,8 @@ fn shares(before: &Counts, groups: &[GroupId], even_out: bool) -> Counts {
     loop {
         let Some((&fullest, &most)) = after.iter().max_by_key(|(_, count)| **count) else { return after };
 
-        // A share is rounded down. With many new groups, the remainder is too much for the old ones.
+        // New groups normally stop at `share`, which is rounded down. They take more if the remainder would leave an
+        // old group above the load bound.
         let is_overloaded = most > load_bound(groups.len());
         let may_receive = |(group, count): &(&GroupId, &usize)| {
             even_out || (!before.contains_key(group) && (**count < share || is_overloaded))
@@ -63,7 +71,7 @@ fn shares(before: &Counts, groups: &[GroupId], even_out: bool) -> Counts {
 }
 
 /// Returns how many more slots each group has in `counts` than in `baseline`, or 0 if it has fewer.
-fn excess(counts: &Counts, baseline: &Counts) -> Counts {
+fn excess(counts: &SlotCounts, baseline: &SlotCounts) -> SlotCounts {
     let baseline_of = |group: &GroupId| baseline.get(group).copied().unwrap_or(0);
     counts.iter().map(|(group, count)| (*group, count.saturating_sub(baseline_of(group)))).collect()
 }
@@ -85,7 +93,7 @@ struct SlotChooser {
 
 impl SlotChooser {
     /// Pairs the largest surplus with the largest deficit, until none is left.
-    fn new(before: &Counts, after: &Counts) -> Self {
+    fn new(before: &SlotCounts, after: &SlotCounts) -> Self {
         let mut surplus = excess(before, after);
         let mut deficit = excess(after, before);
         let staying = excess(before, &surplus).into_iter();
@@ -140,7 +148,7 @@ impl SlotChooser {
     }
 
     /// Chooses the owners of all other slots, in the order of their hashes. Returns the moves.
-    fn fill(mut self, table: &SlotTable) -> Vec<PlannedMove> {
+    fn into_moves(mut self, table: &SlotTable) -> Vec<PlannedMove> {
         let mut slots: Vec<Slot> = (0..SLOTS).map(Slot).collect();
         slots.sort_by_cached_key(|slot| StableBuildHasher.hash_one(u64::from(slot.0)));
 
@@ -162,12 +170,12 @@ impl SlotChooser {
 }
 
 /// Orders the moves so that each one evens out the largest difference between a source and its destination.
-fn order_by_benefit(mut moves: Vec<PlannedMove>, mut counts: Counts) -> Vec<PlannedMove> {
+fn order_by_benefit(mut moves: Vec<PlannedMove>, mut counts: SlotCounts) -> Vec<PlannedMove> {
     let mut ordered = Vec::with_capacity(moves.len());
     loop {
         let owned = |group: GroupId| counts.get(&group).map_or(0, |count| count.cast_signed());
         let benefit = |planned: &PlannedMove| (owned(planned.from) - owned(planned.to), planned.slots.len());
-        let Some(best) = (0..moves.len()).max_by_key(|at| benefit(&moves[*at])) else {
+        let Some(best) = (0..moves.len()).max_by_key(|index| benefit(&moves[*index])) else {
             return ordered;
         };
 

@@ -1,5 +1,10 @@
 //! What the cluster map knows about keyspaces and groups that it does not list: they were removed, or they are
 //! unreadable.
+//!
+//! - An **unreadable** keyspace cannot be decoded. Its groups must not count as removed, so that their data stays.
+//! - A **drained** group was removed after all participants had learned of its commits. A transaction that still
+//!   awaits its decision was therefore not committed. A removal by force allows no such conclusion.
+//! - The **names** of dropped keyspaces are kept, so that a new keyspace of the same name reuses no versions.
 
 use super::{ClusterMap, MapError};
 use fulcrum_types::{GroupId, KeyspaceId, RequestError, Version};
@@ -92,7 +97,7 @@ impl ClusterMap {
         offset < *length && first.advanced_by(offset) == group
     }
 
-    /// Records that a scale has emptied and removed a group.
+    /// Records that a group was removed cleanly. Consecutive groups share one entry: the first id and their number.
     pub fn note_drained(&mut self, group: GroupId) {
         match self.drained.range_mut(..group).next_back() {
             Some((first, length)) if first.advanced_by(*length) == group => *length += 1,

@@ -1,4 +1,8 @@
 //! Begins, continues and cancels a scale in the cluster map. [`Scaling`](crate::keyspace::Scaling) holds its state.
+//!
+//! A **scale** changes the number of groups of a keyspace. It adds empty groups if it needs more, and then moves slots,
+//! one **move** at a time. The **driver** of a move copies the keys, and reports each step with
+//! [`ClusterMap::change_move`]. A group that ends without slots is **retired**, and is removed later.
 
 use super::plan::plan;
 use super::{ClusterMap, MapError, Unfit};

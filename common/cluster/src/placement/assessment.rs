@@ -1,4 +1,7 @@
 //! Summarises a [`ClusterState`] for status and metrics.
+//!
+//! A **member** is a replica in the in-sync set, and a **learner** is one that still catches up. Placement replaces a
+//! replica by a **rebuild**: it adds a learner first, so the group briefly has more replicas than it wants.
 
 use crate::placement::choose::zone_counts;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};

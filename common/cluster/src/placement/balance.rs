@@ -2,6 +2,10 @@
 //!
 //! A relocation adds a learner on one node, and then removes the replica on another. Only the memory of the active
 //! placement node records it. If that node changes, the next one sees a surplus replica and removes it.
+//!
+//! Only **fit** nodes take part: those that are alive and not draining. A relocation is useful if it lowers the
+//! [`crowding`] of its group in one zone, or else evens out the [`Weights`] on the nodes. Among equally useful changes,
+//! the lowest group id wins, which is the purpose of `Reverse` in the rankings.
 
 use crate::placement::assessment::{learners, living_members};
 use crate::placement::choose::{Load, crowding, shares_machine};
@@ -39,7 +43,7 @@ pub(crate) struct Balancer {
     /// Live nodes that are not draining.
     fit_nodes: BTreeSet<NodeId>,
     /// Since when the cluster has been healthy and unbalanced, with the same fit nodes.
-    stable_since: Option<Mono>,
+    unbalanced_since: Option<Mono>,
     /// Whether the last step found a useful relocation, or one was in progress.
     pub(crate) unbalanced: bool,
 }
@@ -53,7 +57,7 @@ impl Balancer {
         let fit_nodes: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
         if fit_nodes != self.fit_nodes {
             self.fit_nodes = fit_nodes;
-            self.stable_since = None;
+            self.unbalanced_since = None;
         }
 
         self.relocations.retain(|id, shift| {
@@ -63,30 +67,30 @@ impl Balancer {
                 let healthy =
                     replicas.len() == group.wanted + 1 && replicas.iter().all(|node| self.fit_nodes.contains(node));
                 let staying = replicas.iter().copied().filter(|node| *node != shift.from);
-                let apart = cluster_state.machines(staying) == group.wanted;
-                running && healthy && apart && cluster_state.settings.relocates()
+                let on_distinct_machines = cluster_state.machines(staying) == group.wanted;
+                running && healthy && on_distinct_machines && cluster_state.settings.relocates()
             })
         });
     }
 
-    /// Starts at most `room` relocations, if the cluster has been healthy and unbalanced for `rebalance_after`. Skips
-    /// the groups in `busy`.
+    /// Starts at most `max_starts` relocations, if the cluster has been healthy and unbalanced for `rebalance_after`.
+    /// Skips the groups in `busy`.
     pub(crate) fn relocate(
         &mut self,
         now: Mono,
         cluster_state: &ClusterState,
         busy: &BTreeSet<GroupId>,
-        room: usize,
+        max_starts: usize,
     ) -> Vec<Shift> {
         let mut next = self.best_relocation(cluster_state);
         self.unbalanced = next.is_some() || !self.relocations.is_empty();
         if !self.unbalanced || !self.is_healthy(cluster_state) {
-            self.stable_since = None;
+            self.unbalanced_since = None;
             return Vec::new();
         }
 
-        let stable_since = *self.stable_since.get_or_insert(now);
-        if now.since(stable_since) < cluster_state.settings.rebalance_after {
+        let unbalanced_since = *self.unbalanced_since.get_or_insert(now);
+        if now.since(unbalanced_since) < cluster_state.settings.rebalance_after {
             return Vec::new();
         }
 
@@ -95,7 +99,7 @@ impl Balancer {
         let mut started = Vec::new();
         // If the best relocation must wait, all others wait too. A worse one might have to be corrected later.
         while let Some(shift) = next
-            && started.len() < room
+            && started.len() < max_starts
             && !busy.contains(&shift.group)
             && !receiving.contains(&shift.to)
         {
@@ -139,7 +143,7 @@ impl Balancer {
         cluster_state
             .groups
             .iter()
-            .filter(|(id, group)| self.is_free(**id, group) && !cluster_state.lacks_machines(group))
+            .filter(|(id, group)| self.may_rebalance(**id, group) && !cluster_state.lacks_machines(group))
             .filter_map(|(id, _)| self.best_of_group(cluster_state, &loads, &totals, lightest, *id))
             .max()
             .map(|(_, Reverse(shift))| shift)
@@ -190,8 +194,22 @@ impl Balancer {
     }
 
     /// Whether the group takes part in neither a slot move nor a relocation.
-    fn is_free(&self, id: GroupId, group: &GroupEntry) -> bool {
+    fn may_rebalance(&self, id: GroupId, group: &GroupEntry) -> bool {
         !group.moving && !self.relocations.contains_key(&id)
+    }
+
+    /// Returns the members to which balancing may transfer the primary role of `from`.
+    fn possible_primaries(
+        &self,
+        cluster_state: &ClusterState,
+        group: &GroupEntry,
+        from: NodeId,
+    ) -> impl Iterator<Item = NodeId> {
+        let in_zone = move |node: NodeId| cluster_state.is_in_primary_zone(group, node);
+        // A primary that will return to its zone must not take a detour.
+        let will_return = !in_zone(from) && living_members(cluster_state, group).any(in_zone);
+        living_members(cluster_state, group)
+            .filter(move |to| self.fit_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return)
     }
 
     /// Finds the primary transfer that most improves the balance of primaries. No transfer enters or leaves a
@@ -204,13 +222,8 @@ impl Balancer {
                 continue;
             };
             totals.add(from, self.weights.of_primary(*id));
-            if self.is_free(*id, group) && cluster_state.is_alive(from) {
-                let in_zone = |node: NodeId| cluster_state.is_in_primary_zone(group, node);
-                // A primary that will return to its zone must not take a detour.
-                let will_return = !in_zone(from) && living_members(cluster_state, group).any(in_zone);
-                let may_lead =
-                    |to: &NodeId| self.fit_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return;
-                let successors = living_members(cluster_state, group).filter(may_lead);
+            if self.may_rebalance(*id, group) && cluster_state.is_alive(from) {
+                let successors = self.possible_primaries(cluster_state, group, from);
                 shifts.extend(successors.map(|to| Shift { group: *id, from, to }));
             }
         }

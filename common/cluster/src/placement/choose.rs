@@ -50,10 +50,10 @@ pub fn place(
     }
 
     // The future primary goes to the front.
-    let first = (0..count).min_by_key(|at| {
-        let load = &loads[&chosen[*at]];
+    let first = (0..count).min_by_key(|position| {
+        let load = &loads[&chosen[*position]];
         let is_outside_zone = primary_zone.is_some() && load.zone.as_deref() != primary_zone;
-        (load.unfit, is_outside_zone, load.primaries, *at)
+        (load.unfit, is_outside_zone, load.primaries, *position)
     })?;
     chosen.swap(0, first);
 
@@ -100,6 +100,8 @@ pub fn count_machines<'a>(machines: impl IntoIterator<Item = Option<&'a str>>) -
     machines.into_iter().filter(|machine| machine.is_none_or(|name| seen.insert(name))).count()
 }
 
+/// Measures how badly a replica on `node` would spread its group over the zones. 0 is best.
+///
 /// Number of nodes in `beside` that share the zone of `node`, plus 1 if none of all these nodes is in the primary zone.
 /// A node without a zone counts as a zone of its own.
 pub(crate) fn crowding(

@@ -1,4 +1,12 @@
 //! State of the whole cluster at one revision of the metadata store: the input of placement.
+//!
+//! A group has three lists of nodes. They are equal in a healthy group, and differ while a replica is replaced:
+//!
+//! | list | meaning |
+//! | --- | --- |
+//! | `placed` | The nodes that keep the group's data. |
+//! | `configuration.replicas` | The nodes that should take part in replication. |
+//! | `configuration.in_sync` | The replicas that have caught up. |
 
 use crate::placement::choose::{Load, count_machines};
 use fulcrum_types::codec::millis;

@@ -1,4 +1,13 @@
 //! The placement state machine: its timers, its limits and the order of its decisions.
+//!
+//! Each [`Placement::step`] first updates the timers from the cluster state. It then decides, in this order:
+//!
+//! 1. to release the data of former replicas, and to remove surplus replicas;
+//! 2. to **rebuild** the replicas of lost or draining nodes elsewhere;
+//! 3. to **relocate** replicas, which evens out healthy nodes;
+//! 4. to **transfer** primary roles: away from draining nodes, for balance, and into the keyspace's primary zone.
+//!
+//! `Turn` chooses the repairs, and `Balancer` the changes for balance. This file decides when they may start.
 
 use crate::placement::assessment::{Rebuild, rebuilds_of};
 use crate::placement::balance::{Balancer, Shift};
@@ -10,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A transfer of the primary role that has not completed after this time counts as failed.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent transfers into primary zones.
 const ZONE_TRANSFERS_MAX: usize = 8;
 /// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
@@ -39,11 +48,11 @@ pub struct Placement {
     /// Time of the last observed failover of any group.
     last_failover: Option<Mono>,
     /// When each running rebuild was first seen.
-    rebuilding: BTreeMap<Rebuild, Mono>,
+    rebuilding_since: BTreeMap<Rebuild, Mono>,
     /// The rebuilds that the last step found complete.
     rebuilt: Vec<Rebuild>,
     /// When each group last had a failover, a failed transfer, or no member in its primary zone.
-    unsettled: BTreeMap<GroupId, Mono>,
+    last_disturbance: BTreeMap<GroupId, Mono>,
     /// The transfers of the primary role that are in progress.
     transfers: BTreeMap<GroupId, Transfer>,
     /// The earliest time for the next transfer that balances the primaries.
@@ -63,9 +72,9 @@ impl Placement {
             dead_since: BTreeMap::new(),
             epochs: BTreeMap::new(),
             last_failover: None,
-            rebuilding: BTreeMap::new(),
+            rebuilding_since: BTreeMap::new(),
             rebuilt: Vec::new(),
-            unsettled: BTreeMap::new(),
+            last_disturbance: BTreeMap::new(),
             transfers: BTreeMap::new(),
             next_transfer: Mono::default(),
             rebuild_blocked: None,
@@ -107,7 +116,7 @@ impl Placement {
         turn.remove(effects);
         self.rebuild(now, &mut turn, effects);
         self.relocate(now, &mut turn, effects);
-        self.hand_over(now, &turn, effects);
+        self.start_next_transfer(now, &turn, effects);
         self.return_to_primary_zones(now, &turn, effects);
 
         self.last_step = Some(now);
@@ -129,7 +138,7 @@ impl Placement {
     /// step counts every group as failed over.
     fn observe_epochs(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.epochs.retain(|group, _| cluster_state.groups.contains_key(group));
-        self.unsettled.retain(|group, _| cluster_state.groups.contains_key(group));
+        self.last_disturbance.retain(|group, _| cluster_state.groups.contains_key(group));
 
         for (id, group) in &cluster_state.groups {
             let configuration = &group.configuration;
@@ -141,9 +150,10 @@ impl Placement {
             }
 
             self.last_failover = Some(now);
-            // The first election of a new group shows no fault.
-            if self.last_step.is_none() || before.is_some_and(|epoch| epoch > Epoch::ZERO) {
-                self.unsettled.insert(*id, now);
+            // The first election of a new group is no disturbance.
+            let had_primary = before.is_some_and(|epoch| epoch > Epoch::ZERO);
+            if self.last_step.is_none() || had_primary {
+                self.last_disturbance.insert(*id, now);
             }
         }
     }
@@ -153,9 +163,9 @@ impl Placement {
         self.transfers.retain(|id, transfer| {
             let primary = cluster_state.groups.get(id).and_then(|group| group.configuration.primary);
             let is_pending = primary.is_some_and(|primary| primary != transfer.to);
-            let has_failed = is_pending && now.since(transfer.since) > HAND_OVER_WITHIN;
+            let has_failed = is_pending && now.since(transfer.since) > TRANSFER_TIMEOUT;
             if has_failed {
-                self.unsettled.insert(*id, now);
+                self.last_disturbance.insert(*id, now);
             }
             is_pending && !has_failed
         });
@@ -172,11 +182,11 @@ impl Placement {
             let entry = cluster_state.groups.get(&rebuild.group);
             entry.is_some_and(|entry| entry.configuration.is_in_sync(rebuild.node))
         };
-        self.rebuilt = self.rebuilding.keys().filter(in_sync).copied().collect();
+        self.rebuilt = self.rebuilding_since.keys().filter(in_sync).copied().collect();
 
-        self.rebuilding.retain(|rebuild, _| running.contains(rebuild));
+        self.rebuilding_since.retain(|rebuild, _| running.contains(rebuild));
         for rebuild in running {
-            self.rebuilding.entry(rebuild).or_insert(now);
+            self.rebuilding_since.entry(rebuild).or_insert(now);
         }
     }
 
@@ -188,42 +198,42 @@ impl Placement {
 
     /// Starts rebuilds, and records what blocks the others.
     fn rebuild(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
-        self.rebuild_blocked = turn.too_many_gone();
+        self.rebuild_blocked = turn.blocked_by_outage();
         if self.rebuild_blocked.is_some() {
             return;
         }
 
-        let no_room = turn.rebuild(self.room(now, turn), effects);
-        self.rebuild_blocked = turn.only_copies();
-        if self.rebuild_blocked.is_none() && !no_room.is_empty() {
-            self.rebuild_blocked = Some(RebuildBlocked::NoRoom { groups: no_room });
+        let without_node = turn.rebuild(self.rebuild_capacity(now, turn), effects);
+        self.rebuild_blocked = turn.blocked_by_only_copies();
+        if self.rebuild_blocked.is_none() && !without_node.is_empty() {
+            self.rebuild_blocked = Some(RebuildBlocked::NoRoom { groups: without_node });
         }
     }
 
     /// How many more rebuilds or relocations may start.
-    fn room(&self, now: Mono, turn: &Turn) -> usize {
+    fn rebuild_capacity(&self, now: Mono, turn: &Turn) -> usize {
         let counts = |since: &&Mono| now.since(**since) < REBUILD_COUNTS_FOR;
-        let running = self.rebuilding.values().filter(counts).count();
+        let running = self.rebuilding_since.values().filter(counts).count();
         turn.cluster_state.settings.rebuilds.saturating_sub(running)
     }
 
     /// Adds the learners of new relocations. [`Turn::remove`] later removes the replicas that they replace.
     fn relocate(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
-        let calm = self.is_cooled_down(now, turn) && self.transfers.is_empty();
-        let room = if calm { self.room(now, turn) } else { 0 };
-        for shift in self.balancer.relocate(now, turn.cluster_state, &turn.changed_groups, room) {
+        let may_start = self.is_cooled_down(now, turn) && self.transfers.is_empty();
+        let max_starts = if may_start { self.rebuild_capacity(now, turn) } else { 0 };
+        for shift in self.balancer.relocate(now, turn.cluster_state, &turn.changed_groups, max_starts) {
             turn.add(shift.group, shift.to, Reason::Rebalance, effects);
         }
     }
 
     fn is_cooled_down(&self, now: Mono, turn: &Turn) -> bool {
         let cooldown = turn.cluster_state.settings.failover_cooldown;
-        self.last_failover.is_none_or(|at| now.since(at) >= cooldown)
+        self.last_failover.is_none_or(|time| now.since(time) >= cooldown)
     }
 
     /// Starts a primary transfer, unless one is already in progress. Moving primaries off draining nodes takes priority
     /// over balancing.
-    fn hand_over(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
+    fn start_next_transfer(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
         if !self.transfers.is_empty() {
             return;
         }
@@ -233,31 +243,37 @@ impl Placement {
             shift = self.balancer.best_transfer(turn.cluster_state);
         }
         if let Some(shift) = shift {
-            self.transfer(now, turn, shift, effects);
+            self.request_transfer(now, turn, shift, effects);
         }
     }
 
-    /// Transfers primaries into their primary zones. A group waits until it has been settled for `failover_cooldown`,
+    /// Transfers primaries into their primary zones. A group waits for `failover_cooldown` after a disturbance,
     /// so that a zone that fails repeatedly does not cause a failover each time.
     fn return_to_primary_zones(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
         let cluster_state = turn.cluster_state;
         for (id, group) in &cluster_state.groups {
             let Some(from) = cluster_state.misplaced_primary(group) else { continue };
             let Some(to) = turn.successor_in_primary_zone(*id, group) else {
-                self.unsettled.insert(*id, now);
+                self.last_disturbance.insert(*id, now);
                 continue;
             };
 
             let cooldown = cluster_state.settings.failover_cooldown;
-            let is_settled = self.unsettled.get(id).is_none_or(|at| now.since(*at) >= cooldown);
+            let has_cooled_down = self.last_disturbance.get(id).is_none_or(|time| now.since(*time) >= cooldown);
             let is_free = !self.transfers.contains_key(id) && !turn.changed_groups.contains(id);
-            if is_settled && is_free && cluster_state.is_alive(from) && self.transfers.len() < ZONE_TRANSFERS_MAX {
-                self.transfer(now, turn, Shift { group: *id, from, to }, effects);
+            if has_cooled_down && is_free && cluster_state.is_alive(from) && self.transfers.len() < ZONE_TRANSFERS_MAX {
+                self.request_transfer(now, turn, Shift { group: *id, from, to }, effects);
             }
         }
     }
 
-    fn transfer(&mut self, now: Mono, turn: &Turn, Shift { group, from, to }: Shift, effects: &mut Vec<Effect>) {
+    fn request_transfer(
+        &mut self,
+        now: Mono,
+        turn: &Turn,
+        Shift { group, from, to }: Shift,
+        effects: &mut Vec<Effect>,
+    ) {
         self.transfers.insert(group, Transfer { to, since: now });
         self.next_transfer = now + turn.cluster_state.settings.rebalance_interval;
         effects.push(Effect::HandOver { group, from, to });

@@ -1,10 +1,19 @@
 //! Decides which replicas to add, remove or release in one step, and which primaries must leave their nodes.
 //!
 //! [`Placement`](super::Placement) creates one [`Turn`] per step, and keeps all timers itself.
+//!
+//! A node is **lost** after `rebuild_after` without a lease, and **leaving** if it is lost or draining. A replica on a
+//! leaving node is replaced over several steps:
+//!
+//! 1. [`Turn::rebuild`] adds a **learner** on another node. It catches up, and becomes a **member** of the in-sync set.
+//! 2. [`Turn::remove`] removes the old replica, because the group now has more than the `wanted` number.
+//! 3. [`Turn::release`] lets the old node delete its data.
+
+mod removal;
 
 use crate::placement::assessment::{learners, living_members};
 use crate::placement::balance::Shift;
-use crate::placement::choose::{Load, best_node, crowding, shares_machine, zone_counts};
+use crate::placement::choose::{Load, best_node, crowding};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::effect::{Effect, Reason, RebuildBlocked};
 use fulcrum_types::{GroupId, NodeId};
@@ -13,19 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of replicas that a group may have beyond its replication factor. The limit holds even if more nodes
 /// die during a rebuild.
 const EXTRA_REPLICAS_MAX: usize = 2;
-
-/// Orders the removable replicas of a group. The fields are compared in this order, and the highest rank goes first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RemovalRank {
-    is_leaving: bool,
-    is_dead: bool,
-    is_learner: bool,
-    /// False for the only replica in the group's primary zone.
-    keeps_primary_zone: bool,
-    replicas_in_zone: usize,
-    replicas_on_node: usize,
-    node: NodeId,
-}
 
 /// Working state of one placement step: the nodes whose replicas must move, and the decisions made so far.
 pub(crate) struct Turn<'a> {
@@ -96,140 +92,23 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Removes replicas that are not needed, at most one per group and step.
-    pub(crate) fn remove(&mut self, effects: &mut Vec<Effect>) {
-        for (id, group) in &self.cluster_state.groups {
-            if self.changed_groups.contains(id) {
-                continue;
-            }
-            let abandoned = self.abandoned_member(group);
-            let removable = abandoned.or_else(|| self.surplus_replica(*id, group));
-            let Some(node) = removable.or_else(|| self.blocking_replica(group)) else {
-                continue;
-            };
-
-            let configuration = &group.configuration;
-            let replicas: Vec<NodeId> = configuration.replicas.iter().copied().filter(|other| *other != node).collect();
-
-            // With W = 1, a leaderless member can have the only copy of a write. It hands over, and then removes itself.
-            let is_evicted = abandoned.is_some() || group.write_quorum.is_some_and(|quorum| quorum > 1);
-            let mut placed = group.placed.clone();
-            if is_evicted || !configuration.is_in_sync(node) {
-                placed.retain(|other| *other != node);
-            }
-            self.place(*id, placed, replicas, Reason::Remove, effects);
-        }
-    }
-
-    /// Finds a replica that can be removed. A replica qualifies if it [is replaced](Self::is_replaced) or
-    /// [a duplicate](Self::is_duplicate), or if at least `wanted` other replicas are in sync on live nodes that are not
-    /// draining. During a relocation, only the replica that it replaces qualifies. [Needed members](Self::needed_dead)
-    /// never qualify.
-    fn surplus_replica(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
-        let configuration = &group.configuration;
-        if configuration.replicas.len() <= group.wanted || (configuration.primary.is_none() && !group.is_leaderless()) {
-            return None;
-        }
-
-        let needed = self.needed_dead(group);
-        let relocated = self.relocations.get(&id).map(|shift| shift.from);
-        let candidates =
-            configuration.replicas.iter().copied().filter(|node| relocated.is_none_or(|from| from == *node)).filter(
-                |node| Some(*node) != configuration.primary && !needed.contains(node) && self.is_spare(group, *node),
-            );
-
-        let zones = zone_counts(configuration.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
-        candidates.max_by_key(|&node| {
-            let replicas_in_zone = self.cluster_state.zone(node).map_or(0, |zone| zones[zone]);
-            RemovalRank {
-                is_leaving: self.leaving.contains(&node),
-                is_dead: !self.cluster_state.is_alive(node),
-                is_learner: !configuration.is_in_sync(node),
-                keeps_primary_zone: replicas_in_zone > 1 || !self.cluster_state.is_in_primary_zone(group, node),
-                replicas_in_zone,
-                replicas_on_node: self.loads.get(&node).map_or(0, |load| load.replicas),
-                node,
-            }
-        })
-    }
-
-    /// Whether the group can do without its replica on `node`.
-    fn is_spare(&self, group: &GroupEntry, node: NodeId) -> bool {
-        let others: Vec<NodeId> = self.successors(group, node).collect();
-        self.are_enough(group, &others, node) || self.is_replaced(group, node) || self.is_duplicate(group, node)
-    }
-
-    /// Whether the member on `node` shares its machine with a member that stays, and no learner can complete the group.
-    /// Both members count towards `min_in_sync`, so they must not wait for a dead replica. Quorums need no such rule,
-    /// because they grow with the members.
-    fn is_duplicate(&self, group: &GroupEntry, node: NodeId) -> bool {
-        if group.is_voting() || group.is_leaderless() || learners(self.cluster_state, group).next().is_some() {
-            return false;
-        }
-        let others: Vec<NodeId> = self.successors(group, node).collect();
-        group.configuration.is_in_sync(node) && shares_machine(&self.loads, &others, node)
-    }
-
-    /// Whether the replicas on `nodes` suffice without the one on `removed`, by their number and by their machines.
-    fn are_enough(&self, group: &GroupEntry, nodes: &[NodeId], removed: NodeId) -> bool {
-        let machines = |nodes: &[NodeId]| self.cluster_state.machines(nodes.iter().copied());
-        let are_apart = machines(nodes) >= machines(&group.configuration.replicas).min(group.wanted);
-        nodes.len() >= group.wanted && (are_apart || shares_machine(&self.loads, nodes, removed))
-    }
-
-    /// Whether placement can remove the voter on `node` even though other voters are dead. `node` must be draining, or
-    /// must have had no lease for `rebuild_after`. At least `wanted` voters must remain, and they must tolerate as many
-    /// further failures as before the removal. Placement does not wait for the other dead voters to be replaced,
-    /// because the group would only keep an even number of voters for longer.
-    fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
-        let configuration = &group.configuration;
-        if !group.is_voting() || !self.leaving.contains(&node) || !configuration.is_in_sync(node) {
-            return false;
-        }
-
-        let mut voters: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
-        voters.retain(|voter| configuration.replicas.contains(voter));
-        let usual_tolerance = group.wanted.saturating_sub(1) / 2;
-        let required_tolerance = self.tolerated_failures(&voters).unwrap_or(0).min(usual_tolerance);
-        voters.retain(|voter| *voter != node);
-        self.are_enough(group, &voters, node)
-            && self.tolerated_failures(&voters).is_some_and(|left| left >= required_tolerance)
-    }
-
     /// The dead members of a leaderless group, if they can have the only copies of acknowledged writes. A node without
     /// a lease may be on the other side of a partition, where it still accepts writes.
-    fn needed_dead(&self, group: &GroupEntry) -> Vec<NodeId> {
+    fn irreplaceable_dead_members(&self, group: &GroupEntry) -> Vec<NodeId> {
         let Some(quorum) = group.write_quorum else {
             return Vec::new();
         };
         let members = group.configuration.in_sync.iter().map(|member| member.node);
         let (living, dead): (Vec<_>, Vec<_>) = members.partition(|node| self.cluster_state.is_alive(*node));
-        if dead.len() >= quorum || living.len() + quorum <= group.wanted { dead } else { Vec::new() }
-    }
 
-    /// Finds a member of a leaderless group whose node is lost, and which an operator has given up by a drain. It goes
-    /// before its replacement joins, because the learners may be waiting for its data.
-    fn abandoned_member(&self, group: &GroupEntry) -> Option<NodeId> {
-        if !group.is_leaderless() || living_members(self.cluster_state, group).next().is_none() {
-            return None;
-        }
-        let mut members = group.configuration.in_sync.iter().map(|member| member.node);
-        members.find(|node| self.lost.contains(node) && self.cluster_state.is_draining(*node))
-    }
-
-    /// Finds a lost replica outside the in-sync set, in a group that is too large to get the replacement that it needs.
-    fn blocking_replica(&self, group: &GroupEntry) -> Option<NodeId> {
-        let configuration = &group.configuration;
-        if configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX || !self.needs_replica(group) {
-            return None;
-        }
-        let mut replicas = configuration.replicas.iter().copied();
-        replicas.find(|node| self.lost.contains(node) && !configuration.is_in_sync(*node))
+        let dead_form_quorum = dead.len() >= quorum;
+        let living_overlap_every_quorum = living.len() + quorum > group.wanted;
+        if dead_form_quorum || !living_overlap_every_quorum { dead } else { Vec::new() }
     }
 
     /// The lost nodes whose leaderless replicas stay until the nodes return or are drained.
-    pub(crate) fn only_copies(&self) -> Option<RebuildBlocked> {
-        let needed = self.cluster_state.groups.values().flat_map(|group| self.needed_dead(group));
+    pub(crate) fn blocked_by_only_copies(&self) -> Option<RebuildBlocked> {
+        let needed = self.cluster_state.groups.values().flat_map(|group| self.irreplaceable_dead_members(group));
         let is_awaited = |node: &NodeId| self.lost.contains(node) && !self.cluster_state.is_draining(*node);
         let nodes: BTreeSet<NodeId> = needed.filter(is_awaited).collect();
         (!nodes.is_empty()).then_some(RebuildBlocked::OnlyCopies { nodes })
@@ -241,39 +120,40 @@ impl<'a> Turn<'a> {
         alive.checked_sub(voters.len() / 2 + 1)
     }
 
-    /// Detects a large outage. Operators end the block by starting new nodes, or by draining the dead ones.
-    pub(crate) fn too_many_gone(&self) -> Option<RebuildBlocked> {
+    /// Blocks rebuilds while at least half of the machines are down. Operators end the block by starting new nodes, or
+    /// by draining the dead ones.
+    pub(crate) fn blocked_by_outage(&self) -> Option<RebuildBlocked> {
         let holds_replicas = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
         let nodes = self.cluster_state.nodes.iter();
         let counted =
             nodes.filter(|(id, node)| node.alive || (!node.draining && holds_replicas(id))).map(|(id, _)| *id);
 
-        let of = self.cluster_state.machines(counted.clone());
+        let total = self.cluster_state.machines(counted.clone());
         let alive = self.cluster_state.machines(counted.filter(|node| self.cluster_state.is_alive(*node)));
-        let gone = of - alive;
-        (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of })
+        let gone = total - alive;
+        (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of: total })
     }
 
     /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Starts at most
-    /// `room` rebuilds, and handles the groups with the fewest live members first. Returns the groups for which no
-    /// suitable node is left.
-    pub(crate) fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
+    /// `max_starts` rebuilds, and handles the groups with the fewest live members first. Returns the groups for which
+    /// no suitable node is left.
+    pub(crate) fn rebuild(&mut self, mut max_starts: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
         let mut receiving: BTreeSet<NodeId> =
             cluster_state.groups.values().flat_map(|group| learners(cluster_state, group)).collect();
 
-        let mut no_room = Vec::new();
+        let mut without_node = Vec::new();
         for (living, id) in self.groups_to_rebuild() {
             let group = &cluster_state.groups[&id];
-            let staying: Vec<NodeId> = self.staying(group).collect();
+            let staying: Vec<NodeId> = self.staying_replicas(group).collect();
             let primary_zone = group.primary_zone.as_deref();
             let is_eligible =
                 |node: NodeId| cluster_state.is_alive(node) && !self.leaving.contains(&node) && !group.involves(node);
             let Some(ideal) = best_node(id, primary_zone, &self.loads, &staying, is_eligible) else {
-                no_room.push(id);
+                without_node.push(id);
                 continue;
             };
-            if room == 0 {
+            if max_starts == 0 {
                 continue;
             }
 
@@ -290,14 +170,14 @@ impl<'a> Turn<'a> {
                 continue;
             };
 
-            room -= 1;
+            max_starts -= 1;
             receiving.insert(node);
             if let Some(load) = self.loads.get_mut(&node) {
                 load.replicas += 1;
             }
             self.add(id, node, Reason::Rebuild, effects);
         }
-        no_room
+        without_node
     }
 
     /// Returns the groups that need and can take another replica, with their numbers of live members, fewest first.
@@ -314,17 +194,17 @@ impl<'a> Turn<'a> {
     }
 
     /// Replicas that stay in the group, including those on nodes that have had no lease for less than `rebuild_after`.
-    fn staying(&self, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+    fn staying_replicas(&self, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
         let replicas = group.configuration.replicas.iter().copied();
-        replicas.filter(|node| !self.leaving.contains(node) || self.is_vouched_for(group, *node))
+        replicas.filter(|node| !self.leaving.contains(node) || self.is_reached_by_primary(group, *node))
     }
 
     /// Whether the replica on `node` is still in sync although the node has lost its lease. Being in sync shows that
     /// the primary can still reach the replica, so the replica needs no rebuild. Always false for draining nodes. Also
     /// false in `raft`, `paxos` and `leaderless`, where dead replicas stay in the in-sync set.
-    fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
-        let evicts = !group.is_voting() && !group.is_leaderless();
-        evicts && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
+    fn is_reached_by_primary(&self, group: &GroupEntry, node: NodeId) -> bool {
+        let primary_evicts_dead = !group.is_voting() && !group.is_leaderless();
+        primary_evicts_dead && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }
 
     /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
@@ -336,9 +216,9 @@ impl<'a> Turn<'a> {
         let can_commit = !group.is_voting() || self.tolerated_failures(&voters).is_some();
         let has_working_primary =
             can_commit && configuration.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
-        let has_source =
-            has_working_primary || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
-        has_source && self.cluster_state.machines(self.staying(group)) < group.wanted
+        let has_source = has_working_primary
+            || (group.is_leaderless() && !voters.is_empty() && self.irreplaceable_dead_members(group).is_empty());
+        has_source && self.cluster_state.machines(self.staying_replicas(group)) < group.wanted
     }
 
     /// Whether no group is under-replicated and this step changes no group.
@@ -354,7 +234,7 @@ impl<'a> Turn<'a> {
     }
 
     /// The live in-sync members that stay, except `from`. They can take over its work.
-    fn successors(&self, group: &GroupEntry, from: NodeId) -> impl Iterator<Item = NodeId> {
+    fn other_staying_members(&self, group: &GroupEntry, from: NodeId) -> impl Iterator<Item = NodeId> {
         living_members(self.cluster_state, group).filter(move |node| *node != from && !self.leaving.contains(node))
     }
 
@@ -370,8 +250,9 @@ impl<'a> Turn<'a> {
             }
 
             let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
-            let to =
-                self.successors(group, from).min_by_key(|node| (is_outside(*node), self.primaries_on(*node), *node))?;
+            let to = self
+                .other_staying_members(group, from)
+                .min_by_key(|node| (is_outside(*node), self.primaries_on(*node), *node))?;
             Some(Shift { group: *id, from, to })
         })
     }

@@ -1,8 +1,14 @@
 //! How much a group weighs on its nodes, and whether shifting it to another node improves the balance.
 //!
-//! A replica weighs 1, plus 4 for the mean size and 4 for the mean load, in proportion to its own. The primary role has
-//! the same weight without the size. Every shift that [`Totals::gain`] accepts lowers the sum of the squares of the
-//! nodes' totals. With constant weights, balancing therefore ends and never returns to an earlier state.
+//! ```text
+//! replica = 1 + 4 * size / mean size + 4 * load / mean load
+//! primary = 1                        + 4 * load / mean load
+//! ```
+//!
+//! An average replica thus weighs 9, and an empty, idle one 1. The code counts in thousandths.
+//!
+//! Every shift that [`Totals::gain`] accepts lowers the sum of the squares of the nodes' totals. With constant
+//! weights, balancing therefore ends and never returns to an earlier state.
 
 use crate::placement::cluster_state::{ClusterState, Usage};
 use fulcrum_types::{GroupId, Mono, NodeId};
@@ -23,7 +29,7 @@ const BYTES_PER_REQUEST: u64 = 4096;
 const BYTES_NOISE: i64 = 5;
 /// Share of a load that counts as noise, in percent.
 const LOAD_NOISE: i64 = 20;
-/// A removed replica takes its averages with it. The other replicas need this long to measure the whole load again.
+/// Each replica measures its own share of a group's load. After one is removed, the sum is too low for up to this long.
 const LOAD_RECOVERS_AFTER: Duration = Duration::from_secs(90);
 
 /// The weight of a replica or a primary role, or a sum of such weights.
@@ -44,7 +50,7 @@ pub(crate) struct Weights {
     /// The lowest measurements of the last complete period.
     sustained: BTreeMap<GroupId, Usage>,
     /// When each group last had a surplus replica. Such groups keep their sustained load for a while.
-    changed: BTreeMap<GroupId, Mono>,
+    last_surplus: BTreeMap<GroupId, Mono>,
     /// The weights of each group's size and load.
     relative: BTreeMap<GroupId, RelativeUsage>,
 }
@@ -64,13 +70,13 @@ impl Weights {
             return;
         }
 
-        self.changed.retain(|_, at| now.since(*at) < LOAD_RECOVERS_AFTER);
+        self.last_surplus.retain(|_, seen_at| now.since(*seen_at) < LOAD_RECOVERS_AFTER);
         for (id, group) in &cluster_state.groups {
             let mut usage = cluster_state.measured.groups.get(id).copied().unwrap_or_default();
             if group.configuration.replicas.len() > group.wanted {
-                self.changed.insert(*id, now);
+                self.last_surplus.insert(*id, now);
             }
-            if self.changed.contains_key(id)
+            if self.last_surplus.contains_key(id)
                 && let Some(before) = self.sustained.get(id)
             {
                 usage.rate = before.rate;
@@ -86,7 +92,7 @@ impl Weights {
         if now.since(period_start) >= cluster_state.settings.rebalance_after {
             self.period_start = Some(now);
             self.sustained = std::mem::take(&mut self.lowest);
-            self.relative = relative(&self.sustained);
+            self.relative = relative_to_mean(&self.sustained);
         }
     }
 
@@ -105,7 +111,7 @@ fn weight(bytes: i64, load: i64) -> Weight {
 }
 
 /// Compares the usage of each group with the mean of all groups.
-fn relative(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, RelativeUsage> {
+fn relative_to_mean(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, RelativeUsage> {
     let mean_bytes = mean(groups.values().map(|usage| usage.bytes)).max(MEAN_BYTES_MIN.into());
     let mean_load = mean(groups.values().map(load_of)).max(MEAN_LOAD_MIN.into());
     let scale = |value: u64, mean: u128| i64::try_from(u128::from(value) * MEAN_WEIGHT / mean).unwrap_or(0);

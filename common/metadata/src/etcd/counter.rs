@@ -6,6 +6,9 @@
 //!
 //! The duration of a lease cannot change. A counter has two leases and replaces the lower one, so an interrupted change
 //! keeps the previous value. Their ids are fixed, because etcd's leader can remember a revoked id until it would expire.
+//!
+//! For example, with leases for the values 7 and 8, the counter is 8. A raise to 9 revokes the lease for 7, and grants
+//! it again for 9.
 
 use crate::etcd::members::Members;
 use crate::{LeaseId, MetadataError};
@@ -27,6 +30,7 @@ impl<'a> Counter<'a> {
     pub(super) fn new(members: &'a Members, name: &[u8]) -> Self {
         let hash = digest(&SHA256, name);
         let bits = hash.as_ref().iter().take(8).fold(0, |bits, byte| (bits << 8) | i64::from(*byte));
+        // The two ids differ in their last bit. Both must be positive, because 0 asks etcd to choose an id.
         let id = (bits & i64::MAX).max(2);
         Self { members, leases: [id, id ^ 1] }
     }
@@ -45,8 +49,9 @@ impl<'a> Counter<'a> {
             return Ok(());
         }
 
+        // A missing lease counts as the lower one, and needs no revocation.
         let lower = if second < first { self.leases[1] } else { self.leases[0] };
-        if first.min(second).is_some() {
+        if first.is_some() && second.is_some() {
             let revoke = |client: Client| async move { client.lease_client().revoke(lower).await };
             self.members.ask(revoke).await.for_write(&[LeaseId(lower.unsigned_abs())])?;
         }

@@ -93,7 +93,7 @@ pub fn classify(error: &Error) -> ErrorClass {
 }
 
 fn classify_status(status: &Status) -> ErrorClass {
-    if never_left(status) {
+    if is_connect_error(status) {
         return ErrorClass::NotSent;
     }
     if status.message().starts_with("etcdserver: ") {
@@ -109,7 +109,7 @@ fn classify_message(message: &str) -> Option<ErrorClass> {
 
 /// Error messages with which etcd rejects a stale token. A token is stale if it has expired, predates the last change
 /// of users or permissions, or is unknown to etcd. For example, etcd forgets tokens of type `simple` when it restarts.
-const STALE: [&str; 3] =
+const STALE_TOKEN_MESSAGES: [&str; 3] =
     ["etcdserver: invalid auth token", "etcdserver: revision of auth store is old", "etcdserver: user name is empty"];
 const WATCH_REFUSED: &str = "etcd refused the watch: ";
 /// etcd 3.4 rejects a watch with this message both for an expired token and for missing permissions.
@@ -119,8 +119,8 @@ const NO_RIGHTS: &str = "etcdserver: permission denied";
 pub(crate) fn is_stale_token(error: &Error) -> bool {
     let Error::GRpcStatus(status) = error else { return false };
     match status.message().strip_prefix(WATCH_REFUSED) {
-        Some(reason) => STALE.iter().chain([&NO_RIGHTS]).any(|phrase| reason.ends_with(phrase)),
-        None => STALE.contains(&status.message()),
+        Some(reason) => STALE_TOKEN_MESSAGES.iter().chain([&NO_RIGHTS]).any(|phrase| reason.ends_with(phrase)),
+        None => STALE_TOKEN_MESSAGES.contains(&status.message()),
     }
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn watch_refused(reason: &str) -> Error {
 }
 
 /// Whether the request was not sent because no connection could be made.
-fn never_left(status: &Status) -> bool {
+fn is_connect_error(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
         if error.is::<ConnectError>() {

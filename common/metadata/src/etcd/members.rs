@@ -48,16 +48,16 @@ impl Connection {
         let renewals = *self.renewals.lock().await;
         match request(self.client.clone()).await {
             Err(error) if is_stale_token(&error) => {
-                self.renew(renewals).await.map_err(MemberError::NotSent)?;
+                self.renew_token(renewals).await.map_err(MemberError::NotSent)?;
                 request(self.client.clone()).await.map_err(MemberError::of)
             }
             answer => answer.map_err(MemberError::of),
         }
     }
 
-    async fn renew(&self, known: u64) -> Result<(), Error> {
+    async fn renew_token(&self, seen_renewals: u64) -> Result<(), Error> {
         let mut renewals = self.renewals.lock().await;
-        if *renewals == known {
+        if *renewals == seen_renewals {
             self.client.refresh_token().await?;
             *renewals += 1;
         }
@@ -149,14 +149,14 @@ impl Members {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut turn = Turn::of(self);
+        let mut cursor = EndpointCursor::of(self);
         let count = self.connections.len();
-        let first = turn.endpoint();
+        let first = cursor.endpoint();
 
         let asking = async {
             let mut reason = String::new();
             for endpoint in (first..first + count).map(|endpoint| endpoint % count) {
-                turn.endpoint.store(endpoint, Ordering::Relaxed);
+                cursor.endpoint.store(endpoint, Ordering::Relaxed);
                 match self.ask_one(endpoint, &request).await {
                     Ok(answer) => return Answer::Success(answer),
                     Err(MemberError::NotSent(error)) => {
@@ -168,12 +168,13 @@ impl Members {
             Answer::NotSent(reason)
         };
 
-        let within = self.config.request_timeout;
-        let answer = tokio::time::timeout(within, asking).await.unwrap_or_else(|_| {
-            let asked = &self.config.endpoints[turn.endpoint()];
-            Answer::TimedOut(format!("no response from {asked} within {} ms", within.as_millis()))
+        let time_limit = self.config.request_timeout;
+        let answer = tokio::time::timeout(time_limit, asking).await.unwrap_or_else(|_| {
+            let asked = &self.config.endpoints[cursor.endpoint()];
+            Answer::TimedOut(format!("no response from {asked} within {} ms", time_limit.as_millis()))
         });
-        turn.has_succeeded = !answer.is_member_failure();
+        // Dropping the cursor selects the first endpoint of the next request.
+        cursor.has_succeeded = !answer.is_member_failure();
         answer
     }
 
@@ -200,14 +201,14 @@ impl Members {
 
 /// Tracks which endpoint handles the current request. If the request fails or the caller drops it, the next request
 /// starts with the following endpoint.
-struct Turn<'a> {
+struct EndpointCursor<'a> {
     members: &'a Members,
     /// Index of the endpoint.
     endpoint: AtomicUsize,
     has_succeeded: bool,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> EndpointCursor<'a> {
     fn of(members: &'a Members) -> Self {
         Self { members, endpoint: AtomicUsize::new(members.preferred.load(Ordering::Relaxed)), has_succeeded: false }
     }
@@ -217,7 +218,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for EndpointCursor<'_> {
     fn drop(&mut self) {
         let next = if self.has_succeeded { self.endpoint() } else { self.endpoint() + 1 };
         self.members.preferred.store(next % self.members.connections.len(), Ordering::Relaxed);

@@ -1,4 +1,7 @@
 //! Maps the calls of the [`Metadata`] trait to etcd requests.
+//!
+//! Each call passes its request to [`Members::ask`] as a closure, because `ask` may have to try several members of
+//! etcd. `for_read` and `for_write` then convert the error. Only the error of a write can mean an unknown outcome.
 
 use crate::etcd::config::EtcdConfig;
 use crate::etcd::counter::Counter;
@@ -53,7 +56,7 @@ impl EtcdMetadata {
         self.members.config()
     }
 
-    fn key(&self, key: &str) -> Vec<u8> {
+    fn prefixed(&self, key: &str) -> Vec<u8> {
         [self.config().prefix.as_bytes(), key.as_bytes()].concat()
     }
 
@@ -68,7 +71,7 @@ fn revision(header: Option<&ResponseHeader>) -> Option<Revision> {
 
 /// Converts a revision to etcd's `i64`. A revision above `i64::MAX` becomes `i64::MAX`. etcd never reaches that
 /// revision, so a comparison with it fails, as it should.
-fn as_etcd(revision: Revision) -> i64 {
+fn revision_as_etcd(revision: Revision) -> i64 {
     i64::try_from(revision.0).unwrap_or(i64::MAX)
 }
 
@@ -110,7 +113,7 @@ fn leases_of(ops: &[Op]) -> Vec<LeaseId> {
 #[async_trait]
 impl Metadata for EtcdMetadata {
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
-        let key = self.key(key);
+        let key = self.prefixed(key);
         let get = |client: Client| {
             let key = key.clone();
             async move { client.kv_client().max_decoding_message_size(MAX_ANSWER_BYTES).get(key, None).await }
@@ -120,7 +123,7 @@ impl Metadata for EtcdMetadata {
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
-        let prefix = self.key(prefix);
+        let prefix = self.prefixed(prefix);
         let list = |client: Client| {
             let prefix = prefix.clone();
             let options = GetOptions::new().with_prefix();
@@ -145,10 +148,14 @@ impl Metadata for EtcdMetadata {
             .into_iter()
             .map(|comparison| {
                 let equal = etcd_client::CompareOp::Equal;
-                etcd_client::Compare::mod_revision(self.key(&comparison.key), equal, as_etcd(comparison.mod_revision))
+                etcd_client::Compare::mod_revision(
+                    self.prefixed(&comparison.key),
+                    equal,
+                    revision_as_etcd(comparison.mod_revision),
+                )
             })
             .collect();
-        let ops: Result<Vec<TxnOp>, MetadataError> = ops.into_iter().map(|op| self.op(op)).collect();
+        let ops: Result<Vec<TxnOp>, MetadataError> = ops.into_iter().map(|op| self.op_as_etcd(op)).collect();
         let txn = Txn::new().when(compare).and_then(nested(ops?));
 
         let commit = |client: Client| {
@@ -165,11 +172,11 @@ impl Metadata for EtcdMetadata {
     async fn counter(&self, name: &str) -> Result<u64, MetadataError> {
         // A deposed leader of etcd still reports its leases. A linearizable read first selects a current member.
         self.get(name).await?;
-        Counter::new(&self.members, &self.key(name)).read().await
+        Counter::new(&self.members, &self.prefixed(name)).read().await
     }
 
     async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
-        Counter::new(&self.members, &self.key(name)).raise(value).await
+        Counter::new(&self.members, &self.prefixed(name)).raise(value).await
     }
 
     async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {
@@ -187,12 +194,12 @@ impl Metadata for EtcdMetadata {
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
-        let key = self.key(prefix);
+        let key = self.prefixed(prefix);
         // etcd interprets revision 0 as "from now on".
         let from = from.max(Revision(1));
 
         let create = |client: Client| {
-            let options = WatchOptions::new().with_prefix().with_start_revision(as_etcd(from));
+            let options = WatchOptions::new().with_prefix().with_start_revision(revision_as_etcd(from));
             let key = key.clone();
             async move {
                 let mut watching = client.watch_client().max_decoding_message_size(MAX_ANSWER_BYTES);
@@ -211,8 +218,8 @@ impl Metadata for EtcdMetadata {
             return Err(MetadataError::Unavailable("etcd closed the watch before its first response".to_owned()));
         }
 
-        let forgotten = self.is_compaction(&key, from).await?;
-        Ok(watch::stream(self.config().prefix.clone(), changes, first, forgotten.then_some(from)))
+        let is_start_compacted = self.is_last_compaction_at(&key, from).await?;
+        Ok(watch::stream(self.config().prefix.clone(), changes, first, is_start_compacted.then_some(from)))
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
@@ -234,8 +241,8 @@ impl Metadata for EtcdMetadata {
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         let id = lease_as_etcd(lease)?;
-        let keep = |client: Client| async move { client.lease_client().keep_alive(id).await };
-        self.members.ask(keep).await.for_write(&[lease]).map(drop)
+        let renew = |client: Client| async move { client.lease_client().keep_alive(id).await };
+        self.members.ask(renew).await.for_write(&[lease]).map(drop)
     }
 
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError> {
@@ -246,33 +253,33 @@ impl Metadata for EtcdMetadata {
 }
 
 impl EtcdMetadata {
-    fn op(&self, op: Op) -> Result<TxnOp, MetadataError> {
+    fn op_as_etcd(&self, op: Op) -> Result<TxnOp, MetadataError> {
         Ok(match op {
             Op::Put { key, value, lease } => {
                 let lease = lease.map(lease_as_etcd).transpose()?;
                 let options = lease.map(|id| etcd_client::PutOptions::new().with_lease(id));
-                TxnOp::put(self.key(&key), value, options)
+                TxnOp::put(self.prefixed(&key), value, options)
             }
-            Op::Delete { key } => TxnOp::delete(self.key(&key), None),
+            Op::Delete { key } => TxnOp::delete(self.prefixed(&key), None),
         })
     }
 
     /// Whether `from` is exactly the revision of etcd's last compaction. The caller must treat a watch from that
     /// revision as compacted: etcd up to 3.5.17 delivers the puts of that revision but silently drops its deletes. For
     /// older revisions, etcd reports the compaction itself.
-    async fn is_compaction(&self, key: &[u8], from: Revision) -> Result<bool, MetadataError> {
-        let at = as_etcd(from);
-        Ok(at > 1 && self.is_compacted(key, at - 1).await? && !self.is_compacted(key, at).await?)
+    async fn is_last_compaction_at(&self, key: &[u8], from: Revision) -> Result<bool, MetadataError> {
+        let revision = revision_as_etcd(from);
+        Ok(revision > 1 && self.is_compacted(key, revision - 1).await? && !self.is_compacted(key, revision).await?)
     }
 
     /// Whether etcd rejects a read at this revision because the revision is older than the last compaction.
     async fn is_compacted(&self, key: &[u8], revision: i64) -> Result<bool, MetadataError> {
-        let look = |client: Client| {
+        let read = |client: Client| {
             let options = GetOptions::new().with_prefix().with_revision(revision).with_count_only();
             let key = key.to_vec();
             async move { client.kv_client().get(key, Some(options)).await }
         };
-        match self.members.ask(look).await {
+        match self.members.ask(read).await {
             Answer::Failed(Error::GRpcStatus(status)) if status.message() == watch::COMPACTED => Ok(true),
             Answer::Failed(Error::GRpcStatus(status)) if status.message() == watch::FUTURE => Ok(false),
             answer => answer.for_read().map(|_| false),

@@ -16,14 +16,14 @@ pub(crate) const FUTURE: &str = "etcdserver: mvcc: required revision is a future
 /// valid UTF-8.
 pub(crate) fn key_value(prefix: &str, found: &etcd_client::KeyValue) -> Option<KeyValue> {
     Some(KeyValue {
-        key: own_key(prefix, found)?,
+        key: unprefixed_key(prefix, found)?,
         value: Bytes::copy_from_slice(found.value()),
         mod_revision: revision_of(found),
         lease: u64::try_from(found.lease()).ok().filter(|id| *id > 0).map(LeaseId),
     })
 }
 
-fn own_key(prefix: &str, found: &etcd_client::KeyValue) -> Option<String> {
+fn unprefixed_key(prefix: &str, found: &etcd_client::KeyValue) -> Option<String> {
     let key = std::str::from_utf8(found.key()).ok();
     let key = key.and_then(|key| key.strip_prefix(prefix)).map(str::to_owned);
     if key.is_none() {
@@ -37,64 +37,66 @@ fn revision_of(found: &etcd_client::KeyValue) -> Revision {
 }
 
 /// Builds the change stream of a watch. `first` is etcd's first response. If etcd has compacted the start revision,
-/// `forgotten` holds that revision, and the stream ends immediately with `WatchError::Compacted`.
+/// `compacted_start` holds that revision, and the stream ends immediately with `WatchError::Compacted`.
 pub(crate) fn stream(
     prefix: String,
     changes: EtcdWatch,
     first: Option<WatchResponse>,
-    forgotten: Option<Revision>,
+    compacted_start: Option<Revision>,
 ) -> WatchStream {
-    let mut follower = Follower { prefix, changes, ready: VecDeque::new(), end: None, ended: false };
-    if let Some(compacted) = forgotten {
-        follower.end = Some(WatchError::Compacted { compacted });
+    let mut watch = Watch { prefix, changes, ready: VecDeque::new(), final_error: None, has_ended: false };
+    if let Some(compacted) = compacted_start {
+        watch.final_error = Some(WatchError::Compacted { compacted });
     } else if let Some(first) = &first {
-        follower.take(first);
+        watch.enqueue(first);
     }
-    futures::stream::unfold(follower, Follower::next).boxed()
+    futures::stream::unfold(watch, Watch::next).boxed()
 }
 
 /// State of one watch.
-struct Follower {
+struct Watch {
     prefix: String,
     /// The bidirectional gRPC stream. The client must keep its sending half open, because closing that half makes etcd
     /// end the watch.
     changes: EtcdWatch,
     ready: VecDeque<WatchEvent>,
     /// The error that ends the stream. It is reported after all events in `ready`.
-    end: Option<WatchError>,
-    ended: bool,
+    final_error: Option<WatchError>,
+    has_ended: bool,
 }
 
-impl Follower {
+impl Watch {
     async fn next(mut self) -> Option<(Result<WatchEvent, WatchError>, Self)> {
         loop {
             if let Some(event) = self.ready.pop_front() {
                 return Some((Ok(event), self));
             }
-            if self.ended {
+            if self.has_ended {
                 return None;
             }
 
-            if let Some(end) = self.end.take() {
-                self.ended = true;
-                return Some((Err(end), self));
+            if let Some(final_error) = self.final_error.take() {
+                self.has_ended = true;
+                return Some((Err(final_error), self));
             }
 
             match self.changes.message().await {
-                Ok(Some(message)) => self.take(&message),
-                Ok(None) => self.end = Some(WatchError::Unavailable("etcd closed the watch".to_owned())),
-                Err(error) => self.end = Some(WatchError::Unavailable(explained(&error))),
+                Ok(Some(message)) => self.enqueue(&message),
+                Ok(None) => self.final_error = Some(WatchError::Unavailable("etcd closed the watch".to_owned())),
+                Err(error) => self.final_error = Some(WatchError::Unavailable(explained(&error))),
             }
         }
     }
 
     /// Queues the events of a response, and notes whether it ends the watch.
-    fn take(&mut self, message: &WatchResponse) {
+    fn enqueue(&mut self, message: &WatchResponse) {
         self.ready.extend(message.events().iter().filter_map(|event| {
             let found = event.kv()?;
             // An existing key has a version of at least 1. etcd reports a delete as a key with version 0.
             match found.version() {
-                0 => Some(WatchEvent::Delete { key: own_key(&self.prefix, found)?, revision: revision_of(found) }),
+                0 => {
+                    Some(WatchEvent::Delete { key: unprefixed_key(&self.prefix, found)?, revision: revision_of(found) })
+                }
                 _ => key_value(&self.prefix, found).map(WatchEvent::Put),
             }
         }));
@@ -102,10 +104,10 @@ impl Follower {
         if message.compact_revision() > 0 {
             // The compaction revision itself also counts as compacted, because etcd may have dropped its deletes.
             let compacted = Revision(u64::try_from(message.compact_revision()).unwrap_or(0));
-            self.end = Some(WatchError::Compacted { compacted });
+            self.final_error = Some(WatchError::Compacted { compacted });
         } else if message.canceled() {
             let reason = format!("etcd ended the watch: {}", message.cancel_reason());
-            self.end = Some(WatchError::Unavailable(reason));
+            self.final_error = Some(WatchError::Unavailable(reason));
         }
     }
 }

@@ -1,6 +1,12 @@
 //! Sends calls to the metadata store directly, or through a shard-node while the direct connection fails.
 //!
 //! A probe selects the route, and a call never changes its route. The relay therefore repeats no write.
+//!
+//! | [`Route`] | Selected when |
+//! | --- | --- |
+//! | `Direct` | the process starts, or a probe of the store succeeds |
+//! | `Through` | the last probe has failed, and a shard-node reaches the store |
+//! | `Lost` | the last probe has failed, and none of the nodes just asked reaches the store |
 
 use super::Peer;
 use crate::{
@@ -54,7 +60,7 @@ pub(crate) struct Relay {
     /// Whether this process may serve from its copy of the metadata while no route works.
     pub(super) is_confirmed: AtomicBool,
     /// The result of the latest probe.
-    probed: watch::Sender<Option<Result<(), String>>>,
+    last_probe: watch::Sender<Option<Result<(), String>>>,
     /// Every notification ends the open watches, because a watch on a failed route can stay silent for 15 s.
     route: watch::Sender<Route>,
 }
@@ -66,7 +72,7 @@ impl Relay {
             root,
             process: random_u64(),
             is_confirmed: AtomicBool::new(false),
-            probed: watch::Sender::new(None),
+            last_probe: watch::Sender::new(None),
             route: watch::Sender::new(Route::Direct),
         }
     }
@@ -82,7 +88,7 @@ impl Relay {
 
     /// Whether the direct connection works. `None` before the first probe has ended.
     pub(super) fn reaches_store(&self) -> Option<bool> {
-        self.probed.borrow().as_ref().map(Result::is_ok)
+        self.last_probe.borrow().as_ref().map(Result::is_ok)
     }
 
     /// Ends the open watches. Their callers list the keys again.
@@ -98,7 +104,7 @@ impl Relay {
                 Err(elapsed) => Err(elapsed.to_string()),
             };
             let works = result.is_ok();
-            self.probed.send_replace(Some(result));
+            self.last_probe.send_replace(Some(result));
 
             if works && !matches!(self.route(), Route::Direct) {
                 tracing::info!("the connection to the metadata store works again");
@@ -111,7 +117,7 @@ impl Relay {
     /// Selects `peer` as the relay if the direct connection has failed. Returns whether this call has found that no
     /// route is left.
     pub(super) fn fall_back(&self, peer: Option<Peer>) -> bool {
-        let Some(Err(error)) = self.probed.borrow().clone() else {
+        let Some(Err(error)) = self.last_probe.borrow().clone() else {
             return false;
         };
 

@@ -57,7 +57,7 @@ impl MetadataPeerService {
     }
 
     /// Returns the lease if this relay has granted it.
-    fn granted(&self, lease: LeaseId) -> Result<LeaseId, MetadataError> {
+    fn check_granted(&self, lease: LeaseId) -> Result<LeaseId, MetadataError> {
         if !self.leases.lock().contains(&lease) {
             return Err(MetadataError::NoSuchLease { lease });
         }
@@ -100,8 +100,8 @@ impl MetadataPeerService {
             }
             Call::Space => success(direct.space().await?),
             Call::GrantLease(ttl) => success(self.grant_lease(ttl).await?),
-            Call::KeepAlive(lease) => direct.keep_alive(self.granted(lease)?).await.map(success)?,
-            Call::RevokeLease(lease) => direct.revoke_lease(self.granted(lease)?).await.map(success)?,
+            Call::KeepAlive(lease) => direct.keep_alive(self.check_granted(lease)?).await.map(success)?,
+            Call::RevokeLease(lease) => direct.revoke_lease(self.check_granted(lease)?).await.map(success)?,
         })
     }
 }

@@ -1,6 +1,10 @@
 //! A process's local copy of the cluster's metadata keys.
+//!
+//! The copy is the evidence against a **rollback**, a restore of the store from an older snapshot: no listing may be
+//! older than the copy ([`StoreCopy::contradiction`]). After a rollback, processes merge their copies, and a **repair**
+//! writes the result back. A process that cannot reach the store also serves from its copy.
 
-use super::{Keys, count, find, revision_of};
+use super::{Keys, find, parse_counter, revision_of};
 use crate::snapshot::MetadataSnapshot;
 use crate::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
 use bytes::Bytes;
@@ -24,8 +28,8 @@ pub(super) struct StoreCopy {
 
 impl StoreCopy {
     pub(super) fn of(keys: &Keys, listing: &Listing) -> Self {
-        let lasting = listing.entries.iter().filter(|entry| Self::includes(keys, entry));
-        Self { revision: listing.revision, entries: lasting.map(|entry| (entry.key.clone(), entry.clone())).collect() }
+        let included = listing.entries.iter().filter(|entry| Self::includes(keys, entry));
+        Self { revision: listing.revision, entries: included.map(|entry| (entry.key.clone(), entry.clone())).collect() }
     }
 
     fn includes(keys: &Keys, entry: &KeyValue) -> bool {
@@ -51,7 +55,7 @@ impl StoreCopy {
                 }
             }
         }
-        keys.is_important(event.key())
+        keys.is_cluster_state(event.key())
     }
 
     /// Adds a value unless a newer one is present. Returns whether it was added.
@@ -64,7 +68,7 @@ impl StoreCopy {
     }
 
     pub(super) fn version(&self, keys: &Keys) -> CopyVersion {
-        CopyVersion { repairs: count(self.get(&keys.repairs())), revision: self.revision }
+        CopyVersion { repairs: parse_counter(self.get(&keys.repairs())), revision: self.revision }
     }
 
     /// Merges two copies. The newer copy decides which keys exist.
@@ -76,7 +80,7 @@ impl StoreCopy {
         let is_before_repair = older.version(keys).repairs < newer.version(keys).repairs;
 
         let mut merged = newer.clone();
-        for entry in older.entries().filter(|entry| keys.change(&entry.key).is_some()) {
+        for entry in older.entries().filter(|entry| keys.overlay_key(&entry.key).is_some()) {
             let is_group = keys.is_group(&entry.key);
             if is_group && is_before_repair {
                 continue;
@@ -94,22 +98,23 @@ impl StoreCopy {
 
     /// Returns the highest revision of the copy or any of its values. Changes during a rollback do not advance the
     /// copy's own revision, so a value's revision can be higher.
-    pub(super) fn newest(&self) -> Revision {
+    pub(super) fn highest_revision(&self) -> Revision {
         let revisions = self.entries().map(|entry| entry.mod_revision);
         revisions.fold(self.revision, Revision::max)
     }
 
-    /// Returns the sum of the revisions of the keys that processes act on.
-    pub(super) fn sum(&self, keys: &Keys) -> u64 {
-        let important = self.entries().filter(|entry| keys.is_important(&entry.key));
-        important.fold(0, |sum, entry| sum.wrapping_add(entry.mod_revision.0))
+    /// Returns the sum of the revisions of the keys that processes act on. It is a cheap fingerprint of their state.
+    pub(super) fn revision_sum(&self, keys: &Keys) -> u64 {
+        let entries = self.entries().filter(|entry| keys.is_cluster_state(&entry.key));
+        entries.fold(0, |sum, entry| sum.wrapping_add(entry.mod_revision.0))
     }
 
     pub(super) fn listing(&self) -> Listing {
         Listing { revision: self.revision, entries: self.entries().cloned().collect() }
     }
 
-    /// Returns this copy without the values that a copy of revision `since` has already.
+    /// Shrinks the copy for a receiver that has revision `since`: empties all older values. Their keys stay, so that
+    /// the receiver can tell them from deleted keys.
     pub(super) fn without_values_before(&self, since: Revision) -> Self {
         let mut copy = self.clone();
         for entry in copy.entries.values_mut().filter(|entry| entry.mod_revision < since) {
@@ -153,8 +158,8 @@ impl StoreCopy {
     /// the listing could be the same state as the copy or a later one.
     pub(super) fn contradiction(&self, keys: &Keys, listing: &Listing) -> Option<String> {
         // A repair assigns new revisions, so revisions are comparable only between two repairs.
-        let store_repairs = count(find(listing, &keys.repairs()));
-        let known_repairs = count(self.get(&keys.repairs()));
+        let store_repairs = parse_counter(find(listing, &keys.repairs()));
+        let known_repairs = parse_counter(self.get(&keys.repairs()));
         if store_repairs > known_repairs {
             return None;
         }

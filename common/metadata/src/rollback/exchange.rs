@@ -2,9 +2,15 @@
 //!
 //! A process takes a copy only if that copy could be a later state of its own. The test is the one that detects a
 //! rollback of the store. A process that has followed a restored store therefore cannot pass that state on.
+//!
+//! 1. Two processes compare their [`Stamp`]s.
+//! 2. The one that is ahead encodes what the other lacks ([`GuardedMetadata::copy_for`]).
+//! 3. The other checks and installs it ([`GuardedMetadata::learn_copy`]).
+//!
+//! Both must belong to the same **instance**: a random id distinguishes clusters with the same name.
 
 use super::copy::{CopyVersion, StoreCopy};
-use super::guard::{GuardedMetadata, Memory};
+use super::guard::{GuardedMetadata, KnownState};
 use super::keeper::save_copy;
 use crate::peers::Relay;
 use crate::stored_map::{MapKeys, MapReader};
@@ -19,6 +25,7 @@ use tokio::sync::watch;
 /// Orders copies of the metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp {
+    /// Number of completed repairs of the store. Revisions are comparable only if it is equal.
     repairs: u64,
     revision: Revision,
     /// Sum of the revisions of the keys that processes act on. It also orders two copies of one revision, if one of
@@ -61,7 +68,7 @@ impl GuardedMetadata {
         let found = memory.copy.get(&self.shared.keys.cluster_instance());
         if found.is_some_and(|found| found.value != instance) {
             tracing::error!("the local copy of the metadata belongs to another cluster; ignoring it");
-            *memory = Memory::default();
+            *memory = KnownState::default();
         }
         memory.bound_instance = Bytes::from(instance.to_owned());
     }
@@ -71,7 +78,7 @@ impl GuardedMetadata {
         self.instance_in(&self.shared.memory.lock())
     }
 
-    fn instance_in(&self, memory: &Memory) -> Bytes {
+    fn instance_in(&self, memory: &KnownState) -> Bytes {
         let found = memory.copy.get(&self.shared.keys.cluster_instance());
         found.map_or(&memory.bound_instance, |found| &found.value).clone()
     }
@@ -80,7 +87,7 @@ impl GuardedMetadata {
         let keys = &self.shared.keys;
         let memory = &mut *self.shared.memory.lock();
         let CopyVersion { repairs, revision } = memory.copy.version(keys);
-        let sum = *memory.sum.get_or_insert_with(|| memory.copy.sum(keys));
+        let sum = *memory.revision_sum.get_or_insert_with(|| memory.copy.revision_sum(keys));
         Stamp { repairs, revision, sum }
     }
 
@@ -113,8 +120,9 @@ impl GuardedMetadata {
         Some(reader.map())
     }
 
-    /// Returns this process's copy, in order to serve from it. It can be outdated.
-    pub(crate) fn copy(&self) -> Listing {
+    /// Returns this process's copy, which can be outdated. From now on the process counts as running, so it takes an
+    /// empty store for a rollback instead of a wrong address.
+    pub(crate) fn start_using_copy(&self) -> Listing {
         self.shared.has_used_copy.store(true, Ordering::Relaxed);
         self.shared.memory.lock().copy.listing()
     }
@@ -173,7 +181,7 @@ impl GuardedMetadata {
             return false;
         }
 
-        let order = |copy: &StoreCopy| (copy.version(keys), copy.sum(keys));
+        let order = |copy: &StoreCopy| (copy.version(keys), copy.revision_sum(keys));
         let is_newer = order(&copy) > order(&memory.copy);
         if !is_newer || self.shared.rollback_evidence(&memory, &copy.listing()).is_some() {
             return false;

@@ -11,7 +11,13 @@
 //! primary. They elect the primary by votes, and the store holds only a copy of their configuration. The exemption does
 //! not cover the writes that decide a change to `sync`, because the rollback may have lost an earlier decision.
 //!
-//! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
+//! Callers must never see revisions decrease. [`Mark::visible_revision`] therefore translates the store's revisions.
+//!
+//! | Keys | Read from | Written to |
+//! | --- | --- | --- |
+//! | **liveness** keys, which belong to the leases of processes | the store | the store |
+//! | configurations and claims | the **overlay** (`rollback/changes/`), or else the saved copy | the overlay |
+//! | all others | the saved copy | nowhere: the write fails |
 
 use super::copy::StoreCopy;
 use super::saved::{Mark, SavedCopy};
@@ -54,7 +60,7 @@ impl Rollback {
     pub(super) fn of(saved: SavedCopy) -> Self {
         Self {
             reason: saved.mark.reason.clone(),
-            mark: Some((saved.mark, saved.at)),
+            mark: Some((saved.mark, saved.mark_revision)),
             ..Self::unmarked(String::new(), saved.copy)
         }
     }
@@ -73,14 +79,19 @@ impl Rollback {
 
     /// Returns the revision of the mark, or [`Revision::ABSENT`] if the store is not marked.
     pub(super) fn marked_at(&self) -> Revision {
-        self.mark.as_ref().map_or(Revision::ABSENT, |(_, at)| *at)
+        self.mark.as_ref().map_or(Revision::ABSENT, |(_, marked_at)| *marked_at)
+    }
+
+    /// Whether the store has the mark of this rollback. Otherwise only this process knows about it.
+    pub(super) fn is_marked(&self) -> bool {
+        self.marked_at() != Revision::ABSENT
     }
 
     pub(super) fn is_stale(&self) -> bool {
         self.is_stale.load(Ordering::Relaxed)
     }
 
-    pub(super) fn expire(&self) {
+    pub(super) fn set_stale(&self) {
         self.is_stale.store(true, Ordering::Relaxed);
     }
 
@@ -98,7 +109,7 @@ impl Rollback {
         )
     }
 
-    fn refuse(&self) -> MetadataError {
+    fn rolled_back_error(&self) -> MetadataError {
         MetadataError::RolledBack(self.explain())
     }
 
@@ -113,9 +124,9 @@ impl Rollback {
             if keys.is_liveness(key) {
                 return store.get(key).await;
             }
-            if let Some(change) = keys.change(key)
+            if let Some(change) = keys.overlay_key(key)
                 && let Some(found) = store.get(&change).await?
-                && let Some(found) = mark.change(keys, &found)
+                && let Some(found) = mark.visible_entry(keys, &found)
             {
                 return Ok(Some(found));
             }
@@ -125,21 +136,21 @@ impl Rollback {
 
     /// Lists the saved copy, together with the live processes and the changes during the rollback.
     pub(super) async fn list(&self, store: &dyn Metadata, keys: &Keys, prefix: &str) -> Result<Listing, MetadataError> {
-        let lasting = self.copy.with_prefix(prefix).filter(|entry| !keys.is_internal(&entry.key));
-        let mut entries: BTreeMap<String, KeyValue> = lasting.map(|entry| (entry.key.clone(), entry.clone())).collect();
+        let saved = self.copy.with_prefix(prefix).filter(|entry| !keys.is_internal(&entry.key));
+        let mut entries: BTreeMap<String, KeyValue> = saved.map(|entry| (entry.key.clone(), entry.clone())).collect();
         let mut revision = self.copy.revision;
 
         if let Some((mark, _)) = &self.mark {
             let mut alive = Vec::new();
-            for folder in keys.liveness() {
+            for folder in keys.liveness_prefixes() {
                 if prefix.starts_with(&folder) || folder.starts_with(prefix) {
                     alive.extend(store.list(&folder).await?.entries);
                 }
             }
 
-            let changes = store.list(&keys.changes()).await?;
-            revision = mark.shown(changes.revision);
-            let changes = changes.entries.iter().filter_map(|entry| mark.change(keys, entry));
+            let changes = store.list(&keys.overlay_prefix()).await?;
+            revision = mark.visible_revision(changes.revision);
+            let changes = changes.entries.iter().filter_map(|entry| mark.visible_entry(keys, entry));
             let wanted = alive.into_iter().chain(changes).filter(|entry| entry.key.starts_with(prefix));
             entries.extend(wanted.map(|entry| (entry.key.clone(), entry)));
         }
@@ -157,41 +168,45 @@ impl Rollback {
         compare: Vec<Compare>,
         ops: Vec<Op>,
     ) -> Result<TxnOutcome, MetadataError> {
-        let Some((mark, at)) = &self.mark else {
-            return Err(self.refuse());
+        let Some((mark, marked_at)) = &self.mark else {
+            return Err(self.rolled_back_error());
         };
 
-        let mut stored = vec![Compare::new(keys.mark(), *at)];
+        let mut store_comparisons = vec![Compare::new(keys.mark(), *marked_at)];
         for comparison in compare {
             if keys.is_liveness(&comparison.key) {
-                stored.push(comparison);
+                store_comparisons.push(comparison);
                 continue;
             }
             match self.translate_comparison(store, keys, mark, &comparison).await? {
                 Comparison::Fails => return Ok(TxnOutcome::Failed { revision: self.copy.revision }),
                 Comparison::Holds => {}
-                Comparison::HoldsIf(compare) => stored.push(compare),
+                Comparison::HoldsIf(compare) => store_comparisons.push(compare),
             }
         }
 
-        // A running repair would not write this change back.
-        let is_change = ops.iter().any(|op| !keys.is_liveness(key_of(op)));
-        if is_change {
-            stored.push(Compare::new(keys.repairing(), Revision::ABSENT));
+        // The overlay must not change during a repair, which may already have read it.
+        let writes_overlay = ops.iter().any(|op| !keys.is_liveness(key_of(op)));
+        if writes_overlay {
+            store_comparisons.push(Compare::new(keys.repairing(), Revision::ABSENT));
         }
         for op in ops.iter().filter(|op| keys.is_group(key_of(op))) {
             self.check_members(store, keys, mark, op).await?;
         }
 
-        let Some(ops) = ops.into_iter().map(|op| translate_op(keys, op)).collect() else { return Err(self.refuse()) };
-        match store.txn(stored, ops).await? {
-            TxnOutcome::Succeeded { revision } => Ok(TxnOutcome::Succeeded { revision: mark.shown(revision) }),
+        let Some(ops) = ops.into_iter().map(|op| translate_op(keys, op)).collect() else {
+            return Err(self.rolled_back_error());
+        };
+        match store.txn(store_comparisons, ops).await? {
+            TxnOutcome::Succeeded { revision } => {
+                Ok(TxnOutcome::Succeeded { revision: mark.visible_revision(revision) })
+            }
             TxnOutcome::Failed { revision } => {
-                if is_change && store.get(&keys.repairing()).await?.is_some() {
+                if writes_overlay && store.get(&keys.repairing()).await?.is_some() {
                     let reason = "the metadata store is being repaired; retry after the repair";
                     return Err(MetadataError::Unavailable(reason.to_owned()));
                 }
-                let revision = mark.shown(revision);
+                let revision = mark.visible_revision(revision);
                 Ok(TxnOutcome::Failed { revision })
             }
         }
@@ -206,12 +221,12 @@ impl Rollback {
         mark: &Mark,
         comparison: &Compare,
     ) -> Result<Comparison, MetadataError> {
-        let Some(key) = keys.change(&comparison.key) else {
+        let Some(key) = keys.overlay_key(&comparison.key) else {
             return Ok(if self.copy.holds(comparison) { Comparison::Holds } else { Comparison::Fails });
         };
 
         let found = store.get(&key).await?;
-        let holds = match found.as_ref().and_then(|found| mark.change(keys, found)) {
+        let holds = match found.as_ref().and_then(|found| mark.visible_entry(keys, found)) {
             Some(change) => change.mod_revision == comparison.mod_revision,
             None => self.copy.holds(comparison),
         };
@@ -273,11 +288,12 @@ impl Rollback {
         from: Revision,
     ) -> Result<WatchStream, MetadataError> {
         let Some((mark, _)) = &self.mark else {
-            return Err(self.refuse());
+            return Err(self.rolled_back_error());
         };
 
-        let above = from.0.saturating_sub(mark.shown).max(1);
-        let changes = store.watch(&keys.rollback(), Revision(mark.base + above)).await?;
+        // Translate `from` back into a revision of the store. The saved copy has everything up to `base`.
+        let offset = from.0.saturating_sub(mark.shown).max(1);
+        let changes = store.watch(&keys.rollback(), Revision(mark.base + offset)).await?;
         let changes = changes.filter_map(move |change| std::future::ready(self.translate_event(&keys, change)));
         Ok(changes.boxed())
     }
@@ -296,12 +312,12 @@ impl Rollback {
             ),
             Ok(WatchEvent::Put(found)) => {
                 let (mark, _) = self.mark.as_ref()?;
-                return mark.change(keys, &found).map(|found| Ok(WatchEvent::Put(found)));
+                return mark.visible_entry(keys, &found).map(|found| Ok(WatchEvent::Put(found)));
             }
             Ok(WatchEvent::Delete { .. }) => return None,
             Err(error) => error,
         };
-        self.expire();
+        self.set_stale();
         Some(Err(error))
     }
 }
@@ -313,7 +329,7 @@ fn translate_op(keys: &Keys, op: Op) -> Option<Op> {
         return Some(op);
     }
     match op {
-        Op::Put { key, value, lease } => Some(Op::Put { key: keys.change(&key)?, value, lease }),
+        Op::Put { key, value, lease } => Some(Op::Put { key: keys.overlay_key(&key)?, value, lease }),
         Op::Delete { .. } => None,
     }
 }

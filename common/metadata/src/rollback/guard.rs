@@ -3,6 +3,16 @@
 //! While the store is current, calls pass through, and their revisions are compared with this process's copy. A
 //! response that looks too old starts a full comparison (`check`). If that proves a rollback, [`Rollback`] serves the
 //! calls until the store is repaired.
+//!
+//! A **rollback** is a restore of the store from an older snapshot. The first process to notice it writes the **mark**,
+//! a key that tells all other processes. A **witness** is a counter that a shard-node increments in the store, so a
+//! lower value proves a rollback. A **claim** is the key that ties a node to its data directory.
+//!
+//! ```text
+//! Unchecked --> Current <-- repair --+
+//!     |            |                 |
+//!     +------------+--> RolledBack --+
+//! ```
 
 mod check;
 
@@ -46,7 +56,7 @@ pub(super) struct GuardState {
     pub(super) keys: Keys,
     /// The shard-node and its data directory. `None` for routers and coordinators, which keep the copy only in memory.
     pub(super) node: Option<(NodeId, PathBuf)>,
-    pub(super) memory: Mutex<Memory>,
+    pub(super) memory: Mutex<KnownState>,
     mode: Mutex<Mode>,
     claim: Mutex<OwnClaim>,
     /// Whether this node must register again. A repair may have written back a cluster map that lacks the node or has
@@ -59,19 +69,19 @@ pub(super) struct GuardState {
     /// Ensures that only one thread writes the copy to disk at a time.
     pub(super) writing: Mutex<()>,
     /// Requests an increment of the witness.
-    pub(super) changed: Notify,
+    pub(super) witness_due: Notify,
     /// Requests a write of the copy to disk.
-    pub(super) unsaved: Notify,
+    pub(super) save_due: Notify,
     /// See [`GuardedMetadata::copy_changes`].
     pub(super) copy_changed: watch::Sender<()>,
 }
 
 /// What this process knows about the store. Every listing must be at least as new.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct KnownState {
     pub(super) copy: StoreCopy,
-    /// The cached result of [`StoreCopy::sum`].
-    pub(super) sum: Option<u64>,
+    /// The cached result of [`StoreCopy::revision_sum`].
+    pub(super) revision_sum: Option<u64>,
     /// The value that this node's witness counter should have in the store. A lower value there proves a rollback.
     pub(super) witness: u64,
     /// Whether the copy in memory is newer than the one on disk.
@@ -99,7 +109,7 @@ impl GuardedMetadata {
     /// Wraps `store` for a router or coordinator.
     #[must_use]
     pub fn new(store: Arc<dyn Metadata>, cluster: &ClusterId) -> Self {
-        Self::with(store, cluster, None, Memory::default())
+        Self::with(store, cluster, None, KnownState::default())
     }
 
     /// Wraps `store` for a shard-node, which keeps a copy of the metadata in its data directory. Blocks while it reads
@@ -107,8 +117,8 @@ impl GuardedMetadata {
     #[must_use]
     pub fn of_node(store: Arc<dyn Metadata>, cluster: &ClusterId, node: NodeId, data_dir: &Path) -> Self {
         let memory = match file::read(data_dir) {
-            Ok(Some((witness, copy))) => Memory { copy, witness, ..Memory::default() },
-            Ok(None) => Memory::default(),
+            Ok(Some((witness, copy))) => KnownState { copy, witness, ..KnownState::default() },
+            Ok(None) => KnownState::default(),
             Err(error) => {
                 let path = data_dir.display();
                 tracing::error!(
@@ -117,7 +127,7 @@ impl GuardedMetadata {
                     "cannot read the local copy of the metadata; cannot detect a rollback that happened before \
                      this start"
                 );
-                Memory::default()
+                KnownState::default()
             }
         };
         Self::with(store, cluster, Some((node, data_dir.to_owned())), memory)
@@ -128,9 +138,15 @@ impl GuardedMetadata {
         !matches!(*self.shared.mode.lock(), Mode::Unchecked)
     }
 
-    fn with(store: Arc<dyn Metadata>, cluster: &ClusterId, node: Option<(NodeId, PathBuf)>, memory: Memory) -> Self {
+    fn with(
+        store: Arc<dyn Metadata>,
+        cluster: &ClusterId,
+        node: Option<(NodeId, PathBuf)>,
+        memory: KnownState,
+    ) -> Self {
         let keys = Keys::of(cluster);
         let claimed = node.as_ref().map_or_else(String::new, |(node, _)| keys.claim(*node));
+
         let shared = GuardState {
             store: Arc::new(Relay::new(store, keys.root.clone())),
             keys,
@@ -142,8 +158,8 @@ impl GuardedMetadata {
             has_used_copy: AtomicBool::new(false),
             checking: tokio::sync::Mutex::default(),
             writing: Mutex::default(),
-            changed: Notify::new(),
-            unsaved: Notify::new(),
+            witness_due: Notify::new(),
+            save_due: Notify::new(),
             copy_changed: watch::Sender::new(()),
         };
         Self { shared: Arc::new(shared) }
@@ -153,7 +169,7 @@ impl GuardedMetadata {
 impl GuardState {
     /// Returns the current rollback, if there is one. If this process has never checked the store, or if the rollback
     /// mark may have changed, runs [`Self::check`] first.
-    async fn rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
+    async fn detect_rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
         let mode = self.mode.lock().clone();
         match mode {
             Mode::Current => Ok(None),
@@ -167,7 +183,7 @@ impl GuardState {
 
     /// Returns the store, unless it belongs to another cluster. Counters stay usable during a rollback.
     async fn own_store(&self) -> Result<&Relay, MetadataError> {
-        match self.rollback().await? {
+        match self.detect_rollback().await? {
             Some(other) if other.is_other_cluster => Err(MetadataError::RolledBack(other.explain())),
             _ => Ok(&self.store),
         }
@@ -178,8 +194,30 @@ impl GuardState {
     }
 
     /// Returns the comparison that holds while the store is not marked as rolled back.
-    pub(super) fn unmarked(&self) -> Compare {
+    pub(super) fn mark_is_absent(&self) -> Compare {
         Compare::new(self.keys.mark(), Revision::ABSENT)
+    }
+
+    /// Watches the keys that can change during a rollback, and adds their new values to this process's copy.
+    async fn watch_during_rollback(
+        self: Arc<Self>,
+        rollback: Arc<Rollback>,
+        from: Revision,
+    ) -> Result<WatchStream, MetadataError> {
+        if !rollback.is_marked() {
+            return Ok(Self::watch_until_retry(rollback));
+        }
+
+        let changes = rollback.watch(&*self.store, self.keys.clone(), from).await?;
+        let keeper = Keeper::start(&self);
+        let learned = changes.inspect(move |change| {
+            // The keeper writes the copy to disk for as long as the watch lasts.
+            let _owned_by_stream = &keeper;
+            if let Ok(WatchEvent::Put(found)) = change {
+                self.learn_change(found);
+            }
+        });
+        Ok(learned.boxed())
     }
 
     /// Returns a placeholder watch that ends with an error after 1 s. The error makes the caller read again, and that
@@ -187,7 +225,7 @@ impl GuardState {
     fn watch_until_retry(rollback: Arc<Rollback>) -> WatchStream {
         let end = async move {
             tokio::time::sleep(MARK_RETRY).await;
-            rollback.expire();
+            rollback.set_stale();
             Err(WatchError::Unavailable("the rollback is not yet recorded in the metadata store".into()))
         };
         stream::once(end).boxed()
@@ -195,7 +233,7 @@ impl GuardState {
 
     /// Reads a key, and checks the store if the value is older than the known one.
     async fn read(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
-        if let Some(rollback) = self.rollback().await? {
+        if let Some(rollback) = self.detect_rollback().await? {
             let found = rollback.get(&*self.store, &self.keys, key).await?;
             self.check_mark_unchanged(&rollback).await?;
             return Ok(found);
@@ -216,7 +254,7 @@ impl GuardState {
 
     /// Applies a transaction, and checks the store if the outcome suggests a rollback.
     async fn apply(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
-        if let Some(rollback) = self.rollback().await? {
+        if let Some(rollback) = self.detect_rollback().await? {
             let outcome = rollback.txn(&*self.store, &self.keys, compare, ops).await?;
             if let TxnOutcome::Failed { .. } = outcome {
                 self.check_mark_unchanged(&rollback).await?;
@@ -225,7 +263,7 @@ impl GuardState {
         }
 
         let known = self.known_revision();
-        compare.push(self.unmarked());
+        compare.push(self.mark_is_absent());
         let outcome = self.store.txn(compare, ops).await?;
 
         let is_suspect = match outcome {
@@ -250,11 +288,10 @@ impl GuardState {
     /// Fails if the rollback mark has changed, because the values that the caller just read could then be a mix of old
     /// and new state.
     async fn check_mark_unchanged(&self, rollback: &Rollback) -> Result<(), MetadataError> {
-        let marked_at = rollback.marked_at();
-        if marked_at == Revision::ABSENT || mark_revision(&*self.store, &self.keys).await? == marked_at {
+        if !rollback.is_marked() || mark_revision(&*self.store, &self.keys).await? == rollback.marked_at() {
             return Ok(());
         }
-        rollback.expire();
+        rollback.set_stale();
         Err(MetadataError::Unavailable("the metadata store was just repaired, or is being repaired; retry".to_owned()))
     }
 
@@ -266,7 +303,8 @@ impl GuardState {
         }
 
         let mut memory = self.memory.lock();
-        if memory.copy.apply(&self.keys, &event) {
+        let must_save = memory.copy.apply(&self.keys, &event);
+        if must_save {
             self.note_change(&mut memory);
         }
         if self.keys.is_internal(event.key()) {
@@ -280,12 +318,12 @@ impl GuardState {
 impl Metadata for GuardedMetadata {
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
         let found = self.shared.read(key).await?;
-        Ok(found.map(|found| self.shared.claim.lock().read(found)))
+        Ok(found.map(|found| self.shared.claim.lock().translate_read(found)))
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
         let shared = &self.shared;
-        if let Some(rollback) = shared.rollback().await? {
+        if let Some(rollback) = shared.detect_rollback().await? {
             let listing = rollback.list(&*shared.store, &shared.keys, prefix).await?;
             shared.check_mark_unchanged(&rollback).await?;
             for entry in &listing.entries {
@@ -316,9 +354,10 @@ impl Metadata for GuardedMetadata {
 
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         let shared = &self.shared;
+        // A repair changes the revision of the node's claim. Translate the revision that the node knows.
         let (compare, claimed) = {
             let claim = shared.claim.lock();
-            let compare = compare.into_iter().map(|comparison| claim.compare(comparison)).collect();
+            let compare = compare.into_iter().map(|comparison| claim.translate_comparison(comparison)).collect();
             (compare, claim.value_written_by(&ops))
         };
 
@@ -343,20 +382,8 @@ impl Metadata for GuardedMetadata {
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
         let shared = self.shared.clone();
-        if let Some(rollback) = shared.rollback().await? {
-            if rollback.marked_at() == Revision::ABSENT {
-                return Ok(GuardState::watch_until_retry(rollback));
-            }
-
-            let changes = rollback.watch(&*shared.store, shared.keys.clone(), from).await?;
-            let keeper = Keeper::start(&shared);
-            let learned = changes.inspect(move |change| {
-                let _kept = &keeper;
-                if let Ok(WatchEvent::Put(found)) = change {
-                    shared.learn_change(found);
-                }
-            });
-            return Ok(learned.boxed());
+        if let Some(rollback) = shared.detect_rollback().await? {
+            return shared.watch_during_rollback(rollback, from).await;
         }
 
         // Only a watch of all keys can keep the copy current.
@@ -368,7 +395,7 @@ impl Metadata for GuardedMetadata {
         // The stream owns the keeper, so the copy is written to disk for as long as the watch lasts.
         let keeper = Keeper::start(&shared);
         let learned = changes.filter_map(move |change| {
-            let _kept = &keeper;
+            let _owned_by_stream = &keeper;
             std::future::ready(match change {
                 Ok(event) => shared.learn_event(event),
                 Err(error) => Some(Err(error)),
@@ -420,7 +447,7 @@ impl Metadata for GuardedMetadata {
             Verdict::RolledBack(other) if other.is_other_cluster => {
                 return Err(MetadataError::RolledBack(other.explain()));
             }
-            Verdict::RolledBack(unmarked) if unmarked.marked_at() == Revision::ABSENT => {
+            Verdict::RolledBack(rollback) if !rollback.is_marked() => {
                 let reason =
                     "the store was restored from an older state and accepts no writes; make it writable, then retry";
                 return Err(MetadataError::Unavailable(reason.to_owned()));

@@ -1,8 +1,12 @@
 //! Writes a shard-node's copy of the metadata to its disk, and increments the node's witness counter in the store.
+//!
+//! Both let the node detect that the store was restored from an older snapshot. For example, the node sees a new
+//! keyspace, raises its **witness** from 7 to 8, and writes 8 to its disk. A snapshot from before the keyspace has at
+//! most 7. That reveals the restore even after other writes have raised the store's revision again.
 
 use super::guard::GuardState;
 use super::saved::mark_revision;
-use super::{count, file, revision_of};
+use super::{file, parse_counter, revision_of};
 use crate::{Compare, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use fulcrum_os::entropy::random_u64;
 use std::sync::Arc;
@@ -17,13 +21,14 @@ const WITNESS_PAUSE: Duration = Duration::from_millis(200);
 /// A node does not increment its witness for a change that this many others have witnessed. Each increment stays in
 /// the history of the store, so their number must not grow with the cluster.
 const WITNESSES_PER_CHANGE: usize = 5;
-/// A node with an older witness increments it in any case. The others could all lose their disks with the store.
+/// If its last increment is older than this, a node witnesses the next change in any case. The other witnesses could
+/// all lose their disks together with the store.
 const WITNESS_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Range of the random delay of an increment, for each node beyond [`WITNESSES_PER_CHANGE`].
 const SPREAD_PER_NODE_MS: u64 = 100;
 const SPREAD_MAX_MS: u64 = 10_000;
 
-/// Owns the background task.
+/// Runs both loops until it is dropped. The drop blocks while it writes an unsaved copy.
 pub(super) struct Keeper {
     shared: Arc<GuardState>,
     _task: AbortOnDropHandle<()>,
@@ -37,7 +42,7 @@ impl Keeper {
         let state = shared.clone();
         // The loops are independent, because a store that hangs must not delay the copy.
         let task = async move {
-            tokio::join!(keep_copy(&state), keep_witness(&state));
+            tokio::join!(run_save_loop(&state), run_witness_loop(&state));
         };
         Some(Self { shared: shared.clone(), _task: AbortOnDropHandle::new(tokio::spawn(task)) })
     }
@@ -46,46 +51,46 @@ impl Keeper {
 impl Drop for Keeper {
     /// Writes unsaved changes of the metadata copy to disk before the process stops.
     fn drop(&mut self) {
-        write_copy(&self.shared);
+        save_copy_blocking(&self.shared);
     }
 }
 
 /// Writes the copy as soon as it has changed. After a power cut, the node may have to start from it.
-async fn keep_copy(shared: &Arc<GuardState>) {
+async fn run_save_loop(shared: &Arc<GuardState>) {
     loop {
-        shared.unsaved.notified().await;
-        let begun = Instant::now();
+        shared.save_due.notified().await;
+        let started = Instant::now();
         save_copy(shared).await;
-        sleep(SAVE_PAUSE.max(begun.elapsed() * 5)).await;
+        sleep(SAVE_PAUSE.max(started.elapsed() * 5)).await;
     }
 }
 
 /// Increments the witness after each change, unless enough other nodes have incremented theirs.
-async fn keep_witness(shared: &GuardState) {
+async fn run_witness_loop(shared: &GuardState) {
     let mut pause = WITNESS_PAUSE;
-    let mut incremented: Option<Instant> = None;
+    let mut incremented_at: Option<Instant> = None;
     loop {
-        shared.changed.notified().await;
+        shared.witness_due.notified().await;
         let seen = shared.memory.lock().copy.revision;
         sleep(pause + random_delay(shared)).await;
 
-        let is_recent = incremented.is_some_and(|at| at.elapsed() < WITNESS_AGE_MAX);
+        let is_recent = incremented_at.is_some_and(|time| time.elapsed() < WITNESS_AGE_MAX);
         if is_recent && witnesses_after(shared, seen) >= WITNESSES_PER_CHANGE {
             // The copy on disk must contain these witnesses. A store that lacks the change has older ones.
             shared.memory.lock().is_unsaved = true;
-            shared.unsaved.notify_one();
+            shared.save_due.notify_one();
             continue;
         }
 
-        let begun = Instant::now();
+        let started = Instant::now();
         match write_witness(shared).await {
-            Ok(()) => incremented = Some(begun),
+            Ok(()) => incremented_at = Some(started),
             Err(error) => {
                 tracing::debug!(%error, "cannot write this node's witness; retrying");
-                shared.changed.notify_one();
+                shared.witness_due.notify_one();
             }
         }
-        pause = WITNESS_PAUSE.max(begun.elapsed() * 10);
+        pause = WITNESS_PAUSE.max(started.elapsed() * 10);
     }
 }
 
@@ -97,8 +102,8 @@ fn witnesses_after(shared: &GuardState, revision: Revision) -> usize {
 
 /// Spreads the increments of a large cluster over time, so that the later nodes see those of the earlier ones.
 fn random_delay(shared: &GuardState) -> Duration {
-    let spare = witnesses_after(shared, Revision::ABSENT).saturating_sub(WITNESSES_PER_CHANGE) as u64;
-    Duration::from_millis(random_u64() % (spare * SPREAD_PER_NODE_MS).clamp(1, SPREAD_MAX_MS))
+    let extra_nodes = witnesses_after(shared, Revision::ABSENT).saturating_sub(WITNESSES_PER_CHANGE) as u64;
+    Duration::from_millis(random_u64() % (extra_nodes * SPREAD_PER_NODE_MS).clamp(1, SPREAD_MAX_MS))
 }
 
 /// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every
@@ -112,17 +117,18 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
     let stored = shared.store.get(&key).await?;
     let next = {
         let memory = shared.memory.lock();
-        memory.witness.max(count(memory.copy.get(&key))).max(count(stored.as_ref())) + 1
+        memory.witness.max(parse_counter(memory.copy.get(&key))).max(parse_counter(stored.as_ref())) + 1
     };
 
     let unchanged = Compare::new(key.clone(), revision_of(stored.as_ref()));
     let put = Op::put(key, next.to_string());
-    if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.unmarked(), unchanged], vec![put]).await? {
+    if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.mark_is_absent(), unchanged], vec![put]).await? {
         let mut memory = shared.memory.lock();
         memory.witness = next;
         memory.is_unsaved = true;
-        shared.unsaved.notify_one();
+        shared.save_due.notify_one();
     } else if mark_revision(&*shared.store, &shared.keys).await? == Revision::ABSENT {
+        // The store is not marked as rolled back, so the comparison of the witness has failed.
         return Err(MetadataError::Unavailable("an earlier write of the witness arrived late".to_owned()));
     }
     Ok(())
@@ -131,12 +137,12 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
 /// Writes the copy to disk if it has changed, on another thread.
 pub(super) async fn save_copy(shared: &Arc<GuardState>) {
     let shared = shared.clone();
-    // `write_copy` logs its errors.
-    let _ = tokio::task::spawn_blocking(move || write_copy(&shared)).await;
+    // `save_copy_blocking` logs its errors.
+    let _ = tokio::task::spawn_blocking(move || save_copy_blocking(&shared)).await;
 }
 
 /// Writes the copy to disk if it has changed. Blocks.
-fn write_copy(shared: &GuardState) {
+fn save_copy_blocking(shared: &GuardState) {
     let Some((_, data_dir)) = &shared.node else { return };
     // Return before the wait for another write, because the caller may be on the event loop's thread.
     if !shared.memory.lock().is_unsaved {

@@ -33,9 +33,9 @@ impl OwnClaim {
         self.seen = Some(ClaimVersion { value, visible: revision, stored: revision });
     }
 
-    /// If `found` is this node's data directory claim, replaces its revision with the one at which the node first saw
-    /// this value. Returns other keys unchanged.
-    pub(super) fn read(&mut self, mut found: KeyValue) -> KeyValue {
+    /// If `found` is this node's claim, records its revision in the store, and replaces it with the revision at which
+    /// the node first saw this value. Returns other keys unchanged.
+    pub(super) fn translate_read(&mut self, mut found: KeyValue) -> KeyValue {
         if found.key != self.key {
             return found;
         }
@@ -51,7 +51,7 @@ impl OwnClaim {
 
     /// If `compare` checks this node's data directory claim, translates the expected revision to the claim's actual
     /// revision in the store. Returns other comparisons unchanged.
-    pub(super) fn compare(&self, mut compare: Compare) -> Compare {
+    pub(super) fn translate_comparison(&self, mut compare: Compare) -> Compare {
         if let Some(seen) = &self.seen
             && compare.key == self.key
             && compare.mod_revision == seen.visible

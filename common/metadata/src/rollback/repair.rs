@@ -7,10 +7,13 @@
 //!
 //! During the repair, a leased key ([`Keys::repairing`]) blocks all changes by other processes. An interrupted repair
 //! has no effect. When its lease expires, other processes can make changes again, and the repair can be repeated.
+//!
+//! The **mark** is the key that declares the store rolled back. With a **report**, a node confirms that the saved copy
+//! includes everything it knows. A repair needs the reports of all nodes, unless it is forced.
 
 use super::copy::StoreCopy;
 use super::saved::{OPS_IN_A_TRANSACTION, SavedCopy, find_saved, remove_leftovers};
-use super::{Keys, REMOVED, count, find, key_of};
+use super::{Keys, REMOVED, find, key_of, parse_counter};
 use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use futures::future::try_join_all;
 use std::time::Duration;
@@ -82,10 +85,12 @@ async fn write_back(
     lease: LeaseId,
 ) -> Result<Repair, MetadataError> {
     // Block all other changes first, so that the listing below stays complete.
-    let marked = Compare::new(keys.mark(), saved.at);
-    let free = Compare::new(keys.repairing(), Revision::ABSENT);
+    let marked = Compare::new(keys.mark(), saved.mark_revision);
+    let no_other_repair = Compare::new(keys.repairing(), Revision::ABSENT);
     let stop_changes = Op::Put { key: keys.repairing(), value: "{}".into(), lease: Some(lease) };
-    let TxnOutcome::Succeeded { revision } = store.txn(vec![marked.clone(), free], vec![stop_changes]).await? else {
+    let TxnOutcome::Succeeded { revision } =
+        store.txn(vec![marked.clone(), no_other_repair], vec![stop_changes]).await?
+    else {
         return Err(interrupted());
     };
     let unchanged = [marked, Compare::new(keys.repairing(), revision)];
@@ -99,13 +104,13 @@ async fn write_back(
     let removed = ops.iter().filter(|op| matches!(op, Op::Delete { .. })).count() as u64;
     let written = ops.len() as u64 - removed;
     for ops in batches(ops) {
-        apply(store, &unchanged, ops).await?;
+        apply_if_unchanged(store, &unchanged, ops).await?;
     }
 
     // This transaction makes the repaired state visible to all processes at once.
-    let repairs = count(find(&listing, &keys.repairs())).max(count(current.get(&keys.repairs())));
-    let finish = vec![Op::Delete { key: keys.mark() }, Op::put(keys.repairs(), (repairs + 1).to_string())];
-    apply(store, &unchanged, finish).await?;
+    let repairs = parse_counter(find(&listing, &keys.repairs())).max(parse_counter(current.get(&keys.repairs())));
+    let unmark = vec![Op::Delete { key: keys.mark() }, Op::put(keys.repairs(), (repairs + 1).to_string())];
+    apply_if_unchanged(store, &unchanged, unmark).await?;
 
     if let Err(error) = remove_leftovers(store, keys).await {
         tracing::warn!(%error, "the metadata store is repaired, but the repair's temporary keys could not be removed; they are harmless");
@@ -130,11 +135,11 @@ fn missing_reports(keys: &Keys, listing: &Listing, saved: &SavedCopy) -> Vec<Str
 /// Returns the revision that the store must reach before the repair writes the saved state back. It exceeds all
 /// revisions that callers have seen.
 fn target_revision(saved: &SavedCopy, current: &StoreCopy) -> Revision {
-    Revision(current.newest().0.max(saved.mark.shown) + MARGIN)
+    Revision(current.highest_revision().0.max(saved.mark.shown) + MARGIN)
 }
 
-fn check_distance(now: Revision, target: Revision) -> Result<(), MetadataError> {
-    let missing = target.0.saturating_sub(now.0);
+fn check_distance(reached: Revision, target: Revision) -> Result<(), MetadataError> {
+    let missing = target.0.saturating_sub(reached.0);
     if missing <= MAX_RAISE {
         return Ok(());
     }
@@ -148,18 +153,18 @@ fn check_distance(now: Revision, target: Revision) -> Result<(), MetadataError> 
 async fn raise_revision(
     store: &dyn Metadata,
     keys: &Keys,
-    mut now: Revision,
+    mut reached: Revision,
     target: Revision,
 ) -> Result<(), MetadataError> {
-    while now < target {
-        let writes = (target.0 - now.0).min(RAISES_AT_A_TIME);
+    while reached < target {
+        let writes = (target.0 - reached.0).min(RAISES_AT_A_TIME);
         let write = |at: u64| {
-            let put = Op::put(format!("{}raise/{at}", keys.rollback()), now.0.to_string());
+            let put = Op::put(format!("{}raise/{at}", keys.rollback()), reached.0.to_string());
             store.txn(Vec::new(), vec![put])
         };
         for outcome in try_join_all((0..writes).map(write)).await? {
             if let TxnOutcome::Succeeded { revision } = outcome {
-                now = now.max(revision);
+                reached = reached.max(revision);
             }
         }
     }
@@ -206,7 +211,7 @@ fn batches(ops: Vec<Op>) -> Vec<Vec<Op>> {
     batches
 }
 
-async fn apply(store: &dyn Metadata, unchanged: &[Compare], ops: Vec<Op>) -> Result<(), MetadataError> {
+async fn apply_if_unchanged(store: &dyn Metadata, unchanged: &[Compare], ops: Vec<Op>) -> Result<(), MetadataError> {
     match store.txn(unchanged.to_vec(), ops).await? {
         TxnOutcome::Succeeded { .. } => Ok(()),
         TxnOutcome::Failed { .. } => Err(interrupted()),

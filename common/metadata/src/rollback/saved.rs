@@ -5,6 +5,10 @@
 //!
 //! Changes and reports are valid only if they are newer than [`Mark::base`]. Leftovers from an earlier rollback
 //! therefore have no effect, even if they were never deleted.
+//!
+//! A restored store reuses revisions, but callers must never see them decrease. The mark therefore shifts them. For
+//! example, a store was restored to revision 40, and the copy has revision 100. Then `base` is 40 and `shown` is 100,
+//! and callers see the store's revision 43 as 103.
 
 use super::copy::StoreCopy;
 use super::{Keys, find, revision_of};
@@ -38,37 +42,40 @@ pub(super) struct Mark {
 
 impl Mark {
     /// Translates a revision of the store into the one that callers see.
-    pub(super) fn shown(&self, stored: Revision) -> Revision {
+    pub(super) fn visible_revision(&self, stored: Revision) -> Revision {
         Revision(self.shown + stored.0.saturating_sub(self.base))
     }
 
     /// Whether `found`, a change or a node's report, was written after the copy was saved. Older entries are already
     /// included in the copy.
-    pub(super) fn covers(&self, found: &KeyValue) -> bool {
+    pub(super) fn precedes(&self, found: &KeyValue) -> bool {
         found.mod_revision.0 > self.base
     }
 
     /// Converts an entry under `rollback/changes/` to its original key and to the revision that callers see. Returns
     /// `None` for other keys and for changes that the saved copy already includes.
-    pub(super) fn change(&self, keys: &Keys, found: &KeyValue) -> Option<KeyValue> {
-        if !self.covers(found) {
+    pub(super) fn visible_entry(&self, keys: &Keys, found: &KeyValue) -> Option<KeyValue> {
+        if !self.precedes(found) {
             return None;
         }
-        Some(KeyValue { key: keys.changed(&found.key)?, mod_revision: self.shown(found.mod_revision), ..found.clone() })
+        Some(KeyValue {
+            key: keys.original_key(&found.key)?,
+            mod_revision: self.visible_revision(found.mod_revision),
+            ..found.clone()
+        })
     }
 
     /// Whether `node` has confirmed that the current saved copy includes everything it knows. Reports written before
     /// the copy was saved do not count.
     pub(super) fn has_report(&self, keys: &Keys, reports: &Listing, node: &str) -> bool {
-        find(reports, &format!("{}{node}", keys.reports())).is_some_and(|found| self.covers(found))
+        find(reports, &format!("{}{node}", keys.reports())).is_some_and(|found| self.precedes(found))
     }
 }
 
 /// The rollback state that was read from the store: the rollback mark, its revision, and the saved metadata copy.
 pub(super) struct SavedCopy {
     pub(super) mark: Mark,
-    /// Revision of the mark.
-    pub(super) at: Revision,
+    pub(super) mark_revision: Revision,
     pub(super) copy: StoreCopy,
 }
 
@@ -77,7 +84,7 @@ impl SavedCopy {
     pub(super) fn current(&self, keys: &Keys, listing: &Listing) -> StoreCopy {
         let mut copy = self.copy.clone();
         for entry in &listing.entries {
-            if let Some(change) = self.mark.change(keys, entry) {
+            if let Some(change) = self.mark.visible_entry(keys, entry) {
                 copy.put_newer(&change);
             }
         }
@@ -96,7 +103,7 @@ pub(super) fn find_saved(keys: &Keys, listing: &Listing) -> Result<Option<SavedC
         return Err(unreadable("a newer release wrote it; use that release"));
     }
 
-    let prefix = keys.saved(mark.id);
+    let prefix = keys.saved_copy_prefix(mark.id);
     let parts = listing.entries.iter().filter(|entry| entry.key.starts_with(&prefix));
     let parts: Vec<&[u8]> = parts.map(|entry| &entry.value[..]).collect();
     if parts.len() != mark.parts {
@@ -104,37 +111,37 @@ pub(super) fn find_saved(keys: &Keys, listing: &Listing) -> Result<Option<SavedC
     }
 
     let copy = StoreCopy::decode(&parts.concat()).ok_or_else(|| unreadable("the saved copy cannot be decoded"))?;
-    Ok(Some(SavedCopy { mark, at: found.mod_revision, copy }))
+    Ok(Some(SavedCopy { mark, mark_revision: found.mod_revision, copy }))
 }
 
 /// Saves a copy in the store and marks the store as rolled back. Has no effect if another process has changed the mark.
-/// `now` is the revision of the listing that the copy was compared with.
+/// `listed_at` is the revision of the listing that the copy was compared with.
 pub(super) async fn save(
     store: &dyn Metadata,
     keys: &Keys,
     copy: &StoreCopy,
     reason: &str,
-    now: Revision,
+    listed_at: Revision,
     replaced: Option<&SavedCopy>,
 ) -> Result<(), MetadataError> {
     let id = random_u64();
     let encoded = copy.encode();
-    let prefix = keys.saved(id);
+    let prefix = keys.saved_copy_prefix(id);
     let parts = encoded.chunks(PART_BYTES);
 
     // Compute the highest revision that callers may have seen. A process that has not detected the rollback reads the
-    // store directly, so it may have seen revisions up to `now`.
-    let seen = replaced.map_or(now, |saved| saved.mark.shown(now));
+    // store directly, so it may have seen revisions up to `listed_at`.
+    let seen = replaced.map_or(listed_at, |saved| saved.mark.visible_revision(listed_at));
     let mark = Mark {
         format: FORMAT,
         id,
         parts: parts.len(),
-        base: now.0,
-        shown: copy.newest().max(seen).0,
+        base: listed_at.0,
+        shown: copy.highest_revision().max(seen).0,
         reason: reason.to_owned(),
     };
 
-    let mut unchanged = vec![Compare::new(keys.mark(), replaced.map_or(Revision::ABSENT, |saved| saved.at))];
+    let mut unchanged = vec![Compare::new(keys.mark(), replaced.map_or(Revision::ABSENT, |saved| saved.mark_revision))];
     for (index, part) in parts.enumerate() {
         let key = format!("{prefix}{index:06}");
         let put = Op::put(key.clone(), Bytes::copy_from_slice(part));
@@ -153,11 +160,11 @@ pub(super) async fn save(
 
     // Delete the copy to which the mark does not point.
     let unused = match outcome {
-        TxnOutcome::Succeeded { .. } => replaced.map(|saved| keys.saved(saved.mark.id)),
+        TxnOutcome::Succeeded { .. } => replaced.map(|saved| keys.saved_copy_prefix(saved.mark.id)),
         TxnOutcome::Failed { .. } => Some(prefix),
     };
     match unused {
-        Some(unused) => remove(store, &unused).await,
+        Some(unused) => remove_prefix(store, &unused).await,
         None => Ok(()),
     }
 }
@@ -166,8 +173,8 @@ pub(super) async fn save(
 /// back again.
 pub(super) async fn remove_leftovers(store: &dyn Metadata, keys: &Keys) -> Result<(), MetadataError> {
     let unmarked = Compare::new(keys.mark(), Revision::ABSENT);
-    let left = store.list(&keys.rollback()).await?.entries.into_iter();
-    let deletes: Vec<Op> = left.map(|KeyValue { key, .. }| Op::Delete { key }).collect();
+    let leftovers = store.list(&keys.rollback()).await?.entries.into_iter();
+    let deletes: Vec<Op> = leftovers.map(|KeyValue { key, .. }| Op::Delete { key }).collect();
     for ops in deletes.chunks(OPS_IN_A_TRANSACTION) {
         if let TxnOutcome::Failed { .. } = store.txn(vec![unmarked.clone()], ops.to_vec()).await? {
             break;
@@ -176,7 +183,7 @@ pub(super) async fn remove_leftovers(store: &dyn Metadata, keys: &Keys) -> Resul
     Ok(())
 }
 
-pub(super) async fn remove(store: &dyn Metadata, prefix: &str) -> Result<(), MetadataError> {
+pub(super) async fn remove_prefix(store: &dyn Metadata, prefix: &str) -> Result<(), MetadataError> {
     for KeyValue { key, .. } in store.list(prefix).await?.entries {
         store.txn(Vec::new(), vec![Op::Delete { key }]).await?;
     }

@@ -106,7 +106,7 @@ async fn kept(metadata: &EmbeddedMetadata, data_dir: &Path) {
     for _ in 0..1000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
         let listing = metadata.list(&keys.root).await.unwrap();
-        let witness = count(find(&listing, &keys.witness(NODE)));
+        let witness = parse_counter(find(&listing, &keys.witness(NODE)));
         if let Some((known, copy)) = file::read(data_dir).unwrap()
             && known == witness
             && copy.contradiction(&keys, &listing).is_none()
@@ -418,7 +418,7 @@ async fn keys_of_an_earlier_rollback_have_no_effect() {
     let keys = Keys::of(&cluster());
     let (_, copy) = file::read(data_dir.path()).unwrap().unwrap();
     let groups: Vec<String> = copy.entries().map(|entry| entry.key.clone()).collect();
-    let changes = groups.iter().filter_map(|key| keys.change(key));
+    let changes = groups.iter().filter_map(|key| keys.overlay_key(key));
     let mut left: Vec<Op> = changes.map(|key| Op::put(key, "an old value")).collect();
     left.push(Op::put(format!("{}9", keys.reports()), "{}"));
     metadata.txn(Vec::new(), left.clone()).await.unwrap();
@@ -511,9 +511,9 @@ fn a_claim_keeps_its_revision_while_its_value_is_the_same() {
         mod_revision: Revision(revision),
         lease: None,
     };
-    assert_eq!(claim.read(found("a", 5)).mod_revision, Revision(5));
-    assert_eq!(claim.read(found("a", 9)).mod_revision, Revision(5));
+    assert_eq!(claim.translate_read(found("a", 5)).mod_revision, Revision(5));
+    assert_eq!(claim.translate_read(found("a", 9)).mod_revision, Revision(5));
     let compare = Compare::new("claim", Revision(5));
-    assert_eq!(claim.compare(compare).mod_revision, Revision(9));
-    assert_eq!(claim.read(found("b", 12)).mod_revision, Revision(12));
+    assert_eq!(claim.translate_comparison(compare).mod_revision, Revision(9));
+    assert_eq!(claim.translate_read(found("b", 12)).mod_revision, Revision(12));
 }

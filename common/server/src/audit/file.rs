@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Maximum number of lines queued for the writer thread.
-const QUEUE: usize = 256;
+const QUEUE_LINES: usize = 256;
 /// Maximum number of queued lines about rejected actions. Any client with a token can cause rejections, and these lines
 /// must not displace lines about performed actions.
 const MAX_REJECTIONS: usize = 32;
@@ -24,12 +24,14 @@ const MODE: u32 = 0o640;
 /// Time limit for a write. A slower write counts as failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A line for the writer thread.
 struct Job {
     line: String,
+    /// Receives the result, if a caller waits for it.
     written: Option<oneshot::Sender<io::Result<()>>>,
     /// The permit from the `MAX_REJECTIONS` semaphore, if this line is about a rejected action. The permit is released
     /// when the line is written, even if no caller waits for the result.
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Sends lines to the writer thread.
@@ -42,10 +44,10 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn start(path: &Path) -> Result<Self, StartError> {
-        let cannot = |error| StartError::file("write the audit log", path, error);
-        let mut file = AuditFile::open(path).map_err(cannot)?;
+        let start_error = |error| StartError::file("write the audit log", path, error);
+        let mut file = AuditFile::open(path).map_err(start_error)?;
 
-        let (jobs, waiting) = sync_channel::<Job>(QUEUE);
+        let (jobs, waiting) = sync_channel::<Job>(QUEUE_LINES);
         std::thread::Builder::new()
             .name("fulcrum-audit".into())
             .spawn(move || {
@@ -57,11 +59,11 @@ impl Writer {
                     }
                 }
             })
-            .map_err(cannot)?;
-        Ok(Self::to(path, jobs))
+            .map_err(start_error)?;
+        Ok(Self::new(path, jobs))
     }
 
-    fn to(path: &Path, jobs: SyncSender<Job>) -> Self {
+    fn new(path: &Path, jobs: SyncSender<Job>) -> Self {
         Self { path: path.into(), jobs, rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)) }
     }
 
@@ -77,15 +79,15 @@ impl Writer {
     /// Like [`Writer::write`], but for a line about a rejected action. Fails if `MAX_REJECTIONS` such lines are already
     /// queued.
     pub(super) async fn write_rejection(&self, line: String) -> Result<(), String> {
-        let place = self.rejections.clone().try_acquire_owned();
-        let place =
-            place.map_err(|_| "too many audit entries for rejected actions are queued for writing".to_owned())?;
-        self.write_and_wait(line, Some(place)).await
+        let permit = self.rejections.clone().try_acquire_owned();
+        let permit =
+            permit.map_err(|_| "too many audit entries for rejected actions are queued for writing".to_owned())?;
+        self.write_and_wait(line, Some(permit)).await
     }
 
-    async fn write_and_wait(&self, line: String, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
+    async fn write_and_wait(&self, line: String, permit: Option<OwnedSemaphorePermit>) -> Result<(), String> {
         let (written, answer) = oneshot::channel();
-        self.send(Job { line, written: Some(written), _place: place })?;
+        self.send(Job { line, written: Some(written), _permit: permit })?;
         match tokio::time::timeout(WRITE_TIMEOUT, answer).await {
             Ok(Ok(result)) => result.map_err(|error| error.to_string()),
             Ok(Err(_)) => Err("the audit thread has stopped".to_owned()),
@@ -95,7 +97,7 @@ impl Writer {
 
     /// Queues a line without waiting for the result.
     pub(super) fn write_later(&self, line: String) {
-        let job = Job { line, written: None, _place: None };
+        let job = Job { line, written: None, _permit: None };
         if let Err(reason) = self.send(job) {
             tracing::error!(%reason, "cannot write an entry to the audit file; it appears only in this log");
         }
@@ -141,6 +143,7 @@ impl AuditFile {
         }
 
         let begin = if self.torn { "\n" } else { "" };
+        // The flag stays set if the write or the sync fails.
         self.torn = true;
         self.file.write_all(format!("{begin}{line}\n").as_bytes())?;
         self.file.sync_data()?;
@@ -186,14 +189,15 @@ mod tests {
 
     #[tokio::test]
     async fn rejections_leave_room_for_permitted_actions() {
-        let (jobs, waiting) = sync_channel(QUEUE);
-        let writer = Writer::to(Path::new("audit"), jobs);
-        let mut rejections: Vec<_> = (0..2 * QUEUE).map(|_| Box::pin(writer.write_rejection("r".into()))).collect();
+        let (jobs, waiting) = sync_channel(QUEUE_LINES);
+        let writer = Writer::new(Path::new("audit"), jobs);
+        let mut rejections: Vec<_> =
+            (0..2 * QUEUE_LINES).map(|_| Box::pin(writer.write_rejection("r".into()))).collect();
         let mut reported = 0;
         for rejection in &mut rejections {
             reported += usize::from(futures::poll!(rejection).is_ready());
         }
-        assert_eq!(reported, 2 * QUEUE - MAX_REJECTIONS, "rejections above the limit must fail at once");
+        assert_eq!(reported, 2 * QUEUE_LINES - MAX_REJECTIONS, "rejections above the limit must fail at once");
         let mut permitted = Box::pin(writer.write("p".into()));
         assert!(futures::poll!(&mut permitted).is_pending(), "a permitted action must still be queued");
         assert_eq!(waiting.try_iter().count(), MAX_REJECTIONS + 1);

@@ -37,6 +37,7 @@ pub(super) struct Line {
     call: String,
     verb: &'static str,
     token: Option<String>,
+    /// The name of the token, or `root` or `anyone`.
     name: String,
     peer: Option<String>,
     arguments: Value,
@@ -51,10 +52,12 @@ impl Line {
             token,
             name: name.to_owned(),
             peer: call.peer.map(|peer| peer.to_string()),
-            arguments: bounded(call.arguments.clone()),
+            arguments: truncate(call.arguments.clone()),
         }
     }
 
+    /// Builds one entry. `outcome` is a code and a message, which a `begin` entry lacks. Only an `end` entry has
+    /// `took`.
     pub(super) fn to_json(
         &self,
         time_ms: u64,
@@ -73,7 +76,7 @@ impl Line {
             "peer": self.peer,
             "arguments": self.arguments,
             "outcome": outcome,
-            "message": message.filter(|message| !message.is_empty()).map(|message| bounded(Value::String(message))),
+            "message": message.filter(|message| !message.is_empty()).map(|message| truncate(Value::String(message))),
             "duration_us": took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
         })
     }
@@ -85,7 +88,7 @@ pub(super) fn left_out(time_ms: u64, refused: u64) -> Value {
 }
 
 /// Truncates arguments and messages, because clients can choose their length.
-fn bounded(value: Value) -> Value {
+fn truncate(value: Value) -> Value {
     match value {
         Value::String(text) if text.len() > TEXT_CHARS_MAX => {
             let begin: String = text.chars().take(TEXT_CHARS_MAX).collect();
@@ -94,9 +97,9 @@ fn bounded(value: Value) -> Value {
         Value::Array(items) => {
             let all = items.len();
             let left_out = (all > LIST_ITEMS_MAX).then(|| Value::String(format!("... ({all} items)")));
-            items.into_iter().take(LIST_ITEMS_MAX).map(bounded).chain(left_out).collect()
+            items.into_iter().take(LIST_ITEMS_MAX).map(truncate).chain(left_out).collect()
         }
-        Value::Object(fields) => fields.into_iter().map(|(name, value)| (name, bounded(value))).collect(),
+        Value::Object(fields) => fields.into_iter().map(|(name, value)| (name, truncate(value))).collect(),
         other => other,
     }
 }
@@ -109,7 +112,7 @@ mod tests {
     #[test]
     fn long_arguments_are_truncated() {
         let long = "x".repeat(5_000);
-        let shown = bounded(json!({"name": long, "rights": [long, "orders:read"], "group": 7}));
+        let shown = truncate(json!({"name": long, "rights": [long, "orders:read"], "group": 7}));
         assert!(shown.to_string().len() < 3 * TEXT_CHARS_MAX, "{shown}");
         assert_eq!((&shown["rights"][1], &shown["group"]), (&json!("orders:read"), &json!(7)));
     }

@@ -95,9 +95,9 @@ where
         request.headers_mut().remove(AUTHORIZATION);
         request.extensions_mut().insert(caller.clone());
 
-        if let Some(ends) = caller.ends() {
-            request =
-                request.map(|body| Body::new(AuthorizedBody::new(body, Side::Request, caller.clone(), ends.clone())));
+        if let Some(cancellation) = caller.cancellation() {
+            request = request
+                .map(|body| Body::new(AuthorizedBody::new(body, Side::Request, caller.clone(), cancellation.clone())));
         }
         ResponseFuture::Served(self.inner.call(request), caller)
     }
@@ -122,12 +122,12 @@ where
             ResponseFuture::Rejected(response) => Poll::Ready(Ok(response.take().unwrap_or_default())),
             ResponseFuture::Served(serving, caller) => {
                 let served = ready!(Pin::new(serving).poll(context));
-                let Some(ends) = caller.ends().cloned() else {
+                let Some(cancellation) = caller.cancellation().cloned() else {
                     return Poll::Ready(served);
                 };
                 let caller = caller.clone();
                 Poll::Ready(served.map(|response| {
-                    response.map(|body| Body::new(AuthorizedBody::new(body, Side::Response, caller, ends)))
+                    response.map(|body| Body::new(AuthorizedBody::new(body, Side::Response, caller, cancellation)))
                 }))
             }
         }
@@ -147,15 +147,15 @@ struct AuthorizedBody {
     inner: Option<Body>,
     side: Side,
     caller: Caller,
-    ends: CancellationToken,
+    cancellation: CancellationToken,
     /// A future that completes when the token becomes invalid. It is created lazily, when the inner body first has no
     /// data ready, so most calls never allocate it.
     waiting: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl AuthorizedBody {
-    fn new(inner: Body, side: Side, caller: Caller, ends: CancellationToken) -> Self {
-        Self { inner: Some(inner), side, caller, ends, waiting: None }
+    fn new(inner: Body, side: Side, caller: Caller, cancellation: CancellationToken) -> Self {
+        Self { inner: Some(inner), side, caller, cancellation, waiting: None }
     }
 
     /// Ends the body with the token's error. A response carries it in its trailers.
@@ -179,7 +179,7 @@ impl HttpBody for AuthorizedBody {
         let Some(inner) = &mut this.inner else {
             return Poll::Ready(None);
         };
-        if this.ends.is_cancelled() {
+        if this.cancellation.is_cancelled() {
             return this.end_with_error();
         }
 
@@ -187,8 +187,8 @@ impl HttpBody for AuthorizedBody {
             return Poll::Ready(frame);
         }
 
-        let ends = &this.ends;
-        let waiting = this.waiting.get_or_insert_with(|| Box::pin(ends.clone().cancelled_owned()));
+        let cancellation = &this.cancellation;
+        let waiting = this.waiting.get_or_insert_with(|| Box::pin(cancellation.clone().cancelled_owned()));
         ready!(waiting.as_mut().poll(context));
         this.end_with_error()
     }

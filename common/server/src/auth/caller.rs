@@ -1,4 +1,9 @@
 //! The authenticated caller of a request, and its rights.
+//!
+//! The methods named `may...` authorize a request: they return an error, and log the denial. The methods that return a
+//! `bool` log nothing, and serve to filter lists.
+//!
+//! All calls with one token share an [`ActiveToken`]. Ending it cancels them, for example after a revocation.
 
 use super::rejection_log::RejectionLog;
 use super::verbs::Verb;
@@ -54,7 +59,7 @@ enum CallerKind {
     Token(Arc<ActiveToken>),
 }
 
-const EVERYTHING: &[Grant] = &[Grant::of_root()];
+const ALL_RIGHTS: &[Grant] = &[Grant::of_root()];
 
 impl Caller {
     /// An unauthenticated caller with all rights, for services that do not require tokens.
@@ -91,11 +96,11 @@ impl Caller {
         self.log_denial(authorize(self.grants(), keyspace, right))
     }
 
-    fn log_denial(&self, decided: Result<(), RequestError>) -> Result<(), RequestError> {
-        if let (Err(error), CallerKind::Token(token)) = (&decided, &self.0) {
-            token.rejections.denied(token.id, &token.record.name, error);
+    fn log_denial(&self, decision: Result<(), RequestError>) -> Result<(), RequestError> {
+        if let (Err(error), CallerKind::Token(token)) = (&decision, &self.0) {
+            token.rejections.record_denied(token.id, &token.record.name, error);
         }
-        decided
+        decision
     }
 
     /// Checks that the caller may perform an operator action on a keyspace, or on the cluster if `keyspace` is `None`.
@@ -158,14 +163,14 @@ impl Caller {
 
     fn grants(&self) -> &[Grant] {
         match &self.0 {
-            CallerKind::Anyone | CallerKind::Root => EVERYTHING,
+            CallerKind::Anyone | CallerKind::Root => ALL_RIGHTS,
             CallerKind::Token(token) => &token.record.grants,
         }
     }
 
     /// Returns a `CancellationToken` that fires when the caller's token becomes invalid or its rights change. `None`
     /// for the root token and for unauthenticated callers.
-    pub(super) fn ends(&self) -> Option<&CancellationToken> {
+    pub(super) fn cancellation(&self) -> Option<&CancellationToken> {
         match &self.0 {
             CallerKind::Anyone | CallerKind::Root => None,
             CallerKind::Token(token) => Some(&token.cancellation),
@@ -175,8 +180,8 @@ impl Caller {
     /// Waits until the caller's token becomes invalid or its rights change. Never completes for the root token and for
     /// unauthenticated callers.
     pub async fn ended(&self) {
-        match self.ends() {
-            Some(ends) => ends.cancelled().await,
+        match self.cancellation() {
+            Some(cancellation) => cancellation.cancelled().await,
             None => std::future::pending().await,
         }
     }

@@ -1,5 +1,13 @@
 //! Authenticates callers against the service's in-memory token table. Authenticating a call never reads the metadata
 //! store.
+//!
+//! Token tables arrive in three ways, which can overtake each other:
+//!
+//! | Source | Method | Replaces the known table |
+//! | --- | --- | --- |
+//! | a direct call to the store | [`Guard::learn`] | if its revision is higher |
+//! | an event of the metadata watch | [`Guard::hear`] | if its revision is higher |
+//! | a listing by the metadata watch | [`Guard::hear`] | unless a direct call has since returned a newer table |
 
 use super::caller::{ActiveToken, Caller, EndReason};
 use super::config::AuthConfig;
@@ -45,7 +53,7 @@ struct KnownTokens {
     revision: Option<Revision>,
     /// When a direct call to the metadata store last returned a newer token table. `None` if all tables so far came
     /// from the metadata watch.
-    answered: Option<Instant>,
+    direct_read_at: Option<Instant>,
     tokens: HashMap<TokenId, Arc<ActiveToken>>,
     /// The error, if the latest token table in the metadata store could not be read.
     unreadable: Option<String>,
@@ -54,23 +62,29 @@ struct KnownTokens {
 /// How a received token table compares with the known table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TableChange {
-    None,
+    /// The known table is at least as recent.
+    Ignored,
+    /// The table is newer, or a listing confirms the known revision.
     Newer,
     /// The table is older, because the metadata store was restored to an earlier state.
     RolledBack,
 }
 
 impl KnownTokens {
-    /// Compares a received table with the known one. See [`Guard::hear`] for `asked`.
-    fn compare(&self, revision: Revision, asked: Option<Instant>) -> TableChange {
+    /// Compares a received table with the known one. See [`Guard::hear`] for `listed_at`.
+    fn compare(&self, revision: Revision, listed_at: Option<Instant>) -> TableChange {
         let is_older = self.revision.is_some_and(|known| known > revision);
-        let answered_since = asked.is_some_and(|asked| self.answered.is_some_and(|answered| answered > asked));
-        match asked {
-            None if is_older || self.revision == Some(revision) => TableChange::None,
-            Some(_) if is_older && answered_since => TableChange::None,
-            Some(_) if is_older => TableChange::RolledBack,
-            _ => TableChange::Newer,
+        let Some(listed_at) = listed_at else {
+            let is_known = is_older || self.revision == Some(revision);
+            return if is_known { TableChange::Ignored } else { TableChange::Newer };
+        };
+        if !is_older {
+            return TableChange::Newer;
         }
+
+        // An older listing shows a rollback, unless a direct call has overtaken it.
+        let is_overtaken = self.direct_read_at.is_some_and(|read_at| read_at > listed_at);
+        if is_overtaken { TableChange::Ignored } else { TableChange::RolledBack }
     }
 }
 
@@ -129,20 +143,20 @@ impl Guard {
     pub fn learn(&self, table: &TokenTable) {
         let mut known = self.known.write();
         if known.revision.is_none_or(|revision| revision < table.revision) {
-            known.answered = Some(Instant::now());
-            self.replace(&mut known, table);
+            known.direct_read_at = Some(Instant::now());
+            self.install(&mut known, table);
         }
     }
 
-    /// Stores a token table that the metadata watch delivered. If the table comes from a change event, `asked` is
+    /// Stores a token table that the metadata watch delivered. If the table comes from a change event, `listed_at` is
     /// `None`, and the table is ignored unless it is newer than the known one.
     ///
-    /// If the table comes from a complete listing, `asked` is the time at which the listing was requested. The listing
+    /// If the table comes from a complete listing, `listed_at` is when the listing was requested. The listing
     /// replaces the known table even if its revision is lower, because restoring the store from a snapshot rolls the
-    /// revision back. The exception is a newer table that a direct call returned after `asked`.
-    pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
+    /// revision back. The exception is a newer table that a direct call returned after `listed_at`.
+    pub fn hear(&self, table: &TokenTable, listed_at: Option<Instant>) {
         let mut known = self.known.write();
-        let change = known.compare(table.revision, asked);
+        let change = known.compare(table.revision, listed_at);
         if change == TableChange::RolledBack {
             tracing::warn!(
                 known = ?known.revision,
@@ -151,20 +165,20 @@ impl Guard {
                  check `fulcrum token list` and revoke them again (see docs/guides/security.md)"
             );
         }
-        if change != TableChange::None {
-            self.replace(&mut known, table);
+        if change != TableChange::Ignored {
+            self.install(&mut known, table);
         }
     }
 
     /// Records that the token table in the metadata store cannot be read. The previously known tokens stay valid: no
     /// token can be created or revoked meanwhile, so rejecting all clients would only cause an outage. The guard sets a
     /// metric and logs an error every 60 s.
-    pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
+    pub fn cannot_read(&self, error: &StoreError, revision: Revision, listed_at: Option<Instant>) {
         let mut known = self.known.write();
         // Store the revision of the unreadable table, so that the table counts as newer once it is repaired. The
         // revision of the last readable table is not a safe reference: a restore of the metadata store can roll the
         // revision back.
-        if known.compare(revision, asked) != TableChange::None {
+        if known.compare(revision, listed_at) != TableChange::Ignored {
             known.revision = Some(revision);
         }
         known.unreadable = Some(error.to_string());
@@ -173,7 +187,7 @@ impl Guard {
     }
 
     /// Installs a table. Only the calls of unchanged tokens continue.
-    fn replace(&self, known: &mut KnownTokens, table: &TokenTable) {
+    fn install(&self, known: &mut KnownTokens, table: &TokenTable) {
         known.unreadable = None;
         self.unreadable.set(0);
 
@@ -213,6 +227,7 @@ impl Guard {
     fn end_those_expired_by(&self, wall_ms: u64) {
         let mut known = self.known.write();
         for token in known.tokens.values_mut() {
+            // The table holds one reference. All others belong to callers.
             let is_in_use = Arc::strong_count(token) > 1;
             if is_in_use && token.record.is_expired(wall_ms) {
                 let fresh = ActiveToken::new(token.id, token.record.clone(), self.rejections.clone());
@@ -240,8 +255,8 @@ impl Guard {
         if !self.required {
             return Ok(Caller::anyone());
         }
-        let (id, secret) = self.read(credentials)?;
-        self.recognise(id, &secret).map_err(|reason| self.refuse(reason, Some(id), credentials))
+        let (id, secret) = self.parse_header(credentials)?;
+        self.verify_token(id, &secret).map_err(|reason| self.reject(reason, Some(id), credentials))
     }
 
     /// Checks that the caller is another service of the cluster.
@@ -251,26 +266,26 @@ impl Guard {
         }
         let Some(internal) = &self.internal else { return Ok(()) };
 
-        let (id, secret) = self.read(credentials)?;
+        let (id, secret) = self.parse_header(credentials)?;
         if internal.is(&secret) && id == INTERNAL {
             Ok(())
         } else {
-            Err(self.refuse(Reason::NotInternal, Some(id), credentials))
+            Err(self.reject(Reason::NotInternal, Some(id), credentials))
         }
     }
 
     /// Parses the authorization header into the id and the secret of a token.
-    fn read<'a>(&self, credentials: &Credentials<'a>) -> Result<(&'a str, Secret), RequestError> {
-        let header = credentials.authorization.ok_or_else(|| self.refuse(Reason::Missing, None, credentials))?;
+    fn parse_header<'a>(&self, credentials: &Credentials<'a>) -> Result<(&'a str, Secret), RequestError> {
+        let header = credentials.authorization.ok_or_else(|| self.reject(Reason::Missing, None, credentials))?;
         std::str::from_utf8(header)
             .ok()
             .and_then(|header| secret::parse(header.strip_prefix(SCHEME)?))
-            .ok_or_else(|| self.refuse(Reason::Malformed, None, credentials))
+            .ok_or_else(|| self.reject(Reason::Malformed, None, credentials))
     }
 
     /// Authenticates a token. Always computes one hash, so that the response time does not reveal whether the token
     /// exists.
-    fn recognise(&self, id: &str, secret: &Secret) -> Result<Caller, Reason> {
+    fn verify_token(&self, id: &str, secret: &Secret) -> Result<Caller, Reason> {
         if id == ROOT {
             let hash = self.root.unwrap_or(SecretHash::PLACEHOLDER);
             let is_correct = hash.is_of(secret);
@@ -296,9 +311,9 @@ impl Guard {
 
     /// Counts and logs a rejected call. Omits a malformed token id from the log, because the client could put any text
     /// there.
-    fn refuse(&self, reason: Reason, id: Option<&str>, credentials: &Credentials<'_>) -> RequestError {
+    fn reject(&self, reason: Reason, id: Option<&str>, credentials: &Credentials<'_>) -> RequestError {
         let id = id.filter(|id| [ROOT, INTERNAL].contains(id) || secret::id_of(id).is_some());
-        self.rejections.note(reason, id, credentials.peer, credentials.path);
+        self.rejections.record_unauthenticated(reason, id, credentials.peer, credentials.path);
         match reason {
             // The token may be valid, so the client must retry.
             Reason::NoTokensKnown => RequestError::NotReady,

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Maximum number of characters of a request's path in a log line.
-const PATH_SHOWN: usize = 100;
+const PATH_CHARS_MAX: usize = 100;
 
 /// Why a call was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl fmt::Display for Reason {
 pub(super) struct RejectionLog {
     clock: Arc<dyn Clock>,
     count: IntCounterVec,
-    recent: Mutex<LogRateLimiter>,
+    limiter: Mutex<LogRateLimiter>,
 }
 
 impl fmt::Debug for RejectionLog {
@@ -89,21 +89,27 @@ impl RejectionLog {
         for reason in Reason::ALL {
             count.with_label_values(&[reason.label()]);
         }
-        Self { clock, count, recent: Mutex::default() }
+        Self { clock, count, limiter: Mutex::default() }
     }
 
     /// Records a rejected call. `id` is the id of the call's token, if that id is well-formed. The secret is never
     /// logged.
-    pub(super) fn note(&self, reason: Reason, id: Option<&str>, peer: Option<SocketAddr>, path: &str) {
+    pub(super) fn record_unauthenticated(
+        &self,
+        reason: Reason,
+        id: Option<&str>,
+        peer: Option<SocketAddr>,
+        path: &str,
+    ) {
         if self.count_and_admit(reason) {
             let peer = peer.map_or_else(|| "unknown".to_owned(), |peer| peer.to_string());
-            let path: String = path.chars().take(PATH_SHOWN).collect();
+            let path: String = path.chars().take(PATH_CHARS_MAX).collect();
             tracing::warn!(%reason, token = id.unwrap_or("-"), %peer, %path, "rejected a call: authentication failed");
         }
     }
 
     /// Records a call that lacked a right. The log line also names the token.
-    pub(super) fn denied(&self, id: TokenId, name: &str, error: &RequestError) {
+    pub(super) fn record_denied(&self, id: TokenId, name: &str, error: &RequestError) {
         if self.count_and_admit(Reason::Denied) {
             tracing::warn!(token = %id, name, %error, "rejected a call: the token lacks a right");
         }
@@ -113,11 +119,11 @@ impl RejectionLog {
     fn count_and_admit(&self, reason: Reason) -> bool {
         self.count.with_label_values(&[reason.label()]).inc();
         let now = self.clock.now().mono;
-        let mut recent = self.recent.lock();
-        let (shown, left_out) = recent.one_more(now);
+        let mut limiter = self.limiter.lock();
+        let (may_log, left_out) = limiter.one_more(now);
         if left_out > 0 {
             tracing::warn!(left_out, "suppressed log lines about rejected calls");
         }
-        shown
+        may_log
     }
 }

@@ -1,4 +1,7 @@
 //! Estimates the work of requests. The weights follow measured CPU times.
+//!
+//! The unit is the work of reading one key. For example, a get of 3 keys costs 16 + 3, and a small put costs 16 + 5.
+//! [`Work::of`] estimates a request before it runs. [`answer_cost`] adds what only the response shows.
 
 use bytes::Bytes;
 use fulcrum_api::wire::shard::Reply;
@@ -11,9 +14,11 @@ use fulcrum_types::{
 
 /// The work of any request. One key of a get counts 1.
 pub(super) const REQUEST: u64 = 16;
+/// The work of one written key, without its bytes.
 const WRITE: u64 = 5;
+/// The work of opening one range.
 const SCAN: u64 = 64;
-/// A page without rows has usually skipped as many records as a replica allows.
+/// The work of a page that has no rows but continues. The replica has usually skipped as many records as it allows.
 const EMPTY_PAGE: u64 = 512;
 /// This many bytes of a response count 1.
 const READ_BYTES: usize = 2048;
@@ -48,7 +53,8 @@ pub(super) struct Work {
     pub(super) class: Class,
     pub(super) path: Path,
     pub(super) cost: u64,
-    /// False for the small steps of transactions. Steps that wait for a lock must not keep its holder out of the window.
+    /// Whether the request waits for the lane's window. Small steps of transactions do not: steps that wait for a lock
+    /// could fill the window, and block the transaction that holds the lock.
     pub(super) needs_window: bool,
 }
 
@@ -90,7 +96,7 @@ impl Work {
 
     fn of_move(request: &MoveRequest) -> Option<Self> {
         let bytes = match request {
-            // Sealed slots wait for the pages that follow the copy.
+            // Only the pages of the initial copy may be delayed. Clients can be blocked until the later pages arrive.
             MoveRequest::Step(MoveStep::Import { page, copy_start: Some(_), .. }) => page.records.len(),
             MoveRequest::Step(MoveStep::Purge { budget }) => *budget as usize,
             _ => return None,
@@ -123,6 +129,7 @@ fn write_cost(bytes: usize) -> u64 {
     WRITE + page_cost(bytes)
 }
 
+/// The work of a transaction's checks and writes in one group.
 fn part_cost(part: &Part) -> u64 {
     let sizes = part.writes.iter().map(|write| write.key.len() + write.mutation.value().map_or(0, Bytes::len));
     let checks = (part.reads.len() + part.conditions.len()) as u64 + SCAN * part.ranges.len() as u64;

@@ -1,4 +1,15 @@
 //! The queue, the load and the window for one class of work of one keyspace.
+//!
+//! - **Work** is an estimate of CPU time. One key of a get counts 1.
+//! - The **load** is the highest unanswered work in the current and the previous period.
+//! - A lane **floods** if its load is at least 4 times that of the lightest other lane in use.
+//! - A flooding or background lane is **limited** once its load exceeds the smallest window. Its requests then wait for
+//!   room in its [`Window`].
+//! - A [`Baseline`] is the latency of a request that does not queue. Latency above it counts as queueing delay, and too
+//!   much delay shrinks the window.
+//!
+//! Lanes take turns by deficit round robin: a turn adds [`QUANTUM`] to the deficit, and each request subtracts its
+//! work.
 
 use super::cost::{Class, Path, REQUEST};
 use super::target::Target;
@@ -19,6 +30,11 @@ const IN_USE_FOR: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Bulk writes wait while a lane has started this much bulk work. It equals 20,000 writes, or 50 MiB.
 const BULK_MAX: u64 = 100_000;
+
+/// A start time that has always passed.
+const AT_ONCE: Mono = Mono(0);
+/// The start time of a request that must wait until another one ends.
+const BLOCKED: Mono = Mono(u64::MAX);
 
 struct QueuedRequest<T> {
     item: T,
@@ -42,10 +58,10 @@ pub(super) struct Lane<T> {
     /// The work that is left of the current turn.
     deficit: i64,
     /// The work of the unanswered requests, including the queued ones.
-    unanswered: u64,
-    /// The bulk work of the requests in flight.
+    unanswered_work: u64,
+    /// The work of the large writes in flight. See [`BULK_MAX`].
     bulk: u64,
-    /// The highest `unanswered` in the current period.
+    /// The highest `unanswered_work` in the current period.
     peak: u64,
     previous_peak: u64,
     last_arrival: Option<Mono>,
@@ -64,7 +80,7 @@ impl<T> Lane<T> {
             class,
             queue: VecDeque::new(),
             deficit: 0,
-            unanswered: 0,
+            unanswered_work: 0,
             bulk: 0,
             peak: 0,
             previous_peak: 0,
@@ -81,8 +97,8 @@ impl<T> Lane<T> {
         self.queue.len()
     }
 
-    pub(super) fn unanswered(&self) -> u64 {
-        self.unanswered
+    pub(super) fn unanswered_work(&self) -> u64 {
+        self.unanswered_work
     }
 
     pub(super) fn is_limited(&self) -> bool {
@@ -112,10 +128,10 @@ impl<T> Lane<T> {
     /// Begins the next period of the load. Returns whether the queue still needs the lane.
     pub(super) fn begin_period(&mut self, now: Mono, has_skipped_period: bool) -> bool {
         self.previous_peak = if has_skipped_period { 0 } else { self.peak };
-        self.peak = self.unanswered;
+        self.peak = self.unanswered_work;
 
         let is_recent = self.last_arrival.is_some_and(|last| now.since(last) < FORGET_AFTER);
-        is_recent || self.unanswered > 0 || !self.queue.is_empty()
+        is_recent || self.unanswered_work > 0 || !self.queue.is_empty()
     }
 
     /// Counts a request as unanswered. Adds the expected work of its response to the ticket.
@@ -125,8 +141,8 @@ impl<T> Lane<T> {
             ticket.work.cost += self.response_cost;
         }
 
-        self.unanswered += ticket.cost();
-        self.peak = self.peak.max(self.unanswered);
+        self.unanswered_work += ticket.cost();
+        self.peak = self.peak.max(self.unanswered_work);
 
         let previous_arrival = self.last_arrival.replace(now);
         if previous_arrival.is_some_and(|last| now.since(last) <= IN_USE_FOR) {
@@ -137,9 +153,9 @@ impl<T> Lane<T> {
     /// When the limits of the lane allow this request, unless another one ends earlier.
     pub(super) fn allows_at(&self, ticket: &Ticket) -> Mono {
         if ticket.work.bulk() > 0 && self.bulk >= BULK_MAX {
-            return Mono(u64::MAX);
+            return BLOCKED;
         }
-        if self.is_limited && ticket.work.needs_window { self.window.opens_at() } else { Mono(0) }
+        if self.is_limited && ticket.work.needs_window { self.window.opens_at() } else { AT_ONCE }
     }
 
     /// When the first queued request may start.
@@ -147,10 +163,11 @@ impl<T> Lane<T> {
         self.queue.front().map(|first| first.due.min(self.allows_at(&first.ticket)))
     }
 
+    /// Counts a request as in flight, and stores its permit of the window in the ticket.
     pub(super) fn start(&mut self, now: Mono, ticket: &mut Ticket) {
         let cost = if ticket.work.needs_window { ticket.cost() } else { 0 };
         self.bulk += ticket.work.bulk();
-        ticket.admitted = Some(self.window.admit(now, cost));
+        ticket.permit = Some(self.window.admit(now, cost));
     }
 
     pub(super) fn push(&mut self, ticket: Ticket, due: Mono, item: T) {
@@ -160,7 +177,7 @@ impl<T> Lane<T> {
         self.queue.push_back(QueuedRequest { item, ticket, due });
     }
 
-    /// Starts the first queued request. Returns `None` if the turn of the lane is over.
+    /// Starts the first queued request. If the turn of the lane is over, credits the next turn and returns `None`.
     pub(super) fn pop(&mut self, now: Mono) -> Option<(Ticket, T)> {
         if self.deficit <= 0 {
             self.deficit += QUANTUM;
@@ -176,15 +193,17 @@ impl<T> Lane<T> {
         self.queue.retain(|queued| keep(&queued.item));
     }
 
+    /// Reverses [`Self::arrive`] and, if the request has started, [`Self::start`].
     pub(super) fn release(&mut self, now: Mono, ticket: &Ticket) {
-        self.unanswered -= ticket.cost();
-        if let Some(admitted) = ticket.admitted {
+        self.unanswered_work -= ticket.cost();
+        if let Some(permit) = ticket.permit {
             self.bulk -= ticket.work.bulk();
-            self.window.release(now, admitted);
+            self.window.release(now, permit);
         }
     }
 
-    /// Learns from a response. `target` is `None` while no lane is limited.
+    /// Updates the estimates from a response. A limited lane adapts its window. Any other lane tells `target` how much
+    /// the floods delay it. `target` is `None` while no lane is limited.
     pub(super) fn learn(&mut self, now: Mono, ticket: &Ticket, response: Response, target: Option<&mut Target>) {
         if ticket.work.path != Path::Write {
             self.response_cost = (3 * self.response_cost + response.cost) / 4;
@@ -197,17 +216,18 @@ impl<T> Lane<T> {
 
         if self.is_limited {
             if ticket.work.needs_window
-                && let Some(admitted) = ticket.admitted
+                && let Some(permit) = ticket.permit
                 && let Some(target) = target
             {
                 let wanted = if self.class == Class::Background { TARGET_DELAY } else { target.delay() };
-                let delay = self.window.adapt(now, admitted, baseline, wanted);
+                let delay = self.window.adapt(now, permit, baseline, wanted);
                 target.observe_flood(delay);
             }
             return;
         }
 
-        // Beside a flood the baseline only falls. It would otherwise absorb the harm of the flood.
+        // While another lane floods, the baseline may only fall. Otherwise the delay that the flood causes would come
+        // to count as the usual latency.
         let latency = now.since(ticket.arrived);
         let is_unloaded = (is_light && target.is_none()) || baseline.exceeds(latency);
         let usual = baseline.observe(now, latency, is_unloaded);

@@ -1,6 +1,10 @@
-//! Chooses how long a queue the floods may build, from the delay that they cause for other requests.
+//! Chooses the queueing delay that floods may cause for their own requests.
 //!
-//! Long queues make large batches, which cost less. A flood that delays no other request therefore gets any queue.
+//! A **flood** is a lane of the scheduler with much more work than another lane. Its window grows until its requests
+//! queue for the target delay. A long queue makes large batches, which cost less, but it can delay other requests.
+//!
+//! At most every 80 ms, the target therefore follows the worst delay of those other requests. Above 12 ms, it halves.
+//! Below 3 ms, it grows by a quarter if it has held a flood back, up to 1 s.
 
 use fulcrum_types::Mono;
 use std::time::Duration;

@@ -90,7 +90,7 @@ impl ConnectionsConfig {
 
 /// What a connection holds while it is open: a permit of the port, and its entry in the memory budget.
 #[derive(Debug)]
-pub struct Place {
+pub struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
     pub(crate) client: Arc<ClientConnection>,
 }
@@ -99,7 +99,7 @@ pub struct Place {
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
     max: usize,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     refused: IntCounter,
     pools: Arc<Pools>,
     evicted: IntCounter,
@@ -122,15 +122,15 @@ impl ConnectionLimits {
 
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);
-        Self { max, places: Arc::new(Semaphore::new(max)), refused, pools, evicted, log_limiters: Arc::default() }
+        Self { max, permits: Arc::new(Semaphore::new(max)), refused, pools, evicted, log_limiters: Arc::default() }
     }
 
     /// Takes a permit for a connection. Returns `None` if the port or the process has no room for it.
-    pub(crate) fn place(&self, connection: &TcpStream, peer: SocketAddr) -> Option<Place> {
-        if let Ok(permit) = self.places.clone().try_acquire_owned()
+    pub(crate) fn try_admit(&self, connection: &TcpStream, peer: SocketAddr) -> Option<ConnectionPermit> {
+        if let Ok(permit) = self.permits.clone().try_acquire_owned()
             && open_files::leaves_reserve(connection)
         {
-            return Some(Place { _permit: permit, client: self.pools.connection(peer) });
+            return Some(ConnectionPermit { _permit: permit, client: self.pools.connection(peer) });
         }
 
         self.refused.inc();
@@ -235,7 +235,7 @@ mod tests {
         let _ = end.expect("the connection must be closed");
         assert!(!received.is_empty(), "the server must first accept the connection");
         let freed = async {
-            while limits.places.available_permits() == 0 {
+            while limits.permits.available_permits() == 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

@@ -81,16 +81,16 @@ where
         let time = timeout::in_headers(request.headers());
         DeadlineFuture {
             deadline: time.and_then(|time| Instant::now().checked_add(time)),
-            late: too_late(request.uri().path()),
+            late_error: late_error_for(request.uri().path()),
             // The call has not started yet: the inner future does nothing until it is first polled.
-            begun: false,
+            has_started: false,
             inner: self.inner.call(request),
         }
     }
 }
 
 /// The error for a call to `path` that was not answered in time.
-fn too_late(path: &str) -> fn() -> RequestError {
+fn late_error_for(path: &str) -> fn() -> RequestError {
     if READS.contains(&path) {
         return || RequestError::DeadlineExceeded;
     }
@@ -102,9 +102,9 @@ pub struct DeadlineFuture<F> {
     inner: F,
     deadline: Option<Instant>,
     /// Creates the error for a call that has begun and misses its deadline.
-    late: fn() -> RequestError,
+    late_error: fn() -> RequestError,
     /// Whether the service has seen the call. Until then, the call was certainly not applied.
-    begun: bool,
+    has_started: bool,
 }
 
 impl<F> DeadlineFuture<F> {
@@ -113,7 +113,7 @@ impl<F> DeadlineFuture<F> {
     }
 }
 
-fn refused(error: &RequestError) -> Poll<Result<http::Response<Body>, Infallible>> {
+fn error_response(error: &RequestError) -> Poll<Result<http::Response<Body>, Infallible>> {
     Poll::Ready(Ok(error_to_status(error).into_http()))
 }
 
@@ -124,16 +124,16 @@ where
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if !self.begun && self.is_late() {
-            return refused(&RequestError::DeadlineExceeded);
+        if !self.has_started && self.is_late() {
+            return error_response(&RequestError::DeadlineExceeded);
         }
 
-        self.begun = true;
+        self.has_started = true;
         if let Poll::Ready(answered) = Pin::new(&mut self.inner).poll(context) {
             return Poll::Ready(answered);
         }
         if self.is_late() {
-            return refused(&(self.late)());
+            return error_response(&(self.late_error)());
         }
         Poll::Pending
     }
@@ -254,6 +254,6 @@ mod tests {
         for read in READS {
             assert!(calls.contains(*read), "{read}");
         }
-        assert_eq!(too_late("/fulcrum.v1.Transactions/GetOutcome")().code(), "UNKNOWN");
+        assert_eq!(late_error_for("/fulcrum.v1.Transactions/GetOutcome")().code(), "UNKNOWN");
     }
 }

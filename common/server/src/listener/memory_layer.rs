@@ -6,6 +6,16 @@
 //!
 //! Calls of the internal services pass unchanged. Their senders have budgets, and they are authenticated before their
 //! body is read.
+//!
+//! | Call | Messages | A request stays charged |
+//! | --- | --- | --- |
+//! | unary | one request, one response | as long as the call's account exists |
+//! | long-lived, such as a watch | one request, many responses | equally long, but in [`Pool::Calls`] |
+//! | pipeline | many requests and responses | as long as the message's own account exists |
+//! | health, reflection | any number of small ones | only while it arrives |
+//!
+//! The streamed messages of pipelines and long-lived calls are **diverted**: they bypass tonic's buffers, which never
+//! shrink. tonic sees an empty placeholder for each of them. See [`StreamMessages`].
 
 use super::stream_messages::{PREFIX_BYTES, StreamMessages};
 use crate::pools::{Account, Awaits, Charge, Pool};
@@ -34,11 +44,11 @@ const CALL_BYTES: usize = 8 * 1024;
 /// The same for a watch, whose codec has a small buffer.
 const WATCH_CALL_BYTES: usize = 3 * 1024;
 /// The layer reserves memory for a message after this much of it has arrived. A bare length therefore holds nothing.
-const FIRST_BYTES: usize = 4 * 1024;
-/// The due time of a message begins again after each eighth of it, but at most once for so many bytes.
+const UNRESERVED_BYTES: usize = 4 * 1024;
+/// A client must send each part of a message in time. A part is an eighth of the message, but at least this large.
 const PART_BYTES_MIN: usize = 128 * 1024;
 /// Maximum size of a message to the services that need no token: health and reflection.
-const OPEN_MESSAGE_BYTES: usize = 4 * 1024;
+const UNAUTHENTICATED_MESSAGE_BYTES: usize = 4 * 1024;
 
 /// A layer around the services of a port that limits the memory of their calls.
 #[derive(Clone, Debug)]
@@ -77,40 +87,31 @@ where
 
         // An open call takes memory before it has any message.
         let (mut head, body) = request.into_parts();
-        let headers = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-        let admitted = match head.uri.path() {
-            "/fulcrum.v1.Kv/Watch" => account.admit_watch(WATCH_CALL_BYTES + headers.sum::<usize>()),
-            _ => account.admit(CALL_BYTES + headers.sum::<usize>()),
-        };
-        let call = match admitted {
+        let call = match admit_call(&account, &head) {
             Ok(charge) => Arc::new(charge),
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
         };
 
         let method = Method::at(head.uri.path());
-        let has_stream = method.is_some_and(|method| method.is_pipeline || method.is_long_lived);
-        let messages = StreamMessages::new(account.clone(), has_stream);
-        if has_stream {
+        let diverts_messages = method.is_some_and(|method| method.is_pipeline || method.is_long_lived);
+        let messages = StreamMessages::new(account.clone(), diverts_messages);
+        if diverts_messages {
             head.extensions.insert(messages.clone());
         }
 
-        // The service reads the request through the intake, which reserves memory for each message.
+        // The service reads the request through the reader, which reserves memory for each message.
         let time = timeout::in_headers(&head.headers).map(timeout::in_time);
-        let intake = Intake {
+        let reader = RequestReader {
             body,
-            rest: Bytes::new(),
+            buffered: Bytes::new(),
             method,
             messages: messages.clone(),
-            until: Instant::now() + time.unwrap_or(timeout::LONGEST_DEADLINE).min(timeout::LONGEST_DEADLINE),
+            deadline: Instant::now() + time.unwrap_or(timeout::LONGEST_DEADLINE).min(timeout::LONGEST_DEADLINE),
             window_bytes: self.window_bytes,
             unread_window: None,
-            has_message: false,
+            has_started: false,
         };
-        let frames = stream::try_unfold(intake, |mut intake| async move {
-            let message = intake.next().await?;
-            Ok::<_, Status>(message.map(|message| (Frame::data(message), intake)))
-        });
-        let request = http::Request::from_parts(head, Body::new(StreamBody::new(frames)));
+        let request = http::Request::from_parts(head, reader.into_body());
 
         let response = account.scope(self.inner.call(request));
         let charge =
@@ -119,20 +120,39 @@ where
     }
 }
 
-/// Reads the messages of a request.
-struct Intake {
+/// Charges the fixed memory of a call and its headers. Fails if the pool has no room for this connection.
+fn admit_call(account: &Account, head: &http::request::Parts) -> Result<Charge, RequestError> {
+    let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    match head.uri.path() {
+        "/fulcrum.v1.Kv/Watch" => account.admit_watch(WATCH_CALL_BYTES + header_bytes),
+        _ => account.admit(CALL_BYTES + header_bytes),
+    }
+}
+
+/// What a reservation for a request message is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The encoded bytes, which the client is still sending.
+    Receiving,
+    /// The decoded form of a message that has arrived.
+    Decoding,
+}
+
+/// Reads the messages of a request, and reserves memory for each.
+struct RequestReader {
     body: Body,
     /// The unused part of the last frame.
-    rest: Bytes,
+    buffered: Bytes,
     /// `None` for health and reflection.
     method: Option<Method>,
     messages: StreamMessages,
     /// When a call with one request stops waiting for memory.
-    until: Instant,
+    deadline: Instant,
     window_bytes: usize,
     /// The charge for what the client can send while the service does not ask for the next message.
     unread_window: Option<Charge>,
-    has_message: bool,
+    /// Whether the service has asked for a message before.
+    has_started: bool,
 }
 
 fn invalid(reason: String) -> Status {
@@ -144,34 +164,51 @@ fn framed_length(bytes: &[u8]) -> usize {
     PREFIX_BYTES + bytes.get(1..PREFIX_BYTES).map_or(0, |mut length| length.get_u32() as usize)
 }
 
-impl Intake {
-    fn is_stream(&self) -> bool {
+impl RequestReader {
+    /// Returns a request body with one frame for each message.
+    fn into_body(self) -> Body {
+        let frames = stream::try_unfold(self, |mut reader| async move {
+            let message = reader.next().await?;
+            Ok::<_, Status>(message.map(|message| (Frame::data(message), reader)))
+        });
+        Body::new(StreamBody::new(frames))
+    }
+
+    /// Whether the client may send more than one message.
+    fn has_request_stream(&self) -> bool {
         self.method.is_none_or(|method| method.is_pipeline)
     }
 
     /// Returns the next message with its prefix.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        // The service reads again, so release the charge for the window.
         self.unread_window = None;
-        let is_complete = self.has_message && !self.is_stream();
-        self.has_message = true;
+        let is_complete = self.has_started && !self.has_request_stream();
+        self.has_started = true;
         if is_complete {
             return Ok(None);
         }
-        let has_more = self.refill().await?;
+        let has_more = self.wait_for_bytes().await?;
         if !has_more {
             return Ok(None);
         }
 
-        let (framed, mut encoded) = self.receive().await?;
+        let (framed, encoded) = self.receive().await?;
         // tonic waits for the end of the request, so the client must send that in time too.
-        if !self.is_stream() && self.refill().await? {
+        if !self.has_request_stream() && self.wait_for_bytes().await? {
             return Err(invalid("this method takes one request; none was applied".into()));
         }
 
         let Some(method) = self.method else {
-            self.leave_unread();
+            self.charge_unread_window();
             return Ok(Some(framed));
         };
+        self.charge_message(method, framed, encoded).await.map(Some)
+    }
+
+    /// Charges a received message for as long as the service needs it. `encoded` is the charge from its reception.
+    /// Returns what tonic must decode: the message, or its placeholder in a pipeline.
+    async fn charge_message(&mut self, method: Method, framed: Bytes, mut encoded: Charge) -> Result<Bytes, Status> {
         let measured = method.measure(framed.slice(PREFIX_BYTES..));
         let (message, decoded_bytes) = measured.map_err(|malformed| error_to_status(&malformed.into()))?;
 
@@ -180,51 +217,56 @@ impl Intake {
             let account = &self.messages.account;
             let charge = account.admit(message.len() + decoded_bytes);
             account.keep(charge.map_err(|error| error_to_status(&error))?);
-            return Ok(Some(framed));
+            return Ok(framed);
         }
 
-        // A message that grows much when it is decoded must wait for that memory. Others take it at once.
         let account =
             if method.is_pipeline { self.messages.account.for_message() } else { self.messages.account.clone() };
-        let is_large = decoded_bytes > message.len().max(FIRST_BYTES);
-        let unreserved = if is_large { 0 } else { decoded_bytes };
-        encoded.renew(encoded.bytes() + unreserved, Awaits::Cluster);
+
+        // A message that grows much when it is decoded must wait for that memory. Others take it at once.
+        let grows_much = decoded_bytes > message.len().max(UNRESERVED_BYTES);
+        let taken_at_once = if grows_much { 0 } else { decoded_bytes };
+        encoded.renew(encoded.bytes() + taken_at_once, Awaits::Cluster);
         account.keep(encoded);
-        if is_large {
-            account.keep(self.reserve(decoded_bytes, true).await?);
+        if grows_much {
+            account.keep(self.reserve(decoded_bytes, Stage::Decoding).await?);
         }
 
         if !method.is_pipeline {
-            return Ok(Some(framed));
+            return Ok(framed);
         }
-        self.leave_unread();
-        Ok(Some(self.messages.divert_request(message, account)))
+        self.charge_unread_window();
+        Ok(self.messages.divert_request(message, account))
     }
 
-    fn leave_unread(&mut self) {
+    /// Charges the HTTP/2 window, which the client can fill before the service asks for the next message.
+    fn charge_unread_window(&mut self) {
         self.unread_window = Some(self.messages.account.take(Pool::Calls, self.window_bytes));
     }
 
     /// Reads one message with its prefix. The charge also covers the copy that goes to a shard-node.
     async fn receive(&mut self) -> Result<(Bytes, Charge), Status> {
         // A small message usually arrives as one frame, and then needs one allocation.
-        let mut framed = BytesMut::with_capacity(framed_length(&self.rest).min(self.rest.len()).min(FIRST_BYTES));
+        let mut framed =
+            BytesMut::with_capacity(framed_length(&self.buffered).min(self.buffered.len()).min(UNRESERVED_BYTES));
         self.fill(&mut framed, PREFIX_BYTES).await?;
 
         let length = framed_length(&framed) - PREFIX_BYTES;
-        let limit = self.method.map_or(OPEN_MESSAGE_BYTES, |_| MAX_MESSAGE_BYTES);
+        let limit = if self.method.is_some() { MAX_MESSAGE_BYTES } else { UNAUTHENTICATED_MESSAGE_BYTES };
         if length > limit {
             let reason = format!("the message has {length} bytes, the limit is {limit}; it was not applied");
             return Err(invalid(reason));
         }
-        if framed[0] != 0 {
+        let is_compressed = framed[0] != 0;
+        if is_compressed {
             return Err(invalid("the message is compressed; it was not applied; turn compression off".into()));
         }
 
-        self.fill(&mut framed, PREFIX_BYTES + length.min(FIRST_BYTES)).await?;
+        // The first bytes usually name the keyspace. The pool is fair between classes: pairs of method and keyspace.
+        self.fill(&mut framed, PREFIX_BYTES + length.min(UNRESERVED_BYTES)).await?;
         let class = self.method.map_or(0, |method| method.class(&framed[PREFIX_BYTES..]));
         self.messages.account.set_class(class);
-        let mut charge = self.reserve(2 * length, false).await?;
+        let mut charge = self.reserve(2 * length, Stage::Receiving).await?;
         framed.reserve(PREFIX_BYTES + length - framed.len());
 
         // Renew the charge after each part, so that a slow but steady sender is not evicted.
@@ -238,10 +280,11 @@ impl Intake {
     }
 
     /// Reserves memory for a message. If it must wait, it charges the window that the client fills meanwhile.
-    async fn reserve(&mut self, bytes: usize, is_received: bool) -> Result<Charge, Status> {
-        let is_stream = self.is_stream();
-        let Self { until, window_bytes, .. } = *self;
+    async fn reserve(&mut self, bytes: usize, stage: Stage) -> Result<Charge, Status> {
+        let has_request_stream = self.has_request_stream();
+        let Self { deadline, window_bytes, .. } = *self;
         let account = &self.messages.account;
+        let is_received = stage == Stage::Decoding;
         let mut reserved = pin!(account.reserve_request(bytes, is_received));
 
         let charge = async {
@@ -249,14 +292,14 @@ impl Intake {
                 return at_once;
             }
 
-            // An error would end a pipeline with all its operations.
-            if is_stream {
+            // A stream waits without a deadline, because an error would end a pipeline with all its operations.
+            if has_request_stream {
                 let _window = account.take(Pool::Calls, window_bytes);
                 return reserved.await;
             }
 
             let _window = account.admit(window_bytes)?;
-            let in_time = tokio::time::timeout_at(until, reserved).await;
+            let in_time = tokio::time::timeout_at(deadline, reserved).await;
             in_time.unwrap_or(Err(RequestError::Overloaded))
         };
         charge.await.map_err(|error| error_to_status(&error))
@@ -266,24 +309,24 @@ impl Intake {
     async fn fill(&mut self, buffer: &mut BytesMut, length: usize) -> Result<(), Status> {
         buffer.reserve(length - buffer.len());
         while buffer.len() < length {
-            if !self.refill().await? {
+            if !self.wait_for_bytes().await? {
                 return Err(invalid("the request ends within a message, which was not applied".into()));
             }
-            let part = self.rest.len().min(length - buffer.len());
-            buffer.extend_from_slice(&self.rest.split_to(part));
+            let part = self.buffered.len().min(length - buffer.len());
+            buffer.extend_from_slice(&self.buffered.split_to(part));
         }
         Ok(())
     }
 
-    /// Waits for unused bytes. Returns `false` at the end of the request.
-    async fn refill(&mut self) -> Result<bool, Status> {
-        while self.rest.is_empty() {
+    /// Waits until `buffered` is not empty. Returns `false` at the end of the request.
+    async fn wait_for_bytes(&mut self) -> Result<bool, Status> {
+        while self.buffered.is_empty() {
             // An empty slice would keep the connection's read buffer alive.
-            self.rest = Bytes::new();
+            self.buffered = Bytes::new();
             let Some(frame) = self.body.frame().await else {
                 return Ok(false);
             };
-            self.rest = frame?.into_data().unwrap_or_default();
+            self.buffered = frame?.into_data().unwrap_or_default();
         }
         Ok(true)
     }
@@ -302,13 +345,14 @@ impl HttpBody for ChargedBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(message) = self.messages.next_response() {
+        if let Some(message) = self.messages.take_response() {
             return Poll::Ready(Some(Ok(Frame::data(message))));
         }
 
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let charged = |data| match self.messages.next_response() {
-            // The data consists of placeholders.
+        let charged = |data| match self.messages.take_response() {
+            // The poll has diverted responses, so `data` holds only their placeholders. Send the first real message
+            // instead. The following polls send the others.
             Some(message) => message,
             None => self.call.share(self.messages.account.charge_response(data)),
         };

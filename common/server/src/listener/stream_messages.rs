@@ -4,6 +4,11 @@
 //! budget can free. tonic therefore sees an empty placeholder for each message, and the message takes a detour between
 //! the [`MemoryLayer`](super::MemoryLayer) and the service. Errors and the end of a stream still pass through tonic and
 //! the authentication check.
+//!
+//! ```text
+//! request:   layer --divert_request--> DivertedMessages --requests-------> service
+//! response:  service --responses-----> DivertedMessages --take_response--> layer
+//! ```
 
 use crate::pools::{Account, Pool};
 use bytes::{BufMut, Bytes};
@@ -26,6 +31,7 @@ pub type Batches<M> = BoxStream<'static, Result<(Batch<M>, Account), Status>>;
 #[derive(Clone, Debug, Default)]
 pub struct StreamMessages {
     pub(super) account: Account,
+    /// `None` if all messages go through tonic.
     diverted: Option<Arc<Mutex<DivertedMessages>>>,
 }
 
@@ -38,9 +44,9 @@ struct DivertedMessages {
 }
 
 impl StreamMessages {
-    /// A call without a stream needs no detour.
-    pub(super) fn new(account: Account, has_stream: bool) -> Self {
-        let diverted = has_stream.then(Arc::default);
+    /// Creates the state of a call. Only calls with a stream need `diverts_messages`.
+    pub(super) fn new(account: Account, diverts_messages: bool) -> Self {
+        let diverted = diverts_messages.then(Arc::default);
         Self { account, diverted }
     }
 
@@ -62,7 +68,8 @@ impl StreamMessages {
         Bytes::from_static(&[0; PREFIX_BYTES])
     }
 
-    pub(super) fn next_response(&self) -> Option<Bytes> {
+    /// Removes the oldest diverted response.
+    pub(super) fn take_response(&self) -> Option<Bytes> {
         self.diverted()?.responses.pop_front()
     }
 
@@ -90,6 +97,7 @@ impl StreamMessages {
                 return message;
             };
 
+            // Frame the message as gRPC does: 0 for no compression, the length, the bytes.
             let length = message.encoded_len();
             let charge = self.account.take(Pool::Responses, PREFIX_BYTES + length);
             let mut framed = Vec::with_capacity(PREFIX_BYTES + length);

@@ -16,7 +16,7 @@ const GAP_MAX: Duration = Duration::from_secs(1);
 /// The longest pause of one kind of request, in the current period and the one before it.
 pub(super) struct LongestPause {
     gauge: Gauge,
-    in_period: Duration,
+    longest_in_period: Duration,
     /// The groups whose last request has failed.
     failing: BTreeMap<GroupId, Failures>,
 }
@@ -29,19 +29,20 @@ struct Failures {
 
 impl LongestPause {
     pub(super) fn new(gauge: Gauge) -> Self {
-        Self { gauge, in_period: Duration::ZERO, failing: BTreeMap::new() }
+        Self { gauge, longest_in_period: Duration::ZERO, failing: BTreeMap::new() }
     }
 
     /// Records a request to these groups that has just ended.
     pub(super) fn observe(&mut self, groups: &[GroupId], took: Duration, has_failed: bool) {
-        let pause = groups.iter().map(|group| self.pause_of(*group, took, has_failed)).max().unwrap_or(took);
-        if pause > self.in_period {
-            self.in_period = pause;
+        let pause = groups.iter().map(|group| self.update_group(*group, took, has_failed)).max().unwrap_or(took);
+        if pause > self.longest_in_period {
+            self.longest_in_period = pause;
             self.gauge.set(self.gauge.get().max(pause.as_secs_f64()));
         }
     }
 
-    fn pause_of(&mut self, group: GroupId, took: Duration, has_failed: bool) -> Duration {
+    /// Returns the pause that this request ends or extends. After a failure, remembers it for the group's next request.
+    fn update_group(&mut self, group: GroupId, took: Duration, has_failed: bool) -> Duration {
         let pause = match self.failing.remove(&group) {
             Some(earlier) if earlier.last.elapsed() <= took + GAP_MAX => {
                 took.max(earlier.pause + earlier.last.elapsed())
@@ -56,7 +57,7 @@ impl LongestPause {
 
     /// Begins a new period, and forgets all periods but the one that ends.
     pub(super) fn next_period(&mut self, period: Duration) {
-        self.gauge.set(std::mem::take(&mut self.in_period).as_secs_f64());
+        self.gauge.set(std::mem::take(&mut self.longest_in_period).as_secs_f64());
         self.failing.retain(|_, failures| failures.last.elapsed() < period);
     }
 }

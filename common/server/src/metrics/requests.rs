@@ -53,7 +53,7 @@ crate::declare_metrics! {
         registry: Metrics = registry.clone(),
         latency_goal: Duration = DEFAULT_LATENCY_GOAL,
         // Saves the lookup of each series for every request. Entries are removed with their keyspaces.
-        known: Mutex<HashMap<RequestKey, Series, RandomState>> = Mutex::default(),
+        series_by_kind: Mutex<HashMap<RequestKey, Series, RandomState>> = Mutex::default(),
     }
 }
 
@@ -101,14 +101,14 @@ impl RequestMetrics {
     pub(crate) async fn expire_pauses(self: Arc<Self>) {
         loop {
             tokio::time::sleep(PAUSE_PERIOD).await;
-            self.known.lock().values_mut().for_each(|series| series.longest_pause.next_period(PAUSE_PERIOD));
+            self.series_by_kind.lock().values_mut().for_each(|series| series.longest_pause.next_period(PAUSE_PERIOD));
         }
     }
 
     /// Removes the series of keyspaces that no longer exist, from all metrics of the registry.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         self.registry.keep_keyspaces(map.keyspaces().values().map(|keyspace| keyspace.name.as_str()));
-        self.known.lock().retain(|key, _| map.keyspaces().contains_key(&key.keyspace));
+        self.series_by_kind.lock().retain(|key, _| map.keyspaces().contains_key(&key.keyspace));
     }
 
     /// Counts each request of a sample, but observes duration and staleness only once. Returns whether this is the
@@ -117,10 +117,10 @@ impl RequestMetrics {
         let RequestSample { keyspace, level, operation, requests, took, .. } = *sample;
         let name = keyspace.name.as_str();
         let mode = keyspace.options.mode.name();
-        let mut known = self.known.lock();
-        let kinds_before = known.len();
+        let mut series_by_kind = self.series_by_kind.lock();
+        let kinds_before = series_by_kind.len();
         let key = RequestKey { keyspace: keyspace.id, mode, level, operation };
-        let series = known.entry(key).or_insert_with(|| self.series(sample));
+        let series = series_by_kind.entry(key).or_insert_with(|| self.create_series(sample));
 
         let has_failed = sample.error.is_some_and(|error| FAILED_OUTCOMES.contains(&outcome(error)));
         series.latency.observe(took.as_secs_f64());
@@ -142,10 +142,10 @@ impl RequestMetrics {
         } else {
             series.ok.inc_by(requests);
         }
-        known.len() > kinds_before
+        series_by_kind.len() > kinds_before
     }
 
-    fn series(&self, sample: &RequestSample<'_>) -> Series {
+    fn create_series(&self, sample: &RequestSample<'_>) -> Series {
         let RequestSample { keyspace, level, operation, .. } = *sample;
         let name = keyspace.name.as_str();
         let mode = keyspace.options.mode.name();

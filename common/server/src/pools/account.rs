@@ -2,9 +2,18 @@
 //!
 //! The listener makes the account *current* while it polls the call. Code that continues the call in another task or in
 //! a callback must carry the account along. Work of the server itself has the default account, which never waits.
+//!
+//! The methods differ in what they do if the pool is full:
+//!
+//! | Methods | Result |
+//! | --- | --- |
+//! | `take`, `charge_response` | exceed the limit, because the bytes are already in memory |
+//! | `admit`, `admit_watch` | reject connections that hold much |
+//! | `try_reserve_response` | returns `None` |
+//! | `reserve_request`, `reserve_response` | wait |
 
 use super::connection::Call;
-use super::{Awaits, Charge, ClientConnection, Demand, Pool};
+use super::{Admission, Awaits, Charge, ClientConnection, Demand, Pool};
 use bytes::Bytes;
 use fulcrum_types::RequestError;
 use parking_lot::Mutex;
@@ -31,7 +40,7 @@ struct AccountState {
 /// What a call does with the responses of shard-nodes.
 #[derive(Debug, PartialEq, Eq)]
 enum ResponseUse {
-    /// It keeps them while it waits for more, so it may need the overdraft.
+    /// It keeps them while it waits for more. Such calls could block each other, so one of them may exceed the pool.
     Gather,
     /// It passes each one on at once.
     Forward,
@@ -68,7 +77,8 @@ impl Account {
         Self::new(call.connection.new_call(call.class()), ResponseUse::Gather, self.clone())
     }
 
-    /// Sets the class of the call's further charges.
+    /// Sets the class of the call's further charges: a hash of method and keyspace. A class that holds little need not
+    /// wait for the others.
     pub fn set_class(&self, class: usize) {
         if let Some(call) = self.call() {
             call.set_class(class);
@@ -183,8 +193,8 @@ impl Account {
         }
 
         match call.pools().reserve(call, &demand) {
-            Ok(charge) => Ok(charge),
-            Err(grant) => grant.await.map_err(|_| RequestError::Overloaded),
+            Admission::Granted(charge) => Ok(charge),
+            Admission::Queued(grant) => grant.await.map_err(|_| RequestError::Overloaded),
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The holders of memory: the connections of clients, and their calls.
+//!
+//! Both count the bytes that they hold in each pool, so that the pools can be fair between them. A call also has a
+//! **class**, which it shares with the calls of the same method and keyspace.
 
 use super::{Pool, Pools};
 use futures::task::AtomicWaker;

@@ -1,4 +1,11 @@
 //! The state behind the lock of [`Pools`](super::Pools). It counts all charges, serves waiters and evicts connections.
+//!
+//! Each charge has a **due tick**, by which the client must have sent or read its bytes. A connection with an overdue
+//! charge is **stalled**. A waiter is **starved** if its pool's queues have not moved for 0.5 s. On each tick, the
+//! ledger evicts the largest holders of a pool far above its limit, and stalled connections that starve others.
+//!
+//! Methods that can free memory return [`Grant`]s for the waiters that now fit. Dropping a charge locks the ledger, so
+//! `Pools` delivers the grants only after it has unlocked.
 
 use super::charge::Reservation;
 use super::connection::{Call, ClientConnection};
@@ -12,7 +19,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 
-/// Releases of less than this leave the queues to the next tick, because a search of the queues takes linear time.
+/// The ledger serves waiters between ticks only after this much was freed, because a search of the queues takes linear
+/// time.
 const FREED_BYTES: usize = 32 * 1024;
 
 /// A charge for a waiter. It must not be delivered or dropped while the ledger is locked.
@@ -148,7 +156,7 @@ impl Ledger {
 
         let tick = self.tick;
         let mut grants = Vec::new();
-        while let Some(waiter) = self.pool_mut(pool).next_waiter(tick) {
+        while let Some(waiter) = self.pool_mut(pool).pop_waiter(tick) {
             if !waiter.sender.is_closed() {
                 grants.push(Grant { waiter: waiter.sender, charge: self.charge(&waiter.call, &waiter.demand) });
             }

@@ -1,6 +1,16 @@
 //! One pool: its counters, its queues, and the rules that decide which demand it meets next.
 //!
-//! The [parent module](super) explains waiting, classes and the overdraft.
+//! A **demand** is a call's request for bytes. Its fate depends on the bytes in use:
+//!
+//! ```text
+//! 0 .................... limit ............................ ceiling ....................
+//!   demands pass                 only exempt demands pass           the largest holders
+//!                                without waiting                    are evicted
+//! ```
+//!
+//! A demand is **exempt** if its connection holds little, if its **class** (method and keyspace) holds little, or if
+//! its call has the **overdraft**. The overdraft lets one call at a time exceed the limit, so that calls which hold
+//! bytes and need more cannot deadlock. A waiter is **starved** if the queues have not moved for 5 ticks of 100 ms.
 
 use super::connection::{CLASSES, Call};
 use super::{CLIENT_TICKS, Charge, Demand, MIB, Pool, SMALL_BYTES};
@@ -50,7 +60,7 @@ pub(super) struct PoolState {
     overdraft: Weak<Call>,
 }
 
-/// Sizes.
+/// The limits and the counters.
 impl PoolState {
     /// Creates a pool with its share of `memory`.
     pub(super) fn new(pool: Pool, memory: usize) -> Self {
@@ -112,7 +122,8 @@ impl PoolState {
 
 /// Admission.
 impl PoolState {
-    /// A demand above half of the pool counts as half, because the pool is never empty.
+    /// Whether `bytes` fit below the limit. A demand counts as at most half of the pool. A larger one could otherwise
+    /// wait forever, because a busy pool never becomes empty.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.used + bytes.min(self.limit / 2) <= self.limit
     }
@@ -127,27 +138,27 @@ impl PoolState {
     }
 
     /// Whether a quarter of the pool would stay free.
-    pub(super) fn has_plenty(&self, call: &Call, demand: &Demand) -> bool {
-        self.used + demand.bytes <= self.limit / 4 * 3 && !self.is_capped(call)
+    pub(super) fn leaves_quarter_free(&self, call: &Call, demand: &Demand) -> bool {
+        self.used + demand.bytes <= self.limit / 4 * 3 && !self.holds_half(call)
     }
 
     /// Whether a demand that could wait need not do so.
     pub(super) fn admits_at_once(&self, call: &Call, demand: &Demand) -> bool {
-        let is_free = self.queues.is_empty() && self.has_room(demand.bytes) && !self.is_capped(call);
+        let is_free = self.queues.is_empty() && self.has_room(demand.bytes) && !self.holds_half(call);
         is_free || self.is_exempt(call, demand)
     }
 
     /// Whether a call already holds half of the pool.
-    fn is_capped(&self, call: &Call) -> bool {
+    fn holds_half(&self, call: &Call) -> bool {
         call.held(self.pool) >= self.limit / 2
     }
 
     /// Whether a demand passes however full the pool is.
     fn is_exempt(&self, call: &Call, demand: &Demand) -> bool {
         let is_small = call.connection.held(self.pool) + demand.bytes <= SMALL_BYTES;
-        let is_rare = demand.bytes <= CLASS_DEMAND_MAX && self.used_by_class[call.class()] < self.limit / 8;
+        let is_of_light_class = demand.bytes <= CLASS_DEMAND_MAX && self.used_by_class[call.class()] < self.limit / 8;
         let has_margin = self.used + EXEMPT_MARGIN < self.ceiling();
-        if (is_small || is_rare) && has_margin {
+        if (is_small || is_of_light_class) && has_margin {
             return true;
         }
 
@@ -163,14 +174,14 @@ impl PoolState {
     }
 
     /// The first waiter of each call, beginning with the oldest call.
-    fn heads(&self) -> impl DoubleEndedIterator<Item = &Waiter> {
+    fn first_waiters(&self) -> impl DoubleEndedIterator<Item = &Waiter> {
         self.queues.values().filter_map(VecDeque::front)
     }
 
     /// Removes the waiter whose turn it is, if its demand can be met.
-    pub(super) fn next_waiter(&mut self, tick: u64) -> Option<Waiter> {
-        // An exempt demand is no progress, because it says nothing about the room in the pool.
-        let exempt = self.heads().find(|waiter| self.is_exempt(&waiter.call, &waiter.demand));
+    pub(super) fn pop_waiter(&mut self, tick: u64) -> Option<Waiter> {
+        // Serving an exempt waiter leaves `progress_tick` unchanged, because the others may still be starved.
+        let exempt = self.first_waiters().find(|waiter| self.is_exempt(&waiter.call, &waiter.demand));
         if let Some(waiter) = exempt {
             return self.dequeue(waiter.call.id);
         }
@@ -186,7 +197,7 @@ impl PoolState {
 
     /// The waiter whose connection holds least, in steps of [`SMALL_BYTES`].
     fn least_holder(&self) -> Option<&Waiter> {
-        let uncapped = self.heads().filter(|waiter| !self.is_capped(&waiter.call));
+        let uncapped = self.first_waiters().filter(|waiter| !self.holds_half(&waiter.call));
         let held_steps = |waiter: &&Waiter| waiter.call.connection.held(self.pool) / SMALL_BYTES;
         if self.prefers_newest {
             uncapped.rev().min_by_key(|waiter| held_steps(waiter) + waiter.demand.bytes / SMALL_BYTES)
@@ -195,6 +206,7 @@ impl PoolState {
         }
     }
 
+    /// Removes the first waiter of a call, and switches between oldest and newest for the next grant.
     fn dequeue(&mut self, call_id: u64) -> Option<Waiter> {
         self.prefers_newest = !self.prefers_newest;
 
@@ -221,7 +233,7 @@ impl PoolState {
             return;
         }
 
-        let next = self.heads().find(|waiter| {
+        let next = self.first_waiters().find(|waiter| {
             let held = waiter.call.held(self.pool);
             waiter.demand.may_overdraw && held > 0 && held < self.overdraft_bytes()
         });
@@ -230,7 +242,7 @@ impl PoolState {
 
     /// The ids of the connections with a call that may never finish, because it waits with more than a whole overdraft.
     pub(super) fn stuck_connections(&self, tick: u64) -> impl Iterator<Item = u64> {
-        self.heads()
+        self.first_waiters()
             .filter(|waiter| waiter.call.held(self.pool) >= self.overdraft_bytes())
             .filter(move |waiter| tick >= waiter.since_tick + CLIENT_TICKS)
             .map(|waiter| waiter.call.connection.id)
@@ -243,9 +255,9 @@ impl PoolState {
             return Some(0);
         }
 
-        self.heads()
+        self.first_waiters()
             .filter(|waiter| tick >= waiter.since_tick.max(self.progress_tick) + STARVED_AFTER)
-            .filter(|waiter| !self.is_capped(&waiter.call))
+            .filter(|waiter| !self.holds_half(&waiter.call))
             .map(|waiter| waiter.call.connection.held(self.pool))
             .min()
     }

@@ -30,8 +30,9 @@ impl Registration {
     }
 
     /// Registers the process and renews its lease. Retries after every error.
-    pub(super) async fn keep(&mut self) -> Infallible {
+    pub(super) async fn keep_registered(&mut self) -> Infallible {
         loop {
+            // `false` means that the lease has expired. After an error or a timeout, it may still be valid.
             if let Some(lease) = self.lease
                 && let Ok(Ok(false)) = timeout(CALL_WITHIN, self.store.keep_node_alive(lease)).await
             {

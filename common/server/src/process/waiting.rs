@@ -65,12 +65,12 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
     tracing::info!(%cluster, etcd = %endpoints, "using etcd as the metadata store");
     let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
     let guarded = GuardedMetadata::new(etcd, &cluster);
-    let remember = move |addresses: &[String]| {
+    let store_addresses = move |addresses: &[String]| {
         if let Some(file) = &file {
             file.write(addresses);
         }
     };
-    tokio::spawn(guarded.clone().follow_peers(peers, remember));
+    tokio::spawn(guarded.clone().follow_peers(peers, store_addresses));
 
     let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {endpoints}")));
     let readiness = not_ready(reason.clone());
@@ -97,7 +97,7 @@ async fn open_store(
         match ClusterStore::open(metadata.clone(), cluster.clone()).await {
             Ok(store) => return Ok(store),
             Err(StoreError::Unsupported(error)) => return Err(ExitReason::Service(error.to_string())),
-            Err(_) if guarded.serves_from_copy() && !guarded.node_addresses().1.is_empty() => {
+            Err(_) if can_start_from_copy(guarded) => {
                 tracing::warn!(
                     etcd = %endpoints,
                     "cannot reach etcd; starting from a shard-node's copy of the metadata"
@@ -115,6 +115,15 @@ async fn open_store(
         }
         tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
     }
+}
+
+/// Whether etcd is unreachable, and this process has a confirmed copy of the metadata that names shard-nodes.
+fn can_start_from_copy(guarded: &GuardedMetadata) -> bool {
+    if !guarded.serves_from_copy() {
+        return false;
+    }
+    let (_own, others) = guarded.node_addresses();
+    !others.is_empty()
 }
 
 /// The file in which a process keeps the addresses of the shard-nodes for its next start.
@@ -156,7 +165,8 @@ impl NodesFile {
         tokio::task::spawn_blocking(move || {
             let created = std::fs::create_dir_all(&directory);
             let written = created.and_then(|()| durable_file::replace(&directory, &name, &[text.as_bytes()]));
-            // Another process of the cluster may have renamed the draft. It writes the same addresses.
+            // Processes on one machine share the temporary file, so the write can fail in a race. That is harmless if
+            // the file has the same addresses.
             if let Err(error) = written
                 && !std::fs::read_to_string(directory.join(&name)).is_ok_and(|found| found == text)
             {

@@ -3,6 +3,17 @@
 //! A request goes in **rounds**. In each round, it asks replicas until one serves it or none is left. It then pauses,
 //! and the next round asks all replicas again. The policy repeats a request only if the earlier attempt was certainly
 //! not applied, if the request changes nothing, or if it carries an idempotency key.
+//!
+//! | Result of an attempt | Usual next step |
+//! | --- | --- |
+//! | not sent | ask another replica |
+//! | lost, so it may have been applied | ask another replica if the request can be repeated, otherwise fail |
+//! | rejected for a reason of this replica | ask the replica that the error names, or another one |
+//! | rejected for a passing state of the group | pause |
+//! | any other error | fail |
+//!
+//! A write with a lost attempt is **in doubt**. If it fails later, the caller gets [`RequestError::Unknown`]. A
+//! **coalesced** request combines several operations of a client.
 
 use super::distance::rotate;
 use super::request_kind::RequestKind;
@@ -32,7 +43,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 const ASK_OTHERS_AFTER: Duration = Duration::from_millis(100);
 /// Shortest pause while a slot is moving.
 const MOVE_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Longest pause while a slot is moving. A seal normally lasts less than 50 ms, so longer pauses would add to it.
+/// Longest pause while a slot is moving. A move normally blocks a slot for less than 50 ms.
 const MOVE_PAUSE_MAX: Duration = Duration::from_millis(10);
 /// After a request has waited this long for a moving slot, its pauses grow like all others.
 const MOVE_IS_SLOW: Duration = Duration::from_secs(1);
@@ -71,37 +82,52 @@ pub enum Next {
 /// The retry state of one request.
 #[derive(Clone, Debug)]
 pub struct Attempts {
+    // The properties of the request.
     group: GroupId,
     kind: RequestKind,
     /// Whether this is a coalesced request. See [`requires_split`].
     coalesced: bool,
-    /// See [`Self::with_fallback`].
+    /// Whether the read can continue at a weaker level.
     has_fallback: bool,
+    /// Whether the request fails after `PREPARE_WAITS_FOR_MOVE`.
+    is_prepare: bool,
+
+    // The choice of the next replica.
+    round: Round,
     /// An arbitrary number that spreads reads over the replicas.
     rotation: u64,
-    /// Number of attempts.
-    count: u32,
+    /// The nodes that seem to be down or unreachable.
+    suspects: Vec<NodeId>,
+    /// The replicas that have recently failed to prove the staleness bound of this read.
+    stale_replicas: Vec<NodeId>,
+
+    waits: Waits,
+    history: History,
+}
+
+/// How long a request has waited. This decides the length of the next pause, and when the request gives up.
+#[derive(Clone, Debug, Default)]
+struct Waits {
     /// Number of growing pauses since the group last got a new primary.
     pauses: u32,
-    /// Number of attempts that ended without a result.
-    losses: u32,
     /// The epoch of the group's primary in the last view.
     epoch: Option<Epoch>,
-    /// Whether an earlier attempt may have been applied.
-    in_doubt: bool,
-    round: Round,
-    /// See [`Self::avoid`].
-    suspects: Vec<NodeId>,
-    /// See [`Self::avoid_stale`].
-    stale: Vec<NodeId>,
-    /// The node of the last attempt.
-    node: Option<NodeId>,
     /// Time from the start of the request until the group first reported too few in-sync or reachable replicas.
     lacks_replicas_since: Option<Duration>,
     /// Time from the start of the request until it first met a moving slot.
     moving_since: Option<Duration>,
-    /// Whether the request fails after `PREPARE_WAITS_FOR_MOVE`.
-    is_prepare: bool,
+}
+
+/// The results of the attempts of all rounds.
+#[derive(Clone, Debug, Default)]
+struct History {
+    /// Number of attempts.
+    count: u32,
+    /// Number of attempts that ended without a result.
+    lost_attempts: u32,
+    /// Whether an earlier attempt may have been applied.
+    in_doubt: bool,
+    last_node: Option<NodeId>,
     last_error: Option<Box<RequestError>>,
     /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
     /// requested data.
@@ -116,11 +142,11 @@ struct Round {
     /// The node that the last error has named as the one to ask.
     hint: Option<NodeId>,
     /// The nodes that have failed to serve the request.
-    unable: Vec<NodeId>,
+    failed_nodes: Vec<NodeId>,
     /// A `NoMajority` or lasting `NoQuorum` error. The request fails with it if no replica gives a different response.
     too_few_replicas: Option<Box<RequestError>>,
     /// Whether a replica has responded with an error other than `NoMajority`.
-    others_respond: bool,
+    has_other_response: bool,
 }
 
 impl Attempts {
@@ -132,23 +158,13 @@ impl Attempts {
             kind,
             coalesced: false,
             has_fallback: false,
-            rotation,
-            count: 0,
-            pauses: 0,
-            losses: 0,
-            epoch: None,
-            in_doubt: false,
-            round: Round::default(),
-            suspects: Vec::new(),
-            stale: Vec::new(),
-            node: None,
-            lacks_replicas_since: None,
-            moving_since: None,
             is_prepare: false,
-            last_error: None,
-            data_removed_error: None,
-
-            needed_bytes: 0,
+            round: Round::default(),
+            rotation,
+            suspects: Vec::new(),
+            stale_replicas: Vec::new(),
+            waits: Waits::default(),
+            history: History::default(),
         }
     }
 
@@ -178,8 +194,9 @@ impl Attempts {
     /// Sets whether an earlier attempt may have been applied. Use it for an operation that was sent before as part of a
     /// coalesced request.
     #[must_use]
-    pub fn of_doubt(self, in_doubt: bool) -> Self {
-        Self { in_doubt, ..self }
+    pub fn of_doubt(mut self, in_doubt: bool) -> Self {
+        self.history.in_doubt = in_doubt;
+        self
     }
 
     /// Sets the nodes that seem to be down or unreachable. A request that any replica can serve asks them last, or
@@ -191,32 +208,32 @@ impl Attempts {
     /// Sends a bounded read to the primary if the nearest replica has recently failed to prove its bound.
     pub fn avoid_stale(&mut self, table: &RoutingTable) {
         if let RequestKind::Read(Level::Bounded(bound)) = self.kind {
-            self.stale = table.stale_replicas(self.group, bound);
+            self.stale_replicas = table.stale_replicas(self.group, bound);
         }
     }
 
     /// Returns whether [`Self::avoid_stale`] has found a replica.
     #[must_use]
     pub fn avoids_stale(&self) -> bool {
-        !self.stale.is_empty()
+        !self.stale_replicas.is_empty()
     }
 
     /// Returns the node of the last attempt, if there was one.
     #[must_use]
     pub fn last_node(&self) -> Option<NodeId> {
-        self.node
+        self.history.last_node
     }
 
     /// Returns whether an attempt may have been applied.
     #[must_use]
     pub fn is_in_doubt(&self) -> bool {
-        self.in_doubt
+        self.history.in_doubt
     }
 
     /// Returns the size of the response that the next attempt must have memory for, if a node has named one.
     #[must_use]
     pub fn needed_bytes(&self) -> Option<usize> {
-        (self.needed_bytes > 0).then_some(self.needed_bytes)
+        (self.history.needed_bytes > 0).then_some(self.history.needed_bytes)
     }
 
     /// Returns the time limit of the next attempt, if that of the first one was `first`. The limit doubles for the third
@@ -224,7 +241,7 @@ impl Attempts {
     /// stays short, so that it does not outlast a failover.
     #[must_use]
     pub fn timeout(&self, first: Duration) -> Duration {
-        match self.losses {
+        match self.history.lost_attempts {
             0 | 1 => first,
             2 => first * 2,
             _ => first * 4,
@@ -234,12 +251,12 @@ impl Attempts {
     /// Returns the number of attempts so far.
     #[must_use]
     pub fn count(&self) -> u32 {
-        self.count
+        self.history.count
     }
 
     /// Returns the first step, or the step after a pause.
     pub fn next(&mut self, view: &RoutingView) -> Next {
-        self.note_epoch(view);
+        self.reset_backoff_on_new_epoch(view);
         let Some(node) = self.choose(view) else {
             return self.pause();
         };
@@ -249,13 +266,13 @@ impl Attempts {
     /// Returns the step after a failed attempt. `spent` is the time since the start of the request.
     pub fn after(&mut self, view: &RoutingView, node: NodeId, failure: AttemptError, spent: Duration) -> Next {
         self.round.hint = None;
-        self.note_epoch(view);
+        self.reset_backoff_on_new_epoch(view);
 
         match failure {
             AttemptError::NotSent(reason) => {
                 // `NoQuorum` says more than the failure of one of the replicas that it counts as unreachable.
-                if !matches!(self.last_error.as_deref(), Some(RequestError::NoQuorum { .. })) {
-                    self.last_error = Some(Box::new(RequestError::Unreachable { reason }));
+                if !matches!(self.history.last_error.as_deref(), Some(RequestError::NoQuorum { .. })) {
+                    self.record_error(RequestError::Unreachable { reason });
                 }
                 self.try_another(view, node)
             }
@@ -271,9 +288,9 @@ impl Attempts {
             return Next::Fail(unknown);
         }
 
-        self.losses += 1;
-        self.in_doubt |= matches!(self.kind, RequestKind::Write { .. });
-        self.last_error = Some(Box::new(unknown));
+        self.history.lost_attempts += 1;
+        self.history.in_doubt |= matches!(self.kind, RequestKind::Write { .. });
+        self.record_error(unknown);
         self.try_another(view, node)
     }
 
@@ -286,18 +303,20 @@ impl Attempts {
             RequestError::Throttled { bytes } => self.after_throttle(node, bytes as usize),
             // Another replica may still have the requested data: replicas remove old data at different times.
             RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } => {
-                self.data_removed_error = Some(Box::new(error));
+                self.history.data_removed_error = Some(Box::new(error));
                 self.try_another(view, node)
             }
             // This replica may be cut off by a partition, and the majority on the other side may have a primary.
             RequestError::NoMajority { .. } => {
                 self.round.too_few_replicas = Some(Box::new(error.clone()));
-                self.last_error = Some(Box::new(error));
+                self.record_error(error);
                 self.try_another(view, node)
             }
-            _ if self.other_peer_may_serve(view, &error) => self.try_another_peer(view, node, error, spent),
+            _ if self.is_local_to_leaderless_replica(view, &error) => {
+                self.after_leaderless_error(view, node, error, spent)
+            }
             _ => {
-                self.round.others_respond = true;
+                self.round.has_other_response = true;
                 self.after_group_error(view, node, error, spent)
             }
         }
@@ -307,18 +326,20 @@ impl Attempts {
     fn after_group_error(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
         // The node has already waited for the lock. Ask the same node again, so that the wait continues there.
         if let RequestError::Locked { .. } = error {
-            self.last_error = Some(Box::new(error));
+            self.record_error(error);
             return self.send(node);
         }
 
-        // A node that lacks the map may have been replaced. If the others still name it, its error stays the cause.
+        // A node that still lacks the map may no longer be the primary, so ask the other replicas.
         if may_lack_map(&error) && spent >= ASK_OTHERS_AFTER {
-            self.last_error = Some(Box::new(error));
+            self.record_error(error);
             return self.try_another(view, node);
         }
+
+        // If they redirect to that same node, wait for it. Keep its error, which says more than the redirect.
         if let RequestError::NotPrimary { hint: Some(primary) } = error
-            && self.round.unable.contains(&primary)
-            && self.last_error.as_deref().is_some_and(may_lack_map)
+            && self.round.failed_nodes.contains(&primary)
+            && self.history.last_error.as_deref().is_some_and(may_lack_map)
         {
             return self.pause();
         }
@@ -328,7 +349,7 @@ impl Attempts {
             return self.pause_for_move(error, spent);
         }
         if let Some(pause) = self.catch_up_pause(view, node, &error, spent) {
-            self.last_error = Some(Box::new(error));
+            self.record_error(error);
             return self.pause_for(pause);
         }
 
@@ -340,7 +361,7 @@ impl Attempts {
         let is_final = match error {
             RequestError::Overloaded | RequestError::DeadlineExceeded => true,
             RequestError::NotEnoughReplicas { .. } => {
-                time_since_first(&mut self.lacks_replicas_since, spent) >= IN_SYNC_TIMEOUT
+                time_since_first(&mut self.waits.lacks_replicas_since, spent) >= IN_SYNC_TIMEOUT
             }
             _ => !matches!(error.action(), ErrorAction::Redirect | ErrorAction::Retry),
         };
@@ -350,10 +371,10 @@ impl Attempts {
             RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } if hint != Some(node) => hint,
             _ => None,
         };
-        self.last_error = Some(Box::new(error));
+        self.record_error(error);
 
         if is_final {
-            return Next::Fail(self.final_error());
+            return self.fail_with_last_error();
         }
         if is_redirect {
             self.round.hint = hint;
@@ -381,18 +402,19 @@ impl Attempts {
         (spent + pause <= patience).then_some(pause)
     }
 
-    /// A read that needs more memory than it had reserved continues at once. Otherwise the node lacks the memory.
+    /// Handles `Throttled`. If the response to a read exceeds the memory reserved for it, the read retries at once with
+    /// `bytes`. In all other cases, the node or the way to it is overloaded, so the request pauses.
     fn after_throttle(&mut self, node: NodeId, bytes: usize) -> Next {
-        self.last_error = Some(Box::new(RequestError::Overloaded));
-        if self.kind.read_level().is_none() || bytes <= self.needed_bytes {
+        self.record_error(RequestError::Overloaded);
+        if self.kind.read_level().is_none() || bytes <= self.history.needed_bytes {
             return self.pause();
         }
-        self.needed_bytes = bytes;
+        self.history.needed_bytes = bytes;
         self.send(node)
     }
 
     /// Returns whether the group is leaderless and the error concerns only the replica that returned it.
-    fn other_peer_may_serve(&self, view: &RoutingView, error: &RequestError) -> bool {
+    fn is_local_to_leaderless_replica(&self, view: &RoutingView, error: &RequestError) -> bool {
         matches!(error.action(), ErrorAction::Redirect | ErrorAction::Retry)
             && *error != RequestError::Overloaded
             && view.map.is_leaderless(self.group)
@@ -400,19 +422,25 @@ impl Attempts {
     }
 
     /// Continues at another replica of a `leaderless` group, without a pause.
-    fn try_another_peer(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
+    fn after_leaderless_error(
+        &mut self,
+        view: &RoutingView,
+        node: NodeId,
+        error: RequestError,
+        spent: Duration,
+    ) -> Next {
         match &error {
             RequestError::NoQuorum { .. } | RequestError::CannotServe { .. } if self.has_fallback => {
                 self.round.too_few_replicas = Some(Box::new(error.clone()));
             }
             RequestError::NoQuorum { .. } => {
-                let waited = time_since_first(&mut self.lacks_replicas_since, spent);
+                let waited = time_since_first(&mut self.waits.lacks_replicas_since, spent);
                 self.round.too_few_replicas = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));
             }
             RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => self.round.hint = *hint,
             _ => {}
         }
-        self.last_error = Some(Box::new(error));
+        self.record_error(error);
         self.try_another(view, node)
     }
 
@@ -430,12 +458,12 @@ impl Attempts {
     }
 
     fn pause_for_move(&mut self, error: RequestError, spent: Duration) -> Next {
-        let waited = time_since_first(&mut self.moving_since, spent);
+        let waited = time_since_first(&mut self.waits.moving_since, spent);
         let gives_up = self.is_prepare && error == RequestError::SlotMoving && waited >= PREPARE_WAITS_FOR_MOVE;
-        self.last_error = Some(Box::new(error));
+        self.record_error(error);
 
         if gives_up {
-            return Next::Fail(self.final_error());
+            return self.fail_with_last_error();
         }
         if waited >= MOVE_IS_SLOW {
             return self.pause();
@@ -446,7 +474,7 @@ impl Attempts {
     /// Returns the error for a request whose deadline has passed.
     #[must_use]
     pub fn out_of_time(&self) -> RequestError {
-        match (self.last_error.as_deref(), self.in_doubt) {
+        match (self.history.last_error.as_deref(), self.history.in_doubt) {
             (Some(last_error), true) => {
                 RequestError::Unknown { reason: format!("the deadline passed; last error: {}", last_error.why()) }
             }
@@ -459,10 +487,10 @@ impl Attempts {
         }
     }
 
-    /// Returns the last attempt's error as the request's final error. Returns `Unknown` instead if an earlier attempt
-    /// may have been applied.
-    fn final_error(&self) -> RequestError {
-        self.finally(self.last_error.as_deref().cloned().unwrap_or(RequestError::DeadlineExceeded))
+    /// Ends the request with the last attempt's error, or with `Unknown` if it is in doubt.
+    fn fail_with_last_error(&self) -> Next {
+        let error = self.history.last_error.as_deref().cloned().unwrap_or(RequestError::DeadlineExceeded);
+        Next::Fail(self.finally(error))
     }
 
     /// Converts a final error for the caller. If an earlier attempt may have been applied, the result is
@@ -470,7 +498,7 @@ impl Attempts {
     #[must_use]
     pub fn finally(&self, error: RequestError) -> RequestError {
         // `NotIncremented` is the stored outcome of the write, so it also holds for the earlier attempts.
-        if !self.in_doubt || matches!(error, RequestError::NotIncremented { .. }) {
+        if !self.history.in_doubt || matches!(error, RequestError::NotIncremented { .. }) {
             return error;
         }
         RequestError::Unknown { reason: format!("an earlier attempt got no response; last error: {}", error.why()) }
@@ -478,8 +506,8 @@ impl Attempts {
 
     /// Gives up on `node` for this round, and continues at another replica if one is left.
     fn try_another(&mut self, view: &RoutingView, node: NodeId) -> Next {
-        if self.is_able(node) {
-            self.round.unable.push(node);
+        if self.may_ask(node) {
+            self.round.failed_nodes.push(node);
         }
         if let Some(next) = self.choose(view) {
             return self.send(next);
@@ -493,11 +521,11 @@ impl Attempts {
 
     /// Returns the final error if every replica was asked and a retry would not help.
     fn take_lasting_error(&mut self) -> Option<RequestError> {
-        if let Some(data_removed_error) = self.data_removed_error.take() {
+        if let Some(data_removed_error) = self.history.data_removed_error.take() {
             return Some(*data_removed_error);
         }
         let too_few_replicas = self.round.too_few_replicas.take()?;
-        if self.round.others_respond {
+        if self.round.has_other_response {
             return None;
         }
         Some(self.finally(*too_few_replicas))
@@ -506,84 +534,91 @@ impl Attempts {
     /// Returns the replica to ask next, if one is left in this round.
     fn choose(&self, view: &RoutingView) -> Option<NodeId> {
         if let Some(hint) = self.round.hint
-            && self.is_able(hint)
+            && self.may_ask(hint)
         {
             return Some(hint);
         }
         if view.map.is_leaderless(self.group) {
-            return self.choose_peer(view);
+            return self.choose_leaderless_replica(view);
         }
 
-        let preferred = if self.kind.needs_primary() { self.able_primary(view) } else { self.choose_reader(view) };
+        let preferred = if self.kind.needs_primary() { self.primary_to_ask(view) } else { self.choose_reader(view) };
         if preferred.is_some() {
             return preferred;
         }
-        rotate(view.map.replicas(self.group).iter().copied(), self.rotation).find(|node| self.is_able(*node))
+        rotate(view.map.replicas(self.group).iter().copied(), self.rotation).find(|node| self.may_ask(*node))
     }
 
     /// Chooses a replica of a `leaderless` group.
-    fn choose_peer(&self, view: &RoutingView) -> Option<NodeId> {
+    fn choose_leaderless_replica(&self, view: &RoutingView) -> Option<NodeId> {
         let replicas = view.map.replicas(self.group);
         let trusts_none = !replicas.iter().any(|node| self.is_trusted(*node));
 
         // Requests do not rotate among equally near replicas, so that one replica has the writes of a session.
         let rotation = 0;
         view.distances.nearest(&view.map, replicas, rotation, |node| {
-            self.is_able(*node) && (trusts_none || self.is_trusted(*node))
+            self.may_ask(*node) && (trusts_none || self.is_trusted(*node))
         })
     }
 
     /// Chooses a replica of an ordered group for a read that any replica may serve.
     fn choose_reader(&self, view: &RoutingView) -> Option<NodeId> {
         let replicas = view.map.replicas(self.group);
-        let is_usable = |node: &NodeId| self.is_able(*node) && self.is_trusted(*node);
+        let is_usable = |node: &NodeId| self.may_ask(*node) && self.is_trusted(*node);
         let nearest = view.distances.nearest(&view.map, replicas, self.rotation, is_usable);
 
         // The primary can prove every level, so it takes over from a replica that has failed.
-        let has_failed = !self.round.unable.is_empty() || nearest.is_some_and(|node| self.stale.contains(&node));
-        match self.able_primary(view) {
+        let has_failed =
+            !self.round.failed_nodes.is_empty() || nearest.is_some_and(|node| self.stale_replicas.contains(&node));
+        match self.primary_to_ask(view) {
             Some(primary) if has_failed && self.is_trusted(primary) => Some(primary),
             _ => nearest,
         }
     }
 
-    fn able_primary(&self, view: &RoutingView) -> Option<NodeId> {
-        view.primary(self.group).map(|primary| primary.node).filter(|node| self.is_able(*node))
+    fn primary_to_ask(&self, view: &RoutingView) -> Option<NodeId> {
+        view.primary(self.group).map(|primary| primary.node).filter(|node| self.may_ask(*node))
     }
 
-    fn is_able(&self, node: NodeId) -> bool {
-        !self.round.unable.contains(&node)
+    /// Whether the node has not failed in this round.
+    fn may_ask(&self, node: NodeId) -> bool {
+        !self.round.failed_nodes.contains(&node)
     }
 
     fn is_trusted(&self, node: NodeId) -> bool {
         !self.suspects.contains(&node)
     }
 
+    fn record_error(&mut self, error: RequestError) {
+        self.history.last_error = Some(Box::new(error));
+    }
+
     fn send(&mut self, node: NodeId) -> Next {
-        self.count += 1;
-        self.node = Some(node);
+        self.history.count += 1;
+        self.history.last_node = Some(node);
         Next::Send(node)
     }
 
     /// Starts with short pauses again if the group has a new primary, which will be ready soon.
-    fn note_epoch(&mut self, view: &RoutingView) {
+    fn reset_backoff_on_new_epoch(&mut self, view: &RoutingView) {
         let epoch = view.primary(self.group).map(|primary| primary.epoch);
-        if self.epoch != epoch {
-            self.epoch = epoch;
-            self.pauses = 0;
+        if self.waits.epoch != epoch {
+            self.waits.epoch = epoch;
+            self.waits.pauses = 0;
         }
     }
 
     /// Ends the round with a pause that is twice as long as the last one.
     fn pause(&mut self) -> Next {
         let finds_no_primary = matches!(
-            self.last_error.as_deref(),
+            self.history.last_error.as_deref(),
             Some(RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Unreachable { .. })
         );
-        let longest = if finds_no_primary && self.pauses < FAILOVER_PAUSES { FAILOVER_PAUSE_MAX } else { PAUSE_MAX };
+        let longest =
+            if finds_no_primary && self.waits.pauses < FAILOVER_PAUSES { FAILOVER_PAUSE_MAX } else { PAUSE_MAX };
 
-        let pause = PAUSE_MIN.saturating_mul(2u32.saturating_pow(self.pauses)).min(longest);
-        self.pauses += 1;
+        let pause = PAUSE_MIN.saturating_mul(2u32.saturating_pow(self.waits.pauses)).min(longest);
+        self.waits.pauses += 1;
         self.pause_for(pause)
     }
 

@@ -167,7 +167,7 @@ impl Backends {
         // Release the lock first, because the handler of a rejected request may submit another one.
         let outbox = {
             let mut nodes = self.nodes.local(Mutex::default).lock();
-            self.backend(&mut nodes, node, address).map(|backend| backend.outbox.clone())
+            self.get_or_connect(&mut nodes, node, address).map(|backend| backend.outbox.clone())
         };
         match outbox {
             Ok(outbox) => outbox.submit(handler, allowance),
@@ -179,9 +179,16 @@ impl Backends {
     #[must_use]
     pub fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
         let nodes = self.nodes.local(Mutex::default).lock();
-        let is_suspected =
-            |node: &NodeId| nodes.get(node).is_some_and(|backend| backend.outbox.liveness.is_suspected());
-        replicas.iter().copied().filter(is_suspected).collect()
+        let mut suspects = Vec::new();
+        for node in replicas {
+            if let Some(backend) = nodes.get(node)
+                && backend.outbox.liveness.is_suspected()
+            {
+                backend.outbox.liveness.check_soon();
+                suspects.push(*node);
+            }
+        }
+        suspects
     }
 
     /// Has a node probed if its requests stay unanswered.
@@ -206,12 +213,12 @@ impl Backends {
     /// The address is invalid.
     pub fn client(&self, node: NodeId, address: &str) -> Result<NodeClient, AttemptError> {
         let mut nodes = self.nodes.local(Mutex::default).lock();
-        let channel = self.backend(&mut nodes, node, address)?.channel.clone();
+        let channel = self.get_or_connect(&mut nodes, node, address)?.channel.clone();
         Ok(node_client(channel, self.secret.clone()))
     }
 
     /// Returns the connection to a node. Creates a new one if there is none or if the address has changed.
-    fn backend<'a>(
+    fn get_or_connect<'a>(
         &self,
         nodes: &'a mut HashMap<NodeId, Backend, RandomState>,
         node: NodeId,

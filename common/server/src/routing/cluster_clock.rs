@@ -61,11 +61,20 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The point from which the clock extrapolates.
+#[derive(Clone, Copy)]
+struct Anchor {
+    /// A replicated time in milliseconds since the Unix epoch.
+    time_ms: u64,
+    /// When that time was current.
+    taken_at: Mono,
+}
+
 /// A clock whose wall time is the groups' replicated time. Its monotonic time is the machine's.
 pub struct ClusterClock {
     machine: Arc<dyn Clock>,
-    /// A replicated time in milliseconds since the Unix epoch, and the monotonic time at which it was current.
-    anchor: RwLock<Option<(u64, Mono)>>,
+    /// `None` until a node has reported a time.
+    anchor: RwLock<Option<Anchor>>,
     /// The last response of each shard-node.
     readings: Mutex<BTreeMap<NodeId, GroupTimes>>,
     /// Wakes the polling loop, which then queries the shard-nodes immediately.
@@ -78,8 +87,8 @@ impl Clock for ClusterClock {
     fn now(&self) -> Now {
         let now = self.machine.now();
         let anchor = *self.anchor.read();
-        let Some((time_ms, since)) = anchor else { return now };
-        Now { wall_ms: time_ms.saturating_add(millis(now.mono.since(since))), ..now }
+        let Some(Anchor { time_ms, taken_at }) = anchor else { return now };
+        Now { wall_ms: time_ms.saturating_add(millis(now.mono.since(taken_at))), ..now }
     }
 }
 
@@ -99,7 +108,8 @@ impl ClusterClock {
     /// Asks all shard-nodes for the time of their groups once per second, forever.
     pub async fn follow(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends) {
         for pause in FIRST_PAUSES.into_iter().chain(std::iter::repeat(ROUND_EVERY)) {
-            self.ask_all(&table, &backends).await;
+            self.poll_all(&table, &backends).await;
+            // A requested poll ends the pause early.
             let _ = timeout(pause, self.poll_requested.notified()).await;
         }
     }
@@ -111,14 +121,15 @@ impl ClusterClock {
         let mut rounds = self.rounds.subscribe();
         let completed = *rounds.borrow();
         self.poll_requested.notify_one();
+        // After a timeout, the caller uses the time of the previous poll.
         let _ = timeout(REFRESH_TIMEOUT, rounds.wait_for(|rounds| *rounds > completed)).await;
     }
 
     /// Runs one round of polls.
-    async fn ask_all(self: &Arc<Self>, table: &Arc<RoutingTable>, backends: &Backends) {
+    async fn poll_all(self: &Arc<Self>, table: &Arc<RoutingTable>, backends: &Backends) {
         let mut answers = FuturesUnordered::new();
         for node in table.view().map.nodes().keys() {
-            answers.push(tokio::spawn(self.clone().ask(table.clone(), backends.clone(), *node)));
+            answers.push(tokio::spawn(self.clone().poll_node(table.clone(), backends.clone(), *node)));
         }
 
         let majority = answers.len() / 2 + 1;
@@ -137,13 +148,13 @@ impl ClusterClock {
     }
 
     /// Records the times of a shard-node's groups, and the round-trip time. Returns `None` if the node does not answer.
-    async fn ask(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends, node: NodeId) -> Option<()> {
+    async fn poll_node(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends, node: NodeId) -> Option<()> {
         let mut client = backends.client(node, table.view().map.address(node)?).ok()?;
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let answer = timeout(ANSWER_TIMEOUT, client.group_times(GroupTimesRequest {})).await;
         let times = answer.ok()?.ok()?.into_inner();
 
-        backends.set_round_trip(node, table.learn_round_trip(node, asked.elapsed()));
+        backends.set_round_trip(node, table.learn_round_trip(node, sent_at.elapsed()));
         self.record(node, times.oldest_ms, times.newest_ms);
         Some(())
     }
@@ -162,7 +173,7 @@ impl ClusterClock {
             return;
         };
         drop(readings);
-        *self.anchor.write() = Some((newest, now));
+        *self.anchor.write() = Some(Anchor { time_ms: newest, taken_at: now });
     }
 }
 

@@ -1,5 +1,9 @@
 //! Requests in flight. The first attempt of a request needs no task or timer of its own. If that attempt fails, the
 //! request continues in a new task.
+//!
+//! [`InFlightRequest::submit`] hands the request to the node's stream, whose task calls `answered` with the result. A
+//! success goes straight to the [`RequestOwner`]. After a failure, the new task runs the retry loop of
+//! [`RoutedRequestRef`].
 
 use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
 use super::request::not_in_map;
@@ -39,8 +43,9 @@ pub struct InFlightRequest<O> {
     owner: O,
     attempts: Attempts,
     started: Instant,
-    /// Map version and node of the first attempt.
+    /// The map version of the first attempt.
     map_version: MapVersion,
+    /// The node of the first attempt. It keeps the default id if `submit` sends nothing.
     node: NodeId,
     is_leaderless: bool,
 }
@@ -55,7 +60,7 @@ impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
         let failure = match outcome {
             Ok(reply) => {
                 let checked = self.owner.check(reply);
-                return self.end(now, checked);
+                return self.deliver_result(now, checked);
             }
             Err(failure) => failure,
         };
@@ -88,7 +93,7 @@ impl<O: RequestOwner> InFlightRequest<O> {
         };
         if is_overdue {
             let error = in_flight.attempts.out_of_time();
-            return in_flight.end(now, Err(error));
+            return in_flight.deliver_result(now, Err(error));
         }
 
         // The task of the node's stream completes the request from here on.
@@ -106,11 +111,11 @@ impl<O: RequestOwner> InFlightRequest<O> {
             let request = self.owner.request();
             let reply = request.run_from(next, &mut self.attempts, self.started, |_| {});
             let result = reply.await.and_then(|reply| self.owner.check(reply));
-            self.end(Instant::now(), result);
+            self.deliver_result(Instant::now(), result);
         });
     }
 
-    fn end(self, now: Instant, result: Result<Reply, RequestError>) {
+    fn deliver_result(self, now: Instant, result: Result<Reply, RequestError>) {
         let took = now.saturating_duration_since(self.started);
         let account = self.owner.account().clone();
         account.enter(|| self.owner.complete(result, &self.attempts, self.node, took));

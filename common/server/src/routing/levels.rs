@@ -9,6 +9,17 @@
 //! 3. Later reads skip a level that was late twice in a row. Some of them **probe** it, to notice its recovery.
 //! 4. Hedges and probes have budgets, because they would add to an overload. At half of the deadline, a read without a
 //!    response sends the weaker levels regardless.
+//!
+//! # Times
+//! The first two are durations from the start of the read. The others are timers.
+//!
+//! | Time | Meaning |
+//! | --- | --- |
+//! | target | The latency that the client wants. It is raised if no level can meet it. |
+//! | patience | The target without a margin for the way to the client. A weaker response waits at most this long. |
+//! | `hedge_at` | The preferred level is **overdue**: the read hedges if the budget allows. |
+//! | `late_at` | The patience has ended. The history records the initially preferred level as **late**. |
+//! | `last_call_at` | The read sends all weaker levels, whatever the budget is. |
 
 mod history;
 
@@ -96,14 +107,15 @@ impl LevelRead {
         }
     }
 
-    /// A level that queues for half of the deadline does not fit. All its reads would also send the weaker levels.
-    fn fits(&self, target: Duration, deadline: Duration) -> bool {
+    /// Whether the response is expected within `target`. A level that queues for half of the deadline never counts,
+    /// because each of its reads would reach the last call and send the weaker levels too.
+    fn is_expected_within(&self, target: Duration, deadline: Duration) -> bool {
         self.expected < target && self.expected < self.candidate.round_trip + deadline / 2
     }
 
     /// Decides whether the level is expected in time, and why a weaker level would win.
     fn assess(&mut self, target: Duration, deadline: Duration, history: &ReadHistory) {
-        self.is_timely = self.fits(target, deadline);
+        self.is_timely = self.is_expected_within(target, deadline);
         self.reason = match self.candidate.excluded {
             Some(reason) => reason,
             None if self.is_timely => LoweredBy::Silence,
@@ -112,12 +124,13 @@ impl LevelRead {
         };
     }
 
+    /// Whether the read was sent, and its node has stopped answering all reads at this level.
     fn is_stalled(&self, now: Mono, history: &ReadHistory) -> bool {
         let Progress::Sent(sent_at) = self.progress else { return false };
         history.is_stalled(now, &self.candidate.path, sent_at + self.candidate.round_trip)
     }
 
-    fn is_unsent_and_near(&self, target: Duration) -> bool {
+    fn is_unsent_and_reachable_within(&self, target: Duration) -> bool {
         self.progress == Progress::Unsent && self.candidate.round_trip < target
     }
 }
@@ -132,7 +145,7 @@ pub struct LevelChoice {
     /// When the preferred level counts as overdue.
     hedge_at: Option<Mono>,
     /// Position of the level that was preferred at the start.
-    first: usize,
+    initial: usize,
     /// When that level counts as late.
     late_at: Option<Mono>,
     /// When the read sends the weaker levels regardless of the budget.
@@ -162,19 +175,20 @@ impl LevelChoice {
             level.assess(target, deadline, history);
         }
 
-        let mut choice = Self { levels, target, first: 0, hedge_at: None, late_at: None, last_call_at: None };
-        if let Some(first) = choice.preferred() {
+        let mut choice = Self { levels, target, initial: 0, hedge_at: None, late_at: None, last_call_at: None };
+        if let Some(initial) = choice.preferred() {
             // The limit already leaves a margin before the deadline.
             let margin = if target < limit { target_margin(target) } else { Duration::ZERO };
-            choice.set_timers(now, first, margin, deadline);
-            choice.plan_probes(now, first, wanted, deadline, history);
+            choice.set_timers(now, initial, margin, deadline);
+            choice.plan_probes(now, initial, wanted, deadline, history);
         }
         choice
     }
 
-    fn set_timers(&mut self, now: Mono, first: usize, margin: Duration, deadline: Duration) {
+    /// Sets the three timers, and how long a weaker response waits for each level.
+    fn set_timers(&mut self, now: Mono, initial: usize, margin: Duration, deadline: Duration) {
         // The patience is how long the read waits for a stronger level. The margin takes at most half of the slack.
-        let expected = self.levels[first].expected;
+        let expected = self.levels[initial].expected;
         let patience = self.target - margin.min(self.target.saturating_sub(expected) / 2);
         for level in &mut self.levels {
             let probe_patience = level.candidate.round_trip * 2 + PROBE_WAIT.min(patience / 2);
@@ -182,12 +196,13 @@ impl LevelChoice {
         }
 
         // Hedges start early enough to arrive within two thirds of the patience.
-        let hedges = self.levels[first + 1..].iter().filter(|level| level.is_unsent_and_near(self.target));
+        let hedges =
+            self.levels[initial + 1..].iter().filter(|level| level.is_unsent_and_reachable_within(self.target));
         let hedge_round_trip = hedges.map(|level| level.candidate.round_trip).max().unwrap_or_default();
         let hedge_delay = (patience * 2 / 3).saturating_sub(hedge_round_trip).min(deadline / 4);
         self.hedge_at = Some(now + hedge_delay);
 
-        self.first = first;
+        self.initial = initial;
         self.late_at = Some(now + patience);
         self.last_call_at = Some(now + (deadline / 2).saturating_sub(JITTER).min(patience + SILENT_AFTER));
     }
@@ -196,19 +211,19 @@ impl LevelChoice {
     fn plan_probes(
         &mut self,
         now: Mono,
-        first: usize,
+        initial: usize,
         wanted: Duration,
         deadline: Duration,
         history: &mut ReadHistory,
     ) {
-        let all_are_slow = !self.levels[first].fits(wanted, deadline);
+        let all_are_slow = !self.levels[initial].is_expected_within(wanted, deadline);
         for (position, level) in self.levels.iter_mut().enumerate() {
-            let matters = position < first || (all_are_slow && position > first);
-            if !matters || !level.is_unsent_and_near(wanted) {
+            let matters = position < initial || (all_are_slow && position > initial);
+            if !matters || !level.is_unsent_and_reachable_within(wanted) {
                 continue;
             }
 
-            let may_probe = history.take_probe(now, &level.candidate.path, all_are_slow);
+            let may_probe = history.try_start_probe(now, &level.candidate.path, all_are_slow);
             if may_probe {
                 level.progress = Progress::Due;
             }
@@ -226,7 +241,7 @@ impl LevelChoice {
     pub fn step(&mut self, now: Mono, history: &mut ReadHistory) -> LevelStep {
         let is_late = fire_timer(&mut self.late_at, now);
         if is_late {
-            self.record_late(now, self.first, history);
+            self.record_late(now, self.initial, history);
         }
 
         if let Some(best) = self.levels.iter().position(|level| level.progress == Progress::Answered) {
@@ -276,7 +291,7 @@ impl LevelChoice {
         for (position, level) in self.levels.iter_mut().enumerate().skip(preferred) {
             if level.progress == Progress::Unsent && (position == preferred || is_last_call) {
                 level.progress = Progress::Due;
-            } else if is_overdue && level.is_unsent_and_near(self.target) && may_hedge {
+            } else if is_overdue && level.is_unsent_and_reachable_within(self.target) && may_hedge {
                 level.progress = Progress::Due;
                 hedges += 1;
             }

@@ -1,4 +1,7 @@
 //! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
+//!
+//! [`Attempts`] decides each step without I/O. [`RoutedRequestRef::run_from`] performs the steps: it sends, pauses or
+//! fails. Before it sends a read, it obtains an [`Allowance`], which is the memory for the response.
 
 use super::backends::{Attempt, Backends, OnSilence, Outcome};
 use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
@@ -71,9 +74,8 @@ impl<'a> RoutedRequestRef<'a> {
 
     /// Whether an attempt may end before the deadline of the request, so that another one can follow.
     fn is_retried_after_timeout(&self) -> bool {
-        let is_repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
         // A step of a move can be large, and repeating it would only add load.
-        is_repeatable && !matches!(self.operation, Operation::Move(_))
+        self.kind.may_repeat() && !matches!(self.operation, Operation::Move(_))
     }
 
     /// Whether this is a get or scan that any replica can serve. The poll of a watch waits on purpose, so its silence
@@ -165,6 +167,7 @@ impl<'a> RoutedRequestRef<'a> {
                 }
                 Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
                 Next::Pause(pause) => {
+                    // A new map or primary ends the pause early.
                     let _ = tokio::time::timeout(pause, changes.changed()).await;
                     self.next_step(&self.table.view(), attempts)
                 }

@@ -1,4 +1,7 @@
 //! Implements [`GroupClient`] with a view of the cluster and streams to its shard-nodes.
+//!
+//! A transaction's decision is stored with its **home slot**. If that slot moves, a call for the decision follows it to
+//! the new group. Every other call ends with `WrongGroup` after a move.
 
 use super::request::into_answer;
 use super::{
@@ -35,7 +38,7 @@ impl StreamedGroupClient {
         let mut in_doubt = false;
 
         loop {
-            let mut attempts = self.attempts(&call).of_doubt(in_doubt);
+            let mut attempts = self.new_attempts(&call).of_doubt(in_doubt);
             let result = self.route(&call, RequestKind::of(&call.operation), started).run(&mut attempts, started).await;
             if let Err(RequestError::WrongGroup { .. }) = result
                 && let Some(home) = self.new_home(&call)
@@ -68,13 +71,14 @@ impl StreamedGroupClient {
         (group != call.to.group).then_some(Participant { group, ..call.to })
     }
 
-    fn attempts(&self, call: &GroupCall) -> Attempts {
+    fn new_attempts(&self, call: &GroupCall) -> Attempts {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         Attempts::for_operation(call.to.group, &call.operation, rotation)
     }
 }
 
-/// Returns the result of a call. `WrongGroup` states that nothing was applied, so it cannot follow a lost attempt.
+/// Decodes the result of a call. `WrongGroup` states that nothing was applied, so it becomes `Unknown` if an earlier
+/// attempt may have been applied.
 fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<Answered, RequestError> {
     match result {
         Err(error @ RequestError::WrongGroup { .. }) => Err(attempts.finally(error)),
@@ -98,7 +102,7 @@ impl GroupClient for StreamedGroupClient {
 
         let started = Instant::now();
         let kind = RequestKind::of(&request.operation);
-        let attempts = self.attempts(&request);
+        let attempts = self.new_attempts(&request);
         let call = CallInFlight { groups: self.clone(), kind, started, request, account: Account::current(), callback };
         InFlightRequest::submit(&self.backends, &self.table.view(), started, attempts, call);
     }

@@ -63,7 +63,7 @@ impl Dialer {
         match (&self.tls, &self.detour) {
             (None, None) => endpoint.connect_lazy(),
             (None, Some(detour)) => endpoint.connect_with_connector_lazy(DetourConnector(detour.clone())),
-            (Some(tls), _) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), heard: None }),
+            (Some(tls), _) => endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), first_read: None }),
         }
     }
 
@@ -81,8 +81,8 @@ impl Dialer {
             return connected.map_err(describe);
         };
 
-        let (heard, outcome) = oneshot::channel();
-        let connector = Connector { tls: tls.clone(), heard: Some(heard) };
+        let (first_read, outcome) = oneshot::channel();
+        let connector = Connector { tls: tls.clone(), first_read: Some(first_read) };
         let channel = endpoint.connect_with_connector(connector).await.map_err(describe)?;
         // This wait ends even if the server stays silent, because HTTP/2 keepalive closes such a connection.
         match outcome.await {
@@ -114,7 +114,7 @@ impl Service<Uri> for DetourConnector {
 struct Connector {
     tls: Arc<Tls>,
     /// Receives the outcome of the first read on the channel's first connection.
-    heard: Option<oneshot::Sender<Result<(), String>>>,
+    first_read: Option<oneshot::Sender<Result<(), String>>>,
 }
 
 impl Service<Uri> for Connector {
@@ -128,7 +128,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, address: Uri) -> Self::Future {
         let tls = self.tls.clone();
-        let waiter = self.heard.take();
+        let waiter = self.first_read.take();
         Box::pin(async move { dial(&tls, &address, waiter).await.map(TokioIo::new) })
     }
 }
@@ -145,10 +145,10 @@ async fn dial(
     stream.set_nodelay(true)?;
 
     // In TLS 1.3, a client learns only from its first read that the server has rejected its certificate.
-    let at = address.authority().map(ToString::to_string).unwrap_or_default();
+    let authority = address.authority().map(ToString::to_string).unwrap_or_default();
     let logger = tls.clone();
-    let logged_address = at.clone();
-    let heard = move |outcome: Result<(), String>| {
+    let logged_address = authority.clone();
+    let on_first_read = move |outcome: Result<(), String>| {
         if let Err(reason) = &outcome {
             logger.log_failure(&logged_address, reason);
         }
@@ -157,8 +157,8 @@ async fn dial(
             let _ = waiter.send(outcome);
         }
     };
-    handshake(tls.client(), name, stream, heard).await.map_err(|reason| {
-        tls.log_failure(&at, &reason);
+    handshake(tls.client(), name, stream, on_first_read).await.map_err(|reason| {
+        tls.log_failure(&authority, &reason);
         io::Error::other(reason)
     })
 }

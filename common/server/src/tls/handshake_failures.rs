@@ -17,7 +17,7 @@ crate::declare_metrics! {
 }
 
 impl HandshakeFailures {
-    pub(super) fn expires(&self, not_after: Option<u64>) {
+    pub(super) fn set_certificate_expiry(&self, not_after: Option<u64>) {
         self.certificate_expires_seconds.set(not_after.map_or(i64::MAX, gauge));
     }
 

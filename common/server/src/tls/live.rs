@@ -32,7 +32,7 @@ pub struct Tls {
     role: RoleName,
     material: RwLock<Arc<Material>>,
     /// When this process last warned that its certificate expires.
-    warned: Mutex<Option<Instant>>,
+    warned_at: Mutex<Option<Instant>>,
     pub(super) handshake_failures: HandshakeFailures,
     /// Rate limit for log lines about failed connection attempts.
     pub(super) dialling: LogRateLimiters,
@@ -62,7 +62,7 @@ impl Tls {
             role,
             config: config.clone(),
             material: RwLock::new(Arc::new(material)),
-            warned: Mutex::default(),
+            warned_at: Mutex::default(),
             handshake_failures: HandshakeFailures::new(metrics),
             dialling: LogRateLimiters::default(),
         });
@@ -96,31 +96,31 @@ impl Tls {
     /// Publishes the expiry of this process's certificate, and logs a warning if it expires soon.
     fn report_expiry(&self) {
         let not_after = self.material().not_after;
-        self.handshake_failures.expires(not_after);
-        let Some(left) = not_after.map(|end| end.saturating_sub(wall().as_secs())) else {
+        self.handshake_failures.set_certificate_expiry(not_after);
+        let Some(seconds_left) = not_after.map(|end| end.saturating_sub(wall().as_secs())) else {
             return;
         };
-        if left > self.config.warn_before.as_secs() {
+        if seconds_left > self.config.warn_before.as_secs() {
             return;
         }
 
-        let mut warned = self.warned.lock();
+        let mut warned_at = self.warned_at.lock();
         let now = Instant::now();
-        if warned.is_some_and(|before| now.saturating_duration_since(before) < WARN_EVERY) {
+        if warned_at.is_some_and(|before| now.saturating_duration_since(before) < WARN_EVERY) {
             return;
         }
-        *warned = Some(now);
+        *warned_at = Some(now);
 
-        match left {
+        match seconds_left {
             0 => {
                 tracing::error!(
                     "the certificate in tls.cert has expired, and other processes reject it; replace the file"
                 )
             }
-            left => {
+            seconds_left => {
                 tracing::warn!(
-                    days_left = left / 86_400,
-                    hours_left = left / 3_600,
+                    days_left = seconds_left / 86_400,
+                    hours_left = seconds_left / 3_600,
                     "the certificate in tls.cert is about to expire; replace the file"
                 )
             }
@@ -129,7 +129,7 @@ impl Tls {
 
     fn replace(&self, material: Material) {
         *self.material.write() = Arc::new(material);
-        *self.warned.lock() = None;
+        *self.warned_at.lock() = None;
         tracing::info!("new connections use the new certificate files");
     }
 }
@@ -144,17 +144,18 @@ fn read(config: &TlsConfig) -> Result<Contents, ConfigError> {
 /// Tracks, by fingerprint, which file contents are in use and which invalid contents were already logged.
 #[derive(Debug, Default)]
 struct Fingerprints {
-    in_force: u128,
+    in_use: u128,
     /// Fingerprint of the invalid contents that the last check found.
-    refused: Option<u128>,
+    last_invalid: Option<u128>,
+    /// Fingerprint of the invalid contents that were logged last.
     reported: Option<u128>,
 }
 
 impl Fingerprints {
-    /// Returns whether to log an error for the invalid file contents with this fingerprint. Returns `true` only once
-    /// per fingerprint: on the second consecutive check that finds these contents.
-    fn must_report(&mut self, fingerprint: u128) -> bool {
-        let previous = self.refused.replace(fingerprint);
+    /// Records that a check has found invalid contents. Returns whether to log an error. That happens once, on the
+    /// second consecutive check that finds these contents.
+    fn record_invalid(&mut self, fingerprint: u128) -> bool {
+        let previous = self.last_invalid.replace(fingerprint);
         if previous != Some(fingerprint) || self.reported == Some(fingerprint) {
             return false;
         }
@@ -163,7 +164,7 @@ impl Fingerprints {
     }
 
     fn accept(&mut self, fingerprint: u128) {
-        *self = Self { in_force: fingerprint, ..Self::default() };
+        *self = Self { in_use: fingerprint, ..Self::default() };
     }
 }
 
@@ -187,10 +188,11 @@ async fn reload_files(tls: Weak<Tls>, fingerprint: u128) {
     }
 }
 
+/// Installs changed files if they are valid. For unreadable files, the text of the error serves as the fingerprint.
 fn check_files(tls: &Tls, fingerprints: &mut Fingerprints, contents: Result<Contents, ConfigError>) {
     let (fingerprint, material) = match &contents {
-        Ok(contents) if contents.fingerprint() == fingerprints.in_force => {
-            return fingerprints.accept(fingerprints.in_force);
+        Ok(contents) if contents.fingerprint() == fingerprints.in_use => {
+            return fingerprints.accept(fingerprints.in_use);
         }
         Ok(contents) => (contents.fingerprint(), Material::of(&tls.config, &tls.role, contents)),
         Err(error) => (xxh3_128(error.to_string().as_bytes()), Err(error.clone())),
@@ -201,13 +203,16 @@ fn check_files(tls: &Tls, fingerprints: &mut Fingerprints, contents: Result<Cont
             fingerprints.accept(fingerprint);
             tls.replace(material);
         }
-        Err(error) if fingerprints.must_report(fingerprint) => {
+        Err(error) => {
+            let must_report = fingerprints.record_invalid(fingerprint);
+            if !must_report {
+                return;
+            }
             tracing::error!(
                 %error,
                 "cannot use the new certificate files; the previous ones stay in use; correct the new ones"
             );
         }
-        Err(_) => {}
     }
 }
 
@@ -219,13 +224,13 @@ mod tests {
     fn invalid_files_are_reported_once_when_found_for_the_second_time() {
         let mut fingerprints = Fingerprints::default();
         fingerprints.accept(1);
-        assert!(!fingerprints.must_report(2), "the file may be incomplete, so the first check must not report it");
-        assert!(fingerprints.must_report(2));
-        assert!(!fingerprints.must_report(2));
-        assert!(!fingerprints.must_report(3));
-        assert!(fingerprints.must_report(3), "other invalid contents must be reported");
+        assert!(!fingerprints.record_invalid(2), "the file may be incomplete, so the first check must not report it");
+        assert!(fingerprints.record_invalid(2));
+        assert!(!fingerprints.record_invalid(2));
+        assert!(!fingerprints.record_invalid(3));
+        assert!(fingerprints.record_invalid(3), "other invalid contents must be reported");
         fingerprints.accept(4);
-        assert!(!fingerprints.must_report(3));
-        assert!(fingerprints.must_report(3), "the same invalid file must be reported again after a valid one");
+        assert!(!fingerprints.record_invalid(3));
+        assert!(fingerprints.record_invalid(3), "the same invalid file must be reported again after a valid one");
     }
 }

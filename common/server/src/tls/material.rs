@@ -2,7 +2,7 @@
 //! processes would not accept.
 
 use super::config::{ClientCertificates, TlsConfig};
-use super::role::{RoleName, ServersWithRole, ServicesOnly};
+use super::role::{RoleName, ServiceClientVerifier, ServiceServerVerifier};
 use fulcrum_api::config::{ConfigError, invalid};
 use fulcrum_api::tls::explain::own_certificate;
 use fulcrum_api::tls::material::{
@@ -36,6 +36,7 @@ pub(super) struct Material {
     services: Arc<ServerConfig>,
     metrics: Arc<ServerConfig>,
     console: Arc<ServerConfig>,
+    /// For outgoing connections. The fields above are for incoming ones, one for each [`Port`].
     pub(super) client: Arc<ClientConfig>,
     /// Last second in which the service's certificate is valid, in seconds since the Unix epoch.
     pub(super) not_after: Option<u64>,
@@ -55,9 +56,9 @@ impl Material {
             return Err(invalid("tls.cert", "a service needs a certificate; set tls.cert and tls.key"));
         };
         let identity = CertificateAndKey::of(cert, key)?;
-        check(&roots, &identity, role)?;
+        check_own_certificate(&roots, &identity, role)?;
 
-        // Each port has its own rule for the certificates of those who connect.
+        // Each port has its own rule for the certificates of its peers.
         let by_authority =
             || WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).clear_root_hint_subjects();
         let invalid_ca = |error: rustls::server::VerifierBuilderError| invalid("tls.ca", error.to_string());
@@ -73,12 +74,12 @@ impl Material {
         let services: Arc<dyn ClientCertVerifier> = if config.direct_clients {
             required
         } else {
-            Arc::new(ServicesOnly { by_authority: required, role: role.clone() })
+            Arc::new(ServiceClientVerifier { by_authority: required, role: role.clone() })
         };
 
         // Outgoing connections accept only the cluster's own processes.
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build();
-        let servers = ServersWithRole { by_authority: servers.map_err(invalid_ca)?, role: role.clone() };
+        let servers = ServiceServerVerifier { by_authority: servers.map_err(invalid_ca)?, role: role.clone() };
 
         Ok(Self {
             console: server_config(&identity, clients.clone(), HTTP_1)?,
@@ -100,7 +101,7 @@ impl Material {
     }
 }
 
-fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
+fn verify_as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
     let (own, intermediates) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
     rustls::client::verify_server_cert_signed_by_trust_anchor(
         &ParsedCertificate::try_from(own)?,
@@ -114,9 +115,13 @@ fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), 
 /// Checks that the certificate is valid for both server and client authentication, because a service both accepts and
 /// opens connections. Without this check, each peer would reject a bad certificate separately, and the cause would be
 /// hard to find.
-fn check(roots: &Arc<RootCertStore>, identity: &CertificateAndKey, role: &RoleName) -> Result<(), ConfigError> {
-    let judged = as_client(roots, identity).and_then(|()| as_server(roots, identity));
-    judged.map_err(|error| invalid("tls.cert", own_certificate(&error)))?;
+fn check_own_certificate(
+    roots: &Arc<RootCertStore>,
+    identity: &CertificateAndKey,
+    role: &RoleName,
+) -> Result<(), ConfigError> {
+    let verified = as_client(roots, identity).and_then(|()| verify_as_server(roots, identity));
+    verified.map_err(|error| invalid("tls.cert", own_certificate(&error)))?;
     if identity.chain.first().is_some_and(|own| role.is_in(own)) {
         Ok(())
     } else {

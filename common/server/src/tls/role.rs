@@ -84,8 +84,8 @@ pub(super) struct RoleName(ServerName<'static>);
 impl RoleName {
     /// Rejects service names that a wildcard in a certificate could match.
     pub(super) fn new(name: &str) -> Result<Self, ConfigError> {
-        let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        if name.is_empty() || !name.chars().all(fits) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        if name.is_empty() || !name.chars().all(is_allowed) {
             let reason = format!(
                 "'{name}' is not a valid name; use only letters, digits and hyphens (a name with dots could match a \
                  wildcard certificate)"
@@ -103,14 +103,18 @@ impl RoleName {
         ParsedCertificate::try_from(certificate).is_ok_and(|parsed| verify_server_name(&parsed, &self.0).is_ok())
     }
 
-    /// Returns `found` if the certificate contains the service name, otherwise an error.
-    fn require_in<T>(&self, certificate: &CertificateDer<'_>, found: T) -> Result<T, Error> {
-        if self.is_in(certificate) { Ok(found) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
+    /// Returns `verified` if the certificate contains the service name, otherwise an error.
+    fn require_in<T>(&self, certificate: &CertificateDer<'_>, verified: T) -> Result<T, Error> {
+        if self.is_in(certificate) {
+            Ok(verified)
+        } else {
+            Err(CertificateError::ApplicationVerificationFailure.into())
+        }
     }
 
     /// Returns the role of a peer that presented these certificates. The certificates must already be verified.
-    pub(super) fn caller(&self, shown: Option<&[CertificateDer<'_>]>) -> PeerRole {
-        match shown.and_then(<[_]>::first) {
+    pub(super) fn role_of_peer(&self, certificates: Option<&[CertificateDer<'_>]>) -> PeerRole {
+        match certificates.and_then(<[_]>::first) {
             None => PeerRole::Anonymous,
             Some(certificate) if self.is_in(certificate) => PeerRole::Service,
             Some(_) => PeerRole::Client,
@@ -126,12 +130,12 @@ impl fmt::Display for RoleName {
 
 /// Accepts only CA-signed client certificates that contain the service name.
 #[derive(Debug)]
-pub(super) struct ServicesOnly {
+pub(super) struct ServiceClientVerifier {
     pub(super) by_authority: Arc<dyn ClientCertVerifier>,
     pub(super) role: RoleName,
 }
 
-impl ClientCertVerifier for ServicesOnly {
+impl ClientCertVerifier for ServiceClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.by_authority.root_hint_subjects()
     }
@@ -172,12 +176,12 @@ impl ClientCertVerifier for ServicesOnly {
 /// Accepts a server only if its CA-signed certificate contains the service name (`tls.service_name`). The usual host
 /// name check also applies. The cluster's own processes use this verifier when they connect to each other.
 #[derive(Debug)]
-pub(super) struct ServersWithRole {
+pub(super) struct ServiceServerVerifier {
     pub(super) by_authority: Arc<WebPkiServerVerifier>,
     pub(super) role: RoleName,
 }
 
-impl ServerCertVerifier for ServersWithRole {
+impl ServerCertVerifier for ServiceServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

@@ -2,11 +2,14 @@
 //!
 //! Handshakes run concurrently, with a time limit of 5 s. A silent client cannot block others. At 512 concurrent
 //! handshakes, the oldest is dropped for each new one. A rejected client receives only a TLS alert.
+//!
+//! One thread runs [`accepted`], which enforces the connection limit. Each serving thread passes its share of the
+//! sockets to [`connections`], which runs the handshakes and yields a [`Connection`] for tonic.
 
 use super::live::Tls;
 use super::material::Port;
 use super::role::{ConnectionInfo, PeerRole};
-use crate::listener::{ConnectionLimits, Place, PrefaceTimeout};
+use crate::listener::{ConnectionLimits, ConnectionPermit, PrefaceTimeout};
 use crate::pools::TICK;
 use fulcrum_api::sockets;
 use fulcrum_api::tls::explain::{self, CROWDED_OUT, TOO_SLOW};
@@ -67,6 +70,7 @@ impl Acceptor {
             Ok(Ok(stream)) => Some(Box::new(stream)),
             Ok(Err((error, stream))) => {
                 self.tls.handshake_failures.record(peer, explain::handshake_failure(&error), &error);
+                // The connection closes whether or not the client reads the alert.
                 let _ = tokio::time::timeout(ALERT_READ_TIMEOUT, await_alert_read(stream)).await;
                 None
             }
@@ -92,13 +96,14 @@ async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
+/// A plain or an encrypted socket.
 type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// A connection to a gRPC port, after its handshake if it is encrypted.
 pub struct Connection {
     socket: PrefaceTimeout<Socket>,
     role: PeerRole,
-    place: Place,
+    permit: ConnectionPermit,
 }
 
 /// A handshake in flight.
@@ -111,7 +116,7 @@ struct Handshake {
 pub(crate) struct AcceptedSocket {
     stream: std::net::TcpStream,
     peer: SocketAddr,
-    place: Place,
+    permit: ConnectionPermit,
 }
 
 /// Returns a stream of accepted connections, up to the connection limit. The stream also drives the memory budget.
@@ -124,15 +129,16 @@ pub(crate) fn accepted(listener: TcpListener, limits: ConnectionLimits) -> impl 
     })
 }
 
+/// Waits for a connection within the limit. Meanwhile, advances the time of the memory budget on each tick.
 async fn accept(listener: &TcpListener, limits: &ConnectionLimits, ticks: &mut Interval) -> AcceptedSocket {
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => {
-                    let Some(place) = limits.place(&stream, peer) else { continue };
+                    let Some(permit) = limits.try_admit(&stream, peer) else { continue };
                     sockets::without_delay(&stream);
                     let Ok(stream) = stream.into_std() else { continue };
-                    return AcceptedSocket { stream, peer, place };
+                    return AcceptedSocket { stream, peer, permit };
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection; retrying");
@@ -151,7 +157,7 @@ struct Handshaker {
     handshakes: JoinSet<Option<Connection>>,
     handshakes_max: usize,
     /// The handshakes, oldest first. Completed ones are removed later.
-    order: VecDeque<Handshake>,
+    oldest_first: VecDeque<Handshake>,
 }
 
 /// Returns the connections of one of `threads` threads, encrypted if `acceptor` is set. A connection fails if its client
@@ -167,7 +173,7 @@ pub(crate) fn connections(
         acceptor,
         handshakes: JoinSet::new(),
         handshakes_max,
-        order: VecDeque::new(),
+        oldest_first: VecDeque::new(),
     };
     futures::stream::unfold(handshaker, |mut handshaker| async {
         let connection = handshaker.next().await?;
@@ -180,11 +186,11 @@ impl Handshaker {
         loop {
             tokio::select! {
                 accepted = self.accepted.next() => {
-                    let AcceptedSocket { stream, peer, place } = accepted?;
+                    let AcceptedSocket { stream, peer, permit } = accepted?;
                     let Ok(stream) = TcpStream::from_std(stream) else { continue };
                     match self.acceptor.clone() {
-                        None => return Some(Connection::new(Either::Left(stream), PeerRole::Unencrypted, place)),
-                        Some(acceptor) => self.handshake(acceptor, stream, peer, place),
+                        None => return Some(Connection::new(Either::Left(stream), PeerRole::Unencrypted, permit)),
+                        Some(acceptor) => self.spawn_handshake(acceptor, stream, peer, permit),
                     }
                 }
                 Some(completed) = self.handshakes.join_next() => if let Ok(Some(connection)) = completed {
@@ -194,27 +200,27 @@ impl Handshaker {
         }
     }
 
-    fn handshake(&mut self, acceptor: Acceptor, stream: TcpStream, peer: SocketAddr, place: Place) {
+    fn spawn_handshake(&mut self, acceptor: Acceptor, stream: TcpStream, peer: SocketAddr, permit: ConnectionPermit) {
         self.make_room(&acceptor);
         let handshake = async move {
             let stream = acceptor.handshake(stream, peer).await?;
-            let role = acceptor.tls.role().caller(stream.get_ref().1.peer_certificates());
-            Some(Connection::new(Either::Right(stream), role, place))
+            let role = acceptor.tls.role().role_of_peer(stream.get_ref().1.peer_certificates());
+            Some(Connection::new(Either::Right(stream), role, permit))
         };
         let task = self.handshakes.spawn(handshake);
-        self.order.push_back(Handshake { peer, task });
+        self.oldest_first.push_back(Handshake { peer, task });
     }
 
     /// Forgets the completed handshakes at the front. At the limit, drops the oldest one in flight.
     fn make_room(&mut self, acceptor: &Acceptor) {
-        while self.order.front().is_some_and(|oldest| oldest.task.is_finished()) {
-            self.order.pop_front();
+        while self.oldest_first.front().is_some_and(|oldest| oldest.task.is_finished()) {
+            self.oldest_first.pop_front();
         }
         if self.handshakes.len() < self.handshakes_max {
             return;
         }
 
-        if let Some(oldest) = self.order.pop_front() {
+        if let Some(oldest) = self.oldest_first.pop_front() {
             oldest.task.abort();
             acceptor.tls.handshake_failures.record(oldest.peer, CROWDED_OUT, &"dropped in favour of a newer handshake");
         }
@@ -222,13 +228,13 @@ impl Handshaker {
 }
 
 impl Connection {
-    fn new(socket: Socket, role: PeerRole, place: Place) -> Self {
-        Self { socket: PrefaceTimeout::new(socket), role, place }
+    fn new(socket: Socket, role: PeerRole, permit: ConnectionPermit) -> Self {
+        Self { socket: PrefaceTimeout::new(socket), role, permit }
     }
 
     /// Fails if the memory budget has evicted the connection.
     fn check_eviction(&self, cx: &Context<'_>) -> io::Result<()> {
-        if self.place.client.must_close(cx.waker()) { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
+        if self.permit.client.must_close(cx.waker()) { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
     fn writer(self: Pin<&mut Self>, cx: &Context<'_>) -> io::Result<Pin<&mut Socket>> {
@@ -245,7 +251,7 @@ impl Connected for Connection {
             Either::Left(stream) => stream,
             Either::Right(stream) => stream.get_ref().0,
         };
-        ConnectionInfo { peer: stream.peer_addr().ok(), role: self.role, client: Some(self.place.client.clone()) }
+        ConnectionInfo { peer: stream.peer_addr().ok(), role: self.role, client: Some(self.permit.client.clone()) }
     }
 }
 

@@ -36,20 +36,20 @@ impl WatchFrontier {
         Self { token, slot, waiting: BTreeMap::new() }
     }
 
-    /// Records that the watch has reported all changes of `group` before the entry `at`, which changes slot ownership.
+    /// Records that the watch has reported all changes of `group` before `entry`, which changes slot ownership.
     ///
     /// Returns the groups in which the watch continues, at their positions in the token. The caller must not poll
     /// `group` until a call returns it. The token is unchanged if the result is empty.
-    pub fn arrive(&mut self, group: GroupId, at: LogPosition, change: OwnershipChange) -> Vec<GroupId> {
+    pub fn arrive(&mut self, group: GroupId, entry: LogPosition, change: OwnershipChange) -> Vec<GroupId> {
         if let Some(slot) = self.slot {
-            return vec![self.follow_slot(slot, group, at, &change)];
+            return vec![self.follow_slot(slot, group, entry, &change)];
         }
 
         let source = match change {
             OwnershipChange::Released { .. } => group,
             OwnershipChange::Adopted { from, .. } => from,
         };
-        self.waiting.insert(group, (at, change));
+        self.waiting.insert(group, (entry, change));
         self.pass_batch(source).unwrap_or_default()
     }
 
@@ -60,7 +60,7 @@ impl WatchFrontier {
     }
 
     /// Passes an entry for a watch of one partition key. Returns the group that owns its slot afterwards.
-    fn follow_slot(&mut self, slot: Slot, group: GroupId, at: LogPosition, change: &OwnershipChange) -> GroupId {
+    fn follow_slot(&mut self, slot: Slot, group: GroupId, entry: LogPosition, change: &OwnershipChange) -> GroupId {
         match change {
             OwnershipChange::Released { slots, to, adoption, .. } if slots.contains(slot) => {
                 self.transfer(*slots, group, *to, adoption.position);
@@ -68,7 +68,7 @@ impl WatchFrontier {
                 *to
             }
             _ => {
-                self.enter(group, at);
+                self.pass_entry(group, entry);
                 group
             }
         }
@@ -83,7 +83,7 @@ impl WatchFrontier {
 
         // The destination is ready if it waits at the matching adoption, or if it is new and has no earlier changes.
         let adopted_at = match self.waiting.get(&to) {
-            Some((at, OwnershipChange::Adopted { from, .. })) if *from == source => *at,
+            Some((entry, OwnershipChange::Adopted { from, .. })) if *from == source => *entry,
             None if adoption.position == adoption.first && !self.token.groups.contains_key(&to) => adoption.position,
             _ => return None,
         };
@@ -96,7 +96,7 @@ impl WatchFrontier {
             self.token.groups.remove(&source);
             return Some(vec![to]);
         }
-        self.enter(source, released_at);
+        self.pass_entry(source, released_at);
         Some(vec![source, to])
     }
 
@@ -104,14 +104,14 @@ impl WatchFrontier {
     fn transfer(&mut self, slots: SlotSet, from: GroupId, to: GroupId, adopted_at: LogPosition) {
         let source = self.token.groups.get_mut(&from);
         let loading = source.map(|source| source.take_loading(slots)).unwrap_or_default();
-        let destination = self.enter(to, adopted_at);
+        let destination = self.pass_entry(to, adopted_at);
         for (through, slots) in loading {
             destination.add_loading(through, slots);
         }
     }
 
     /// Moves the cursor of `group` past the change of ownership in `entry`.
-    fn enter(&mut self, group: GroupId, entry: LogPosition) -> &mut WatchPosition {
+    fn pass_entry(&mut self, group: GroupId, entry: LogPosition) -> &mut WatchPosition {
         let position = self.token.groups.entry(group).or_default();
         position.cursor = Cursor::within(entry);
         position

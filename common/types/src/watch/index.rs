@@ -2,6 +2,9 @@
 //!
 //! A selection is known only by a hash of its key or prefix. A lookup hashes the whole key, and each of its prefixes
 //! whose length is in use. Hashes can collide, so the receiver of a change must compare its key with the selection.
+//!
+//! A **selection** is the key or prefix that a watch follows. With watches of the prefixes `a/` and `user/`, the
+//! lengths 2 and 5 are in use. A change of `user/7` then looks up the prefixes `us` and `user/`, and the key `user/7`.
 
 use super::Selection;
 use bytes::Bytes;
@@ -23,6 +26,7 @@ fn key_hash(key: &[u8]) -> u32 {
 
 /// Returns the hashes of the selections that can contain `key`. `prefix_lengths` must ascend.
 fn hashes_of(key: &[u8], prefix_lengths: impl Iterator<Item = u16>) -> impl Iterator<Item = u32> {
+    // Each hash continues that of the previous prefix. The scan ends at the first length that exceeds the key.
     let prefixes = prefix_lengths.map(usize::from).scan((EMPTY_HASH, 0), |(hash, hashed), length| {
         *hash = extend(*hash, key.get(*hashed..length)?);
         *hashed = length;
@@ -35,6 +39,7 @@ fn hashes_of(key: &[u8], prefix_lengths: impl Iterator<Item = u16>) -> impl Iter
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SelectionHash {
     hash: u32,
+    /// `None` if the selection is one key.
     prefix_length: Option<u16>,
 }
 
@@ -57,7 +62,7 @@ impl From<&Selection> for SelectionHash {
     }
 }
 
-/// The ids of polls, by their selections.
+/// The ids of polls (requests that wait for changes), by their selections.
 #[derive(Debug, Default)]
 pub struct SelectionIndex {
     /// Pairs of a selection's hash and an id, so that the ids of one hash are adjacent.

@@ -1,6 +1,6 @@
 //! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
-use crate::timers::Key;
+use crate::timers::TransactionKey;
 use bytes::Bytes;
 use fulcrum_types::{
     AbortCause, Fingerprint, LogPosition, Observed, Part, Participant, PrepareRequest, Priority, RangeCheck,
@@ -103,8 +103,8 @@ impl Plan {
         self.shape() == Shape::ReadOnly
     }
 
-    pub(crate) fn key(&self) -> Key {
-        Key { id: self.id, fingerprint: self.fingerprint }
+    pub(crate) fn key(&self) -> TransactionKey {
+        TransactionKey { id: self.id, fingerprint: self.fingerprint }
     }
 
     /// Returns how the plan is executed.

@@ -42,24 +42,23 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
         return Choice::Impossible;
     }
 
-    match search.run() {
-        Some(true) => Choice::Subset((0..moves.len()).filter(|&m| search.included[m]).collect()),
-        Some(false) => Choice::Impossible,
-        None => Choice::Undecided,
-    }
+    search.run()
 }
 
+/// A backtracking search over the subsets.
 struct ChoiceSearch<'a> {
     moves: &'a [Move],
     /// For each account, the indices in `moves` of the transfers that involve the account.
     transfers_of: Vec<Vec<usize>>,
     /// For each account, the part of its balance difference that the chosen transfers do not explain yet.
-    missing: Vec<i128>,
+    unexplained: Vec<i128>,
     /// For each account, the total amount that can still be added by transfers that the search has not yet included or
-    /// excluded. `can_take` is the total amount that these transfers can remove.
-    can_bring: Vec<i128>,
-    can_take: Vec<i128>,
+    /// excluded. `max_debit` is the total amount that these transfers can remove.
+    max_credit: Vec<i128>,
+    max_debit: Vec<i128>,
+    /// For each transfer, whether the search has neither included nor excluded it.
     undecided: Vec<bool>,
+    /// For each transfer, whether it is in the current subset.
     included: Vec<bool>,
     budget: u64,
 }
@@ -70,9 +69,9 @@ impl<'a> ChoiceSearch<'a> {
         let mut search = ChoiceSearch {
             moves,
             transfers_of: vec![Vec::new(); accounts],
-            missing: difference.to_vec(),
-            can_bring: vec![0; accounts],
-            can_take: vec![0; accounts],
+            unexplained: difference.to_vec(),
+            max_credit: vec![0; accounts],
+            max_debit: vec![0; accounts],
             undecided: vec![true; moves.len()],
             included: vec![false; moves.len()],
             budget,
@@ -81,8 +80,8 @@ impl<'a> ChoiceSearch<'a> {
         for (n, transfer) in moves.iter().enumerate() {
             search.transfers_of[transfer.from].push(n);
             search.transfers_of[transfer.to].push(n);
-            search.can_take[transfer.from] += transfer.amount;
-            search.can_bring[transfer.to] += transfer.amount;
+            search.max_debit[transfer.from] += transfer.amount;
+            search.max_credit[transfer.to] += transfer.amount;
         }
         search
     }
@@ -99,16 +98,15 @@ impl<'a> ChoiceSearch<'a> {
                 return true;
             }
         }
-        sums.contains(&self.missing[account])
+        sums.contains(&self.unexplained[account])
     }
 
     /// Includes or excludes one transfer after another, and backtracks when an account can no longer be balanced.
-    /// Returns `None` if the step budget is used up.
-    fn run(&mut self) -> Option<bool> {
+    fn run(&mut self) -> Choice {
         let mut decided: Vec<(usize, bool)> = Vec::new();
-        while let Some(account) = self.tightest() {
+        while let Some(account) = self.most_constrained_account() {
             if self.budget == 0 {
-                return None;
+                return Choice::Undecided;
             }
             self.budget -= 1;
 
@@ -119,9 +117,10 @@ impl<'a> ChoiceSearch<'a> {
                 decided.push((next, true));
             }
 
+            // Backtrack to the last included transfer, and exclude it instead.
             while !is_feasible {
                 let Some((n, included)) = decided.pop() else {
-                    return Some(false);
+                    return Choice::Impossible;
                 };
                 self.undo(n, included);
                 if included {
@@ -130,14 +129,14 @@ impl<'a> ChoiceSearch<'a> {
                 }
             }
         }
-        Some(true)
+        Choice::Subset((0..self.moves.len()).filter(|&n| self.included[n]).collect())
     }
 
     /// Returns the account to examine next. Among the accounts whose balance difference is not fully explained, it has
     /// the fewest transfers left to include or exclude.
-    fn tightest(&self) -> Option<usize> {
+    fn most_constrained_account(&self) -> Option<usize> {
         let left = |account: &usize| self.transfers_of[*account].iter().filter(|n| self.undecided[**n]).count();
-        let unbalanced = (0..self.missing.len()).filter(|&account| self.missing[account] != 0);
+        let unbalanced = (0..self.unexplained.len()).filter(|&account| self.unexplained[account] != 0);
         unbalanced.min_by_key(left)
     }
 
@@ -147,31 +146,32 @@ impl<'a> ChoiceSearch<'a> {
         let transfer = self.moves[n];
         self.undecided[n] = false;
         self.included[n] = include;
-        self.can_take[transfer.from] -= transfer.amount;
-        self.can_bring[transfer.to] -= transfer.amount;
+        self.max_debit[transfer.from] -= transfer.amount;
+        self.max_credit[transfer.to] -= transfer.amount;
         if include {
-            self.missing[transfer.from] += transfer.amount;
-            self.missing[transfer.to] -= transfer.amount;
+            self.unexplained[transfer.from] += transfer.amount;
+            self.unexplained[transfer.to] -= transfer.amount;
         }
         self.can_balance(transfer.from) && self.can_balance(transfer.to)
     }
 
+    /// Reverts a call of `decide` with the same arguments.
     fn undo(&mut self, n: usize, include: bool) {
         let transfer = self.moves[n];
         self.undecided[n] = true;
         self.included[n] = false;
-        self.can_take[transfer.from] += transfer.amount;
-        self.can_bring[transfer.to] += transfer.amount;
+        self.max_debit[transfer.from] += transfer.amount;
+        self.max_credit[transfer.to] += transfer.amount;
         if include {
-            self.missing[transfer.from] -= transfer.amount;
-            self.missing[transfer.to] += transfer.amount;
+            self.unexplained[transfer.from] -= transfer.amount;
+            self.unexplained[transfer.to] += transfer.amount;
         }
     }
 
     /// Whether the account's unexplained balance difference lies within what the remaining transfers can add or remove.
     /// A transfer is remaining until the search includes or excludes it.
     fn can_balance(&self, account: usize) -> bool {
-        let missing = self.missing[account];
-        -self.can_take[account] <= missing && missing <= self.can_bring[account]
+        let unexplained = self.unexplained[account];
+        -self.max_debit[account] <= unexplained && unexplained <= self.max_credit[account]
     }
 }

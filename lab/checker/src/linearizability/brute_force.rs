@@ -22,6 +22,7 @@ fn extend<'a>(operations: &[&'a Operation], order: &mut Vec<&'a Operation>, used
     if !(0..operations.len()).any(missing) {
         return true;
     }
+
     for i in 0..operations.len() {
         let overtakes = (0..operations.len()).any(|j| missing_before(operations, used, j, i));
         if used[i] || overtakes {
@@ -52,6 +53,7 @@ fn is_legal(order: &[&Operation]) -> bool {
             Call::CompareAndSet { condition, .. } => Some(condition),
             _ => None,
         };
+
         match operation.outcome {
             Outcome::Read(seen) if !matches(seen, value, &mut versions) => return false,
             Outcome::Mismatch { seen } => {
@@ -76,6 +78,7 @@ fn is_legal(order: &[&Operation]) -> bool {
             Outcome::Read(_) | Outcome::Failed => {}
         }
     }
+
     let known: Vec<Index> = versions.into_iter().flatten().collect();
     known.windows(2).all(|pair| pair[0] < pair[1])
 }

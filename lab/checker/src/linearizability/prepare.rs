@@ -1,5 +1,9 @@
 //! Prepares the operations of one key for the search. It assigns versions, ranks writes by version, and removes
 //! operations that cannot affect the result.
+//!
+//! A write with an unknown outcome may take effect at any later time, or never, so each one multiplies the work of the
+//! search. This module therefore removes those that no operation depends on, and makes the others interchangeable where
+//! possible.
 
 use super::register::Action;
 use crate::history::{Call, Condition, ObservedValue, Operation, Outcome, ValueId};
@@ -20,6 +24,12 @@ pub(super) struct Op {
     pub(super) twin: Option<u32>,
 }
 
+impl Op {
+    fn has_known_outcome(&self) -> bool {
+        self.deadline.is_some()
+    }
+}
+
 /// The operations of one key, sorted by their start time.
 pub(super) struct KeyHistory {
     pub(super) ops: Vec<Op>,
@@ -28,22 +38,28 @@ pub(super) struct KeyHistory {
 }
 
 /// Two writes that have the same version: their indices in the history, and that version.
-pub(super) struct SharedVersion(pub(super) usize, pub(super) usize, pub(super) Index);
+pub(super) struct SharedVersion {
+    pub(super) first: usize,
+    pub(super) second: usize,
+    pub(super) version: Index,
+}
 
 /// Prepares the operations at the history indices `places` for the search. Skips operations that the linearizability
 /// check does not cover.
 pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<KeyHistory, SharedVersion> {
-    let mut ops: Vec<Op> = places.iter().filter_map(|&place| op(place, &operations[place])).collect();
+    let mut ops: Vec<Op> = places.iter().filter_map(|&place| to_op(place, &operations[place])).collect();
+
     let evidence = Evidence::of(&ops);
-    ops.retain(|o| o.deadline.is_some() || evidence.can_matter(&o.action));
+    ops.retain(|op| op.has_known_outcome() || evidence.can_matter(&op.action));
+
     attribute_versions(&mut ops, &evidence);
-    let ranked = rank(&mut ops)?;
+    let ranked = rank_writes(&mut ops)?;
     merge_unseen_values(&mut ops, &evidence);
     find_twins(&mut ops);
     Ok(KeyHistory { ops, ranked })
 }
 
-fn op(place: usize, operation: &Operation) -> Option<Op> {
+fn to_op(place: usize, operation: &Operation) -> Option<Op> {
     let (condition, value) = match operation.call {
         Call::Get(_) => (None, None),
         Call::Put(value) => (None, Some(value)),
@@ -75,12 +91,14 @@ fn op(place: usize, operation: &Operation) -> Option<Op> {
 /// What the responses reveal about the writes of a key, and which register states the operations require.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Evidence {
+    /// The values that operations observed or named in a condition.
     values: BTreeSet<ValueId>,
+    /// The value that was observed at each version.
     versions: BTreeMap<Index, ValueId>,
     /// Some operation requires that the key has a value, no matter which.
-    presence: bool,
+    needs_presence: bool,
     /// Some operation requires that the key has no value.
-    absence: bool,
+    needs_absence: bool,
 }
 
 impl Evidence {
@@ -88,10 +106,10 @@ impl Evidence {
     /// effect, and each unknown-outcome write that another operation may depend on. Ignores all other unknown-outcome
     /// writes, because removing such a write from a valid order leaves the order valid.
     fn of(ops: &[Op]) -> Self {
-        let mut evidence = Evidence::gathered(ops.iter().filter(|o| o.deadline.is_some()));
+        let mut evidence = Evidence::collect(ops.iter().filter(|op| op.has_known_outcome()));
         loop {
-            let counts = |o: &&Op| o.deadline.is_some() || evidence.can_matter(&o.action);
-            let more = Evidence::gathered(ops.iter().filter(counts));
+            let counts = |op: &&Op| op.has_known_outcome() || evidence.can_matter(&op.action);
+            let more = Evidence::collect(ops.iter().filter(counts));
             if more == evidence {
                 return evidence;
             }
@@ -99,7 +117,7 @@ impl Evidence {
         }
     }
 
-    fn gathered<'a>(ops: impl Iterator<Item = &'a Op>) -> Self {
+    fn collect<'a>(ops: impl Iterator<Item = &'a Op>) -> Self {
         let mut evidence = Evidence::default();
         let mut required = Vec::new();
         let mut reported = BTreeSet::new();
@@ -110,8 +128,8 @@ impl Evidence {
                     reported.extend(version);
                     match condition {
                         None => {}
-                        Some(Condition::Absent) => evidence.absence = true,
-                        Some(Condition::Exists) => evidence.presence = true,
+                        Some(Condition::Absent) => evidence.needs_absence = true,
+                        Some(Condition::Exists) => evidence.needs_presence = true,
                         Some(Condition::ValueIs(value)) => {
                             evidence.values.insert(value);
                         }
@@ -121,8 +139,9 @@ impl Evidence {
             }
         }
 
+        // Any write of a value can have created a version that only a condition names.
         let known = |v: &Index| reported.contains(v) || evidence.versions.contains_key(v);
-        evidence.presence |= !required.iter().all(known);
+        evidence.needs_presence |= !required.iter().all(known);
         evidence
     }
 
@@ -131,18 +150,18 @@ impl Evidence {
             self.values.insert(value);
         }
         match (seen, refused) {
-            (Some(ObservedValue::Absent), _) | (None, Some(Condition::Exists)) => self.absence = true,
+            (Some(ObservedValue::Absent), _) | (None, Some(Condition::Exists)) => self.needs_absence = true,
             (Some(ObservedValue::Present { value, version }), _) => {
                 self.values.insert(value);
                 if let Some(version) = version {
                     self.versions.insert(version, value);
                 }
             }
-            (None, Some(Condition::Absent)) => self.presence = true,
+            (None, Some(Condition::Absent)) => self.needs_presence = true,
             // The condition may have failed because the key was absent, or because it had any other value or version.
             (None, _) => {
-                self.presence = true;
-                self.absence = true;
+                self.needs_presence = true;
+                self.needs_absence = true;
             }
         }
     }
@@ -152,7 +171,10 @@ impl Evidence {
         let Action::Write { value, .. } = action else {
             return true;
         };
-        value.map_or(self.absence, |v| self.presence || self.values.contains(&v))
+        match value {
+            Some(value) => self.needs_presence || self.values.contains(value),
+            None => self.needs_absence,
+        }
     }
 }
 
@@ -160,31 +182,32 @@ impl Evidence {
 /// have produced, that write gets the version of the read.
 fn attribute_versions(ops: &mut [Op], evidence: &Evidence) {
     let mut reported: BTreeSet<Index> = BTreeSet::new();
-    let mut open: BTreeMap<ValueId, Vec<usize>> = BTreeMap::new();
+    let mut unversioned_writes: BTreeMap<ValueId, Vec<usize>> = BTreeMap::new();
     for (i, op) in ops.iter().enumerate() {
         match op.action {
             Action::Write { version: Some(v), .. } => {
                 reported.insert(v);
             }
-            Action::Write { value: Some(x), .. } => open.entry(x).or_default().push(i),
+            Action::Write { value: Some(value), .. } => unversioned_writes.entry(value).or_default().push(i),
             _ => {}
         }
     }
 
-    for (seen_at, value) in &evidence.versions {
-        if reported.contains(seen_at) {
+    for (read_version, value) in &evidence.versions {
+        if reported.contains(read_version) {
             continue;
         }
-        let Some([only]) = open.get(value).map(Vec::as_slice) else {
+        let Some([only]) = unversioned_writes.get(value).map(Vec::as_slice) else {
             continue;
         };
         if let Action::Write { version, .. } = &mut ops[*only].action {
-            version.get_or_insert(*seen_at);
+            version.get_or_insert(*read_version);
         }
     }
 }
 
-fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
+/// Numbers the writes with known versions in the order of their versions. Returns these versions.
+fn rank_writes(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
     let mut order: Vec<(Index, usize)> = ops
         .iter()
         .enumerate()
@@ -199,7 +222,7 @@ fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
         let (version, first) = pair[0];
         let (next_version, second) = pair[1];
         if version == next_version {
-            return Err(SharedVersion(ops[first].place, ops[second].place, version));
+            return Err(SharedVersion { first: ops[first].place, second: ops[second].place, version });
         }
     }
 
@@ -215,7 +238,7 @@ fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
 /// treat these writes as interchangeable.
 fn merge_unseen_values(ops: &mut [Op], evidence: &Evidence) {
     let mut unseen = None;
-    for op in ops.iter_mut().filter(|o| o.deadline.is_none()) {
+    for op in ops.iter_mut().filter(|op| !op.has_known_outcome()) {
         if let Action::Write { value: Some(value), rank: None, .. } = &mut op.action
             && !evidence.values.contains(value)
         {
@@ -224,11 +247,12 @@ fn merge_unseen_values(ops: &mut [Op], evidence: &Evidence) {
     }
 }
 
+/// Sets [`Op::twin`] of each write whose outcome and version are unknown.
 fn find_twins(ops: &mut [Op]) {
     let mut last: BTreeMap<Action, u32> = BTreeMap::new();
     for (i, op) in (0_u32..).zip(ops.iter_mut()) {
         let unranked = matches!(op.action, Action::Write { rank: None, .. });
-        if op.deadline.is_none() && unranked {
+        if !op.has_known_outcome() && unranked {
             op.twin = last.insert(op.action, i);
         }
     }

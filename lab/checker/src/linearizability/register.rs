@@ -2,6 +2,10 @@
 //!
 //! Each write of a key must have a greater version than the previous one. Most responses contain a version. If a
 //! write's response does not, its version stays unknown until another response determines it.
+//!
+//! A write with a known version is *ranked*: its rank is its position among these writes, by version. For example, the
+//! ranked writes have the versions 5 and 9, and a write without a response takes effect between them. A read of its
+//! value may then return the version 6, 7 or 8, and all other reads of that value must agree.
 
 use crate::history::{Condition, ObservedValue, ValueId};
 use fulcrum_types::Index;
@@ -14,7 +18,7 @@ pub(super) struct State {
     /// The version of the current value, if known.
     pub(super) version: Option<Index>,
     /// The greatest version known so far.
-    pub(super) floor: Index,
+    pub(super) max_version: Index,
     /// Number of ranked writes (writes with a known version) that have taken effect.
     pub(super) rank: u32,
 }
@@ -23,7 +27,12 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Action {
     /// Observes the register and changes nothing: a read, or a compare-and-set whose condition did not hold.
-    Observe { seen: Option<ObservedValue>, refused: Option<Condition> },
+    Observe {
+        /// The state of the key, if the response contained it.
+        seen: Option<ObservedValue>,
+        /// The condition that did not hold.
+        refused: Option<Condition>,
+    },
     /// Changes the register.
     Write {
         condition: Option<Condition>,
@@ -53,7 +62,7 @@ impl State {
                 if rank.is_some_and(|rank| rank != self.rank) {
                     return Transition::Illegal;
                 }
-                match self.require(condition, ranked) {
+                match self.assume(condition, ranked) {
                     Some(state) => state.write(value, version),
                     None => Transition::Illegal,
                 }
@@ -65,59 +74,62 @@ impl State {
         let known = match seen {
             None => Some(self),
             Some(ObservedValue::Absent) if self.value.is_none() => Some(self),
-            Some(ObservedValue::Present { value, version }) if self.value == Some(value) => match version {
-                Some(version) => self.settle(version, ranked),
-                None => Some(self),
-            },
+            Some(ObservedValue::Present { value, version: None }) if self.value == Some(value) => Some(self),
+            Some(ObservedValue::Present { value, version: Some(version) }) if self.value == Some(value) => {
+                self.with_version(version, ranked)
+            }
             Some(_) => None,
         };
 
         match known {
             None => Transition::Illegal,
-            Some(state) if refused.is_some_and(|c| state.surely(c)) => Transition::Illegal,
+            Some(state) if refused.is_some_and(|c| state.certainly_meets(c)) => Transition::Illegal,
             Some(state) if state == self => Transition::Silent,
             Some(state) => Transition::Moves(state),
         }
     }
 
     fn write(self, value: Option<ValueId>, version: Option<Index>) -> Transition {
-        if version.is_some_and(|v| v <= self.floor) {
+        if version.is_some_and(|v| v <= self.max_version) {
             return Transition::Illegal;
         }
         Transition::Moves(State {
             value,
             version: if value.is_some() { version } else { None },
-            floor: version.unwrap_or(self.floor),
+            max_version: version.unwrap_or(self.max_version),
             rank: if version.is_some() { self.rank + 1 } else { self.rank },
         })
     }
 
     /// Returns this state if `condition` can hold in it, otherwise `None`. If the state's version is unknown and
     /// `condition` requires a version, the returned state has that version.
-    fn require(self, condition: Option<Condition>, ranked: &[Index]) -> Option<State> {
+    fn assume(self, condition: Option<Condition>, ranked: &[Index]) -> Option<State> {
         match condition {
             None => Some(self),
             Some(Condition::Absent) => self.value.is_none().then_some(self),
             Some(Condition::Exists) => self.value.is_some().then_some(self),
             Some(Condition::ValueIs(value)) => (self.value == Some(value)).then_some(self),
-            Some(Condition::VersionIs(version)) => self.value.and_then(|_| self.settle(version, ranked)),
+            Some(Condition::VersionIs(_)) if self.value.is_none() => None,
+            Some(Condition::VersionIs(version)) => self.with_version(version, ranked),
         }
     }
 
     /// Whether `condition` certainly holds, even if the register's version is unknown.
-    fn surely(self, condition: Condition) -> bool {
+    fn certainly_meets(self, condition: Condition) -> bool {
         match condition {
             Condition::VersionIs(version) => self.value.is_some() && self.version == Some(version),
-            other => self.require(Some(other), &[]).is_some(),
+            other => self.assume(Some(other), &[]).is_some(),
         }
     }
 
     /// Returns the state with its version set to `version`. Returns `None` if this version is impossible.
-    fn settle(self, version: Index, ranked: &[Index]) -> Option<State> {
+    fn with_version(self, version: Index, ranked: &[Index]) -> Option<State> {
         if let Some(known) = self.version {
             return (known == version).then_some(self);
         }
-        let in_order = version > self.floor && ranked.get(self.rank as usize).is_none_or(|next| version < *next);
-        in_order.then_some(State { version: Some(version), floor: version, ..self })
+
+        // The version must lie between the known versions before and after it.
+        let in_order = version > self.max_version && ranked.get(self.rank as usize).is_none_or(|next| version < *next);
+        in_order.then_some(State { version: Some(version), max_version: version, ..self })
     }
 }

@@ -21,6 +21,8 @@
 //! - The search drops a configuration B if another configuration A dominates it. A dominates B if three conditions
 //!   hold. A and B have the same register state and have applied the same acknowledged writes. Every unknown-outcome
 //!   write applied in A is also applied in B. Every read applied in B is also applied in A.
+//!
+//! An `op` is an index in [`KeyHistory::ops`]. A *ranked* write is one with a known version.
 
 use super::prepare::{KeyHistory, Op};
 use super::register::{Action, State, Transition};
@@ -32,9 +34,9 @@ use std::collections::HashSet;
 pub(super) struct Configuration {
     pub(super) state: State,
     /// Open operations that have taken effect. Ranked writes are not listed here, because `state.rank` counts them.
-    done: Vec<u32>,
+    applied: Vec<u32>,
     /// Writes with an unknown outcome and an unknown version that have taken effect.
-    spent: Vec<u32>,
+    applied_optional: Vec<u32>,
 }
 
 /// The result of a search.
@@ -59,7 +61,7 @@ pub(super) struct Stuck {
 
 /// Searches for a valid order of the operations. Gives up after trying `budget` configurations (partial orderings).
 pub(super) fn search(prepared: &KeyHistory, budget: u64) -> SearchResult {
-    let mut searcher = Searcher { prepared, open: Vec::new(), hopeless: None, budget };
+    let mut searcher = Searcher { prepared, open: Vec::new(), impossible_op: None, budget };
     let mut configurations = vec![Configuration::default()];
 
     for event in events(&prepared.ops) {
@@ -72,17 +74,17 @@ pub(super) fn search(prepared: &KeyHistory, budget: u64) -> SearchResult {
         };
 
         let place = prepared.ops[op as usize].place;
-        let Some(next) = searcher.finish(op, configurations.clone()) else {
+        let Some(next) = searcher.extend_until_applied(op, configurations.clone()) else {
             return SearchResult::Exhausted { place };
         };
 
         searcher.close(op, &next);
         if next.is_empty() {
-            let culprit = searcher.hopeless.unwrap_or(op);
+            let culprit = searcher.impossible_op.unwrap_or(op);
             return SearchResult::Stuck(Stuck {
                 place: prepared.ops[culprit as usize].place,
                 before: states(configurations),
-                open: searcher.places(),
+                open: searcher.open_places(),
             });
         }
         configurations = next;
@@ -90,6 +92,8 @@ pub(super) fn search(prepared: &KeyHistory, budget: u64) -> SearchResult {
     SearchResult::Explained
 }
 
+/// The start or the end of an operation. Starts sort before ends.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Begin(u32),
     End(u32),
@@ -98,15 +102,15 @@ enum Event {
 /// Returns all starts and ends in order of time. At the same instant, starts come before ends, so such operations
 /// overlap.
 fn events(ops: &[Op]) -> impl Iterator<Item = Event> {
-    let mut times: Vec<(u64, bool, u32)> = Vec::with_capacity(ops.len() * 2);
-    for (i, op) in (0_u32..).zip(ops) {
-        times.push((op.invoked, false, i));
+    let mut events = Vec::with_capacity(ops.len() * 2);
+    for (index, op) in (0_u32..).zip(ops) {
+        events.push((op.invoked, Event::Begin(index)));
         if let Some(deadline) = op.deadline {
-            times.push((deadline, true, i));
+            events.push((deadline, Event::End(index)));
         }
     }
-    times.sort_unstable();
-    times.into_iter().map(|(_, ends, op)| if ends { Event::End(op) } else { Event::Begin(op) })
+    events.sort_unstable();
+    events.into_iter().map(|(_, event)| event)
 }
 
 fn states(configurations: Vec<Configuration>) -> Vec<State> {
@@ -120,28 +124,28 @@ struct Searcher<'a> {
     prepared: &'a KeyHistory,
     /// Operations that have started and not ended.
     open: Vec<u32>,
-    /// An open operation that became impossible in some configuration during the last call of `finish`.
-    hopeless: Option<u32>,
+    /// An open operation that became impossible in some configuration during the last call of `extend_until_applied`.
+    impossible_op: Option<u32>,
     budget: u64,
 }
 
 impl Searcher<'_> {
     /// Extends the configurations in `from` in every possible way until operation `target` has taken effect, and
     /// returns the results. Returns `None` if the search budget is used up.
-    fn finish(&mut self, target: u32, from: Vec<Configuration>) -> Option<Vec<Configuration>> {
+    fn extend_until_applied(&mut self, target: u32, from: Vec<Configuration>) -> Option<Vec<Configuration>> {
         let mut reached = Vec::new();
         let mut visited: HashSet<Configuration> = HashSet::new();
         let mut stack = from;
-        self.hopeless = None;
+        self.impossible_op = None;
 
         while let Some(mut configuration) = stack.pop() {
             self.apply_observations(&mut configuration);
-            if let Some(op) = self.hopeless_in(&configuration) {
-                self.hopeless = Some(op);
+            if let Some(op) = self.impossible_op_in(&configuration) {
+                self.impossible_op = Some(op);
                 continue;
             }
             if self.has_taken_effect(&configuration, target) {
-                configuration.done.retain(|&op| op != target);
+                configuration.applied.retain(|&op| op != target);
                 reached.push(configuration);
                 continue;
             }
@@ -159,10 +163,10 @@ impl Searcher<'_> {
     /// Removes `ended` from the open operations. Also removes each unknown-outcome write whose version is known and
     /// that has taken effect in all `configurations`.
     fn close(&mut self, ended: u32, configurations: &[Configuration]) {
-        let passed = configurations.iter().map(|c| c.state.rank).min().unwrap_or(0);
+        let lowest_rank = configurations.iter().map(|c| c.state.rank).min().unwrap_or(0);
         let ops = &self.prepared.ops;
         self.open.retain(|&op| match ops[op as usize] {
-            Op { deadline: None, action: Action::Write { rank: Some(rank), .. }, .. } => rank >= passed,
+            Op { deadline: None, action: Action::Write { rank: Some(rank), .. }, .. } => rank >= lowest_rank,
             _ => op != ended,
         });
     }
@@ -178,43 +182,46 @@ impl Searcher<'_> {
     fn has_taken_effect(&self, configuration: &Configuration, op: u32) -> bool {
         match self.op(op).action {
             Action::Write { rank: Some(rank), .. } => configuration.state.rank > rank,
-            _ => configuration.done.contains(&op) || configuration.spent.contains(&op),
+            _ => configuration.applied.contains(&op) || configuration.applied_optional.contains(&op),
         }
     }
 
+    /// Applies every open operation that is legal in this configuration and does not change its state.
     fn apply_observations(&self, configuration: &mut Configuration) {
         for &op in &self.open {
             let observes = matches!(self.op(op).action, Action::Observe { .. });
-            if !observes || configuration.done.contains(&op) {
+            if !observes || configuration.applied.contains(&op) {
                 continue;
             }
             if let Transition::Silent = self.step(configuration.state, op) {
-                insert(&mut configuration.done, op);
+                insert(&mut configuration.applied, op);
             }
         }
     }
 
     /// Returns an open operation that can no longer take effect in this configuration, because the version that it read
     /// has already been overwritten.
-    fn hopeless_in(&self, configuration: &Configuration) -> Option<u32> {
+    fn impossible_op_in(&self, configuration: &Configuration) -> Option<u32> {
         let state = configuration.state;
-        let too_late = |version| version <= state.floor && state.version != Some(version);
+        let too_late = |version| version <= state.max_version && state.version != Some(version);
         let mut open = self.open.iter().copied();
         open.find(|&op| match self.op(op).action {
             Action::Observe { seen: Some(ObservedValue::Present { version: Some(v), .. }), .. } => {
-                too_late(v) && !configuration.done.contains(&op)
+                too_late(v) && !configuration.applied.contains(&op)
             }
             _ => false,
         })
     }
 
+    /// Returns the configurations that follow if one more operation takes effect, with the optional writes that it
+    /// needs.
     fn successors(&self, configuration: &Configuration) -> Vec<Configuration> {
         let mut successors = Vec::new();
         for op in self.candidates(configuration) {
             let Transition::Moves(state) = self.step(configuration.state, op) else {
                 continue;
             };
-            let next = self.moved(configuration, op, state);
+            let next = self.with_applied(configuration, op, state);
             if self.is_optional(op) {
                 self.add_enabled_operations(configuration.state, &next, &mut successors)
             } else {
@@ -234,11 +241,11 @@ impl Searcher<'_> {
             match self.step(after.state, op) {
                 Transition::Illegal => {}
                 Transition::Moves(state) if self.is_optional(op) => {
-                    let next = self.moved(after, op, state);
+                    let next = self.with_applied(after, op, state);
                     self.add_enabled_operations(after.state, &next, successors);
                 }
-                Transition::Moves(state) => successors.push(self.moved(after, op, state)),
-                Transition::Silent => successors.push(self.moved(after, op, after.state)),
+                Transition::Moves(state) => successors.push(self.with_applied(after, op, state)),
+                Transition::Silent => successors.push(self.with_applied(after, op, after.state)),
             }
         }
     }
@@ -246,7 +253,7 @@ impl Searcher<'_> {
     /// Open operations that can take effect next.
     fn candidates<'a>(&'a self, configuration: &'a Configuration) -> impl Iterator<Item = u32> + 'a {
         self.open.iter().copied().filter(|&op| {
-            let waits_for_twin = (self.op(op).twin).is_some_and(|t| !configuration.spent.contains(&t));
+            let waits_for_twin = (self.op(op).twin).is_some_and(|t| !configuration.applied_optional.contains(&t));
             !waits_for_twin && !self.has_taken_effect(configuration, op)
         })
     }
@@ -257,43 +264,44 @@ impl Searcher<'_> {
         op.deadline.is_none() && matches!(op.action, Action::Write { rank: None, .. })
     }
 
-    fn moved(&self, from: &Configuration, op: u32, state: State) -> Configuration {
+    /// Returns a copy of `from` in which `op` has taken effect and has produced `state`.
+    fn with_applied(&self, from: &Configuration, op: u32, state: State) -> Configuration {
         let mut next = Configuration { state, ..from.clone() };
         match self.op(op) {
             Op { action: Action::Write { rank: Some(_), .. }, .. } => {}
-            Op { deadline: None, .. } => insert(&mut next.spent, op),
-            _ => insert(&mut next.done, op),
+            Op { deadline: None, .. } => insert(&mut next.applied_optional, op),
+            _ => insert(&mut next.applied, op),
         }
         next
     }
 
-    fn places(&self) -> Vec<usize> {
+    fn open_places(&self) -> Vec<usize> {
         self.open.iter().map(|&op| self.op(op).place).collect()
     }
 }
 
 fn insert(sorted: &mut Vec<u32>, op: u32) {
-    if let Err(at) = sorted.binary_search(&op) {
-        sorted.insert(at, op);
+    if let Err(index) = sorted.binary_search(&op) {
+        sorted.insert(index, op);
     }
 }
 
-/// Removes each configuration B that another configuration A dominates. A dominates B if three conditions hold. A and B
-/// have the same register state and have applied the same acknowledged writes. Every unknown-outcome write applied in A
-/// is also applied in B. Every read applied in B is also applied in A.
+/// Removes each configuration that another one dominates, as the module comment defines it.
 fn undominated(mut configurations: Vec<Configuration>, ops: &[Op]) -> Vec<Configuration> {
     if configurations.len() < 2 {
         return configurations;
     }
+
+    // In this order, a configuration precedes all those that it dominates.
     configurations.sort_unstable_by(|a, b| {
-        let order = |c: &Configuration| (c.state, c.spent.len(), usize::MAX - c.done.len());
+        let order = |c: &Configuration| (c.state, c.applied_optional.len(), usize::MAX - c.applied.len());
         order(a).cmp(&order(b)).then_with(|| a.cmp(b))
     });
 
     let mut kept: Vec<Configuration> = Vec::with_capacity(configurations.len());
     for candidate in configurations {
-        let mut alike = (kept.iter().rev()).take_while(|k| k.state == candidate.state);
-        if !alike.any(|k| dominates(k, &candidate, ops)) {
+        let mut same_state = (kept.iter().rev()).take_while(|k| k.state == candidate.state);
+        if !same_state.any(|k| dominates(k, &candidate, ops)) {
             kept.push(candidate);
         }
     }
@@ -302,10 +310,10 @@ fn undominated(mut configurations: Vec<Configuration>, ops: &[Op]) -> Vec<Config
 
 fn dominates(better: &Configuration, other: &Configuration, ops: &[Op]) -> bool {
     let observes = |op: &u32| matches!(ops[*op as usize].action, Action::Observe { .. });
-    let in_both = |op: &u32| other.done.binary_search(op).is_ok();
-    is_subset(&better.spent, &other.spent)
-        && is_subset(&other.done, &better.done)
-        && better.done.iter().all(|op| observes(op) || in_both(op))
+    let in_both = |op: &u32| other.applied.binary_search(op).is_ok();
+    is_subset(&better.applied_optional, &other.applied_optional)
+        && is_subset(&other.applied, &better.applied)
+        && better.applied.iter().all(|op| observes(op) || in_both(op))
 }
 
 fn is_subset(small: &[u32], large: &[u32]) -> bool {

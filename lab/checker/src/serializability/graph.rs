@@ -47,6 +47,16 @@ pub(super) struct Edge {
     pub(super) version: usize,
 }
 
+impl Edge {
+    pub(super) fn reversed(self) -> Edge {
+        Edge { from: self.to, to: self.from, ..self }
+    }
+
+    fn sort_key(&self) -> (usize, Kind, usize, usize, usize) {
+        (self.from, self.kind, self.to, self.key, self.version)
+    }
+}
+
 /// The dependency graph, stored as a list of edges sorted by source node. Transactions are the first nodes, numbered by
 /// their index in the history. One helper node per key follows.
 #[derive(Debug)]
@@ -61,15 +71,15 @@ impl Graph {
     pub(super) fn of(transactions: usize, orders: &[Order<'_>]) -> Self {
         let mut edges = Vec::new();
         for (key, order) in orders.iter().enumerate() {
-            let hub = transactions + key;
-            add_edges(key, hub, order, &mut edges);
+            let helper = transactions + key;
+            add_edges(key, helper, order, &mut edges);
         }
         edges.retain(|edge| edge.from != edge.to);
         Graph::from_edges(transactions, transactions + orders.len(), edges)
     }
 
     fn from_edges(transactions: usize, nodes: usize, mut edges: Vec<Edge>) -> Self {
-        edges.sort_unstable_by_key(|e| (e.from, e.kind, e.to, e.key, e.version));
+        edges.sort_unstable_by_key(Edge::sort_key);
         let mut starts = vec![0; nodes + 1];
         for edge in &edges {
             starts[edge.from + 1] += 1;
@@ -89,25 +99,23 @@ impl Graph {
         self.starts[node]..self.starts[node + 1]
     }
 
-    /// Returns the outgoing edge of a node with this kind, target, key and version.
-    pub(super) fn find(&self, from: usize, edge: (Kind, usize, usize, usize)) -> Option<Edge> {
-        let out = &self.edges[self.out(from)];
-        let found = out.binary_search_by_key(&edge, |e| (e.kind, e.to, e.key, e.version));
-        found.ok().map(|at| out[at])
+    pub(super) fn contains(&self, edge: &Edge) -> bool {
+        self.edges[self.out(edge.from)].binary_search_by_key(&edge.sort_key(), Edge::sort_key).is_ok()
     }
 
     pub(super) fn reversed(&self) -> Graph {
-        let turn = |edge: &Edge| Edge { from: edge.to, to: edge.from, ..*edge };
-        Graph::from_edges(self.transactions, self.nodes(), self.edges.iter().map(turn).collect())
+        Graph::from_edges(self.transactions, self.nodes(), self.edges.iter().copied().map(Edge::reversed).collect())
     }
 }
 
-fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
+/// Adds the dependencies that follow from one key. `helper` is the key's helper node.
+fn add_edges(key: usize, helper: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
     let last = order.elements.len();
     let mut add = |from, to, kind, version| {
         edges.push(Edge { from, to, kind, key, version });
     };
 
+    // Each writer follows the previous writer.
     for version in 1..last {
         add(order.writers[version - 1], order.writers[version], Kind::Ww, version);
     }
@@ -115,27 +123,28 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
         if let Some(&before) = order.writers.last() {
             add(before, writer, Kind::Ww, last);
         }
-        add(hub, writer, Kind::Unseen, last);
+        add(helper, writer, Kind::Unseen, last);
     }
 
+    // Each reader follows the writer of its version, and precedes the next writer.
     let unobserved: HashSet<usize> = order.unobserved.iter().map(|(writer, _)| *writer).collect();
-    let mut both = Vec::new();
+    let mut appending_readers = Vec::new();
     for &(reader, version) in &order.reads {
         if version > 0 {
             add(order.writers[version - 1], reader, Kind::Wr, version);
         }
         match order.writers.get(version) {
             Some(&next) => add(reader, next, Kind::Rw, version),
-            None if unobserved.contains(&reader) => both.push(reader),
-            None if !unobserved.is_empty() => add(reader, hub, Kind::Rw, version),
+            None if unobserved.contains(&reader) => appending_readers.push(reader),
+            None if !unobserved.is_empty() => add(reader, helper, Kind::Rw, version),
             None => {}
         }
     }
 
-    // The transactions in `both` read the longest list and also appended an element that no read has seen. Give them
-    // direct rw edges, because a path through the key's helper node would make each transaction depend on itself. Any
-    // two of these transactions already form a cycle, so edges from the first two are enough.
-    for &reader in both.iter().take(2) {
+    // These transactions read the longest list and also appended an element that no read has seen. Give them direct rw
+    // edges, because a path through the helper node would make each depend on itself. Any two of them already form a
+    // cycle, so edges from the first two are enough.
+    for &reader in appending_readers.iter().take(2) {
         for &(writer, _) in &order.unobserved {
             add(reader, writer, Kind::Rw, last);
         }
@@ -153,52 +162,55 @@ pub(super) struct Components {
 impl Components {
     /// Computes the components for edges of these kinds, by Tarjan's algorithm without recursion.
     pub(super) fn of(graph: &Graph, kinds: u8) -> Self {
-        const UNSEEN: usize = usize::MAX;
+        const UNASSIGNED: usize = usize::MAX;
         let nodes = graph.nodes();
-        let mut found = Components { by_node: vec![UNSEEN; nodes], count: 0 };
-        let mut index = vec![UNSEEN; nodes];
-        let mut low = vec![0; nodes];
+        let mut components = Components { by_node: vec![UNASSIGNED; nodes], count: 0 };
+        let mut index = vec![UNASSIGNED; nodes];
+        let mut low_link = vec![0; nodes];
         let mut stack = Vec::new();
         let mut path = Vec::new();
         let mut next = 0;
 
         for root in 0..nodes {
-            if index[root] == UNSEEN {
+            if index[root] == UNASSIGNED {
                 path.push((root, graph.out(root)));
             }
-            while let Some((node, rest)) = path.last_mut() {
+            while let Some((node, remaining_edges)) = path.last_mut() {
                 let node = *node;
-                if index[node] == UNSEEN {
+                if index[node] == UNASSIGNED {
                     index[node] = next;
-                    low[node] = next;
+                    low_link[node] = next;
                     next += 1;
                     stack.push(node);
                 }
 
-                let edge = rest.find(|&e| graph.edges[e].kind.is_in(kinds));
+                // Follow the next edge of the node.
+                let edge = remaining_edges.find(|&e| graph.edges[e].kind.is_in(kinds));
                 if let Some(to) = edge.map(|e| graph.edges[e].to) {
-                    if index[to] == UNSEEN {
+                    if index[to] == UNASSIGNED {
                         path.push((to, graph.out(to)));
-                    } else if found.by_node[to] == UNSEEN {
+                    } else if components.by_node[to] == UNASSIGNED {
                         // The node has no component yet, so it is still on the stack.
-                        low[node] = low[node].min(index[to]);
+                        low_link[node] = low_link[node].min(index[to]);
                     }
                     continue;
                 }
 
+                // The node has no more edges. Return to its parent.
                 path.pop();
                 if let Some((parent, _)) = path.last() {
-                    low[*parent] = low[*parent].min(low[node]);
+                    low_link[*parent] = low_link[*parent].min(low_link[node]);
                 }
-                if low[node] == index[node] {
-                    found.close(node, &mut stack);
+                if low_link[node] == index[node] {
+                    components.pop_component(node, &mut stack);
                 }
             }
         }
-        found
+        components
     }
 
-    fn close(&mut self, root: usize, stack: &mut Vec<usize>) {
+    /// Makes `root` and the nodes above it on the stack a new component.
+    fn pop_component(&mut self, root: usize, stack: &mut Vec<usize>) {
         while let Some(member) = stack.pop() {
             self.by_node[member] = self.count;
             if member == root {
@@ -206,6 +218,11 @@ impl Components {
             }
         }
         self.count += 1;
+    }
+
+    /// Whether both ends of the edge are in the same component.
+    pub(super) fn is_internal(&self, edge: &Edge) -> bool {
+        self.by_node[edge.from] == self.by_node[edge.to]
     }
 
     /// The nodes of each component, by component number.

@@ -3,6 +3,9 @@
 //!
 //! This module also finds errors in the lists themselves. It removes impossible elements from a list, so that the rest
 //! of the history can still be checked.
+//!
+//! For example, the reads `[1]` and `[1, 3, 2]` give the order 1, 3, 2. A further read `[1, 2]` is an anomaly. Readers
+//! and writers are transactions, named by their index in the history.
 
 use super::anomaly::Anomaly;
 use super::findings::Findings;
@@ -49,26 +52,32 @@ pub(super) fn orders<'a>(views: &'a Views<'a>, findings: &mut Findings) -> Vec<O
         }
     }
 
-    let judge = |(key, uses): (usize, &Uses<'a>)| {
-        if views.ambiguous.contains(&key) { Order::default() } else { KeyJudge { key, views, findings }.order(uses) }
-    };
-    uses.iter().enumerate().map(judge).collect()
+    let mut orders = Vec::with_capacity(uses.len());
+    for (key, uses) in uses.iter().enumerate() {
+        if views.ambiguous.contains(&key) {
+            orders.push(Order::default());
+        } else {
+            orders.push(KeyChecker { key, views, findings }.order(uses));
+        }
+    }
+    orders
 }
 
-struct KeyJudge<'a, 'f> {
+/// Derives the order of one key, and adds the anomalies of its lists to `findings`.
+struct KeyChecker<'a, 'f> {
     key: usize,
     views: &'a Views<'a>,
     findings: &'f mut Findings,
 }
 
-impl<'a> KeyJudge<'a, '_> {
+impl<'a> KeyChecker<'a, '_> {
     fn order(&mut self, uses: &Uses<'a>) -> Order<'a> {
-        let lists = self.clean(&uses.reads);
+        let lists = self.valid_lists(&uses.reads);
         // Use the first of the longest lists, so that explanations name the earliest reader.
         let longest = lists.iter().rev().max_by_key(|(_, list)| list.len());
-        let Some((witness, elements)) = longest.cloned() else {
+        let Some((longest_reader, elements)) = longest.cloned() else {
             return Order {
-                unobserved: uses.appends.iter().map(|(writer, own)| (*writer, own[0])).collect(),
+                unobserved: uses.appends.iter().map(|(writer, appended)| (*writer, appended[0])).collect(),
                 ..Order::default()
             };
         };
@@ -76,33 +85,33 @@ impl<'a> KeyJudge<'a, '_> {
         let mut reads = Vec::with_capacity(lists.len());
         for (reader, list) in &lists {
             if elements.starts_with(list) {
-                reads.push((*reader, list.len()))
+                reads.push((*reader, list.len()));
             } else {
-                self.incompatible((witness, &elements), (*reader, list))
+                self.report_incompatible(longest_reader, &elements, *reader, list);
             }
         }
 
         let writers: Vec<usize> = elements.iter().map(|e| self.views.writers[&(self.key, *e)]).collect();
-        self.intermediate_reads(uses, &elements, &writers, &reads);
-        let unobserved = self.judge_appends(uses, &elements);
+        self.report_intermediate_reads(uses, &elements, &writers, &reads);
+        let unobserved = self.check_appends(uses, &elements);
         Order { elements, writers, reads, unobserved }
     }
 
     /// Returns the lists that were read, and removes impossible elements from them. An element is impossible if it was
     /// never appended, appears twice or belongs to a failed transaction. If the longest list has no impossible element,
     /// its prefixes need no check.
-    fn clean(&mut self, reads: &[(usize, &'a [Element])]) -> Vec<(usize, Cow<'a, [Element]>)> {
+    fn valid_lists(&mut self, reads: &[(usize, &'a [Element])]) -> Vec<(usize, Cow<'a, [Element]>)> {
         let mut reported = HashSet::new();
-        let mut clean: &[Element] = &[];
+        let mut known_valid: &[Element] = &[];
         let longest = reads.iter().rev().max_by_key(|(_, list)| list.len());
         if let Some(&(reader, list)) = longest
             && self.without_impossible(reader, list, &mut reported).len() == list.len()
         {
-            clean = list;
+            known_valid = list;
         }
 
         let lists = reads.iter().map(|&(reader, list)| {
-            if clean.starts_with(list) {
+            if known_valid.starts_with(list) {
                 (reader, Cow::Borrowed(list))
             } else {
                 (reader, self.without_impossible(reader, list, &mut reported))
@@ -111,6 +120,7 @@ impl<'a> KeyJudge<'a, '_> {
         lists.collect()
     }
 
+    /// Removes the impossible elements from a list. Reports each of them, unless it is already in `reported`.
     fn without_impossible(
         &mut self,
         reader: usize,
@@ -130,7 +140,7 @@ impl<'a> KeyJudge<'a, '_> {
             match wrong {
                 None => possible.push(element),
                 Some((anomaly, writer)) if reported.insert(element) => {
-                    self.impossible(anomaly, element, reader, writer)
+                    self.report_impossible(anomaly, element, reader, writer)
                 }
                 Some(_) => {}
             }
@@ -139,7 +149,7 @@ impl<'a> KeyJudge<'a, '_> {
         if possible.len() == list.len() { Cow::Borrowed(list) } else { Cow::Owned(possible) }
     }
 
-    fn impossible(&mut self, anomaly: Anomaly, element: Element, reader: usize, writer: Option<usize>) {
+    fn report_impossible(&mut self, anomaly: Anomaly, element: Element, reader: usize, writer: Option<usize>) {
         let why = match (anomaly, writer) {
             (Anomaly::AbortedRead, Some(writer)) => {
                 format!("#{reader} read {element}, appended by the failed transaction #{writer}")
@@ -152,35 +162,33 @@ impl<'a> KeyJudge<'a, '_> {
         self.report(anomaly, [reader].into_iter().chain(writer).collect(), why);
     }
 
-    fn incompatible(&mut self, longest: (usize, &[Element]), other: (usize, &[Element])) {
-        let same = longest.1.iter().zip(other.1).take_while(|(a, b)| a == b).count();
+    fn report_incompatible(&mut self, longest_reader: usize, longest: &[Element], reader: usize, list: &[Element]) {
+        let same = longest.iter().zip(list).take_while(|(a, b)| a == b).count();
         let why = format!(
-            "the lists differ after {same} equal elements: #{} read {}, but #{} read {}",
-            other.0,
-            List(&other.1[same..]),
-            longest.0,
-            List(&longest.1[same..]),
+            "the lists differ after {same} equal elements: #{reader} read {}, but #{longest_reader} read {}",
+            List(&list[same..]),
+            List(&longest[same..]),
         );
-        self.report(Anomaly::IncompatibleOrders, vec![other.0, longest.0], why);
+        self.report(Anomaly::IncompatibleOrders, vec![reader, longest_reader], why);
     }
 
     /// Reports intermediate reads. A read is intermediate if its list ends with an element that was not the writer's
     /// last append to this key.
-    fn intermediate_reads(
+    fn report_intermediate_reads(
         &mut self,
         uses: &Uses<'a>,
         elements: &[Element],
         writers: &[usize],
         reads: &[(usize, usize)],
     ) {
-        let not_last = uses.appends.iter().flat_map(|(_, own)| &own[..own.len() - 1]);
+        let not_last = uses.appends.iter().flat_map(|(_, appended)| &appended[..appended.len() - 1]);
         let not_last: HashSet<Element> = not_last.copied().collect();
         if not_last.is_empty() {
             return;
         }
 
         for &(reader, version) in reads {
-            let Some(last) = version.checked_sub(1).map(|at| elements[at]) else {
+            let Some(last) = version.checked_sub(1).map(|index| elements[index]) else {
                 continue;
             };
             if not_last.contains(&last) {
@@ -193,14 +201,14 @@ impl<'a> KeyJudge<'a, '_> {
 
     /// Returns the appends that no read has seen. Also checks that the appends of each transaction appear in the list
     /// in order and without gaps.
-    fn judge_appends(&mut self, uses: &Uses<'a>, elements: &[Element]) -> Vec<(usize, Element)> {
-        let at: HashMap<Element, usize> = elements.iter().enumerate().map(|(at, e)| (*e, at)).collect();
+    fn check_appends(&mut self, uses: &Uses<'a>, elements: &[Element]) -> Vec<(usize, Element)> {
+        let positions: HashMap<Element, usize> = elements.iter().enumerate().map(|(index, e)| (*e, index)).collect();
         let mut unobserved = Vec::new();
-        for &(writer, own) in &uses.appends {
+        for &(writer, appended) in &uses.appends {
             let mut missing = None;
             let mut newest: Option<(usize, Element)> = None;
-            for &element in own {
-                let Some(&place) = at.get(&element) else {
+            for &element in appended {
+                let Some(&place) = positions.get(&element) else {
                     missing.get_or_insert(element);
                     continue;
                 };

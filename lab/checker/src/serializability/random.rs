@@ -60,6 +60,7 @@ impl Workload {
                 Isolation::Unisolated => instants.extend(steps.iter().map(|_| (begin + self.rng.u64(..25), n, place))),
                 _ => instants.push((effect, n, place)),
             }
+
             let outcome = match self.rng.u64(..10) {
                 0 => TransactionOutcome::Failed,
                 _ if self.rng.u64(..self.unknown) == 0 => TransactionOutcome::Unknown,
@@ -72,6 +73,8 @@ impl Workload {
                 || self.store == Isolation::Careless && self.rng.u64(..8) == 0;
             planned.push((transaction, steps.into_iter(), happens, effect));
         }
+
+        // Execute the planned steps in the order of their instants.
         instants.sort_unstable();
         let mut states: Vec<(u64, Lists)> = vec![(0, Lists::new())];
         let mut element = 0;
@@ -95,6 +98,7 @@ impl Workload {
                     state.entry(key).or_default().push(element);
                 }
             }
+
             if states.len() < 2_000 {
                 states.push((now, state))
             } else {
@@ -175,6 +179,7 @@ fn the_checker_agrees_with_the_definition() {
         if store == Isolation::Serial || rng.u64(..2) == 0 {
             mutate(&mut transactions, &mut rng);
         }
+
         let expected = brute_force::is_strictly_serializable(&transactions);
         let history: TransactionHistory = transactions.into_iter().collect();
         let report = check(&history);
@@ -186,6 +191,7 @@ fn the_checker_agrees_with_the_definition() {
             *found.entry(violation.property).or_default() += 1;
         }
     }
+
     assert!((8_000..25_000).contains(&wrong), "{wrong} histories were incorrect");
     for anomaly in Anomaly::ALL {
         assert!(found.contains_key(anomaly.name()), "no {} in {found:?}", anomaly.name());
@@ -243,7 +249,7 @@ fn reported_cycles_exist_and_are_of_the_simplest_kind() {
         let dependencies = found.cycles.iter().filter(|c| c.anomaly != Anomaly::RealTime);
         let simplest = dependencies.map(|c| rank(c.anomaly)).min();
         let all = all_cycles(&graph);
-        let expected = all.iter().map(|edges| rank(cycles::name(edges))).min();
+        let expected = all.iter().map(|edges| rank(cycles::classify(edges))).min();
         assert_eq!(simplest, expected, "seed {seed} ({store:?}): {:?}", found.cycles);
         ranks.extend(simplest);
     }
@@ -254,7 +260,8 @@ fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
     for pair in cycle.edges.windows(2) {
         assert_eq!(pair[0].to, pair[1].from, "{cycle:?}");
     }
-    let (first, last) = (cycle.edges[0], cycle.edges[cycle.edges.len() - 1]);
+    let first = cycle.edges[0];
+    let last = cycle.edges[cycle.edges.len() - 1];
     match cycle.anomaly {
         Anomaly::RealTime => assert!(transactions[last.to].precedes(&transactions[first.from]), "{cycle:?}"),
         _ => assert_eq!(last.to, first.from, "{cycle:?}"),
@@ -287,6 +294,7 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
         };
         let happens =
             outcome == TransactionOutcome::Committed || outcome == TransactionOutcome::Unknown && rng.u64(..2) == 0;
+
         let mut steps = Vec::new();
         for _ in 0..1 + rng.u64(..4) {
             let number = n / list * 10 + rng.u64(..10);
@@ -303,6 +311,7 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
                 }
             }
         }
+
         let end = effect + 1 + rng.u64(..open * 100);
         transactions.push(Transaction {
             client: ClientId(n % 64),

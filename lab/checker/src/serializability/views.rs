@@ -3,6 +3,9 @@
 //!
 //! Within a transaction, a read also sees the transaction's own appends. Removing these appends gives the *external*
 //! read: the list as it was before the transaction. A serial order must explain external reads and appends.
+//!
+//! For example, a transaction appends 3 and then reads `[1, 2, 3]`. Its external read is `[1, 2]`. A `place` is the
+//! index of a transaction in the history.
 
 use super::anomaly::Anomaly;
 use super::findings::Findings;
@@ -24,6 +27,7 @@ pub(super) struct Touch<'a> {
 /// The history, indexed by transaction and by key.
 #[derive(Debug)]
 pub(super) struct Views<'a> {
+    /// All keys. The index in this list is the number of a key.
     pub(super) keys: Vec<&'a TransactionKey>,
     /// For each transaction, the keys that it used.
     pub(super) touches: Vec<Vec<Touch<'a>>>,
@@ -55,36 +59,41 @@ impl<'a> Views<'a> {
                 number
             });
 
-            for touch in &touches {
-                for &element in &touch.appended {
-                    let Some(other) = views.writers.insert((touch.key, element), place) else {
-                        continue;
-                    };
-                    if views.ambiguous.insert(touch.key) {
-                        let key = views.keys[touch.key];
-                        let why = format!("key {key}: both #{other} and #{place} appended {element}");
-                        findings.undecided.push(why);
-                    }
-                }
-            }
+            views.record_writer(place, &touches, findings);
             views.touches.push(touches);
         }
 
-        views.settle_unknown(transactions);
+        views.find_committed(transactions);
         views.check_internal_consistency(findings);
         views
     }
 
+    /// Records a transaction as the writer of its elements. An element with two writers makes its key ambiguous.
+    fn record_writer(&mut self, place: usize, touches: &[Touch<'a>], findings: &mut Findings) {
+        for touch in touches {
+            for &element in &touch.appended {
+                let Some(other) = self.writers.insert((touch.key, element), place) else {
+                    continue;
+                };
+                let is_first_duplicate = self.ambiguous.insert(touch.key);
+                if is_first_duplicate {
+                    let key = self.keys[touch.key];
+                    findings.undecided.push(format!("key {key}: both #{other} and #{place} appended {element}"));
+                }
+            }
+        }
+    }
+
     /// Marks each unknown-outcome transaction as committed if a committed transaction has read one of its appends.
-    fn settle_unknown(&mut self, transactions: &[Transaction]) {
+    fn find_committed(&mut self, transactions: &[Transaction]) {
         let acknowledged = |t: &Transaction| t.outcome == TransactionOutcome::Committed;
         self.committed = transactions.iter().map(acknowledged).collect();
-        let mut open: Vec<usize> = (0..transactions.len()).filter(|&t| self.committed[t]).collect();
+        let mut unprocessed: Vec<usize> = (0..transactions.len()).filter(|&t| self.committed[t]).collect();
 
         // For each key, the longest list that the loop has processed so far. The loop skips lists that are a prefix of
         // this list, as most are.
         let mut longest_processed: Vec<&[Element]> = vec![&[]; self.keys.len()];
-        while let Some(reader) = open.pop() {
+        while let Some(reader) = unprocessed.pop() {
             for touch in &self.touches[reader] {
                 let list = touch.read.unwrap_or(&[]);
                 let known = &mut longest_processed[touch.key];
@@ -99,7 +108,7 @@ impl<'a> Views<'a> {
                     };
                     if !self.committed[writer] && transactions[writer].outcome == TransactionOutcome::Unknown {
                         self.committed[writer] = true;
-                        open.push(writer);
+                        unprocessed.push(writer);
                     }
                 }
 
@@ -131,38 +140,40 @@ impl<'a> Views<'a> {
     }
 }
 
+/// Groups the steps of a transaction by key. `number` returns the number of a key.
 fn touches<'a>(steps: &'a [Step], mut number: impl FnMut(&'a TransactionKey) -> usize) -> Vec<Touch<'a>> {
     let mut touches: Vec<Touch<'a>> = Vec::new();
     for step in steps {
         let key = number(step.key());
-        let at = touches.iter().position(|t| t.key == key).unwrap_or(touches.len());
-        if at == touches.len() {
+        let index = touches.iter().position(|t| t.key == key).unwrap_or(touches.len());
+        if index == touches.len() {
             touches.push(Touch { key, appended: Vec::new(), read: None, inconsistency: None });
         }
-        let touch = &mut touches[at];
+        let touch = &mut touches[index];
         match step {
             Step::Append { element, .. } => touch.appended.push(*element),
-            Step::Read { seen, .. } => touch.see(seen),
+            Step::Read { seen, .. } => touch.record_read(seen),
         }
     }
     touches
 }
 
 impl<'a> Touch<'a> {
-    fn see(&mut self, seen: &'a [Element]) {
+    /// Derives the external read from a list that the transaction saw. All its reads of the key must agree on it.
+    fn record_read(&mut self, seen: &'a [Element]) {
         let own = List(&self.appended);
-        let Some(outside) = seen.strip_suffix(self.appended.as_slice()) else {
+        let Some(external) = seen.strip_suffix(self.appended.as_slice()) else {
             let why = format!("read {}, which does not end with its own appends {own}", List(seen));
             self.inconsistency.get_or_insert(why);
             return;
         };
 
         match self.read {
-            Some(before) if before != outside => {
-                let why = format!("read {} and later {}", List(before), List(outside));
+            Some(before) if before != external => {
+                let why = format!("read {} and later {}", List(before), List(external));
                 self.inconsistency.get_or_insert(why);
             }
-            _ => self.read = Some(outside),
+            _ => self.read = Some(external),
         }
     }
 }

@@ -1,12 +1,16 @@
 //! Makes the cut with which a backup begins.
 //!
-//! The router selects the groups, pauses them as the core decides, and then checks that their snapshots hold every slot
-//! exactly once. If a slot move has interfered, it releases the cut and makes another one.
+//! The router selects the groups, pauses them as [`CutAttempt`] decides, and then checks that their snapshots hold
+//! every slot exactly once. If a slot move has interfered, it releases the cut and makes another one.
+//!
+//! A *cut* is a moment at which all groups are paused, with a snapshot of each group. The *saved* groups are those
+//! whose keys the client has asked for. Other groups take part only because they may store the decisions of
+//! transactions.
 
 use super::reader::slots_at;
 use super::{
-    BackupService, READ_TIMEOUT, STEP_TIMEOUT, ask, describe_group, groups_of, no_backup_error, requested_names,
-    send_all, to_status,
+    BackupService, READ_TIMEOUT, STEP_TIMEOUT, ask_group, describe_group, no_backup_error, ordered_groups_of,
+    requested_names, send_without_waiting, to_status,
 };
 use crate::admin::invalid;
 use fulcrum_api::wire::backup::points_to_wire;
@@ -34,16 +38,17 @@ const RECUT_PAUSE: Duration = Duration::from_millis(10);
 
 impl BackupService {
     /// Serves `Backup.Begin`.
-    pub(super) async fn cut(&self, request: v1::BeginCutRequest) -> Result<Response<v1::Cut>, Status> {
+    pub(super) async fn begin_cut(&self, request: v1::BeginCutRequest) -> Result<Response<v1::Cut>, Status> {
         let (sender, result) = oneshot::channel();
         let service = self.clone();
 
         // Finish the cut even if the client disconnects, so that groups are not paused longer than necessary.
         tokio::spawn(async move {
             let result = service.cut_between_moves(request, || sender.is_closed()).await;
+            // A failed send returns the result, which the client will never see.
             if let Err(Ok((cut, _))) = sender.send(result) {
                 tracing::info!(cut = %cut.id, "backup client disconnected; releasing the cut");
-                service.end_cut(&cut);
+                service.release_cut(&cut);
             }
         });
 
@@ -91,22 +96,30 @@ impl BackupService {
         self.table.catch_up(map.version(), until).await.map_err(to_status)?;
 
         let wanted = requested_names(&map, named)?;
-        let saved = groups_of(&map, &wanted);
+        let saved = ordered_groups_of(&map, &wanted);
         if wanted.is_empty() {
             return Err(invalid("there is no keyspace to back up; see `fulcrum keyspace list`"));
         }
 
-        let participants = self.participants(&map, id, &saved).await?;
+        let participants = self.probe_participants(&map, id, &saved).await?;
         let cut = match make_cut(&self.groups, id, participants).await {
-            Err(CutError::Rejected { at, .. }) if self.table.view().map.is_removed(at.group) => return Ok(None),
+            Err(CutError::Rejected { at: participant, .. }) if self.table.view().map.is_removed(participant.group) => {
+                return Ok(None);
+            }
             result => result.map_err(cut_error_to_status)?,
         };
 
         // The groups now pin snapshots, which must be released if the cut is useless.
-        let keyspaces = self.saved_keyspaces(&cut, &map, named).await;
-        let Ok(Some(keyspaces)) = keyspaces else {
-            self.end_cut(&cut);
-            return keyspaces.map(|_| None);
+        let keyspaces = match self.saved_keyspaces(&cut, &map, named).await {
+            Ok(Some(keyspaces)) => keyspaces,
+            Ok(None) => {
+                self.release_cut(&cut);
+                return Ok(None);
+            }
+            Err(error) => {
+                self.release_cut(&cut);
+                return Err(error);
+            }
         };
 
         let wire = v1::Cut {
@@ -125,36 +138,37 @@ impl BackupService {
     /// A home group without a primary cannot commit anything, so the cut omits it. The omission makes the backup fail
     /// only if a group in `saved` has an unresolved transaction whose decision that home group stores. This function
     /// probes the groups before any is paused, so an unresponsive group does not delay transactions.
-    async fn participants(
+    async fn probe_participants(
         &self,
         map: &ClusterMap,
         id: CutId,
         saved: &BTreeSet<Participant>,
     ) -> Result<BTreeSet<Participant>, Status> {
         let homes = possible_homes(map, saved);
-        let asked = saved.union(&homes).map(|at| async {
+        let probes = saved.union(&homes).map(|participant| async {
+            // No group knows this cut yet, so `Keep` only shows that the group responds.
             let keep = CutOperation::Step(CutStep::Keep { id });
-            (*at, ask(&*self.groups, *at, keep, STEP_TIMEOUT).await)
+            (*participant, ask_group(&*self.groups, *participant, keep, STEP_TIMEOUT).await)
         });
 
         let mut participants = BTreeSet::new();
-        for (at, answer) in join_all(asked).await {
+        for (participant, answer) in join_all(probes).await {
             match answer {
                 Ok(_) => {
-                    participants.insert(at);
+                    participants.insert(participant);
                 }
-                Err(error) if saved.contains(&at) && owns_slots(map, at) => {
+                Err(error) if saved.contains(&participant) && owns_slots(map, participant) => {
                     let reason = format!(
                         "{} has no primary that responds ({}); no backup was made; try again, or back up other keyspaces \
                          with --keyspace",
-                        describe_group(map, at),
+                        describe_group(map, participant),
                         error.why()
                     );
                     return Err(to_status(RequestError::Unreachable { reason }));
                 }
                 Err(error) => {
                     tracing::warn!(
-                        cut = %id, group = %at.group, %error,
+                        cut = %id, group = %participant.group, %error,
                         "a group without backed-up keys is not responding; the backup continues without it"
                     );
                 }
@@ -184,15 +198,16 @@ impl BackupService {
         let mut keyspaces = Vec::new();
         for (old, new) in old.into_iter().zip(new) {
             if !old.options.mode.is_ordered() {
-                keyspaces.push(map::keyspace_to_wire(old, before.participants_of(old.id).map(|at| at.group)));
+                let groups = before.participants_of(old.id).map(|participant| participant.group);
+                keyspaces.push(map::keyspace_to_wire(old, groups));
                 continue;
             }
 
             // A group outside the cut was not paused. If it adopted slots meanwhile, it may have committed transactions
             // that the snapshots hold only in part, although the source's snapshot still holds those slots.
-            let may_have_adopted = |at: Participant| {
-                let has_moved = old.scaling.last_move(at.group) != new.scaling.last_move(at.group);
-                !cut.points.contains_key(&at) && (has_moved || owns_slots(&after, at))
+            let may_have_adopted = |participant: Participant| {
+                let has_moved = old.scaling.last_move(participant.group) != new.scaling.last_move(participant.group);
+                !cut.points.contains_key(&participant) && (has_moved || owns_slots(&after, participant))
             };
             if after.participants_of(new.id).any(may_have_adopted) {
                 return Ok(None);
@@ -209,10 +224,11 @@ impl BackupService {
     async fn owners_at_cut(&self, cut: &Cut, old: &Keyspace, new: &Keyspace) -> Result<Option<Vec<GroupId>>, Status> {
         // Without a move, the map already says which slots each snapshot holds.
         let has_no_move = old.scaling.current.is_none() && new.scaling.current.is_none() && old.slots == new.slots;
-        let points = cut.points.iter().filter(|(at, _)| at.keyspace == old.id);
-        let snapshots = points.map(|(at, point)| async move {
-            let reported = if has_no_move { None } else { slots_at(&*self.groups, cut.id, *at, *point).await? };
-            Ok::<_, RequestError>((at.group, reported.unwrap_or_else(|| old.slots.set_of(at.group))))
+        let points = cut.points.iter().filter(|(participant, _)| participant.keyspace == old.id);
+        let snapshots = points.map(|(participant, point)| async move {
+            let reported =
+                if has_no_move { None } else { slots_at(&*self.groups, cut.id, *participant, *point).await? };
+            Ok::<_, RequestError>((participant.group, reported.unwrap_or_else(|| old.slots.set_of(participant.group))))
         });
         let snapshots = try_join_all(snapshots).await.map_err(|error| no_backup_error(&error.why()))?;
 
@@ -230,20 +246,20 @@ async fn make_cut(
     id: CutId,
     participants: BTreeSet<Participant>,
 ) -> Result<Cut, CutError> {
-    let (mut cutting, requests) = CutAttempt::new(id, PAUSE_MAX, participants);
+    let (mut attempt, requests) = CutAttempt::new(id, PAUSE_MAX, participants);
     let mut in_flight = FuturesUnordered::new();
-    let begin = |(at, cut): (Participant, CutOperation)| async move {
-        let answer = ask(&**groups, at, cut, STEP_TIMEOUT).await;
-        (at, answer)
+    let send = |(participant, operation): (Participant, CutOperation)| async move {
+        let answer = ask_group(&**groups, participant, operation, STEP_TIMEOUT).await;
+        (participant, answer)
     };
-    in_flight.extend(requests.into_iter().map(begin));
+    in_flight.extend(requests.into_iter().map(send));
 
-    while let Some((at, answer)) = in_flight.next().await {
-        let progress = cutting.answered(at, answer);
+    while let Some((participant, answer)) = in_flight.next().await {
+        let progress = attempt.answered(participant, answer);
         match progress.ended {
-            None => in_flight.extend(progress.requests.into_iter().map(begin)),
+            None => in_flight.extend(progress.requests.into_iter().map(send)),
             Some(ended) => {
-                send_all(groups, progress.requests);
+                send_without_waiting(groups, progress.requests);
                 return ended;
             }
         }
@@ -263,9 +279,9 @@ fn cut_error_to_status(why: CutError) -> Status {
 }
 
 /// Returns whether a group owns slots. A group that a scale has just added or emptied owns none.
-fn owns_slots(map: &ClusterMap, at: Participant) -> bool {
-    let keyspace = map.keyspace(at.keyspace);
-    keyspace.is_some_and(|keyspace| !keyspace.slots.set_of(at.group).is_empty())
+fn owns_slots(map: &ClusterMap, participant: Participant) -> bool {
+    let keyspace = map.keyspace(participant.keyspace);
+    keyspace.is_some_and(|keyspace| !keyspace.slots.set_of(participant.group).is_empty())
 }
 
 /// Returns the groups outside `saved` that may be the home group of a transaction with a participant in `saved`.
@@ -277,8 +293,9 @@ fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<P
     }
 
     // Dropping a keyspace pauses its groups forever, so they cannot take part in a cut.
-    let is_dropping = |at: &Participant| map.keyspace(at.keyspace).is_some_and(|keyspace| keyspace.dropping);
-    let homes = transactional.difference(saved).filter(|at| !is_dropping(at));
+    let is_dropping =
+        |participant: &Participant| map.keyspace(participant.keyspace).is_some_and(|keyspace| keyspace.dropping);
+    let homes = transactional.difference(saved).filter(|participant| !is_dropping(participant));
     homes.copied().collect()
 }
 

@@ -55,7 +55,7 @@ impl BackupService {
     }
 
     /// Records that a backup which began `age_ms` ago has been verified.
-    pub(super) async fn record(&self, age_ms: u64) -> Result<v1::RecordVerifiedResponse, Status> {
+    pub(super) async fn record_verified_backup(&self, age_ms: u64) -> Result<v1::RecordVerifiedResponse, Status> {
         let begun_at_ms = self.clock.now().wall_ms.saturating_sub(age_ms);
         self.store.record_verified_backup(begun_at_ms).await.map_err(store_error)?;
         Ok(v1::RecordVerifiedResponse {})
@@ -65,6 +65,7 @@ impl BackupService {
 /// Keeps the metric of the last verified backup current, forever.
 pub(crate) async fn follow_verified(store: ClusterStore, metrics: Arc<Metrics>) {
     loop {
+        // After an error, the metric keeps its last value.
         if let Ok(Some(wall_ms)) = store.known_verified_backup().await {
             metrics.last_verified_backup_timestamp_seconds.set(gauge(wall_ms / 1_000));
         }

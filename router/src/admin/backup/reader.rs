@@ -1,11 +1,22 @@
 //! Reads the pinned snapshots of a cut.
+//!
+//! A *cut* is the moment at which a backup has paused all groups. Each replica *pins* (keeps) a snapshot of its state
+//! at that moment. Besides keys and values, a snapshot has *intents*: the writes of prepared transactions. Only the
+//! snapshot of a transaction's home group tells whether it had committed. Each page therefore takes three steps:
+//!
+//! 1. Read the next rows and intents from the group's snapshot.
+//! 2. Ask the snapshots of the home groups for their *verdicts* on those intents.
+//! 3. Apply the committed intents to the rows, and drop the others.
 
-use super::{CutPageSender, READ_TIMEOUT, ask, describe_group, to_status};
+use super::{CutPageSender, READ_TIMEOUT, ask_group, describe_group, to_status};
+use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_two_phase::cut::{SettleError, Verdicts};
-use fulcrum_types::{Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, Participant, RequestError, SlotSet};
+use fulcrum_types::{
+    Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, Participant, RequestError, SlotSet, VersionedValue,
+};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,24 +24,29 @@ use std::time::Duration;
 const PAGE_BYTES: u32 = 256 * 1024;
 /// Number of attempts to find a replica with the pinned snapshot. Retries are needed because a replica lacks the
 /// snapshot until it has applied the pause entry.
-const ROUNDS: u32 = 4;
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+const ATTEMPTS_MAX: u32 = 4;
+/// Pause after the first attempt. The pause after attempt `n` is `n` times as long.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A key that sorts after nearly all real keys.
+const HIGH_KEY: &[u8] = &[u8::MAX; 8];
 
 /// Reads one group's state at the cut.
 pub(super) struct CutReader {
     pub(super) groups: Arc<dyn GroupClient>,
+    /// Provides the names of keyspaces for error messages.
     pub(super) table: Arc<RoutingTable>,
     pub(super) cut: Cut,
-    pub(super) at: Participant,
-    /// The position of the cut in the log of the group `at`.
+    /// The group to read.
+    pub(super) participant: Participant,
+    /// The position of the cut in the log of that group.
     pub(super) point: CutPoint,
 }
 
 impl CutReader {
     /// Sends the pages from the key `start` on, until the last page, an error, or the client's disconnect.
-    pub(super) async fn run(self, mut start: bytes::Bytes, pages: CutPageSender) {
+    pub(super) async fn run(self, mut start: Bytes, pages: CutPageSender) {
         loop {
-            let page = self.page(start).await.map_err(to_status);
+            let page = self.read_page(start).await.map_err(to_status);
             let next = page.as_ref().ok().and_then(|page| page.next.clone());
             if pages.send(page).await.is_err() {
                 return;
@@ -42,29 +58,30 @@ impl CutReader {
         }
     }
 
-    async fn page(&self, start: bytes::Bytes) -> Result<v1::CutPage, RequestError> {
+    /// Reads the page that begins at the key `start`.
+    async fn read_page(&self, start: Bytes) -> Result<v1::CutPage, RequestError> {
         let read = CutOperation::Read { id: self.cut.id, at: self.point.position, start, max_bytes: PAGE_BYTES };
-        let mut page = match ask_snapshot(&*self.groups, self.at, read).await? {
+        let mut page = match ask_snapshot(&*self.groups, self.participant, read).await? {
             CutAnswer::Page(page) => page,
             _ => return Err(unexpected_answer()),
         };
 
         let next = page.next.take();
-        let rows = self
-            .settle(page)
-            .await?
-            .into_iter()
-            .map(|(key, value)| v1::cut_page::Row { key, value: Some(value.into()) });
+        let rows = self.resolve_intents(page).await?;
+        let rows = rows.into_iter().map(|(key, value)| v1::cut_page::Row { key, value: Some(value.into()) });
         Ok(v1::CutPage { rows: rows.collect(), next })
     }
 
     /// Replaces intents by their values if their transactions were committed before the cut. Drops all other intents.
-    async fn settle(&self, page: CutPage) -> Result<Vec<(bytes::Bytes, fulcrum_types::VersionedValue)>, RequestError> {
+    async fn resolve_intents(&self, page: CutPage) -> Result<Vec<(Bytes, VersionedValue)>, RequestError> {
         let mut verdicts = Verdicts::default();
-        let missing = verdicts.missing(&self.cut, &page, MAX_TRANSACTION_KEYS);
+        let look_ups = verdicts
+            .missing(&self.cut, &page, MAX_TRANSACTION_KEYS)
+            .map_err(|why| self.report_unknown_outcome(&why))?;
 
         // Ask the snapshot of each home group for its decisions.
-        for (home, look_up) in missing.map_err(|why| self.unsettled_error(&why))? {
+        for (home, look_up) in look_ups {
+            // `Verdicts::missing` returns only lookups.
             let CutOperation::LookUp { transactions, .. } = &look_up else {
                 continue;
             };
@@ -75,15 +92,19 @@ impl CutReader {
             }
         }
 
-        verdicts.settle(page).map_err(|why| self.unsettled_error(&why))
+        verdicts.settle(page).map_err(|why| self.report_unknown_outcome(&why))
     }
 
     /// Logs why the outcome of a transaction is unknown, and returns the error for the client.
-    fn unsettled_error(&self, why: &SettleError) -> RequestError {
-        tracing::warn!(cut = %self.cut.id, group = %self.at.group, %why, "cannot read the backup: the outcome of a transaction is unknown");
+    fn report_unknown_outcome(&self, why: &SettleError) -> RequestError {
+        tracing::warn!(
+            cut = %self.cut.id, group = %self.participant.group, %why,
+            "cannot read the backup: the outcome of a transaction is unknown"
+        );
+
         if let SettleError::Outside { id, home } = why {
             let map = &self.table.view().map;
-            let saved = describe_group(map, self.at);
+            let saved = describe_group(map, self.participant);
             let home = describe_group(map, *home);
             let reason = format!(
                 "the outcome of transaction {id} in {saved} is unknown: its home group, {home}, had no primary \
@@ -92,7 +113,9 @@ impl CutReader {
             );
             return RequestError::Unreachable { reason };
         }
-        RequestError::BackupCutExpired { group: self.at.group }
+
+        // The home group's snapshot gave no verdict. Only a new cut can help.
+        RequestError::BackupCutExpired { group: self.participant.group }
     }
 }
 
@@ -100,31 +123,36 @@ impl CutReader {
 pub(super) async fn slots_at(
     groups: &dyn GroupClient,
     id: CutId,
-    at: Participant,
+    participant: Participant,
     point: CutPoint,
 ) -> Result<Option<SlotSet>, RequestError> {
     // Every page reports the slots. A page at the end of the key range costs the least.
-    let read =
-        CutOperation::Read { id, at: point.position, start: bytes::Bytes::from_static(&[u8::MAX; 8]), max_bytes: 1 };
-    match ask_snapshot(groups, at, read).await? {
+    let read = CutOperation::Read { id, at: point.position, start: Bytes::from_static(HIGH_KEY), max_bytes: 1 };
+    match ask_snapshot(groups, participant, read).await? {
         CutAnswer::Page(page) => Ok(page.slots.map(|slots| *slots)),
         _ => Err(unexpected_answer()),
     }
 }
 
 /// Sends a read of a group's snapshot. Retries while the replicas may still lack that snapshot.
-async fn ask_snapshot(groups: &dyn GroupClient, at: Participant, cut: CutOperation) -> Result<CutAnswer, RequestError> {
-    let mut round = 1;
+async fn ask_snapshot(
+    groups: &dyn GroupClient,
+    participant: Participant,
+    read: CutOperation,
+) -> Result<CutAnswer, RequestError> {
+    let mut attempt = 1;
     loop {
-        match ask(groups, at, cut.clone(), READ_TIMEOUT).await {
-            Err(RequestError::BackupCutExpired { .. }) if round < ROUNDS => {
-                tokio::time::sleep(ROUND_PAUSE * round).await
+        match ask_group(groups, participant, read.clone(), READ_TIMEOUT).await {
+            Err(RequestError::BackupCutExpired { .. }) if attempt < ATTEMPTS_MAX => {
+                tokio::time::sleep(RETRY_PAUSE * attempt).await
             }
             // A drop has removed the group, together with its snapshot.
-            Err(RequestError::WrongGroup { .. }) => return Err(RequestError::BackupCutExpired { group: at.group }),
+            Err(RequestError::WrongGroup { .. }) => {
+                return Err(RequestError::BackupCutExpired { group: participant.group });
+            }
             answer => return answer,
         }
-        round += 1;
+        attempt += 1;
     }
 }
 

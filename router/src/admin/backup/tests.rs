@@ -147,14 +147,14 @@ async fn a_keyspace_that_the_router_does_not_know_yet_is_backed_up() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         table.set_map(newest);
     });
-    let cut = service.cut(v1::BeginCutRequest::default()).await.unwrap().into_inner();
+    let cut = service.begin_cut(v1::BeginCutRequest::default()).await.unwrap().into_inner();
     assert_eq!((cut.keyspaces.len(), cut.groups.len()), (2, 4), "{cut:?}");
 }
 
 #[tokio::test]
 async fn a_backup_fails_if_a_keyspace_is_created_while_it_begins() {
     let (service, groups) = service(Some("stock")).await;
-    let refused = service.cut(v1::BeginCutRequest::default()).await.unwrap_err();
+    let refused = service.begin_cut(v1::BeginCutRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("were created"), "{refused:?}");
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(ended(&groups).len(), 2, "the cut must end in all groups");
@@ -177,15 +177,15 @@ async fn a_group_without_a_primary_prevents_only_backups_of_its_own_keyspace() {
     let (service, groups) = service(None).await;
     create(&service.store, "stock").await;
     service.table.set_map(service.store.load_map().await.unwrap());
-    let cut = service.cut(of(&["orders"])).await.unwrap().into_inner();
+    let cut = service.begin_cut(of(&["orders"])).await.unwrap().into_inner();
     assert_eq!(cut.groups.len(), 4, "the possible home groups take part");
     groups.silent.lock().unwrap().push(GroupId(3));
-    let cut = service.cut(of(&["orders"])).await.unwrap().into_inner();
+    let cut = service.begin_cut(of(&["orders"])).await.unwrap().into_inner();
     assert_eq!((cut.keyspaces.len(), cut.groups.len()), (1, 3));
 
     groups.asked.lock().unwrap().clear();
     for names in [&["orders", "stock"][..], &["stock"], &[]] {
-        let refused = service.cut(of(names)).await.unwrap_err();
+        let refused = service.begin_cut(of(names)).await.unwrap_err();
         let message = refused.message();
         assert!(message.contains("group g3 of keyspace 'stock' has no primary"), "{message}");
     }
@@ -199,7 +199,7 @@ async fn a_keyspace_that_is_being_dropped_does_not_prevent_backups() {
     create(&service.store, "stock").await;
     let (_, map) = service.store.begin_drop("stock").await.unwrap();
     service.table.set_map(map);
-    let cut = service.cut(v1::BeginCutRequest::default()).await.unwrap().into_inner();
+    let cut = service.begin_cut(v1::BeginCutRequest::default()).await.unwrap().into_inner();
     assert_eq!((cut.keyspaces.len(), cut.groups.len()), (1, 2), "{cut:?}");
     let asked = groups.asked.lock().unwrap();
     assert!(asked.iter().all(|(group, _)| *group < GroupId(3)), "the groups of the dropped keyspace take no part");
@@ -213,9 +213,9 @@ async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_bac
     create(&service.store, "stock").await;
     service.table.set_map(service.store.load_map().await.unwrap());
     groups.silent.lock().unwrap().push(GroupId(3));
-    let cut = service.cut(of(&["orders"])).await.unwrap().into_inner();
+    let cut = service.begin_cut(of(&["orders"])).await.unwrap().into_inner();
     let read = v1::ReadCutRequest { cut: Some(cut), group: 1, ..v1::ReadCutRequest::default() };
-    let mut pages = service.pages(read).unwrap().into_inner();
+    let mut pages = service.stream_pages(read).unwrap().into_inner();
     let refused = pages.next().await.unwrap().unwrap_err();
     assert!(refused.message().contains("its home group, group g3 of keyspace 'stock', had no primary"), "{refused:?}");
 }
@@ -241,7 +241,7 @@ async fn a_cut_ends_if_its_client_disconnects() {
         }
     };
     tokio::select! {
-        _ = service.cut(wanted) => panic!("the cut was complete before its client disconnected"),
+        _ = service.begin_cut(wanted) => panic!("the cut was complete before its client disconnected"),
         () = held => {}
     }
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -270,7 +270,7 @@ async fn a_cut_can_be_ended_by_its_id_alone() {
 async fn a_group_with_too_many_cuts_returns_its_own_error() {
     let (service, groups) = service(None).await;
     *groups.refuses.lock().unwrap() = Some(RequestError::TooManyBackups { group: GroupId(1), most: 4 });
-    let refused = service.cut(v1::BeginCutRequest::default()).await.unwrap_err();
+    let refused = service.begin_cut(v1::BeginCutRequest::default()).await.unwrap_err();
     let error = status::error_from_status(&refused);
     assert!(matches!(error, RequestError::TooManyBackups { most: 4, .. }), "{error:?}");
 }
@@ -294,7 +294,7 @@ async fn a_cut_is_repeated_until_it_holds_every_slot_once() {
         (source, vec![all - batch, all - batch, all]),
         (destination, vec![batch, SlotSet::EMPTY, batch]),
     ]);
-    let cut = service.cut(of(&[])).await.unwrap().into_inner();
+    let cut = service.begin_cut(of(&[])).await.unwrap().into_inner();
     assert_eq!(cut.keyspaces[0].groups.len(), 3);
     let ended: BTreeSet<CutId> = ended(&groups).into_iter().collect();
     assert_eq!(ended.len(), 2);
@@ -306,7 +306,7 @@ async fn a_group_without_slots_is_not_saved_and_needs_no_primary() {
     let (service, groups) = service(None).await;
     let (_, _, destination) = begin_scale(&service).await;
     for taking_part in [3, 2] {
-        let cut = service.cut(of(&[])).await.unwrap().into_inner();
+        let cut = service.begin_cut(of(&[])).await.unwrap().into_inner();
         assert_eq!((cut.groups.len(), &cut.keyspaces[0].groups[..]), (taking_part, &[1, 2][..]));
         groups.silent.lock().unwrap().push(destination);
     }

@@ -17,20 +17,24 @@ const PEER_SILENT_MS: u64 = 5_000;
 /// Remembers since when nodes have been unreachable and groups have not accepted writes.
 #[derive(Default)]
 pub(crate) struct ClusterTracker {
+    /// Time of day in milliseconds, by node id.
     down_since: BTreeMap<u64, u64>,
+    /// Time of day in milliseconds, by group id.
     paused_since: BTreeMap<u64, u64>,
 }
 
 impl ClusterTracker {
+    /// Describes the nodes, and records which of them have become unreachable.
     pub(crate) fn nodes(&mut self, status: &StatusResponse, now_ms: u64) -> Vec<Node> {
         let down = status.nodes.iter().filter(|node| !node.reachable);
-        self.down_since = start_times(&self.down_since, down.map(|node| node.id), now_ms);
+        self.down_since = first_seen_times(&self.down_since, down.map(|node| node.id), now_ms);
         let node =
             |node: &wire::Node| Node { status: node.clone(), down_since_ms: self.down_since.get(&node.id).copied() };
         status.nodes.iter().map(node).collect()
     }
 
-    /// Omits retired groups, and the groups of keyspaces that are being dropped.
+    /// Describes the groups, and records which of them have stopped accepting writes. Omits retired groups, and the
+    /// groups of keyspaces that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
         let mut groups = Vec::new();
         for wire in &status.groups {
@@ -41,7 +45,7 @@ impl ClusterTracker {
         }
 
         let paused = groups.iter().filter(|group| !group.writable);
-        self.paused_since = start_times(&self.paused_since, paused.map(|group| group.id), now_ms);
+        self.paused_since = first_seen_times(&self.paused_since, paused.map(|group| group.id), now_ms);
         for group in &mut groups {
             group.paused_since_ms = self.paused_since.get(&group.id).copied();
         }
@@ -50,16 +54,16 @@ impl ClusterTracker {
 }
 
 /// Returns the known start for each id, or `now_ms` for a new id.
-fn start_times(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64) -> BTreeMap<u64, u64> {
+fn first_seen_times(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64) -> BTreeMap<u64, u64> {
     ids.map(|id| (id, known.get(&id).copied().unwrap_or(now_ms))).collect()
 }
 
 fn describe_group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
-    let silent_from = if wire.is_leaderless() { PEER_SILENT_MS } else { millis(options.timing.lease / 2) };
+    let silent_from_ms = if wire.is_leaderless() { PEER_SILENT_MS } else { millis(options.timing.lease / 2) };
     let (state, blocked_by) = state(wire, options);
     let replica = |replica: &wire::Replica| Replica {
         status: wire::Replica { silent_ms: 0, staleness_us: None, traffic: None, ..*replica },
-        silent: replica.silent_ms >= silent_from,
+        silent: replica.silent_ms >= silent_from_ms,
     };
 
     Group {
@@ -83,8 +87,8 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
 
     // An `async` primary acknowledges writes until its lease ends. All other modes wait for replicas at once.
     let lease = millis(options.timing.lease);
-    let blocks_from = if options.mode.may_lose_writes() { lease } else { lease / 2 };
-    let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from);
+    let blocks_from_ms = if options.mode.may_lose_writes() { lease } else { lease / 2 };
+    let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= blocks_from_ms);
     let silent: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
     let tolerated = if options.mode.is_voting() { group.in_sync.len().saturating_sub(1) / 2 } else { 0 };
 

@@ -1,4 +1,8 @@
 //! Computes rates, latencies and shares from the differences between readings of the router's metrics.
+//!
+//! The metrics are totals since the router started. Each poll of the console adds one reading. A *window* subtracts an
+//! earlier reading from the current one: that of the last poll, of 5 s ago, or of 60 s ago. A [`Cost`] has the results
+//! for one keyspace and consistency level.
 
 use super::counters::{Counters, RequestCounters};
 use crate::console::model::{Cost, Rejections, Traffic};
@@ -8,9 +12,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Window of the rates and latencies in the costs. It is short, so that a slow replica shows quickly.
-const SHORT: Duration = Duration::from_secs(5);
+const SHORT_WINDOW: Duration = Duration::from_secs(5);
 /// Window of the share of answered requests, the staleness and the errors. A failover stays visible for this long.
-const LONG: Duration = Duration::from_secs(60);
+const LONG_WINDOW: Duration = Duration::from_secs(60);
 /// Order of the levels in the costs.
 const LEVELS: [&str; 6] = ["write", "transaction", "linearizable", "bounded", "session", "eventual"];
 /// Minimum number of commit waits in the short window from which a node can count as the slowest.
@@ -44,12 +48,13 @@ impl TrafficMeter {
     /// Adds a reading and returns the traffic up to it. A window is shorter if the polls began within it.
     pub(super) fn measure(&mut self, map: &ClusterMap, now: Instant, counters: Counters) -> Traffic {
         let window = |length| self.window(now, length).unwrap_or(Window { seconds: 0.0, start: &counters });
-        let windows = Windows { last_poll: window(Duration::ZERO), short: window(SHORT), long: window(LONG) };
+        let windows =
+            Windows { last_poll: window(Duration::ZERO), short: window(SHORT_WINDOW), long: window(LONG_WINDOW) };
         let traffic = traffic_in(map, &windows, &counters);
 
         // Keep one reading from before the long window, as its start.
         self.readings.push_back((now, counters));
-        while self.readings.get(1).is_some_and(|(at, _)| now - *at >= LONG) {
+        while self.readings.get(1).is_some_and(|(read_at, _)| now - *read_at >= LONG_WINDOW) {
             self.readings.pop_front();
         }
         traffic
@@ -58,8 +63,8 @@ impl TrafficMeter {
     /// Returns the shortest window of at least `length`, or else the longest one. `None` before the first reading.
     fn window(&self, now: Instant, length: Duration) -> Option<Window<'_>> {
         let oldest = self.readings.front()?;
-        let (at, start) = self.readings.iter().rfind(|(at, _)| now - *at >= length).unwrap_or(oldest);
-        Some(Window { seconds: (now - *at).as_secs_f64(), start })
+        let (read_at, start) = self.readings.iter().rfind(|(read_at, _)| now - *read_at >= length).unwrap_or(oldest);
+        Some(Window { seconds: (now - *read_at).as_secs_f64(), start })
     }
 }
 
@@ -103,7 +108,7 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
             rate: per_second(short.ok, windows.short.seconds),
             p50_ms: short.latencies.quantile_ms(0.5),
             p99_ms: short.latencies.quantile_ms(0.99),
-            answered: answered(&long),
+            answered: answered_share(&long),
             stale_ms: stale_ms(&long),
         });
     }
@@ -126,7 +131,7 @@ fn per_second(count: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
 }
 
-fn answered(requests: &RequestCounters) -> Option<f64> {
+fn answered_share(requests: &RequestCounters) -> Option<f64> {
     let all = requests.ok + requests.failed;
     (all > 0).then(|| requests.ok as f64 / all as f64)
 }

@@ -42,7 +42,7 @@ fn lost_writes(certificates: &[&Certificate]) -> Option<Problem> {
         "Reads no longer return the lost data. The command writes it again, except to keys that have changed since.";
 
     let problem = Problem::new("acknowledged-writes-lost", Critical, what, effect);
-    let problem = about(problem, certificates);
+    let problem = about_certificates(problem, certificates);
     let groups: Vec<String> = problem.groups.iter().map(|group| GroupId(*group).to_string()).collect();
     Some(problem.command(format!("fulcrum failover replay {}", groups.join(" "))))
 }
@@ -53,11 +53,11 @@ fn unknown_loss(certificates: &[&Certificate]) -> Option<Problem> {
     let old = if old.is_empty() { "the old primary" } else { &old };
     let effect = format!("The number of lost writes is unknown until the cluster hears from {old} again.");
     let problem = Problem::new("loss-unknown", Warning, what, effect).runbook("acknowledged-writes-lost");
-    Some(about(problem.command("fulcrum failover report"), certificates))
+    Some(about_certificates(problem.command("fulcrum failover report"), certificates))
 }
 
 /// Names the keyspace and the groups of the certificates, which all belong to one keyspace.
-fn about(mut problem: Problem, certificates: &[&Certificate]) -> Problem {
+fn about_certificates(mut problem: Problem, certificates: &[&Certificate]) -> Problem {
     let groups: BTreeSet<u64> = certificates.iter().map(|loss| loss.group).collect();
     problem.groups = groups.into_iter().collect();
     problem.about_keyspace(certificates.first().map_or("", |loss| &loss.keyspace))

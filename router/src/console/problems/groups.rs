@@ -1,4 +1,7 @@
 //! Problems of groups: no writes, less redundancy, slow replicas, and stuck slot moves.
+//!
+//! Each function checks one condition in a [`View`], and words the [`Problem`] for the page: what is wrong, and its
+//! effect on clients. Groups with the same problem share one entry.
 
 use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
@@ -17,7 +20,7 @@ const STUCK_MS: u64 = 5_000;
 const SLOW_WRITE_MS: f64 = 25.0;
 
 /// The groups that match, or `None` if there are none.
-fn matching<'a>(view: &View<'a>, matches: impl Fn(&Group) -> bool) -> Option<Vec<&'a Group>> {
+fn groups_where<'a>(view: &View<'a>, matches: impl Fn(&Group) -> bool) -> Option<Vec<&'a Group>> {
     let groups: Vec<&Group> = view.groups.iter().copied().filter(|group| matches(group)).collect();
     (!groups.is_empty()).then_some(groups)
 }
@@ -27,7 +30,7 @@ fn group_names(groups: &[&Group]) -> String {
 }
 
 /// "g1 has" or "g1 and g2 have".
-fn have(groups: &[&Group]) -> String {
+fn groups_have(groups: &[&Group]) -> String {
     let verb = if groups.len() == 1 { "has" } else { "have" };
     format!("{} {verb}", group_names(groups))
 }
@@ -46,7 +49,7 @@ pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
 
     let mut problems = Vec::new();
     for (state, describe) in reasons {
-        if let Some(groups) = matching(view, |group| group.state == state) {
+        if let Some(groups) = groups_where(view, |group| group.state == state) {
             problems.push(describe(view, &groups).about_groups(&groups));
         }
     }
@@ -54,14 +57,14 @@ pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
 }
 
 fn needs_forced_start(_: &View<'_>, groups: &[&Group]) -> Problem {
-    let what = format!("{} no in-sync replica with data.", have(groups));
+    let what = format!("{} no in-sync replica with data.", groups_have(groups));
     let effect = "Writes fail until an operator forces a start, which can lose acknowledged writes.";
     Problem::new("needs-forced-start", Critical, what, effect).runbook("group-without-primary")
 }
 
 fn no_majority(_: &View<'_>, groups: &[&Group]) -> Problem {
     let missing = names('n', groups.iter().flat_map(|group| group.missing_voters.clone()));
-    let what = format!("{} no majority: no answer from {missing}.", have(groups));
+    let what = format!("{} no majority: no answer from {missing}.", groups_have(groups));
     let effect = "Writes and linearizable reads fail until a majority of the replicas answers.";
     Problem::new("majority-lost", Critical, what, effect)
 }
@@ -75,18 +78,18 @@ fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
     } else {
         "Writes and linearizable reads wait until another replica takes over."
     };
-    let what = format!("{} no primary.", have(groups));
+    let what = format!("{} no primary.", groups_have(groups));
     Problem::new("group-without-primary", Critical, what, effect)
 }
 
 fn no_quorum(_: &View<'_>, groups: &[&Group]) -> Problem {
-    let what = format!("{} fewer ready replicas than the write quorum.", have(groups));
+    let what = format!("{} fewer ready replicas than the write quorum.", groups_have(groups));
     let effect = "Writes fail until more replicas answer. Eventual reads continue at the remaining replicas.";
     Problem::new("no-quorum", Critical, what, effect).runbook("process-down")
 }
 
 fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
-    let what = format!("{} fewer in-sync replicas than the setting min_in_sync requires.", have(groups));
+    let what = format!("{} fewer in-sync replicas than the setting min_in_sync requires.", groups_have(groups));
     let effect = "Writes fail until another replica is in sync. Reads continue.";
     Problem::new("in-sync-below-minimum", Critical, what, effect)
 }
@@ -104,13 +107,13 @@ fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
 
 /// Groups that accept writes with fewer live in-sync replicas than their replication factor.
 pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
-    let groups = matching(view, |group| group.writable && group.live_in_sync() < group.wanted)?;
+    let groups = groups_where(view, |group| group.writable && group.live_in_sync() < group.wanted)?;
     let worst = groups.iter().min_by_key(|group| group.live_in_sync())?;
     let live = worst.live_in_sync();
     let wanted = worst.wanted;
     let are_all_alike = groups.iter().all(|group| group.live_in_sync() == live && group.wanted == wanted);
     let least = if are_all_alike { "" } else { "as few as " };
-    let what = format!("{} {least}{live} of {wanted} replicas in sync.", have(&groups));
+    let what = format!("{} {least}{live} of {wanted} replicas in sync.", groups_have(&groups));
 
     let has_spare = |group: &&Group| group.is_leaderless() && group.live_in_sync() > group.write_quorum as usize;
     let effect = if groups.iter().all(has_spare) {
@@ -127,7 +130,7 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
 }
 
 fn lag_of(view: &View<'_>, node: u64) -> Option<Problem> {
-    let groups = matching(view, |group| !group.is_leaderless() && lag_ms(group, node) > LAG_MS)?;
+    let groups = groups_where(view, |group| !group.is_leaderless() && lag_ms(group, node) > LAG_MS)?;
     let seconds = groups.iter().map(|group| lag_ms(group, node)).max()? / 1000;
 
     let what = format!("n{node} is {seconds} s behind in {}.", counted(groups.len() as u64, "group"));
@@ -146,7 +149,7 @@ pub(super) fn repair_backlogs(view: &View<'_>) -> Vec<Problem> {
 }
 
 fn backlog_of(view: &View<'_>, node: u64) -> Option<Problem> {
-    let groups = matching(view, |group| group.is_leaderless() && lag_ms(group, node) > BACKLOG_MS)?;
+    let groups = groups_where(view, |group| group.is_leaderless() && lag_ms(group, node) > BACKLOG_MS)?;
     let replicas = groups.iter().filter_map(|group| group.replica(node));
     let writes = counted(replicas.map(|replica| replica.lag_entries).sum(), "write");
 
@@ -172,7 +175,7 @@ fn stuck_move(keyspace: &Keyspace) -> Option<Problem> {
 /// The node that the commits of slow `sync` keyspaces wait for.
 pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
     let node = view.snapshot.traffic.slowest_node?;
-    let groups = matching(view, |group| {
+    let groups = groups_where(view, |group| {
         let is_backup = group.primary != Some(node) && group.in_sync.contains(&node);
         group.mode() == Mode::Sync && group.writable && is_backup && median_write_ms(view, group) >= SLOW_WRITE_MS
     })?;

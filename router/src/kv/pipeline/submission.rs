@@ -2,6 +2,10 @@
 //!
 //! Most gets and writes go through the [`Coalescer`]. An operation is sent alone if it is invalid, if its trace is
 //! recorded, or if it must wait for a newer cluster map. A batch or a scan runs in a task of its own.
+//!
+//! Each operation has an `id`, and gets one response with that id unless the stream ends. *Coalescing* joins the gets,
+//! or the writes, for one group into one request. If such a request fails for a reason that may concern only some of
+//! its operations, these are resent alone.
 
 use super::Pipeline;
 use super::coalesce::{CoalescedRequest, Coalescer, split};
@@ -74,10 +78,11 @@ impl<'a> Submission<'a> {
             self.send_coalesced(coalesced);
         }
         for writes in remainder.sequences {
-            self.send_in_turn(writes);
+            self.send_sequentially(writes);
         }
     }
 
+    /// Returns the deadline of an operation. A `deadline_ms` of 0 selects the default.
     fn deadline(&self, deadline_ms: u32) -> Instant {
         if deadline_ms == 0 {
             return self.now + self.pipeline.service.default_deadline;
@@ -106,6 +111,7 @@ impl<'a> Submission<'a> {
         Ok(())
     }
 
+    /// Sends buffered operations as one request. A buffer with a single operation becomes an ordinary request.
     fn send_coalesced(&self, coalesced: CoalescedRequest) {
         let CoalescedRequest { mut request, mut recipients, key_guards, .. } = coalesced;
         if let [only] = &mut recipients[..] {
@@ -143,7 +149,7 @@ impl<'a> Submission<'a> {
 
     /// Sends writes of one key, each after the previous one has completed. Retries of concurrent writes could overtake
     /// each other when the key's slot moves.
-    fn send_in_turn(&self, writes: Vec<CoalescedRequest>) {
+    fn send_sequentially(&self, writes: Vec<CoalescedRequest>) {
         let pipeline = self.pipeline.clone();
         Account::current().spawn(async move {
             let dispatch = &pipeline.service.dispatch;
@@ -183,7 +189,7 @@ impl<'a> Submission<'a> {
             Op::Increment(increment) => RoutedRequest::single_write(self.view, increment, until),
             Op::BatchGet(request) => return self.spawn_batch_get(id, request, until, span),
             Op::BatchWrite(request) => return self.spawn_batch_write(id, request, until, span),
-            Op::Scan(request) => return self.spawn_scan(id, request, until, span),
+            Op::Scan(request) => return self.spawn_first_page(id, request, until, span),
         };
 
         match request {
@@ -192,7 +198,8 @@ impl<'a> Submission<'a> {
         }
     }
 
-    /// Sends the request of one get or write. Holds `key_guards` until it has completed.
+    /// Sends the request of one get or write. `key_guards` keeps the idempotency keys that the router has issued in
+    /// flight until the request has completed. It is `()` if there are none yet.
     fn send_request(&self, id: u64, request: RoutedRequest, span: Span, key_guards: impl Send + 'static) {
         let pipeline = self.pipeline.clone();
         self.pipeline.service.dispatch.submit(self.view, self.now, request, span.context(), move |request, result| {
@@ -218,7 +225,7 @@ impl<'a> Submission<'a> {
 
     /// Responds with the first page of a scan. The scan has its own account, because it keeps the rows of some groups
     /// while it waits for others.
-    fn spawn_scan(&self, id: u64, request: v1::ScanRequest, until: Instant, span: Span) {
+    fn spawn_first_page(&self, id: u64, request: v1::ScanRequest, until: Instant, span: Span) {
         let trace = span.context();
         Account::current().for_nested_call().enter(|| match Scan::new(self.pipeline.service.clone(), request) {
             Ok(mut scan) => self.spawn(id, span, async move { scan.next_page(until, trace).await.map(Answer::Scan) }),

@@ -4,6 +4,15 @@
 //! **frontier**. The rows before it have no gaps and can be returned. The other rows stay in their buffers, so the scan
 //! reads each row once.
 //!
+//! ```text
+//! group  buffer  next read at
+//! g1     a d     e             <- the frontier
+//! g2     b f h   i
+//! ```
+//!
+//! Here [`Merge::fill`] returns a, b and d. It keeps f, because g1 may still have e. [`Merge::plan`] then reads g1, and
+//! [`Merge::add`] buffers the response.
+//!
 //! A group returns a row above the byte limit only if the read starts at that row's key. The scan therefore learns the
 //! keys of large rows first, and reads only those that it needs next.
 
@@ -108,7 +117,7 @@ impl Buffer {
 
     fn pop(&mut self) -> Option<Row> {
         let row = self.rows.pop_front()?;
-        self.bytes -= size(&row);
+        self.bytes -= row_bytes(&row);
 
         let response = self.responses.front_mut()?;
         response.rows_left -= 1;
@@ -148,7 +157,7 @@ pub(super) struct Merge {
     rows_returned: u64,
     /// The group that was last at the frontier.
     frontier_group: GroupId,
-    /// For how many further rounds that group has stayed there.
+    /// For how many further rounds that group has stayed there. Each of them doubles the size of its reads.
     doublings: u32,
 }
 
@@ -226,6 +235,7 @@ impl Merge {
             let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
             let has_room = free > 0 && (reads.len() as u64) < self.rows_left.min(PARALLEL_READS as u64);
             let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
+                // Only some groups will contribute a row, so just learn their first keys.
                 (1, PEEK_BYTES)
             } else if !buffer.was_read {
                 (rows, bytes)
@@ -250,8 +260,8 @@ impl Merge {
 
     /// Returns how many rows to read from a group that is expected to contribute `share` rows.
     fn rows_per_read(&self, share: u64) -> u64 {
-        // One standard deviation above a group's expected share saves most further rounds. A short scan takes two,
-        // because a single group with more rows would double its duration.
+        // Keys spread by hash, so a group's real share deviates by about its square root. Reading one such deviation
+        // more saves most further rounds. A short scan adds two, because a second round would double its duration.
         let is_short_scan = self.rows_returned == 0 && self.rows_left < PAGE_ROWS as u64;
         let deviations: u64 = if is_short_scan { 2 } else { 1 };
         let margin = (deviations.pow(2) * share.saturating_sub(1)).isqrt();
@@ -262,7 +272,7 @@ impl Merge {
     pub(super) fn add(&mut self, group: GroupId, rows: Vec<Row>, next: Option<Bytes>) {
         let Some(buffer) = self.buffers.get_mut(&group) else { return };
         if !rows.is_empty() {
-            let bytes = rows.iter().map(size).sum();
+            let bytes = rows.iter().map(row_bytes).sum();
             buffer.bytes += bytes;
             buffer.responses.push_back(BufferedResponse { rows_left: rows.len(), bytes });
             buffer.rows.extend(rows);
@@ -282,16 +292,16 @@ impl Merge {
         // The heap orders the buffers by their first rows.
         let mut buffers: Vec<_> = self.buffers.values_mut().collect();
         let mut heads = BinaryHeap::new();
-        for (number, buffer) in buffers.iter().enumerate() {
+        for (index, buffer) in buffers.iter().enumerate() {
             if let Some(rank) = buffer.returnable_rank(direction, frontier.as_ref()) {
-                heads.push(Reverse((rank, number)));
+                heads.push(Reverse((rank, index)));
             }
         }
 
-        while let Some(Reverse((_, number))) = heads.pop() {
-            let buffer = &mut *buffers[number];
+        while let Some(Reverse((_, index))) = heads.pop() {
+            let buffer = &mut *buffers[index];
             let Some(row) = buffer.rows.front() else { continue };
-            let bytes = size(row);
+            let bytes = row_bytes(row);
             let is_too_large = page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty();
             page.is_full = self.rows_left == 0 || page.rows.len() == page.rows_max || is_too_large;
             if page.is_full {
@@ -304,7 +314,7 @@ impl Merge {
             self.rows_left -= 1;
             self.rows_returned += 1;
             if let Some(rank) = buffer.returnable_rank(direction, frontier.as_ref()) {
-                heads.push(Reverse((rank, number)));
+                heads.push(Reverse((rank, index)));
             }
         }
 
@@ -315,7 +325,7 @@ impl Merge {
 }
 
 /// Estimates the bytes of a row.
-fn size((key, values): &Row) -> usize {
+fn row_bytes((key, values): &Row) -> usize {
     let siblings: usize = values.siblings.iter().map(Message::encoded_len).sum();
     let value = values.value.as_ref().map_or(0, |value| value.value.len());
     ROW_BYTES + key.len() + value + siblings + values.context.len()

@@ -46,6 +46,8 @@ pub(super) struct CurrentPage {
 impl GroupWatcher<'_> {
     /// Reads the next page of current values. Returns `None` if there is nothing to load, or if the slots to load have
     /// moved. In both cases, the watch must follow the log.
+    ///
+    /// `position.loading` maps each last key sent to its slots. The empty key means that nothing was sent yet.
     pub(super) async fn next_page(&self) -> Result<Option<CurrentPage>, RequestError> {
         // Load the slots that are furthest behind, up to the key that the next slots have reached.
         let mut loading = self.position.loading.iter();
@@ -53,7 +55,7 @@ impl GroupWatcher<'_> {
             return Ok(None);
         };
         let stop = loading.next().map(|(through, _)| through);
-        let range = range(&self.watch.selection, sent_through, stop);
+        let range = unsent_range(&self.watch.selection, sent_through, stop);
 
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level =
@@ -124,13 +126,13 @@ impl WatchPage {
 }
 
 /// Returns the range of the selected keys after `sent_through`, up to and including `stop`.
-fn range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> KeyRange {
+fn unsent_range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> KeyRange {
     let start = if sent_through.is_empty() { Bytes::new() } else { successor(sent_through) };
     selection.range().intersect(KeyRange::new(start, stop.map(|stop| successor(stop)).unwrap_or_default()))
 }
 
 /// Returns whether the cursor has not yet passed all changes of the log entry at `position`.
 fn is_before(cursor: Cursor, position: LogPosition) -> bool {
-    let at = cursor.position.index;
-    at < position.index || (at == position.index && cursor.part.is_some())
+    let index = cursor.position.index;
+    index < position.index || (index == position.index && cursor.part.is_some())
 }

@@ -4,6 +4,18 @@
 //!
 //! **Guarantee.** [`FanOut::read`] returns exactly the selected changes between the watch's cursor and the cursor that
 //! it reports. If it cannot know them, it tells the watch to poll the group itself.
+//!
+//! A *subscription* polls one group for all watches of the router, its *members*. A *page* is the response to one poll.
+//! Three cursors divide the log for each member:
+//!
+//! ```text
+//!          known_after          unread_after              head
+//! --------------|--------------------|----------------------|------------->
+//!  must poll    | nothing selected   | read from the pages  | not polled yet
+//! ```
+//!
+//! A member stores its cursors as compact [`Offset`]s. A *bulk* watch selects so much that it would delay the others,
+//! and moves to a second subscription.
 
 use super::members::{Member, Members, Offset, Offsets, Stage, Subscriber};
 use super::memory_of;
@@ -46,16 +58,18 @@ pub(super) struct FanOut {
     origin: Origin,
     /// The pages after `kept_after` that are not empty, with the cursors that they reached.
     pages: VecDeque<(Cursor, Weak<WatchPage>)>,
+    /// The cache has dropped the pages up to this cursor.
     kept_after: Cursor,
     offsets: Offsets,
+    /// `head` as an offset.
     head_offset: Offset,
     members: Members,
     /// The watches that the next page wakes, because their cursors were ahead.
     ahead: Vec<Arc<Subscriber>>,
     /// The selections of the poll in flight.
-    union: KeyFilter,
-    /// Whether members have joined or left since `union` was computed.
-    is_union_outdated: bool,
+    polled_keys: KeyFilter,
+    /// Whether members have joined or left since `polled_keys` was computed.
+    is_filter_outdated: bool,
     /// The error that has ended the subscription.
     failure: Option<RequestError>,
 }
@@ -79,8 +93,8 @@ impl FanOut {
             head_offset: Offset::FIRST,
             members: Members::default(),
             ahead: Vec::new(),
-            union: KeyFilter::default(),
-            is_union_outdated: false,
+            polled_keys: KeyFilter::default(),
+            is_filter_outdated: false,
             failure: None,
         }
     }
@@ -100,12 +114,12 @@ impl FanOut {
         };
 
         self.members.insert(subscriber, member);
-        self.is_union_outdated |= member.stage == Stage::Joining;
+        self.is_filter_outdated |= member.stage == Stage::Joining;
     }
 
     pub(super) fn leave(&mut self, subscriber: &Subscriber) {
         self.members.remove(subscriber);
-        self.is_union_outdated = true;
+        self.is_filter_outdated = true;
     }
 
     /// Returns the cursor of a member whose last read returned a page.
@@ -126,8 +140,8 @@ impl FanOut {
     /// Returns the cursor and the selection of the next poll. The response to an earlier poll must not be published
     /// afterwards, because it lacks the changes of new members.
     pub(super) fn next_poll(&mut self) -> (Cursor, Selection) {
-        if self.is_union_outdated {
-            self.is_union_outdated = false;
+        if self.is_filter_outdated {
+            self.is_filter_outdated = false;
             for (subscriber, member) in self.members.all().filter(|(_, member)| member.stage == Stage::Joining) {
                 member.stage = Stage::Polled;
                 member.known_after = self.head_offset;
@@ -135,9 +149,9 @@ impl FanOut {
             }
 
             let polled = self.members.all().filter(|(_, member)| member.stage == Stage::Polled);
-            self.union = polled.map(|(subscriber, _)| subscriber.selection).collect();
+            self.polled_keys = polled.map(|(subscriber, _)| subscriber.selection).collect();
         }
-        (self.head, Selection::Filter(Box::new(self.union.clone())))
+        (self.head, Selection::Filter(Box::new(self.polled_keys.clone())))
     }
 
     /// Records the response to the last poll, and wakes the members that it concerns.
@@ -169,7 +183,7 @@ impl FanOut {
     fn wake_selecting_members(&mut self, page: &WatchPage) {
         let mut bytes_by_hash = BTreeMap::<u32, usize>::new();
         for change in &page.changes {
-            for hash in self.union.hashes_of(&change.key) {
+            for hash in self.polled_keys.hashes_of(&change.key) {
                 *bytes_by_hash.entry(hash).or_default() += memory_of(change);
             }
         }
@@ -180,7 +194,7 @@ impl FanOut {
                 member.mark_unread(self.head_offset, subscriber, self.id.group);
                 if member.stage == Stage::Polled && delays_others {
                     member.stage = Stage::Bulk;
-                    self.is_union_outdated = true;
+                    self.is_filter_outdated = true;
                 }
             }
         }
@@ -223,11 +237,11 @@ impl FanOut {
         max_bytes: usize,
         reserve: impl FnOnce(usize) -> bool,
     ) -> Lookup {
-        let start = match self.skip_unselected(subscriber, cursor) {
+        let start = match self.start_of_read(subscriber, cursor) {
             Ok(start) => start,
             Err(lookup) => return *lookup,
         };
-        let Some((page, bytes)) = self.collect(start, selection, max_bytes) else {
+        let Some((page, bytes)) = self.selected_changes(start, selection, max_bytes) else {
             return Lookup::Behind(start);
         };
         if bytes > 0 && !reserve(bytes) {
@@ -246,7 +260,7 @@ impl FanOut {
     }
 
     /// Returns the cursor after which the pages can have changes for a member, or the reason why they cannot serve it.
-    fn skip_unselected(&mut self, subscriber: &Arc<Subscriber>, cursor: Cursor) -> Result<Cursor, Box<Lookup>> {
+    fn start_of_read(&mut self, subscriber: &Arc<Subscriber>, cursor: Cursor) -> Result<Cursor, Box<Lookup>> {
         let member = self.members.get(subscriber);
         let known_after = self.offsets.cursor(member.known_after);
         let unread_after = self.offsets.cursor(member.unread_after.unwrap_or(self.head_offset));
@@ -279,7 +293,7 @@ impl FanOut {
     }
 
     /// Returns the selected changes after `start`, and their size. Returns `None` if the cache has dropped a page.
-    fn collect(&self, start: Cursor, selection: &Selection, max_bytes: usize) -> Option<(WatchPage, usize)> {
+    fn selected_changes(&self, start: Cursor, selection: &Selection, max_bytes: usize) -> Option<(WatchPage, usize)> {
         if rank(start) < rank(self.kept_after) {
             return None;
         }

@@ -2,6 +2,10 @@
 //!
 //! A watch stops before an entry that releases or adopts slots. It continues in the group when the [`WatchFrontier`]
 //! has passed that entry.
+//!
+//! The *token* has the watch's position in each group, from which a client can resume. To save memory, the router's
+//! copy omits the *idle* groups, whose cursors are in the shared subscriptions. A message carries either the new
+//! position of one group, or the whole token.
 
 use super::Watch;
 use super::fan_out::FanOut;
@@ -108,7 +112,7 @@ impl<'a> GroupWatcher<'a> {
 
     /// Reads one page of current values or of changes from the group, and sends it.
     pub(super) async fn step(mut self) -> Result<StepOutcome, RequestError> {
-        let (stop, outcome) = match self.next_page().await? {
+        let (ownership_entry, outcome) = match self.next_page().await? {
             Some(page) => (self.load(page).await?, StepOutcome::Continue(vec![self.group])),
             None => {
                 let page = self.catch_up().await?;
@@ -117,8 +121,8 @@ impl<'a> GroupWatcher<'a> {
             }
         };
 
-        match stop {
-            Some(stop) => Ok(StepOutcome::Continue(self.arrive(stop).await)),
+        match ownership_entry {
+            Some(ownership_entry) => Ok(StepOutcome::Continue(self.stop_before(ownership_entry).await)),
             None => Ok(outcome),
         }
     }
@@ -136,7 +140,7 @@ impl<'a> GroupWatcher<'a> {
     }
 
     /// Records that the watch has stopped before an entry. Returns the groups in which it continues.
-    pub(super) async fn arrive(&self, entry: OwnershipEntry) -> Vec<GroupId> {
+    pub(super) async fn stop_before(&self, entry: OwnershipEntry) -> Vec<GroupId> {
         self.watch.update_token(|frontier| frontier.arrive(self.group, entry.position, *entry.change)).await
     }
 

@@ -1,4 +1,9 @@
 //! The members of a subscription, in 20 bytes each. With 10,000 watches of 127 groups, a router has over a million.
+//!
+//! A *subscription* polls one group for many watches. A watch has one [`Subscriber`], through which all its
+//! subscriptions wake it, and one [`Member`] in each of them. A member stores its log positions as 4-byte [`Offset`]s.
+//! If a subscription starts at entry 100, offset 1 is after that entry, 2 is before the changes of entry 101, and 3 is
+//! after them.
 
 use fulcrum_types::{Cursor, Epoch, GroupId, Index, LogPosition, Selection, SelectionHash};
 use parking_lot::Mutex;

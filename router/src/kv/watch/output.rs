@@ -28,8 +28,8 @@ impl QueuedMessage {
 /// The messages of a watch to its client, and the token that they add up to.
 pub(super) struct WatchOutput {
     responses: mpsc::Sender<Box<QueuedMessage>>,
-    /// Passes a change only together with its message, so that the whole token agrees with all earlier messages.
-    /// It lacks the idle groups, whose cursors are in their subscriptions.
+    /// The token. It advances only under the same lock under which a message is queued, so it agrees with all earlier
+    /// messages. It lacks the idle groups, whose cursors are in their subscriptions.
     frontier: Mutex<WatchFrontier>,
     /// Set when the token has nothing left to load. Later messages then need not search its groups.
     current_complete: AtomicBool,
@@ -51,7 +51,7 @@ impl WatchOutput {
         self.frontier.lock()
     }
 
-    /// Whether the messages that add up to `token` contain all current values.
+    /// Whether the messages that add up to `token` contain all current values. Caches the result once it is true.
     pub(super) fn is_current_complete(&self, token: &WatchToken) -> bool {
         let is_complete = self.current_complete.load(Ordering::Relaxed) || !token.is_loading();
         self.current_complete.store(is_complete, Ordering::Relaxed);

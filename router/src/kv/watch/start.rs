@@ -2,6 +2,10 @@
 //!
 //! All positions of a token must belong to one assignment of slots to groups. Otherwise the watch would wait for a
 //! release or an adoption that lies before its position.
+//!
+//! A token has a log position for each group. While the watch still sends current values, a position also has `loading`
+//! entries: the last key sent, with the slots that have reached it. In a slot move, the source's log *releases* slots
+//! and the destination's log *adopts* them.
 
 use super::poll::FRESH;
 use super::{Watches, request};
@@ -52,23 +56,23 @@ pub(super) fn resumed(
     }
 
     // Only a group that has never taken part in a move is known to have had the same slots when the token was issued.
-    let is_unchanged = |group: &GroupId| keyspace.scaling.last_move(*group) == MoveId::ZERO;
+    let has_never_moved = |group: &GroupId| keyspace.scaling.last_move(*group) == MoveId::ZERO;
     let owners = owners(keyspace, selection);
     let mut missing = owners.iter().filter(|group| !token.groups.contains_key(*group));
-    if let Some(group) = missing.find(|group| is_unchanged(group) || token.groups.is_empty()) {
+    if let Some(group) = missing.find(|group| has_never_moved(group) || token.groups.is_empty()) {
         return Err(invalid(format!("has no position for group {group}")));
     }
-    if selected != SlotSet::ALL && owners.iter().all(is_unchanged) {
+    if selected != SlotSet::ALL && owners.iter().all(has_never_moved) {
         token.groups.retain(|group, _| owners.contains(group));
     }
 
-    // In a token, an empty set of loading slots stands for all slots of its group.
+    // Keep only the loading slots that the watch selects. In a token, an empty set stands for all slots of its group.
     for (group, position) in &mut token.groups {
         if map.keyspace_of(*group).is_some_and(|other| other.id != keyspace.id) {
             return Err(invalid(format!("names group {group} of another keyspace")));
         }
         for slots in position.loading.values_mut().filter(|slots| slots.is_empty()) {
-            if !is_unchanged(group) || !owners.contains(group) {
+            if !has_never_moved(group) || !owners.contains(group) {
                 return Err(invalid(format!("does not say which slots group {group} is loading")));
             }
             *slots = keyspace.slots.set_of(*group);
@@ -156,10 +160,10 @@ impl NewWatch<'_> {
         let Watches { reads, starts, .. } = &*self.service.watches;
         let (keyspace, mut token) = if groups > 1 {
             // Shared reads must not wait for the memory of one client.
-            let read = reads.run(keyspace, groups, || Account::default().scope(self.positions()));
+            let read = reads.run(keyspace, groups, || Account::default().scope(self.read_positions()));
             starts.read(keyspace, read).await?
         } else {
-            reads.run(keyspace, groups, || self.positions()).await?
+            reads.run(keyspace, groups, || self.read_positions()).await?
         };
 
         if self.include_current {
@@ -173,7 +177,7 @@ impl NewWatch<'_> {
 
     /// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write
     /// that was acknowledged before this call. Starts again if slots move meanwhile.
-    async fn positions(&self) -> StartResult {
+    async fn read_positions(&self) -> StartResult {
         let until = Instant::now() + self.service.default_deadline;
         while Instant::now() < until {
             let keyspace = self.service.keyspace(self.name)?;
@@ -189,7 +193,8 @@ impl NewWatch<'_> {
                 token.map_version = token.map_version.max(map_version);
             }
 
-            // A group also confirms its slots if they have left and returned. That takes a further move.
+            // Each group has confirmed its slots, but these may have left and returned between the reads. The id of its
+            // last move would then have changed.
             let newest = self.service.keyspace(self.name)?;
             let is_same = |group: &GroupId| newest.scaling.last_move(*group) == keyspace.scaling.last_move(*group);
             if token.groups.keys().all(is_same) {

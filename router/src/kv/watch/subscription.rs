@@ -129,8 +129,9 @@ impl Subscriptions {
         joined.insert(index, subscription);
     }
 
+    /// The task of a subscription. It passes an error to all members.
     async fn run(self: Arc<Self>, subscription: Arc<Subscription>, dispatch: Arc<Dispatch>, keyspace: Arc<Keyspace>) {
-        if let Err(error) = self.follow(&subscription, &dispatch, &keyspace).await {
+        if let Err(error) = self.poll_until_unused(&subscription, &dispatch, &keyspace).await {
             self.running.lock().remove(&subscription.id);
             subscription.fan_out.lock().fail(error);
         }
@@ -140,7 +141,7 @@ impl Subscriptions {
     ///
     /// A new watch needs a new poll, with its selection. The node keeps the abandoned poll until its wait ends. During
     /// that time, the subscription sends short polls and abandons none, so that it advances however many watches open.
-    async fn follow(
+    async fn poll_until_unused(
         &self,
         subscription: &Subscription,
         dispatch: &Dispatch,
@@ -148,6 +149,7 @@ impl Subscriptions {
     ) -> Result<(), RequestError> {
         let mut short_until = Instant::now();
         loop {
+            // Listen before the selection is computed, so that no later join is missed.
             let joined = subscription.joined.notified();
             if self.remove_if_unused(subscription) {
                 return Ok(());
@@ -159,7 +161,7 @@ impl Subscriptions {
             let is_short = now < short_until;
             tokio::select! {
                 page = reader.poll(selection, if is_short { SHORT_WAIT } else { WAIT }) => {
-                    let page = self.store(page?);
+                    let page = self.cache_page(page?);
                     subscription.fan_out.lock().publish(&page)?;
                 }
                 () = joined, if !is_short => short_until = now + WAIT,
@@ -176,7 +178,7 @@ impl Subscriptions {
     }
 
     /// Adds a page to the cache, unless it only advances the cursor.
-    fn store(&self, mut page: WatchPage) -> Arc<WatchPage> {
+    fn cache_page(&self, mut page: WatchPage) -> Arc<WatchPage> {
         if page.changes.is_empty() && page.ownership.is_none() {
             return Arc::new(page);
         }

@@ -5,17 +5,28 @@
 //!
 //! A group is *idle* once the watch has sent what it last read from the subscription. Only the subscription then stores
 //! the cursor, in a few bytes. All other groups are *active*, and have their positions in the watch's token.
+//!
+//! A *subscription* is the sequence of polls to a group that all watches of the router share.
+//!
+//! | state of a group | event | next state |
+//! | --- | --- | --- |
+//! | idle | the subscription wakes the watch, or a report is due | active |
+//! | active | the subscription has provided the next page | idle |
+//! | active | the subscription cannot provide it, so a step is queued | active and paused |
+//! | active | the page ends at an entry of a slot move | active and paused |
+//! | active and paused | the step has ended, or the watch has passed that entry | active |
 
 use super::Watch;
 use super::fan_out::{FanOut, Lookup};
 use super::follow::{GroupWatcher, StepOutcome};
 use super::members::MEMBER_BYTES;
 use super::poll::{Origin, STALENESS_MAX, WATCH_PAGE_BYTES, WatchPage};
+use super::progress::{PROGRESS_MIN, next_report};
 use super::subscription::SubscriptionId;
 use fulcrum_server::pools::{Account, Awaits, Charge};
 use fulcrum_types::{Cursor, GroupId, RequestError};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -32,21 +43,13 @@ const STEP_BYTES: usize = 4 * 1024;
 /// Maximum number of concurrent steps. A step with a page of current values needs more memory for its changes before it
 /// can send the page, so the pages alone must not use up the memory of the call.
 const STEPS_MAX: usize = 8;
-/// The interval between reports of progress grows with the watched groups of the router, within these limits.
-const PROGRESS_PER_GROUP: Duration = Duration::from_millis(2);
-const PROGRESS_MIN: Duration = Duration::from_millis(500);
-const PROGRESS_MAX: Duration = Duration::from_secs(10);
-/// Reports begin at multiples of this time, so that they share wake-ups of the thread and writes to a connection.
-const PROGRESS_TICK: Duration = Duration::from_millis(128);
-
-/// A watch of more groups uses shorter ticks.
-const GROUPS_PER_TICK: usize = 8;
 
 /// Returns the memory of a watch of so many groups, of which some are active.
 pub(super) fn memory_for(groups: usize, active: usize) -> usize {
     WATCH_BYTES + groups * GROUP_BYTES + active.saturating_sub(ACTIVE_INCLUDED) * ACTIVE_GROUP_BYTES
 }
 
+/// A group whose position is in the token of the watch.
 #[derive(Default)]
 struct ActiveGroup {
     /// Set during a step, and while the group waits for the other group of a slot move.
@@ -57,7 +60,7 @@ struct ActiveGroup {
 
 /// Why a watch reads from a subscription.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum ReadReason {
     /// The group may have changes for the watch.
     Wakeup,
     /// The watch collects its new cursors for one message with the whole token.
@@ -72,21 +75,22 @@ pub(super) struct WatchTask {
     active: BTreeMap<GroupId, ActiveGroup>,
     /// The number of idle groups.
     idle_groups: usize,
-    /// The number of groups in the metric.
-    groups_in_metric: usize,
+    /// How many groups this watch has added to the router's count of watched groups.
+    counted_groups: usize,
     /// Whether a cursor has advanced without a message.
     is_token_due: bool,
-    /// The permits of a new watch.
+    /// Holds the permits that limit how many watches open at once. Dropped when few groups are still active.
     opening: Option<oneshot::Sender<()>>,
     steps: JoinSet<Result<StepOutcome, RequestError>>,
     /// The steps that have not started, each with the cursor after which it reads.
     waiting_steps: VecDeque<(GroupId, Cursor)>,
+    /// The memory that the watch has charged to its connection. See [`memory_for`].
     memory: Charge,
 }
 
 impl Drop for WatchTask {
     fn drop(&mut self) {
-        self.watch.service.dispatch.metrics.watched_groups.sub(self.groups_in_metric as i64);
+        self.set_counted_groups(0);
     }
 }
 
@@ -96,7 +100,7 @@ impl WatchTask {
             watch,
             active: BTreeMap::new(),
             idle_groups: 0,
-            groups_in_metric: 0,
+            counted_groups: 0,
             is_token_due: false,
             opening,
             steps: JoinSet::new(),
@@ -125,7 +129,7 @@ impl WatchTask {
 
             tokio::select! {
                 group = self.watch.memberships.subscriber.next_wakeup(accepts) => {
-                    Box::pin(self.advance(group, Reason::Wakeup)).await?;
+                    Box::pin(self.advance(group, ReadReason::Wakeup)).await?;
                 }
                 Some(joined) = self.steps.join_next() => {
                     let outcome = joined.map_err(|error| RequestError::Stopped { reason: error.to_string() })?;
@@ -133,7 +137,7 @@ impl WatchTask {
                 }
                 () = sleep_until(report_at) => {
                     let interval = Box::pin(self.report_progress()).await?;
-                    report_at = next_report(interval, self.groups_in_metric);
+                    report_at = next_report(interval, self.counted_groups);
                 }
                 // The client resumes on another router. With a new token, that router has little log to search.
                 () = self.watch.service.lifecycle.stopped() => return Box::pin(self.report_progress()).await.map(drop),
@@ -154,9 +158,8 @@ impl WatchTask {
     /// Updates the metric, the charge and the permits after groups have joined, left or become idle.
     fn account_for_groups(&mut self) {
         let groups = self.active.len() + self.idle_groups;
-        if groups != self.groups_in_metric {
-            self.watch.service.dispatch.metrics.watched_groups.add(groups as i64 - self.groups_in_metric as i64);
-            self.groups_in_metric = groups;
+        if groups != self.counted_groups {
+            self.set_counted_groups(groups);
         }
 
         let bytes = memory_for(groups, self.active.len());
@@ -168,6 +171,14 @@ impl WatchTask {
             self.opening = None;
             self.waiting_steps.shrink_to_fit();
         }
+    }
+
+    /// Replaces this watch's share of the router's watched groups, in the counter and in its metric.
+    fn set_counted_groups(&mut self, groups: usize) {
+        let change = groups as i64 - self.counted_groups as i64;
+        self.counted_groups = groups;
+        self.watch.service.watches.watched_groups.add(change);
+        self.watch.service.dispatch.metrics.watched_groups.add(change);
     }
 
     /// Whether idle groups may become active. If the pool of watches is full, the watch finishes its steps first.
@@ -194,7 +205,7 @@ impl WatchTask {
     }
 
     fn pause(&mut self, group: GroupId) {
-        self.active.entry(group).and_modify(|watched| watched.is_paused = true);
+        self.active.entry(group).and_modify(|state| state.is_paused = true);
     }
 
     /// Joins the group's subscription unless the watch has done so, or has current values to load.
@@ -210,23 +221,23 @@ impl WatchTask {
     }
 
     /// Sends what the group's subscription has for the watch, or queues a step. Returns whether it sent a page.
-    async fn advance(&mut self, group: GroupId, reason: Reason) -> Result<bool, RequestError> {
+    async fn advance(&mut self, group: GroupId, reason: ReadReason) -> Result<bool, RequestError> {
         self.activate(group);
         self.subscribe(group, None);
-        let Some(watched) = self.active.get_mut(&group).filter(|watched| !watched.is_paused) else {
+        let Some(state) = self.active.get_mut(&group).filter(|state| !state.is_paused) else {
             return Ok(false);
         };
 
         let watch = self.watch.clone();
         let mut watcher = GroupWatcher::new(&watch, group);
         let cursor = watcher.position.cursor;
-        let lookup = watcher.read_shared().await?;
+        let lookup = watcher.read_subscription().await?;
 
         match lookup {
             Lookup::Page(page) if must_send(&page, cursor, reason) => {
-                if let Some(stop) = watcher.deliver(page).await {
+                if let Some(ownership_entry) = watcher.deliver(page).await {
                     self.pause(group);
-                    self.resume(watcher.arrive(stop).await);
+                    self.resume(watcher.stop_before(ownership_entry).await);
                 } else {
                     self.deactivate(group);
                 }
@@ -238,11 +249,11 @@ impl WatchTask {
             }
             Lookup::Behind(after) => self.queue_step(group, after),
             // Only a replica can tell whether the cursor exists.
-            Lookup::Ahead if reason != Reason::Wakeup => self.queue_step(group, cursor),
+            Lookup::Ahead if reason != ReadReason::Wakeup => self.queue_step(group, cursor),
             Lookup::Ahead | Lookup::Joining | Lookup::NeedsMemory(_) => {}
             // These errors concern the subscription's cursor. That of the watch can still be valid.
             Lookup::Bulk | Lookup::Failed(RequestError::HistoryLost { .. } | RequestError::Compacted { .. }) => {
-                watched.is_bulk |= matches!(lookup, Lookup::Bulk);
+                state.is_bulk |= matches!(lookup, Lookup::Bulk);
                 watch.memberships.leave(|joined| joined == group);
                 self.queue_step(group, cursor);
             }
@@ -254,16 +265,15 @@ impl WatchTask {
     /// Reports the position in each group, and returns the interval between reports. A router with many watches
     /// reports one group, and then the whole token if other groups have advanced.
     async fn report_progress(&mut self) -> Result<Duration, RequestError> {
-        let watched = u32::try_from(self.watch.service.dispatch.metrics.watched_groups.get()).unwrap_or(u32::MAX);
-        let interval = (PROGRESS_PER_GROUP * watched).clamp(PROGRESS_MIN, PROGRESS_MAX);
+        let interval = self.watch.service.watches.watched_groups.progress_interval();
         let has_many_watches = interval > PROGRESS_MIN;
 
-        let mut reason = Reason::Keepalive;
+        let mut reason = ReadReason::Keepalive;
         let mut groups = self.watch.memberships.groups();
         groups.retain(|group| !self.active.contains_key(group));
         groups.extend(self.active.keys());
         for group in groups {
-            let stays_idle = !self.active.contains_key(&group) && (reason == Reason::Token || !self.may_activate());
+            let stays_idle = !self.active.contains_key(&group) && (reason == ReadReason::Token || !self.may_activate());
             if stays_idle {
                 let has_advanced = self.watch.memberships.with(group, FanOut::skip) == Some(true);
                 self.is_token_due |= has_advanced;
@@ -271,7 +281,7 @@ impl WatchTask {
             }
             let has_sent = self.advance(group, reason).await?;
             if has_sent && has_many_watches {
-                reason = Reason::Token;
+                reason = ReadReason::Token;
             }
         }
 
@@ -282,6 +292,7 @@ impl WatchTask {
         Ok(interval)
     }
 
+    /// Pauses a group until a step has read its changes after the cursor `after`.
     fn queue_step(&mut self, group: GroupId, after: Cursor) {
         self.pause(group);
         self.waiting_steps.push_back((group, after));
@@ -292,11 +303,11 @@ impl WatchTask {
         while self.steps.len() < STEPS_MAX
             && let Some((group, after)) = self.waiting_steps.pop_front()
         {
-            self.steps.spawn(Account::current().scope(step(self.watch.clone(), group, after)));
+            self.steps.spawn(Account::current().scope(run_step(self.watch.clone(), group, after)));
         }
 
         // Without a step, a paused group waits for another group. If all of them wait, that group is missing.
-        if self.steps.is_empty() && self.idle_groups == 0 && self.active.values().all(|watched| watched.is_paused) {
+        if self.steps.is_empty() && self.idle_groups == 0 && self.active.values().all(|state| state.is_paused) {
             let reason = "the watch token lacks a group from which slots have moved; use a token from a watch on the \
                           same keyspace and keys";
             return Err(RequestError::Invalid { reason: reason.into() });
@@ -315,33 +326,17 @@ impl WatchTask {
     }
 }
 
-/// Returns a random tick in the last quarter of the interval. This spreads the watches that opened together.
-fn next_report(interval: Duration, groups: usize) -> Instant {
-    static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let spread = (interval - PROGRESS_MIN) / 4;
-    let random_permille = (fulcrum_os::entropy::random_u64() % 1_000) as u32;
-    let due = Instant::now() + interval - spread / 1_000 * random_permille;
-    if spread < PROGRESS_TICK {
-        return due;
-    }
-
-    // The reports of one tick delay requests, and a report of many groups takes longer.
-    let tick = PROGRESS_TICK / (groups / GROUPS_PER_TICK).next_power_of_two() as u32;
-    let nanos_since_tick = due.duration_since(*FIRST_TICK).as_nanos() % tick.as_nanos();
-    due - Duration::from_nanos(nanos_since_tick as u64)
-}
-
 /// Whether a page after `cursor` is worth a message to the client.
-fn must_send(page: &WatchPage, cursor: Cursor, reason: Reason) -> bool {
+fn must_send(page: &WatchPage, cursor: Cursor, reason: ReadReason) -> bool {
     if !page.changes.is_empty() || page.ownership.is_some() {
         return true;
     }
     // A subscription whose group does not respond has no progress to report.
-    reason == Reason::Keepalive && (page.reached != cursor || page.origin.received.elapsed() < STALENESS_MAX)
+    reason == ReadReason::Keepalive && (page.reached != cursor || page.origin.received.elapsed() < STALENESS_MAX)
 }
 
 /// Reads one page from the group itself, when the router's limit of such reads allows it.
-async fn step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOutcome, RequestError> {
+async fn run_step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOutcome, RequestError> {
     let step = || async {
         let _memory = Account::current().admit(STEP_BYTES)?;
         let mut watcher = GroupWatcher::new(&watch, group);
@@ -353,7 +348,7 @@ async fn step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<StepOu
 
 impl GroupWatcher<'_> {
     /// Reads from the subscription, and reserves the memory of the changes. Holds no changes while it waits for memory.
-    async fn read_shared(&mut self) -> Result<Lookup, RequestError> {
+    async fn read_subscription(&mut self) -> Result<Lookup, RequestError> {
         if !self.position.loading.is_empty() {
             return Ok(Lookup::Behind(self.position.cursor));
         }
@@ -386,15 +381,6 @@ impl GroupWatcher<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn many_watches_report_at_few_times_within_the_interval() {
-        let began = Instant::now();
-        let times: std::collections::BTreeSet<_> = (0..5_000).map(|_| next_report(PROGRESS_MAX, 1)).collect();
-        let ticks = (PROGRESS_MAX / 4 + began.elapsed()).div_duration_f64(PROGRESS_TICK) as usize;
-        assert!((10..=ticks + 2).contains(&times.len()), "{}", times.len());
-        assert!(times.iter().all(|time| *time <= Instant::now() + PROGRESS_MAX));
-    }
 
     #[test]
     fn ten_thousand_watches_of_the_largest_keyspace_fit_the_default_memory() {

@@ -27,7 +27,7 @@ impl Arrival {
         Read::new(self.now.mono, self.deadline, level, kind)
     }
 
-    /// Answers the request with an error. That is no fault of the replica.
+    /// Answers the request with an error. Always returns `Ok`, because a rejected request is no fault of the replica.
     pub(super) fn reject(&self, node: &mut NodeContext, error: RequestError) -> Result<(), ReplicaFault> {
         node.reply(self.id, Err(error));
         Ok(())
@@ -50,7 +50,7 @@ impl KeyValueService {
         // node's cluster map does not show that yet. The router's map may then be outdated too. If the group applied
         // the write, such a router would expect a stronger receipt than `async` gives and would withhold the response.
         // `WrongGroup` makes the router wait and retry instead.
-        if self.replica.keyspace().id != request.keyspace || self.replica.map_promises_too_much() {
+        if self.replica.keyspace().id != request.keyspace || self.replica.map_lacks_switch_to_async() {
             let map_version = node.map_version();
             return arrival.reject(node, RequestError::WrongGroup { map_version });
         }
@@ -121,7 +121,7 @@ impl KeyValueService {
             if let Err(error) = self.cuts.admit_step(&self.replica, &mut node.io.store, now, step) {
                 return arrival.reject(node, error);
             }
-            // A group with fewer than `min_in_sync` replicas in sync can still be backed up.
+            // Such a proposal is exempt from `min_in_sync`, so a group with too few replicas can still be backed up.
             node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
             self.writes.queue_ending_doubt(arrival.id, now, Command::Cut(step).encode());
             return Ok(());
@@ -135,7 +135,7 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Reads the records that a request for a cut will need.
+    /// Loads the records that a read from the snapshot of a backup will need into memory. The result is dropped.
     pub(crate) fn prefetch_cut(&self, operation: &CutOperation) -> Result<(), ReplicaFault> {
         Ok(self.cuts.read(&self.replica, operation).map(drop)?)
     }

@@ -1,4 +1,10 @@
 //! Applies committed entries and delivers their outcomes to the waiting requests.
+//!
+//! Applying must not stall the event loop, which all groups of the node share. A replica therefore pauses in two cases,
+//! and continues in a later iteration:
+//!
+//! - It has reached its limit of work. Work is counted as in the store: 1 for a small record, and 1 for each KiB.
+//! - The records of the next entry are not in memory. A [`Fetch`] loads them in the background.
 
 use super::KeyValueService;
 use super::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine};
@@ -7,7 +13,7 @@ use crate::event::Observation;
 use crate::log::ReplicaFault;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_storage::{Fetch, Generation, StorageError};
-use fulcrum_types::{GroupId, Index, LogPosition, Now, RequestError};
+use fulcrum_types::{Entry, GroupId, Index, LogPosition, Now, RequestError};
 
 /// A replica stops applying entries after this much work in one iteration of the event loop. A small write counts 2 to
 /// 4. After a slow disk or a restart, one commit can cover hundreds of thousands of writes.
@@ -50,9 +56,9 @@ fn limits(keyspace: &Keyspace) -> Limits {
 impl KeyValueService {
     /// Whether the replica may apply another entry in this iteration of the event loop.
     pub(super) fn may_apply(&self, node: &NodeContext) -> bool {
-        let is_due =
-            node.allows_work(self.apply_work, WORK_PER_ITERATION) || self.replica.log.unapplied_bytes() > BACKLOG_BYTES;
-        is_due && !self.awaits_records()
+        let has_budget = node.allows_work(self.apply_work, WORK_PER_ITERATION);
+        let is_far_behind = self.replica.log.unapplied_bytes() > BACKLOG_BYTES;
+        (has_budget || is_far_behind) && !self.awaits_records()
     }
 
     /// Whether the next entry waits for the disk.
@@ -60,8 +66,8 @@ impl KeyValueService {
         self.apply_fetch.as_ref().is_some_and(Fetch::is_pending)
     }
 
-    /// Whether the replica must take no further entries. That holds if it waits for the disk with more than its share
-    /// of a long backlog of the node.
+    /// Whether the replica must drop further entries to bound its memory. That holds if it waits for the disk, the node
+    /// has many unapplied bytes, and this replica has more than its share of them.
     pub(super) fn is_backlogged(&self, node: &NodeContext) -> bool {
         let own_bytes = self.replica.log.unapplied_bytes();
         let limit = node.settings.staged_bytes_max / 2;
@@ -70,7 +76,7 @@ impl KeyValueService {
         self.awaits_records() && is_backlog_long && exceeds_share
     }
 
-    /// Reads what opening the state machine of the incoming snapshot will read.
+    /// Loads the first records of an incoming snapshot into memory, by opening its state machine once.
     pub(crate) fn prefetch_snapshot(&self, node: &NodeContext) {
         // The snapshot is still incomplete, so an error means nothing.
         drop(open_machine(node, self.replica.id, self.replica.log.generation().next(), self.replica.keyspace()));
@@ -85,7 +91,7 @@ impl KeyValueService {
         let entries = applied?;
 
         let through = self.replica.applied().index;
-        self.replica.log.applied(&mut node.io, through);
+        self.replica.log.note_applied(&mut node.io, through);
         node.observe(Observation::Applied { group: self.replica.id, through, entries });
         self.evaluate_due(node)
     }
@@ -93,13 +99,15 @@ impl KeyValueService {
     /// Returns the number of applied entries.
     fn apply_committed(&mut self, node: &mut NodeContext, now: Now) -> Result<usize, ReplicaFault> {
         let mut entries = 0;
+        // Reset the store's counter, so that earlier reads do not count as work of these entries.
         node.io.store.take_work();
 
         while self.may_apply(node)
             && let Some(entry) = self.replica.log.next_committed()
         {
             let outcome = self.replica.machine.apply_step(&mut node.io.store, &entry, self.apply_fetch.as_mut())?;
-            let work = 1 + node.io.store.take_work().max(outcome.as_ref().map_or(0, ApplyOutcome::writes));
+            let writes = outcome.as_ref().map_or(0, ApplyOutcome::writes);
+            let work = 1 + node.io.store.take_work().max(writes);
             self.apply_work += work;
             node.work += work;
 
@@ -109,20 +117,25 @@ impl KeyValueService {
                 continue;
             };
 
-            match &outcome {
-                ApplyOutcome::Cut(answer) => {
-                    self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, &entry, answer)
-                }
-                ApplyOutcome::Move(state) => self.on_move_step(node, now, state),
-                _ => {}
-            }
-            self.deliver_outcome(node, now, &entry, outcome);
-            for event in self.replica.machine.take_events() {
-                self.on_transaction_event(node, now, event);
-            }
+            self.on_entry_applied(node, now, &entry, outcome);
             entries += 1;
         }
         Ok(entries)
+    }
+
+    /// Passes the effects of an applied entry to the parts of the service that wait for them.
+    fn on_entry_applied(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, outcome: ApplyOutcome) {
+        match &outcome {
+            ApplyOutcome::Cut(answer) => {
+                self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer)
+            }
+            ApplyOutcome::Move(state) => self.on_move_step(node, now, state),
+            _ => {}
+        }
+        self.deliver_outcome(node, now, entry, outcome);
+        for event in self.replica.machine.take_events() {
+            self.on_transaction_event(node, now, event);
+        }
     }
 
     /// Reopens the state machine after the state was replaced. `snapshot` is the position of the last entry in the

@@ -1,5 +1,8 @@
 //! Consistent cuts at one replica: the snapshots that backups read.
 //!
+//! A *cut* is a moment at which all groups are paused. Each replica pins its state at its `Pause` entry, so that the
+//! backup can read this state while writes continue.
+//!
 //! **Guarantees.** A pinned snapshot contains all entries up to and including the pause entry, and no later ones. It
 //! expires [`SNAPSHOT_LEASE`] after the pause or after the last `Keep` entry. Snapshots must expire, because they
 //! prevent the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots, and a
@@ -48,7 +51,7 @@ struct PinnedSnapshot {
     state: StoreSnapshot,
     generation: Generation,
     /// When the snapshot expires.
-    until: Mono,
+    expires_at: Mono,
 }
 
 impl PinnedSnapshot {
@@ -71,13 +74,21 @@ impl Cuts {
 
     /// Takes over the snapshots that the replica had pinned before its start.
     pub(super) fn recover(&mut self, store: &mut Store, group: GroupId, now: Mono) {
-        let until = now + SNAPSHOT_LEASE;
+        let expires_at = now + SNAPSHOT_LEASE;
         for (pin, state) in store.pins(group) {
             let Ok((id, point, generation)) = codec::decode(&pin.label) else {
+                // No reader could find a snapshot without a valid label.
                 store.unpin(group, Some(&pin.label));
                 continue;
             };
-            self.snapshots.push(PinnedSnapshot { id, point, pin, state, generation: Generation(generation), until });
+            self.snapshots.push(PinnedSnapshot {
+                id,
+                point,
+                pin,
+                state,
+                generation: Generation(generation),
+                expires_at,
+            });
         }
     }
 
@@ -103,7 +114,7 @@ impl Cuts {
         self.expire(store, now);
         if let Some(id) = new_cut
             && replica.log.is_primary()
-            && self.are_full_without(id)
+            && self.has_no_room_for(id)
         {
             return Err(RequestError::TooManyBackups { group: replica.id, most: SNAPSHOTS_MAX as u32 });
         }
@@ -129,7 +140,7 @@ impl Cuts {
             }
             (CutStep::Keep { id }, _) => {
                 for snapshot in self.snapshots.iter_mut().filter(|snapshot| snapshot.id == id) {
-                    snapshot.until = now + SNAPSHOT_LEASE;
+                    snapshot.expires_at = now + SNAPSHOT_LEASE;
                 }
             }
             (CutStep::End { id }, _) => self.release(store, |snapshot| snapshot.id == id),
@@ -147,7 +158,7 @@ impl Cuts {
         let generation = log.generation();
         let pin = PinId { group: log.id(), label: codec::encode(&(id, point, generation.0)) };
         let state = store.pin(pin.clone());
-        self.snapshots.push(PinnedSnapshot { id, point, pin, state, generation, until: now + SNAPSHOT_LEASE });
+        self.snapshots.push(PinnedSnapshot { id, point, pin, state, generation, expires_at: now + SNAPSHOT_LEASE });
     }
 
     /// Reads from the pinned snapshot of a cut. The inner error is the response to the request.
@@ -159,6 +170,7 @@ impl Cuts {
         let expired = RequestError::BackupCutExpired { group: replica.id };
 
         let read = match operation {
+            // A step is proposed to the log, and reads no snapshot.
             CutOperation::Step(_) => return Ok(Err(expired)),
             CutOperation::Probe => {
                 let answer = if self.snapshots.is_empty() { CutAnswer::Done } else { CutAnswer::Pinned };
@@ -181,7 +193,7 @@ impl Cuts {
     }
 
     /// Whether the snapshot limit is reached and none of the pinned snapshots belongs to cut `id`.
-    fn are_full_without(&self, id: CutId) -> bool {
+    fn has_no_room_for(&self, id: CutId) -> bool {
         self.snapshots.len() >= SNAPSHOTS_MAX && self.snapshots.iter().all(|snapshot| snapshot.id != id)
     }
 
@@ -191,7 +203,7 @@ impl Cuts {
 
     /// Releases the snapshots that have expired.
     pub(super) fn expire(&mut self, store: &mut Store, now: Mono) {
-        self.release(store, |snapshot| snapshot.until <= now);
+        self.release(store, |snapshot| snapshot.expires_at <= now);
     }
 
     fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedSnapshot) -> bool) {

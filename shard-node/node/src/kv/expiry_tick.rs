@@ -38,14 +38,14 @@ pub(super) fn has_turn(tick: u64, group: GroupId, groups: usize) -> bool {
 pub(super) struct ExpiryTicker {
     next_check: Mono,
     /// The applied index at the last check.
-    checked_at: Index,
+    checked_index: Index,
 }
 
 impl ExpiryTicker {
     /// Whether the primary should check now. It checks early if it has applied entries since the last check, and
     /// expired records still remain.
     fn wants_check(&self, now: Mono, applied: Applied, due: ReplicatedTime) -> bool {
-        let has_backlog = applied.position.index > self.checked_at && due <= applied.time;
+        let has_backlog = applied.position.index > self.checked_index && due <= applied.time;
         now >= self.next_check || has_backlog
     }
 }
@@ -63,14 +63,14 @@ impl KeyValueService {
         if !self.expiry.wants_check(now.mono, self.replica.machine.applied(), due) {
             return Ok(());
         }
-        self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_at: self.replica.applied().index };
+        self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_index: self.replica.applied().index };
 
         // A queued write will advance the time by itself.
         if self.writes.is_queued() {
             return Ok(());
         }
         self.replica.log.expiry_tick(due);
-        self.drain(node, now)
+        self.run_core(node, now)
     }
 }
 

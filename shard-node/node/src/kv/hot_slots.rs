@@ -27,7 +27,8 @@ const SAMPLES_PER_STEP: u32 = 64;
 /// A slot with fewer requests per second than this is forgotten.
 const RATE_MIN: f32 = 0.02;
 
-/// The traffic counters of one replica.
+/// The traffic counters of one replica. They are in cells, because status requests update them through a shared
+/// reference.
 #[derive(Debug, Default)]
 pub(crate) struct HotSlots {
     /// Number of keys to skip before the next sample.
@@ -89,7 +90,7 @@ impl HotSlots {
     fn sample(&self, now: Mono, (slot, bytes): (Slot, usize)) {
         let mut counters = self.counters.borrow_mut();
         let counters = counters.get_or_insert_with(|| Box::new(Counters { period_start: now, ..Counters::default() }));
-        counters.update(now);
+        counters.end_period_if_due(now);
 
         // The sample also stands for the keys that were skipped before it.
         let keys = (counters.skipped + 1) as f32;
@@ -104,12 +105,12 @@ impl HotSlots {
         self.skip.set(counters.skipped);
     }
 
-    /// The current rates.
+    /// Brings the rates up to date and returns them. Frees the counters if all rates have decayed.
     pub(crate) fn traffic(&self, now: Mono) -> Traffic {
         let mut allocated = self.counters.borrow_mut();
         let Some(counters) = allocated.as_mut() else { return Traffic::default() };
 
-        counters.update(now);
+        counters.end_period_if_due(now);
         if counters.slots.is_empty() {
             *allocated = None;
             return Traffic::default();
@@ -120,7 +121,7 @@ impl HotSlots {
 
 impl Counters {
     /// Merges the counts of the period into the rates, if the period is over.
-    fn update(&mut self, now: Mono) {
+    fn end_period_if_due(&mut self, now: Mono) {
         let elapsed = now.since(self.period_start);
         if elapsed < PERIOD {
             return;

@@ -8,6 +8,14 @@
 //!
 //! **Protocol.** Each transaction has one scheduled timeout check. A coordinator heartbeat is cheap, because the
 //! primary only records its arrival time. If the check finds a new heartbeat, it schedules the next check.
+//!
+//! ```text
+//! Check --timeout--> Asked --answer or failure--> Check, until the decision is applied
+//!   +----timeout, but too many calls--> Queued --room for a call--> Check
+//! ```
+//!
+//! **Read locks.** A transaction that aborts repeatedly can lock keys before it reads them. Such locks are stored as a
+//! prepared transaction that never commits. They time out here too, and the primary releases them without a call.
 
 use super::calls::{CallPurpose, GroupCalls};
 use super::replica::LocalReplica;
@@ -34,7 +42,7 @@ struct Doubt {
     since: Mono,
     /// When the last heartbeat of the coordinator arrived.
     heartbeat: Option<Mono>,
-    next: NextStep,
+    next_step: NextStep,
     /// Whether this primary has asked the home group for the decision.
     was_asked: bool,
     /// Whether the transaction holds only read locks, and so waits for no decision.
@@ -70,10 +78,10 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn insert(&mut self, id: TransactionId, next: NextStep) {
-        match next {
-            NextStep::Check(at) => {
-                self.checks.insert((at, id));
+    fn insert(&mut self, id: TransactionId, next_step: NextStep) {
+        match next_step {
+            NextStep::Check(due) => {
+                self.checks.insert((due, id));
             }
             NextStep::Asked(home) => *self.calls.entry(home).or_default() += 1,
             NextStep::Queued(home) => {
@@ -82,10 +90,10 @@ impl Schedule {
         }
     }
 
-    fn remove(&mut self, id: TransactionId, next: NextStep) {
-        match next {
-            NextStep::Check(at) => {
-                self.checks.remove(&(at, id));
+    fn remove(&mut self, id: TransactionId, next_step: NextStep) {
+        match next_step {
+            NextStep::Check(due) => {
+                self.checks.remove(&(due, id));
             }
             NextStep::Asked(home) => {
                 if let Entry::Occupied(mut calls) = self.calls.entry(home) {
@@ -117,7 +125,7 @@ impl Schedule {
     }
 
     fn next_due(&self, now: Mono) -> Option<TransactionId> {
-        let (_, id) = *self.checks.first().filter(|(next, _)| *next <= now)?;
+        let (_, id) = *self.checks.first().filter(|(due, _)| *due <= now)?;
         Some(id)
     }
 }
@@ -149,19 +157,16 @@ impl InDoubt {
             return;
         }
 
-        // Read locks get no heartbeats. They last as long as the earlier attempts of their transaction took.
         let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.only_locks());
-        let mut timeout = settings.in_doubt_timeout;
-        if let Some(locks) = read_locks {
-            let Priority(first_attempt) = locks.priority;
-            let attempts_took = Duration::from_millis(id.begun_at_ms.saturating_sub(first_attempt.begun_at_ms));
-            timeout = timeout.max(attempts_took.min(MAX_TRANSACTION_AGE));
-        }
+        let timeout = match read_locks {
+            Some(locks) => settings.in_doubt_timeout.max(read_lock_duration(id, locks.priority)),
+            None => settings.in_doubt_timeout,
+        };
 
-        let next = NextStep::Check(now + timeout);
+        let next_step = NextStep::Check(now + timeout);
         let only_locks = read_locks.is_some();
-        self.schedule.insert(id, next);
-        self.doubts.insert(id, Doubt { since: now, heartbeat: None, next, was_asked: false, only_locks });
+        self.schedule.insert(id, next_step);
+        self.doubts.insert(id, Doubt { since: now, heartbeat: None, next_step, was_asked: false, only_locks });
     }
 
     /// Stops tracking a transaction that is resolved here. Returns whether this primary had asked for the decision.
@@ -174,17 +179,17 @@ impl InDoubt {
 
     fn remove(&mut self, id: TransactionId) -> Option<Doubt> {
         let doubt = self.doubts.remove(&id)?;
-        self.schedule.remove(id, doubt.next);
+        self.schedule.remove(id, doubt.next_step);
         Some(doubt)
     }
 
     /// Sets the next step. Does nothing if the transaction is no longer in doubt.
-    fn reschedule(&mut self, id: TransactionId, next: NextStep) {
+    fn reschedule(&mut self, id: TransactionId, next_step: NextStep) {
         let Some(doubt) = self.doubts.get_mut(&id) else { return };
-        self.schedule.remove(id, doubt.next);
-        self.schedule.insert(id, next);
-        doubt.next = next;
-        doubt.was_asked |= matches!(next, NextStep::Asked(_));
+        self.schedule.remove(id, doubt.next_step);
+        self.schedule.insert(id, next_step);
+        doubt.next_step = next_step;
+        doubt.was_asked |= matches!(next_step, NextStep::Asked(_));
     }
 
     /// Records a heartbeat of the coordinator for these transactions.
@@ -197,7 +202,7 @@ impl InDoubt {
     }
 
     /// Time since the coordinator's last heartbeat for transaction `id`. Returns `None` if no heartbeat has arrived.
-    pub(super) fn silent(&self, id: TransactionId, now: Mono) -> Option<Duration> {
+    pub(super) fn silent_for(&self, id: TransactionId, now: Mono) -> Option<Duration> {
         Some(now.since(self.doubts.get(&id)?.heartbeat?))
     }
 
@@ -207,7 +212,7 @@ impl InDoubt {
     }
 
     /// The age of the oldest transaction in doubt. Read locks do not count, because they would raise false alerts.
-    pub(super) fn oldest(&self, now: Mono) -> Duration {
+    pub(super) fn oldest_age(&self, now: Mono) -> Duration {
         let since = self.doubts.values().filter(|doubt| !doubt.only_locks).map(|doubt| doubt.since).min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
@@ -229,6 +234,7 @@ impl InDoubt {
         }
     }
 
+    /// Asks the home group for the decision, or queues the call. Aborts the transaction if no group can be asked.
     fn ask_home(
         &mut self,
         replica: &LocalReplica,
@@ -265,7 +271,7 @@ impl InDoubt {
         let is_current = replica.log.last_status().ready && !replica.log.has_committed();
         if is_current {
             let cause = AbortCause::Abandoned;
-            self.learn(replica, id, Verdict::Abort { of: None, cause });
+            self.queue_verdict(replica, id, Verdict::Abort { of: None, cause });
         }
     }
 
@@ -277,15 +283,16 @@ impl InDoubt {
         id: TransactionId,
         result: Result<Answered, RequestError>,
     ) {
+        // The check repeats the call, unless the decision is applied before then.
         self.reschedule(id, NextStep::Check(now + RETRY_AFTER));
         let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Decision(decision)), .. }) = result else {
             return;
         };
-        self.learn(replica, id, verdict_of(&decision));
+        self.queue_verdict(replica, id, verdict_of(&decision));
     }
 
     /// Queues a decision to be proposed at the end of this iteration, if the transaction is still prepared here.
-    pub(super) fn learn(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
+    pub(super) fn queue_verdict(&mut self, replica: &LocalReplica, id: TransactionId, verdict: Verdict) {
         if replica.log.is_primary() && replica.transactions().find_prepared(id).is_some() {
             self.remember_verdict(replica, id, verdict);
             self.to_propose.insert(id, verdict);
@@ -317,6 +324,14 @@ impl InDoubt {
     pub(super) fn take_resolutions(&mut self) -> Vec<Resolution> {
         std::mem::take(&mut self.to_propose).into_iter().map(|(id, verdict)| Resolution { id, verdict }).collect()
     }
+}
+
+/// How long the read locks of attempt `id` should last. They get no heartbeats, so they last as long as the earlier
+/// attempts of their transaction took.
+fn read_lock_duration(id: TransactionId, priority: Priority) -> Duration {
+    let Priority(first_attempt) = priority;
+    let attempts_took = Duration::from_millis(id.begun_at_ms.saturating_sub(first_attempt.begun_at_ms));
+    attempts_took.min(MAX_TRANSACTION_AGE)
 }
 
 /// Converts the home group's decision into the verdict for a participant. The decision must come from the home group

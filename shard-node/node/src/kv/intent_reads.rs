@@ -84,13 +84,13 @@ impl KeyValueService {
                         self.ask_permit(id, read);
                     }
                 }
-                return self.drain(node, now);
+                return self.run_core(node, now);
             }
         };
 
         // A primary also resolves the transaction, so that later reads need no lookup.
         if let Some(verdict) = verdict {
-            self.transactions.in_doubt.learn(&self.replica, transaction, verdict);
+            self.transactions.in_doubt.queue_verdict(&self.replica, transaction, verdict);
         }
         for id in reads {
             let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict) else { continue };
@@ -98,7 +98,7 @@ impl KeyValueService {
                 self.reads.push_evaluated(complete);
             }
         }
-        self.drain(node, now)
+        self.run_core(node, now)
     }
 
     /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
@@ -109,6 +109,8 @@ impl KeyValueService {
         committed.retain(|found| verdicts.get(&found.intent.id) == Some(&Verdict::Commit(found.intent.fingerprint)));
 
         if needs_one_index(&evaluated.read.kind) && !committed.is_empty() {
+            // If the read has seen all intents, the second evaluation may ignore those that remain or are new. Their
+            // transactions had not committed when the read began.
             evaluated.read.past_intents = saw_all_intents;
             let transactions = committed.iter().map(|found| found.intent.id).collect();
             self.wait_until_resolved(evaluated.id, evaluated.read, transactions);
@@ -118,7 +120,7 @@ impl KeyValueService {
         if let Ok(answer) = &mut evaluated.answer {
             merge_intents(answer, &evaluated.read.kind, committed);
         }
-        evaluated.is_checked = true;
+        evaluated.is_lease_checked = true;
         Some(evaluated)
     }
 

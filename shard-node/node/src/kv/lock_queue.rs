@@ -1,5 +1,19 @@
-//! The primary's queue of requests that wait for locks. The queue decides the order in which the primary proposes these
-//! requests again. See `lock_waits` for the rules.
+//! The primary's queue of requests that wait for locks. It decides in which order the primary proposes them again.
+//!
+//! The locks themselves are replicated state. This queue is in memory, and only prevents starvation. `lock_waits` moves
+//! requests in and out of it, and gives the reasons for the rules.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | holder | the transaction for which a request waits |
+//! | rank | the age of a transaction. A smaller rank is older |
+//! | claim | the locks that a waiting prepare wants. Plain writes and one-group transactions take no locks |
+//! | precedence | the right of a request that has waited long: younger prepares must not take its keys |
+//! | rival | a waiting request that a younger prepare must not overtake, because of its claim or precedence |
+//! | woken | a prepare that has left the queue for the log. Others can already wait for it as their holder |
+//!
+//! Most prepares follow wait-die: they wait only for younger holders, and *give way* to a rival by aborting. Some
+//! cannot cause a deadlock, so they wait for any holder and queue behind a rival ([`waits_for_any_holder`]).
 
 use super::state_machine::{Command, LockKeys, Rank, waits_for_any_holder};
 use crate::event::RequestId;
@@ -9,8 +23,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a prepare waits before it gets precedence over new ones. It exceeds the time of a commit within one zone,
-/// where waking in order avoids these aborts.
+/// How long a prepare waits before it gets precedence. Precedence aborts other transactions, and is needless if commits
+/// are fast. This time therefore exceeds that of a commit within one zone.
 const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
 
 /// Returns the keys that a plain write or one-group transaction needs. These requests hold no locks while they wait.
@@ -29,7 +43,7 @@ pub(super) fn keys_of_writer(command: Command) -> LockKeys {
 }
 
 /// Returns the values of the keys in a range of a transaction. Such a range has an end, which is not below its start.
-fn within<'a, T>(map: &'a BTreeMap<Bytes, T>, range: &KeyRange) -> impl Iterator<Item = &'a T> + use<'a, T> {
+fn values_in_range<'a, T>(map: &'a BTreeMap<Bytes, T>, range: &KeyRange) -> impl Iterator<Item = &'a T> + use<'a, T> {
     map.range::<Bytes, _>(&range.start..&range.end).map(|(_, value)| value)
 }
 
@@ -52,7 +66,7 @@ fn remove_from_set<K: Ord, V: Ord>(sets: &mut BTreeMap<K, BTreeSet<V>>, key: &K,
 pub(super) struct Claim {
     pub(super) rank: Rank,
     pub(super) keys: LockKeys,
-    /// See [`waits_for_any_holder`].
+    /// Whether the prepare also waits for older holders, instead of following wait-die.
     pub(super) waits_for_any: bool,
 }
 
@@ -122,6 +136,7 @@ impl LockWaiter {
 /// The requests of a replica that wait for locks.
 #[derive(Debug, Default)]
 pub(super) struct LockQueue {
+    /// The waiting requests. All other fields except `woken` are indexes of this map.
     waiters: BTreeMap<RequestId, LockWaiter>,
     /// The waiters by the transaction that they wait for.
     by_holder: BTreeMap<TransactionId, BTreeSet<RequestId>>,
@@ -177,7 +192,7 @@ impl LockQueue {
     fn oldest_writer(&self, claim: &Claim) -> Option<Rival> {
         let written: &[Bytes] = if claim.waits_for_any { &claim.keys.exclusive } else { &[] };
         let on_keys = claim.keys.shared.iter().chain(written).filter_map(|key| self.claimed.get(key));
-        let in_ranges = claim.keys.ranges.iter().flat_map(|range| within(&self.claimed, range));
+        let in_ranges = claim.keys.ranges.iter().flat_map(|range| values_in_range(&self.claimed, range));
         on_keys.chain(in_ranges).filter_map(BTreeSet::first).min().copied()
     }
 
@@ -185,7 +200,7 @@ impl LockQueue {
     fn oldest_key_precedence(&self, keys: &LockKeys) -> Option<Rival> {
         // Reads conflict only with requests that write.
         let on_read_keys = keys.shared.iter().filter_map(|key| self.precedences.get(key));
-        let in_ranges = keys.ranges.iter().flat_map(|range| within(&self.precedences, range));
+        let in_ranges = keys.ranges.iter().flat_map(|range| values_in_range(&self.precedences, range));
         let against_reads = on_read_keys.chain(in_ranges).flatten().filter(|(_, precedence)| precedence.exclusive);
 
         let against_writes = keys.exclusive.iter().filter_map(|key| self.precedences.get(key)).flatten();
@@ -230,6 +245,19 @@ impl LockQueue {
         }
     }
 
+    fn remove_precedence(&mut self, id: RequestId, keys: &LockKeys) {
+        self.range_precedences.remove(&id);
+        for key in keys.exclusive.iter().chain(&keys.shared) {
+            if let Some(precedences) = self.precedences.get_mut(key) {
+                precedences.remove(&id);
+                if precedences.is_empty() {
+                    self.precedences.remove(key);
+                }
+            }
+        }
+    }
+
+    /// Adds a request to the queue and to all its indexes.
     pub(super) fn insert(&mut self, id: RequestId, waiter: LockWaiter) {
         self.by_holder.entry(waiter.holder).or_default().insert(id);
         self.deadlines.insert((waiter.until, id));
@@ -253,15 +281,7 @@ impl LockQueue {
             }
         }
 
-        self.range_precedences.remove(&id);
-        for key in waiter.precedence.exclusive.iter().chain(&waiter.precedence.shared) {
-            if let Some(precedences) = self.precedences.get_mut(key) {
-                precedences.remove(&id);
-                if precedences.is_empty() {
-                    self.precedences.remove(key);
-                }
-            }
-        }
+        self.remove_precedence(id, &waiter.precedence);
         Some(waiter)
     }
 
@@ -285,30 +305,22 @@ impl LockQueue {
         holder: TransactionId,
         blocker_of: impl Fn(&Claim) -> Option<TransactionId>,
     ) -> Vec<(RequestId, LockWaiter)> {
-        let mut waiters = Vec::new();
-        for id in self.by_holder.get(&holder).cloned().unwrap_or_default() {
-            if let Some(waiter) = self.take(id) {
-                waiters.push((id, waiter));
-            }
-        }
-        waiters.sort_by_key(|(id, waiter)| WakeOrder::of(*id, waiter));
-
         let mut woken = Vec::new();
         let mut granted = GrantedLocks::default();
-        for (id, mut waiter) in waiters {
+        for (id, mut waiter) in self.take_waiters_of(holder) {
             let Some(claim) = &waiter.claim else {
                 woken.push((id, waiter));
                 continue;
             };
 
             // A prepare can still be blocked by an earlier one of this batch, by a holder, or by an older waiter.
-            let mut rival = granted.rival_of(claim).or_else(|| blocker_of(claim));
-            if rival.is_none() && claim.waits_for_any {
-                rival = self.queued_behind(claim);
+            let mut blocker = granted.rival_of(claim).or_else(|| blocker_of(claim));
+            if blocker.is_none() && claim.waits_for_any {
+                blocker = self.queued_behind(claim);
             }
 
-            if let Some(rival) = rival {
-                waiter.holder = rival;
+            if let Some(blocker) = blocker {
+                waiter.holder = blocker;
                 waiter.update_precedence(now);
                 self.insert(id, waiter);
             } else {
@@ -320,6 +332,18 @@ impl LockQueue {
         woken
     }
 
+    /// Removes the requests that wait for `holder`, and returns them in [`WakeOrder`].
+    fn take_waiters_of(&mut self, holder: TransactionId) -> Vec<(RequestId, LockWaiter)> {
+        let mut waiters = Vec::new();
+        for id in self.by_holder.get(&holder).cloned().unwrap_or_default() {
+            if let Some(waiter) = self.take(id) {
+                waiters.push((id, waiter));
+            }
+        }
+        waiters.sort_by_key(|(id, waiter)| WakeOrder::of(*id, waiter));
+        waiters
+    }
+
     /// Whether any prepare has left this queue to be proposed again and is not applied yet.
     pub(super) fn has_woken(&self) -> bool {
         !self.woken.is_empty()
@@ -327,13 +351,13 @@ impl LockQueue {
 
     /// Records that the prepare of `transaction` was applied. Returns whether that prepare had waited in this queue and
     /// was then proposed again.
-    pub(super) fn woken_applied(&mut self, transaction: TransactionId) -> bool {
+    pub(super) fn remove_woken_transaction(&mut self, transaction: TransactionId) -> bool {
         self.woken.remove(&transaction).is_some()
     }
 
     /// Records that a request will not enter the log. If the request is a prepare that left this queue to be proposed
     /// again, returns its transaction id.
-    pub(super) fn woken_lost(&mut self, id: RequestId) -> Option<TransactionId> {
+    pub(super) fn remove_woken_request(&mut self, id: RequestId) -> Option<TransactionId> {
         let (transaction, _) = self.woken.iter().find(|(_, request)| **request == id)?;
         let transaction = *transaction;
         self.woken.remove(&transaction);
@@ -384,7 +408,7 @@ impl GrantedLocks {
         let on_written_keys =
             exclusive.iter().flat_map(|key| [self.exclusive.get(key), self.shared.get(key)]).flatten();
         let on_read_keys = shared.iter().filter_map(|key| self.exclusive.get(key));
-        let in_read_ranges = ranges.iter().flat_map(|range| within(&self.exclusive, range));
+        let in_read_ranges = ranges.iter().flat_map(|range| values_in_range(&self.exclusive, range));
         let range_holders = self.ranges.iter().filter(|(range, _)| contains_any(range, exclusive)).map(|(_, id)| id);
 
         // A duplicate of a prepare does not conflict with the original. The transaction gets its locks once, and both

@@ -60,7 +60,7 @@ impl<'a> LockWaits<'a> {
         }
         let rival = self.queue.gives_way_to(request)?;
 
-        // A transaction with read locks has already queued for them.
+        // A transaction that holds read locks has already waited for its turn, so it does not yield.
         let has_read_locks = self
             .replica
             .transactions()
@@ -79,7 +79,8 @@ impl<'a> LockWaits<'a> {
         }
 
         let claim = Claim::of(request);
-        // A request in the log has no precedence. If commits are slow, writers would overtake each retry of read locks.
+        // Read locks wait here without first trying the log. Only a queued request has precedence, so writers could
+        // otherwise overtake each of their attempts.
         if only_locks
             && let Some(holder) = self.replica.transactions().blockers(&claim.keys, Some(request.priority)).min()
         {
@@ -117,14 +118,14 @@ impl<'a> LockWaits<'a> {
         if waiter.claim.is_some() {
             waiter.update_precedence(now.mono);
             self.queue.insert(id, waiter);
-        } else if let Some(waiter) = self.wait_without_locks(now, id, waiter) {
+        } else if let Some(waiter) = self.enqueue_if_blocked(now, id, waiter) {
             self.writes.queue(id, waiter.arrived, waiter.command);
         }
     }
 
     /// Queues a plain write or one-group transaction behind the oldest transaction that blocks it. Returns the waiter
     /// instead if its keys are not locked.
-    fn wait_without_locks(&mut self, now: Now, id: RequestId, mut waiter: LockWaiter) -> Option<LockWaiter> {
+    fn enqueue_if_blocked(&mut self, now: Now, id: RequestId, mut waiter: LockWaiter) -> Option<LockWaiter> {
         let Ok(command) = Command::decode(&waiter.command) else {
             return Some(waiter);
         };
@@ -155,7 +156,7 @@ impl<'a> LockWaits<'a> {
             let waiter = match waiter.claim {
                 Some(_) => Some(waiter),
                 // Other transactions may have locked the request's keys in the meantime.
-                None => self.wait_without_locks(now, id, waiter),
+                None => self.enqueue_if_blocked(now, id, waiter),
             };
             let Some(waiter) = waiter else { continue };
 
@@ -184,7 +185,7 @@ impl<'a> LockWaits<'a> {
             return;
         };
 
-        let was_woken = self.queue.woken_applied(request.id);
+        let was_woken = self.queue.remove_woken_transaction(request.id);
         let granted = matches!(outcome, ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Prepared { .. })));
         if was_woken && !granted {
             self.wake(node, now, request.id);
@@ -194,7 +195,7 @@ impl<'a> LockWaits<'a> {
     /// Handles a request that will not enter the log. If it is a prepare that had waited for locks, proposes the
     /// requests queued behind it.
     pub(super) fn will_not_be_ordered(&mut self, node: &mut NodeContext, now: Now, id: RequestId) {
-        if let Some(transaction) = self.queue.woken_lost(id) {
+        if let Some(transaction) = self.queue.remove_woken_request(id) {
             self.wake(node, now, transaction);
         }
     }

@@ -1,5 +1,8 @@
 //! Slot moves at one replica: the requests of a move's driver, and the repair of a group's slots after a loss of data.
 //!
+//! A move transfers slots from one group to another. Its driver reads pages of keys from the source (`Pull`), which
+//! takes the read path. All its other requests are steps, which take the write path.
+//!
 //! `state_machine/moves` applies the steps. `replica/slot_checks.rs` rejects the requests for slots that have left.
 
 use super::KeyValueService;

@@ -1,4 +1,14 @@
-//! The reads of a replica that wait for the decisions of other groups. See `intent_reads`.
+//! The reads of a replica that wait for transactions.
+//!
+//! A read can find an *intent*: a write of a prepared transaction. Only the transaction's home group knows whether it
+//! has committed. The read then waits in up to two stages:
+//!
+//! 1. As a [`PendingRead`], until a *lookup* at the home group has answered for each transaction.
+//! 2. As a [`BlockedRead`], if it must show the state at one log index. It waits until this group has *resolved* the
+//!    committed transactions, which turns their intents into values.
+//!
+//! Reads share a lookup only until it is sent. An earlier lookup could miss a commit that precedes the read.
+//! `intent_reads` drives these stages.
 
 use super::calls::{CallPurpose, GroupCalls};
 use super::in_doubt::InDoubt;
@@ -59,12 +69,12 @@ pub(super) struct PendingReads {
     unsent: BTreeMap<TransactionId, CallId>,
     /// Decision lookups that got no answer. The next tick retries them.
     retries: BTreeSet<(RequestId, TransactionId)>,
-    resolving: BTreeMap<RequestId, BlockedRead>,
+    blocked_reads: BTreeMap<RequestId, BlockedRead>,
 }
 
 impl PendingReads {
     pub(super) fn is_empty(&self) -> bool {
-        self.reads.is_empty() && self.resolving.is_empty()
+        self.reads.is_empty() && self.blocked_reads.is_empty()
     }
 
     /// Parks a read, and asks for the decisions that it lacks.
@@ -135,29 +145,29 @@ impl PendingReads {
 
     /// Parks a read until this group has resolved these transactions.
     pub(super) fn await_resolution(&mut self, id: RequestId, read: Read, unresolved: BTreeSet<TransactionId>) {
-        self.resolving.insert(id, BlockedRead { read, unresolved });
+        self.blocked_reads.insert(id, BlockedRead { read, unresolved });
     }
 
     /// Removes a read. Returns one of the transactions that it waited for.
     pub(super) fn forget(&mut self, id: RequestId) -> Option<TransactionId> {
         let awaited = match self.reads.remove(&id) {
             Some(pending) => pending.awaited,
-            None => self.resolving.remove(&id)?.unresolved,
+            None => self.blocked_reads.remove(&id)?.unresolved,
         };
         awaited.first().copied()
     }
 
     pub(super) fn take_all(&mut self) -> Vec<RequestId> {
         let all = std::mem::take(self);
-        all.reads.into_keys().chain(all.resolving.into_keys()).collect()
+        all.reads.into_keys().chain(all.blocked_reads.into_keys()).collect()
     }
 
     /// Removes and returns the reads that have nothing left to wait for now that `transaction` is resolved.
     pub(super) fn take_resolved(&mut self, transaction: TransactionId) -> Vec<(RequestId, Read)> {
-        for blocked in self.resolving.values_mut() {
+        for blocked in self.blocked_reads.values_mut() {
             blocked.unresolved.remove(&transaction);
         }
-        let ready = self.resolving.extract_if(.., |_, blocked| blocked.unresolved.is_empty());
+        let ready = self.blocked_reads.extract_if(.., |_, blocked| blocked.unresolved.is_empty());
         ready.map(|(id, blocked)| (id, blocked.read)).collect()
     }
 

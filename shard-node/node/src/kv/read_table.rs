@@ -1,4 +1,16 @@
 //! The reads of a replica that are not answered yet.
+//!
+//! A *permit* from the replication core allows a read once the replica has applied a given index. A read passes through
+//! these stages:
+//!
+//! | stage | waits for | enters by | leaves by |
+//! | --- | --- | --- | --- |
+//! | new | its permit | [`Reads::await_permit`] | [`Reads::take`] |
+//! | due | its index, and a budget of work | [`Reads::await_turn`] | [`Reads::take_due`] |
+//! | parked | the disk. It is then due again | [`Reads::await_turn`] | [`Reads::begin_iteration`] |
+//! | evaluated | a second check of the lease | [`Reads::push_evaluated`] | [`Reads::pop_evaluated`] |
+//!
+//! Most reads go directly from the first stage to the last.
 
 use super::state_machine::Intent;
 use crate::context::NodeContext;
@@ -96,7 +108,8 @@ pub(super) enum IntentTarget {
     Key(usize),
     /// The row of this key.
     Row(Bytes),
-    /// Some rows of a transaction's range. The intent stands for all of its transaction there, and has no value.
+    /// Rows of a range that a transaction reads. One intent without a value represents all of its writer's intents in
+    /// that range.
     Range,
 }
 
@@ -121,14 +134,14 @@ pub(super) struct EvaluatedRead {
     pub(super) permit: ReadPermit,
     pub(super) answer: Result<Answer, RequestError>,
     /// The position for the receipt.
-    pub(super) at: LogPosition,
+    pub(super) position: LogPosition,
     /// The role of this replica when the read was evaluated. It may have changed since.
     pub(super) role: Role,
     /// Intents that can affect the answer. The read is answered only after their decisions are known.
     pub(super) intents: Vec<FoundIntent>,
     /// Whether the lease check for this read has already passed. The check is not repeated after the read has waited
     /// for transaction decisions.
-    pub(super) is_checked: bool,
+    pub(super) is_lease_checked: bool,
     /// Counts a large answer against the node's limit.
     pub(super) _share: Option<Share>,
 }
@@ -213,10 +226,10 @@ impl Reads {
 
     /// Whether a read waits only for its turn to be evaluated.
     pub(super) fn has_due(&self, applied: Index) -> bool {
-        self.due.first().is_some_and(|(at, _)| *at <= applied)
+        self.due.first().is_some_and(|(index, _)| *index <= applied)
     }
 
-    /// Removes the next such read.
+    /// Removes the next read whose index is applied.
     pub(super) fn take_due(&mut self, applied: Index) -> Option<PermittedRead> {
         while self.has_due(applied) {
             let (_, id) = self.due.pop_first()?;

@@ -1,13 +1,17 @@
 //! The read path. The core permits a read, the state machine evaluates it at the permitted index, and the lease is
 //! checked again before the response.
 //!
+//! 1. `start_read` asks the replication core for a permit: the proof that this replica may serve the requested level.
+//! 2. `on_permit` evaluates the read, or queues it until the permit's index is applied.
+//! 3. `release_reads` checks the lease, waits for the decisions of any intents that the read has found, and answers.
+//!
 //! **Lease.** The lease that permits a read can expire while the read is evaluated. Reads are therefore evaluated in
 //! `Node::handle` and answered in `Node::end_iteration`, which has a later clock reading. If the lease is still valid
 //! then, it was valid during the evaluation. Otherwise the read asks for a new permit, up to `read_tries` times in all.
 
 use super::KeyValueService;
 use super::read_table::{EvaluatedRead, PermittedRead, Read, ReadKind};
-use super::replica::ReadResult;
+use super::replica::{Evaluation, ReadResult};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
@@ -30,10 +34,10 @@ impl KeyValueService {
             return Ok(());
         }
         self.ask_permit(id, read);
-        self.drain(node, now)
+        self.run_core(node, now)
     }
 
-    /// Asks the core for a permit. The caller must then call `drain` to process the core's answer.
+    /// Asks the core for a permit. The caller must then call `run_core` to process the core's answer.
     pub(super) fn ask_permit(&mut self, id: RequestId, read: Read) {
         let wanted = match read.level {
             // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
@@ -108,7 +112,8 @@ impl KeyValueService {
     fn evaluate(&mut self, node: &mut NodeContext, permitted: PermittedRead) -> Result<(), ReplicaFault> {
         let PermittedRead { id, mut read, permit } = permitted;
 
-        // The attempt fails instead of waiting for the disk. Only its own work counts.
+        // Reset the store's counter, so that only the work of this read counts. The attempt returns `None` instead of
+        // waiting for the disk.
         node.io.store.take_work();
         let mut fetch = std::mem::take(&mut read.fetch);
         let attempt = fetch.attempt(|| self.replica.evaluate(node, &self.transactions, &read));
@@ -116,12 +121,12 @@ impl KeyValueService {
         let store_work = node.io.store.take_work();
 
         let ReadResult { answer, intents } = match attempt {
-            Some(Ok(Some(result))) => result,
+            Some(Ok(Evaluation::Finished(result))) => result,
             // An unreadable table fails only the reads that need it.
             Some(Err(ReplicaFault::Unreadable(reason))) => ReadResult::rejected(RequestError::Stopped { reason }),
             Some(Err(fault)) => return Err(fault),
             // The read has reached its limit of work, or needs the disk.
-            Some(Ok(None)) | None => {
+            Some(Ok(Evaluation::OutOfWork)) | None => {
                 self.reads.add_work(node, store_work);
                 self.reads.await_turn(PermittedRead { id, read, permit });
                 return Ok(());
@@ -141,9 +146,10 @@ impl KeyValueService {
             }
         }
 
-        let at = self.replica.position_of(&answer);
+        let position = self.replica.position_of(&answer);
         let role = self.replica.log.last_status().role;
-        let evaluated = EvaluatedRead { id, read, permit, answer, at, role, intents, is_checked: false, _share: share };
+        let evaluated =
+            EvaluatedRead { id, read, permit, answer, position, role, intents, is_lease_checked: false, _share: share };
         self.reads.push_evaluated(evaluated);
         Ok(())
     }
@@ -157,12 +163,12 @@ impl KeyValueService {
         while let Some(evaluated) = self.reads.pop_evaluated() {
             self.release_read(node, now, evaluated);
         }
-        self.drain(node, now)
+        self.run_core(node, now)
     }
 
     fn release_read(&mut self, node: &mut NodeContext, now: Now, mut evaluated: EvaluatedRead) {
         let permit = &evaluated.permit;
-        let has_lapsed = !evaluated.is_checked && permit.recheck_before.is_some_and(|before| now.mono >= before);
+        let has_lapsed = !evaluated.is_lease_checked && permit.recheck_before.is_some_and(|before| now.mono >= before);
         if has_lapsed {
             return self.retry_read(node, evaluated.id, evaluated.read, &ReadError::Fenced);
         }
@@ -180,8 +186,12 @@ impl KeyValueService {
             }
         }
 
-        // The staleness has grown while the read waited.
-        let EvaluatedRead { id, read, permit, answer, at, role, .. } = evaluated;
+        self.answer_read(node, now, evaluated);
+    }
+
+    /// Sends the answer with its receipt. Retries the read instead if it has become too stale while it waited.
+    fn answer_read(&mut self, node: &mut NodeContext, now: Now, evaluated: EvaluatedRead) {
+        let EvaluatedRead { id, read, permit, answer, position, role, .. } = evaluated;
         let staleness = staleness(&permit, now.mono);
         if let Level::Bounded(bound) = read.level
             && staleness.is_none_or(|staleness| staleness > bound)
@@ -193,7 +203,7 @@ impl KeyValueService {
             self.hot_slots.meter(&self.replica, now.mono).count_read(&read.kind, answer);
         }
         let result = answer.map(|answer| {
-            let mut receipt = self.replica.receipt(node, at, read.arrived, now.mono);
+            let mut receipt = self.replica.receipt(node, position, read.arrived, now.mono);
             receipt.role = role;
             receipt.asked = read.level;
             receipt.achieved = read.level;

@@ -9,7 +9,7 @@ mod request_checks;
 mod slot_checks;
 mod transaction_checks;
 
-pub(super) use evaluation::ReadResult;
+pub(super) use evaluation::{Evaluation, ReadResult};
 pub(super) use intents::INTENTS_PER_SCAN;
 pub(crate) use request_checks::scan_bounds;
 pub(super) use transaction_checks::check_ids;
@@ -72,11 +72,11 @@ impl LocalReplica {
     /// The mode that clients can rely on: the mode in the cluster map, or `async` if the group has switched to `async`
     /// and the map is outdated.
     pub(super) fn mode(&self) -> Mode {
-        if self.map_promises_too_much() { Mode::Async } else { self.keyspace.options.mode }
+        if self.map_lacks_switch_to_async() { Mode::Async } else { self.keyspace.options.mode }
     }
 
     /// Whether the group has switched to `async`, and the cluster map does not show that yet.
-    pub(super) fn map_promises_too_much(&self) -> bool {
+    pub(super) fn map_lacks_switch_to_async(&self) -> bool {
         let group = self.log.last_status();
         let map_is_old = group.mode_change > ModeChange::number_of(self.keyspace.alteration.mode_change);
         map_is_old && group.mode.may_lose_writes() && !self.keyspace.options.mode.may_lose_writes()

@@ -94,7 +94,7 @@ struct SweepLimits {
 impl SweepLimits {
     fn for_writes(writes: usize) -> Self {
         let values = SWEEP_PER_ENTRY.max(2 * writes);
-        // The write of a new client causes two visits and one deleted outcome.
+        // One write of a new client later costs the retry table three steps: two visits and one deletion.
         Self { values, transactions: SWEEP_PER_ENTRY, retries: 2 * values }
     }
 }
@@ -217,22 +217,30 @@ impl StateMachine {
         };
 
         // An entry cannot stop halfway, so all slow work comes before its first change.
-        let is_ready = match fetch {
-            None => self.walk_ranges(store, entry, command.as_ref()),
-            Some(fetch) => {
-                let attempt = fetch.attempt(|| {
-                    self.prefetch_entry(store, command.as_ref(), entry.time);
-                    self.walk_ranges(store, entry, command.as_ref())
-                });
-                attempt.unwrap_or(Ok(false))
-            }
-        };
-        if !is_ready? {
+        let is_ready = self.read_ahead(store, entry, command.as_ref(), fetch)?;
+        if !is_ready {
             return Ok(None);
         }
 
         let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()))?;
         Ok(Some(outcome))
+    }
+
+    /// Loads the records of an entry, and continues the checks of its ranges. Returns whether both are complete.
+    fn read_ahead(
+        &mut self,
+        store: &Store,
+        entry: &Entry,
+        command: Option<&Command>,
+        fetch: Option<&mut Fetch>,
+    ) -> Result<bool, StorageError> {
+        let Some(fetch) = fetch else { return self.walk_ranges(store, entry, command) };
+        let attempt = fetch.attempt(|| {
+            self.prefetch_entry(store, command, entry.time);
+            self.walk_ranges(store, entry, command)
+        });
+        // An attempt has no result if it has missed a block.
+        attempt.unwrap_or(Ok(false))
     }
 
     /// Makes the changes of an entry.
@@ -265,10 +273,10 @@ impl StateMachine {
         };
 
         // Only entries remove old records, so that all replicas remove the same ones.
-        let most = SweepLimits::for_writes(outcome.writes());
-        writer.sweep_values(most.values, |key| transactions.has_intent(key))?;
-        transactions.sweep(writer, most.transactions)?;
-        retries.sweep(writer, most.retries)?;
+        let sweep_limits = SweepLimits::for_writes(outcome.writes());
+        writer.sweep_values(sweep_limits.values, |key| transactions.has_intent(key))?;
+        transactions.sweep(writer, sweep_limits.transactions)?;
+        retries.sweep(writer, sweep_limits.retries)?;
 
         writer.stage_annotation(self.place.group);
         self.position = entry.position;
@@ -287,16 +295,20 @@ impl StateMachine {
 }
 
 /// Decodes the part of a key that consists of `N` big-endian numbers.
-fn key_numbers<const N: usize>(own: &[u8]) -> Result<[u64; N], Malformed> {
-    let (numbers, []) = own.as_chunks::<8>() else { return Err(Malformed::Invalid) };
+fn key_numbers<const N: usize>(suffix: &[u8]) -> Result<[u64; N], Malformed> {
+    let (numbers, []) = suffix.as_chunks::<8>() else { return Err(Malformed::Invalid) };
     let numbers: [[u8; 8]; N] = numbers.try_into().map_err(|_| Malformed::Invalid)?;
     Ok(numbers.map(u64::from_be_bytes))
 }
 
-/// Reads and decodes a record of the state. An error calls the record `what`.
-fn read_decoded<T: DeserializeOwned>(reader: &impl Reader, key: &[u8], what: &str) -> Result<Option<T>, StorageError> {
+/// Reads and decodes a record of the state. `record_name` appears in errors.
+fn read_decoded<T: DeserializeOwned>(
+    reader: &impl Reader,
+    key: &[u8],
+    record_name: &str,
+) -> Result<Option<T>, StorageError> {
     let record = reader.get(Space::State, key)?;
-    record.map(|record| codec::decode(&record)).transpose().map_err(|e| damaged(what, e))
+    record.map(|record| codec::decode(&record)).transpose().map_err(|e| damaged(record_name, e))
 }
 
 fn damaged(what: &str, reason: impl ToString) -> StorageError {

@@ -28,7 +28,7 @@ impl KeyValueService {
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus {
                 in_doubt: self.transactions.in_doubt.len(),
-                oldest: self.transactions.in_doubt.oldest(now.mono),
+                oldest: self.transactions.in_doubt.oldest_age(now.mono),
                 unresolved: self.transactions.unresolved.len(),
                 locked_keys: self.replica.transactions().locked_keys(),
                 waiting: self.transactions.lock_queue.len(),

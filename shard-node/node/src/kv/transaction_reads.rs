@@ -1,5 +1,9 @@
 //! Reads in the transaction protocol: versioned values, read validation, transaction lookups, and lists of pending
 //! transactions.
+//!
+//! A transaction usually reads without locks. It *observes* values with their versions, and these are checked later. A
+//! *validation* makes that check without a log entry. A lookup asks the home group, which stores the decision, how a
+//! transaction has ended.
 
 use super::read_table::TransactionRead;
 use super::replica::{LocalReplica, invalid};
@@ -154,7 +158,7 @@ fn list(replica: &LocalReplica, tasks: &TransactionTasks, now: Mono, limit: u32)
         home: prepared.home,
         participants: prepared.participants.clone(),
         age: age(machine, prepared.at_ms, tasks.in_doubt.age(id, now)),
-        silent: tasks.in_doubt.silent(id, now),
+        silent: tasks.in_doubt.silent_for(id, now),
         keys: u32::try_from(prepared.keys()).unwrap_or(u32::MAX),
     });
 

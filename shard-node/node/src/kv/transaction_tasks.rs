@@ -1,5 +1,9 @@
 //! Background transaction tasks of a replica. Their state is in memory and is not replicated. Most of them run only on
 //! the primary.
+//!
+//! The tasks make sure that every transaction ends and every waiting request continues, even if a coordinator dies.
+//! This module passes them their inputs: ticks, the events of applied entries, and the results of calls to other
+//! groups. A new primary rebuilds its tasks from the replicated state.
 
 use super::KeyValueService;
 use super::calls::{CallPurpose, GroupCalls};

@@ -28,6 +28,7 @@ impl KeyValueService {
         }
 
         let now = arrival.now.mono;
+        // Commands that end prepared transactions are exempt from `min_in_sync`, so that locks are always released.
         let ends_doubt = operation.ends_doubt();
         let command = match operation {
             TransactionOperation::Transact(request) => {
@@ -66,7 +67,8 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Returns the command for these resolutions, if they fit into one log entry.
+    /// Returns the command for these resolutions, and remembers their verdicts for reads. If they exceed one log entry,
+    /// queues them as several internal commands instead, and fails.
     fn admit_resolve(&mut self, node: &mut NodeContext, resolutions: Vec<Resolution>) -> Result<Command, RequestError> {
         let transactions = self.replica.transactions();
         let bytes: u64 = resolutions

@@ -25,7 +25,7 @@ struct UnresolvedCommit {
     /// When this primary began to track the commit.
     since: Mono,
     /// When the primary next sends the commit decision to the remaining participants.
-    next: Mono,
+    resend_at: Mono,
     /// The participants that have not answered.
     remaining: BTreeSet<Participant>,
 }
@@ -52,18 +52,18 @@ impl UnresolvedCommits {
 
     pub(super) fn remove(&mut self, id: TransactionId) {
         if let Some(commit) = self.commits.remove(&id) {
-            self.due.remove(&(commit.next, id));
+            self.due.remove(&(commit.resend_at, id));
         }
         self.finished.remove(&id);
     }
 
-    /// Returns a commit whose decision is due to be resent, and schedules the following resend for `next`.
-    fn take_due(&mut self, now: Mono, next: Mono) -> Option<TransactionId> {
-        let (at, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
-        self.due.remove(&(at, id));
+    /// Returns a commit whose decision is due to be resent, and schedules the following resend for `resend_at`.
+    fn reschedule_next_due(&mut self, now: Mono, resend_at: Mono) -> Option<TransactionId> {
+        let (due, id) = *self.due.first().filter(|(due, _)| *due <= now)?;
+        self.due.remove(&(due, id));
         let commit = self.commits.get_mut(&id)?;
-        commit.next = next;
-        self.due.insert((next, id));
+        commit.resend_at = resend_at;
+        self.due.insert((resend_at, id));
         Some(id)
     }
 
@@ -76,19 +76,19 @@ impl UnresolvedCommits {
 
         let participants = record.parts.iter().map(|part| part.participant);
         let remaining = participants.filter(|participant| participant.group != replica.id).collect();
-        let next = now + RESEND_AFTER;
-        self.due.insert((next, id));
-        self.commits.insert(id, UnresolvedCommit { since: now, next, remaining });
+        let resend_at = now + RESEND_AFTER;
+        self.due.insert((resend_at, id));
+        self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining });
     }
 
     /// Resends commit decisions to the participants that have not confirmed them, once the resend time has come.
     pub(super) fn tick(&mut self, replica: &LocalReplica, calls: &mut GroupCalls, node: &mut NodeContext, now: Mono) {
         let mut resolves: BTreeMap<Participant, Vec<Resolution>> = BTreeMap::new();
         // The next resend comes after this call has timed out.
-        let next = now + ANSWER_WITHIN + ANSWER_WITHIN / 2;
+        let resend_at = now + ANSWER_WITHIN + ANSWER_WITHIN / 2;
 
         for _ in 0..RESENDS_PER_TICK {
-            let Some(id) = self.take_due(now, next) else {
+            let Some(id) = self.reschedule_next_due(now, resend_at) else {
                 break;
             };
             let Some(record) = replica.transactions().find_unresolved(id) else {

@@ -3,7 +3,7 @@
 //! A write is first *queued*, then *ordered* at a position in the log, and *complete* once it is both acknowledged and
 //! applied. These two can happen in either order.
 
-use super::Forgotten;
+use super::RequestProgress;
 use super::state_machine::{Command, Transactions};
 use crate::context::NodeContext;
 use crate::event::RequestId;
@@ -59,16 +59,20 @@ pub(super) struct Writes {
     /// The index of each ordered write.
     indexes: HashMap<RequestId, Index, RandomState>,
     /// Writes that are answered at the end of this iteration, if the lease is still valid.
-    complete: VecDeque<CompleteWrite>,
+    awaiting_lease_check: VecDeque<CompleteWrite>,
 }
 
 impl Writes {
+    /// Whether any command waits to be proposed.
     pub(super) fn is_queued(&self) -> bool {
         !self.queue.is_empty()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.unordered.is_empty() && self.ordered.is_empty() && self.complete.is_empty()
+        self.queue.is_empty()
+            && self.unordered.is_empty()
+            && self.ordered.is_empty()
+            && self.awaiting_lease_check.is_empty()
     }
 
     /// Queues the command of a request. All commands of one event loop iteration are proposed together.
@@ -76,7 +80,8 @@ impl Writes {
         self.queue_proposal(arrived, proposal(id, command));
     }
 
-    /// Like [`Writes::queue`], for a command with [`Proposal::ends_doubt`].
+    /// Like [`Writes::queue`], but the core orders the command even if fewer than `min_in_sync` replicas are in sync.
+    /// Commands that end in-doubt transactions need this.
     pub(super) fn queue_ending_doubt(&mut self, id: RequestId, arrived: Mono, command: Bytes) {
         self.queue_proposal(arrived, Proposal { ends_doubt: true, ..proposal(id, command) });
     }
@@ -89,7 +94,7 @@ impl Writes {
     /// Queues a command for a background task, not for a client request. If the core rejects the command, the task
     /// retries later.
     pub(super) fn queue_own(&mut self, node: &mut NodeContext, command: &Command) {
-        let id = node.own_proposal();
+        let id = node.next_internal_id();
         self.queue.push(Proposal {
             id,
             command: command.encode(),
@@ -169,30 +174,31 @@ impl Writes {
 
     /// Keeps a complete write until the lease has been checked again.
     pub(super) fn await_lease_check(&mut self, write: CompleteWrite) {
-        self.complete.push_back(write);
+        self.awaiting_lease_check.push_back(write);
     }
 
     pub(super) fn next_for_lease_check(&mut self) -> Option<CompleteWrite> {
-        self.complete.pop_front()
+        self.awaiting_lease_check.pop_front()
     }
 
     /// Removes a write. Returns how far it had progressed, or `None` if the write is unknown.
-    pub(super) fn forget(&mut self, id: RequestId) -> Option<Forgotten> {
+    pub(super) fn forget(&mut self, id: RequestId) -> Option<RequestProgress> {
         if self.unordered.remove(&id).is_some() {
             self.queue.retain(|queued| queued.id.0 != id.0);
-            return Some(Forgotten::NotOrdered);
+            return Some(RequestProgress::NotOrdered);
         }
 
-        if let Some(place) = self.complete.iter().position(|complete| complete.write.id == id) {
-            self.complete.remove(place);
-            return Some(Forgotten::Ordered);
+        if let Some(place) = self.awaiting_lease_check.iter().position(|complete| complete.write.id == id) {
+            self.awaiting_lease_check.remove(place);
+            return Some(RequestProgress::Ordered);
         }
 
         let index = self.indexes.remove(&id)?;
         self.ordered.remove(&index);
-        Some(Forgotten::Ordered)
+        Some(RequestProgress::Ordered)
     }
 
+    /// Removes all requests without a log position. They were not applied.
     pub(super) fn take_unordered(&mut self) -> Vec<RequestId> {
         self.queue.clear();
         let mut taken: Vec<RequestId> = self.unordered.drain().map(|(id, _)| id).collect();
@@ -201,12 +207,14 @@ impl Writes {
         taken
     }
 
+    /// Removes all requests with a log position. They may have been applied.
     pub(super) fn take_ordered(&mut self) -> Vec<RequestId> {
         let mut taken = self.take_ordered_from(Index::ZERO);
-        taken.extend(self.complete.drain(..).map(|complete| complete.write.id));
+        taken.extend(self.awaiting_lease_check.drain(..).map(|complete| complete.write.id));
         taken
     }
 
+    /// Removes the incomplete writes at `from` and later.
     pub(super) fn take_ordered_from(&mut self, from: Index) -> Vec<RequestId> {
         let taken = self.ordered.split_off(&from).into_values();
         let taken: Vec<RequestId> = taken.map(|ordered| ordered.write.id).collect();

@@ -24,7 +24,7 @@ impl KeyValueService {
             return Ok(());
         }
         self.replica.log.propose(self.writes.take_proposals());
-        self.drain(node, now)
+        self.run_core(node, now)
     }
 
     /// Answers a request whose command will never enter the log.
@@ -63,7 +63,7 @@ impl KeyValueService {
         if !is_any_new {
             return;
         }
-        self.replica.log.first_acknowledgement(&mut node.io, now.mono);
+        self.replica.log.report_first_acknowledgement(&mut node.io, now.mono);
 
         // Acknowledgements and outcomes arrive in log order, so the loop can stop at the first incomplete write.
         while let Some(first) = self.writes.first() {
@@ -74,15 +74,15 @@ impl KeyValueService {
         }
     }
 
-    /// Records that the writes at the indexes in `at` are acknowledged. Earlier writes may still be unacknowledged.
+    /// Records that the writes at these `indexes` are acknowledged. Earlier writes may still be unacknowledged.
     pub(super) fn acknowledge_alone(
         &mut self,
         node: &mut NodeContext,
         now: Mono,
-        at: &[Index],
+        indexes: &[Index],
         acknowledgement: &Acknowledgement,
     ) {
-        for &index in at {
+        for &index in indexes {
             self.writes.acknowledge(index..=index, acknowledgement);
             self.answer_if_complete(node, now, index);
         }
@@ -94,10 +94,10 @@ impl KeyValueService {
             self.lock_waits().command_applied(node, now, command, &outcome);
         }
         let index = entry.position.index;
-        let Some(ordered_at) = self.writes.position_at(index) else { return };
+        let Some(ordered_position) = self.writes.position_at(index) else { return };
 
         let result = match (outcome, &entry.payload) {
-            _ if ordered_at != entry.position => Err(overwritten()),
+            _ if ordered_position != entry.position => Err(overwritten()),
             (ApplyOutcome::Noop, _) | (_, Payload::Noop) => {
                 Err(RequestError::Unknown { reason: "its log entry is empty".into() })
             }

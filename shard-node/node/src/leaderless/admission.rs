@@ -1,4 +1,10 @@
 //! Checks requests before they reach the core. A request that fails a check was not applied.
+//!
+//! Besides slots and sizes, the checks limit the stored data that requests touch. The core loads and stores the whole
+//! object of a key, with all its concurrent values (siblings). A small request can therefore be expensive:
+//!
+//! - A batch of writes is invalid if it would touch more than [`STORED_MAX`].
+//! - While the replica is busy with large objects, it *throttles* further requests, and their router retries them.
 
 use super::LeaderlessService;
 use crate::context::NodeContext;
@@ -50,7 +56,7 @@ pub(super) struct PendingRequest {
     pub(super) arrived: Mono,
     pub(super) level: Level,
     pub(super) kind: RequestKind,
-    /// See [`LargeRequests`].
+    /// Counts the request against its [`LargeRequests`] budget until the request is dropped.
     _share: Option<Share>,
 }
 
@@ -87,7 +93,7 @@ impl LeaderlessService {
             return Ok(());
         }
         if let Operation::Write(requests) = &request.operation
-            && let Some(error) = self.check_rewrites(node, requests)?
+            && let Some(error) = self.stored_size_error(node, requests)?
         {
             node.reply(id, Err(error));
             return Ok(());
@@ -160,10 +166,12 @@ impl LeaderlessService {
         }
 
         self.requests.insert(id, request);
+        // Reset the counter, so that it measures only this step.
         self.records.take_loaded_bytes();
         self.step(node, now, input)?;
 
-        // The large objects that this step has read count until the response is sent.
+        // The large objects that this step has read count until the response is sent. If the core has already answered,
+        // the node holds the share.
         let share = match self.records.take_loaded_bytes() {
             0 => None,
             bytes if is_get => Some(self.large_gets.count(bytes)),
@@ -172,7 +180,7 @@ impl LeaderlessService {
         };
         match self.requests.get_mut(&id) {
             Some(waiting) => waiting._share = share,
-            None => node.replied.extend(share),
+            None => node.reply_shares.extend(share),
         }
         Ok(())
     }
@@ -187,18 +195,20 @@ impl LeaderlessService {
 
     /// Returns the error for writes that would read too much, or store and send too many siblings again. A delete of a
     /// few bytes can cost 12 MiB.
-    fn check_rewrites(
+    fn stored_size_error(
         &mut self,
         node: &mut NodeContext,
         requests: &[WriteRequest],
     ) -> Result<Option<RequestError>, ReplicaFault> {
         let is_busy = self.large_writes.budget.is_spent()
             || node.io.store.pending_bytes() > node.settings.staged_bytes_max / BUSY_DIVISOR;
-        if !is_busy && matches!(requests, [request] if request.ops.len() == 1) {
+        let is_single_write = matches!(requests, [request] if request.ops.len() == 1);
+        if !is_busy && is_single_write {
             return Ok(None);
         }
 
-        // A throttled request returns many times, so its check must stop early.
+        // The measurement stops at the limit. A busy replica uses a low one, because a throttled request is retried
+        // many times.
         let rewritten = if is_busy { LARGE_BYTES } else { STORED_MAX.rewritten };
         let limit = StoredBytes { rewritten, ..STORED_MAX };
         let ops = requests.iter().flat_map(|request| &request.ops);
@@ -208,7 +218,7 @@ impl LeaderlessService {
             let reason = format!("the keys hold more than {} bytes; no write was applied; split the batch", limit.read);
             return Ok(Some(RequestError::Invalid { reason }));
         }
-        if bytes.rewritten <= rewritten {
+        if bytes.rewritten <= limit.rewritten {
             return Ok(None);
         }
         if is_busy {

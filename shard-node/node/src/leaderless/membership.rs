@@ -5,6 +5,12 @@
 //!
 //! A removed replica can have the only copy of a write. It stays until the remaining replicas have all its writes,
 //! or no longer accept them.
+//!
+//! A change of the configuration has three steps, and only one change runs at a time:
+//!
+//! 1. `propose` asks for an fsync, so that a crash cannot lose the data on which the change relies.
+//! 2. `send_proposal` starts the compare-and-swap in the metadata store when the fsync has completed.
+//! 3. `on_proposal_outcome` adopts the configuration that the store has afterwards.
 
 use super::LeaderlessService;
 use crate::context::NodeContext;
@@ -27,25 +33,23 @@ pub(super) struct Membership {
     proposal: Option<(BatchId, GroupConfiguration)>,
     /// The compare-and-swap in flight.
     attempt: Option<CasId>,
+    hand_over: HandOver,
+}
+
+/// The progress of a removed replica in passing its writes to the remaining members.
+#[derive(Default)]
+struct HandOver {
     /// Since when this replica has been removed and has reached all members, and `backlog` has not changed.
     stalled_since: Option<Mono>,
-    /// The writes of this replica that the members lacked at the last check.
+    /// The number of this replica's writes that the members lacked at the last check.
     backlog: u64,
-    has_handed_over: bool,
+    /// The members have all writes, or no longer accept them.
+    is_finished: bool,
 }
 
 impl Membership {
     pub(super) fn new(data: DataId, configuration: GroupConfiguration) -> Self {
-        Self {
-            data,
-            configuration,
-            is_confirmed: false,
-            proposal: None,
-            attempt: None,
-            stalled_since: None,
-            backlog: 0,
-            has_handed_over: false,
-        }
+        Self { data, configuration, is_confirmed: false, proposal: None, attempt: None, hand_over: HandOver::default() }
     }
 
     pub(super) fn data(&self) -> DataId {
@@ -55,9 +59,11 @@ impl Membership {
     pub(super) fn configuration(&self) -> &GroupConfiguration {
         &self.configuration
     }
+}
 
-    /// Follows the hand-over of a removed replica. Returns for how long the members have answered but fetched nothing.
-    fn measure_stall(&mut self, now: Mono, status: &Status, is_removed: bool) -> Duration {
+impl HandOver {
+    /// Records the current backlog. Returns for how long the members have answered but fetched nothing.
+    fn update_stall(&mut self, now: Mono, status: &Status, is_removed: bool) -> Duration {
         let members = status.peers.iter().filter(|peer| peer.in_sync);
         let reaches_members = members.clone().all(|peer| peer.reachable);
         let backlog = members.map(|peer| peer.backlog).fold(0, u64::saturating_add);
@@ -114,7 +120,7 @@ impl LeaderlessService {
                 node.observe(Observation::TimelineBegun { group: self.id });
             }
             self.membership.configuration = configuration.clone();
-            self.membership.has_handed_over = false;
+            self.membership.hand_over.is_finished = false;
             self.store_membership(node)?;
         }
 
@@ -177,7 +183,7 @@ impl LeaderlessService {
         };
 
         // The id is unique on this node, because the outcome can arrive after the replica was opened again.
-        let attempt = CasId(node.own_proposal().0);
+        let attempt = CasId(node.next_internal_id().0);
         node.io.out.push(Output::CompareAndSwap {
             group: self.id,
             attempt,
@@ -220,18 +226,18 @@ impl LeaderlessService {
         // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
         let is_removed =
             membership.is_confirmed && !known.replicas.contains(&node.io.node) && !known.is_in_sync(node.io.node);
-        let stalled_for = membership.measure_stall(now, status, is_removed);
+        let stalled_for = membership.hand_over.update_stall(now, status, is_removed);
         let is_refused = stalled_for > 2 * self.options.hand_over_within;
         let is_done = is_removed && (status.handed_over || is_refused);
 
-        if is_done && !membership.has_handed_over && !status.handed_over {
+        if is_done && !membership.hand_over.is_finished && !status.handed_over {
             node.observe(Observation::DataDiscarded { group: self.id });
         }
-        membership.has_handed_over = is_done;
+        membership.hand_over.is_finished = is_done;
     }
 
     /// Whether the replica was removed and has no write that it can still pass to the group.
     pub(crate) fn has_handed_over(&self) -> bool {
-        self.membership.has_handed_over
+        self.membership.hand_over.is_finished
     }
 }

@@ -1,5 +1,8 @@
 //! Slot moves at a replica of a leaderless group.
 //!
+//! A move transfers slots from a source group to a destination group. Its *driver* sends requests to both, one at a
+//! time. Before a batch of slots changes its owner, the driver *seals* it: the source stops serving the batch.
+//!
 //! **Guarantees.** When the source confirms a seal, no replica serves the sealed slots, and the first replica has all
 //! their acknowledged writes. When the destination confirms a seal, every replica has all imports on disk.
 //!
@@ -9,6 +12,9 @@
 //!
 //! **Faults.** The first replica keeps its progress only in memory. If it restarts, the driver notices the loss and
 //! cancels the move. The cluster map cancels the move if the replicas of the group change.
+//!
+//! **Waiting.** A request that needs a barrier runs twice. The first run returns [`Outcome::AwaitsReplicas`]. When the
+//! barrier is passed, the request runs again as *confirmed*, and its result goes to the driver.
 
 mod barrier;
 mod destination;
@@ -36,7 +42,7 @@ use page::{Budget, decode_records};
 use source::Outgoing;
 
 /// Maximum number of records of an ended move that one tick deletes.
-const TIDIED_PER_TICK: usize = 1_000;
+const DELETES_PER_TICK: usize = 1_000;
 
 /// A replica's part in slot moves.
 #[derive(Default)]
@@ -69,7 +75,7 @@ enum Confirmation {
 enum Task {
     Source(Box<Outgoing>),
     Destination(Box<Incoming>),
-    /// The key at which the purge continues. `None` if all deletes are written.
+    /// The move has ended. Holds the key at which the purge continues, or `None` if all deletes are written.
     Purge(Option<Bytes>),
 }
 
@@ -85,14 +91,14 @@ enum Outcome {
 struct Attempt<'a> {
     now: Now,
     keyspace: &'a Keyspace,
-    record: &'a SlotMove,
+    slot_move: &'a SlotMove,
     request: &'a MoveRequest,
     /// Whether all replicas have passed a barrier for this request.
     is_confirmed: bool,
 }
 
-fn has_ended(record: &SlotMove) -> bool {
-    record.cancelled || record.remaining.is_empty()
+fn has_ended(slot_move: &SlotMove) -> bool {
+    slot_move.cancelled || slot_move.remaining.is_empty()
 }
 
 fn done(state: MoveState) -> Outcome {
@@ -104,11 +110,12 @@ fn failed(error: RequestError) -> Outcome {
 }
 
 impl LeaderlessService {
-    /// Reads the records that a request of a driver will need.
+    /// Loads the records that a request of a driver will need into memory. The request reads them again, so the results
+    /// are dropped.
     pub(super) fn prefetch_move(&mut self, node: &mut NodeContext, request: &MoveRequest) -> Result<(), ReplicaFault> {
         match (request, &self.moves.task) {
             (MoveRequest::Pull { pull, budget }, Some((_, Task::Source(_)))) => {
-                let moving = self.keyspace.scaling.current.as_ref().map(|record| record.remaining);
+                let moving = self.keyspace.scaling.current.as_ref().map(|slot_move| slot_move.remaining);
                 self.select_page(node, moving.unwrap_or_default(), pull, &mut Budget::new(*budget)).map(drop)
             }
             (MoveRequest::Step(MoveStep::Purge { budget }), Some((_, Task::Purge(Some(start))))) => {
@@ -133,7 +140,7 @@ impl LeaderlessService {
         deadline: Mono,
         operation: MoveOperation,
     ) -> Result<(), ReplicaFault> {
-        let outcome = self.attempt(node, now, &operation, Confirmation::Missing)?;
+        let outcome = self.perform_request(node, now, &operation, Confirmation::Missing)?;
         if let Outcome::Done(result) = outcome {
             self.reply_to_driver(node, now, id, result);
             return Ok(());
@@ -158,7 +165,7 @@ impl LeaderlessService {
                 return Ok(());
             }
             Some(Err(error)) => Err(error),
-            Some(Ok(())) => match self.attempt(node, now, &waiting.operation, Confirmation::Complete)? {
+            Some(Ok(())) => match self.perform_request(node, now, &waiting.operation, Confirmation::Complete)? {
                 Outcome::Done(result) => result,
                 Outcome::AwaitsReplicas => Err(RequestError::NotReady),
             },
@@ -168,11 +175,12 @@ impl LeaderlessService {
     }
 
     /// Forgets a move that has ended, and deletes some of its records.
-    pub(super) fn tidy_moves(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
-        let current = self.keyspace.scaling.current.as_ref().map(|record| record.id);
+    pub(super) fn clean_up_ended_move(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
+        let current = self.keyspace.scaling.current.as_ref().map(|slot_move| slot_move.id);
         self.moves.task.take_if(|(id, _)| Some(*id) != current);
         if !matches!(self.moves.task, Some((_, Task::Source(_)))) {
-            self.records.touched.tidy(&mut node.io.store, TIDIED_PER_TICK)?;
+            self.records.touched.stop_listing();
+            self.records.touched.delete_entries(&mut node.io.store, DELETES_PER_TICK)?;
         }
         Ok(())
     }
@@ -185,7 +193,7 @@ impl LeaderlessService {
     }
 
     /// Passes a request to the role that this group has in the move.
-    fn attempt(
+    fn perform_request(
         &mut self,
         node: &mut NodeContext,
         now: Now,
@@ -199,18 +207,18 @@ impl LeaderlessService {
             _ => return Ok(failed(RequestError::NotPrimary { hint: first })),
         };
 
-        let Some(record) = keyspace.scaling.current.as_ref().filter(|record| record.id == operation.id) else {
+        let Some(slot_move) = keyspace.scaling.current.as_ref().filter(|slot_move| slot_move.id == operation.id) else {
             return Ok(done(MoveState::Ended));
         };
-        self.moves.task.take_if(|(id, _)| *id != record.id);
+        self.moves.task.take_if(|(id, _)| *id != slot_move.id);
 
         let is_confirmed = confirmation == Confirmation::Complete;
-        let attempt = Attempt { now, keyspace: &keyspace, record, request: &operation.request, is_confirmed };
+        let attempt = Attempt { now, keyspace: &keyspace, slot_move, request: &operation.request, is_confirmed };
         match operation.request {
             MoveRequest::Step(MoveStep::End { .. } | MoveStep::Purge { .. }) => self.purge(node, &attempt),
             _ if !self.core.is_ready() => Ok(failed(RequestError::NotReady)),
-            _ if record.from == self.id => self.serve_as_source(node, &attempt),
-            _ if record.to == self.id => self.serve_as_destination(node, &attempt),
+            _ if slot_move.from == self.id => self.serve_as_source(node, &attempt),
+            _ if slot_move.to == self.id => self.serve_as_destination(node, &attempt),
             _ => Ok(done(MoveState::NotBegun)),
         }
     }

@@ -2,6 +2,12 @@
 //!
 //! Each table is one kind of state record. The store writes all state of a group in one batch, so objects, clock and
 //! dot index always match after a crash.
+//!
+//! [`Records`] lives as long as the replica. For each step of the core, [`Tables`] joins it with the node's store, and
+//! implements the core's storage interface. It also caches objects, and lists changes for a running slot move.
+//!
+//! Reads may run as an *attempt* of a [`Fetch`]. An attempt does not wait for the disk. If it misses a block,
+//! background threads load the block, the result is discarded, and the reads run again later.
 
 use super::moves::TouchedKeys;
 use crate::kv::state_machine::{Cache, added_cost};
@@ -24,7 +30,8 @@ pub(super) struct Records {
     /// Recently read objects.
     cache: Cache,
     pub(super) touched: TouchedKeys,
-    /// See `MoveAnswer::added`. It grows only while the keyspace has a move.
+    /// The cost of copying the records that were created during slot moves. The driver of a move sizes its pages by the
+    /// growth of this number.
     added: u64,
     /// Total size of the large objects that the core has read since [`Self::take_loaded_bytes`].
     loaded_bytes: usize,
@@ -137,6 +144,19 @@ struct Tables<'a> {
     error: Option<StorageError>,
 }
 
+impl Tables<'_> {
+    /// Counts the work that a record adds to a running slot move, unless the record replaces another.
+    fn count_if_new(&mut self, table: Table, key: &[u8], value: &[u8]) {
+        if self.keyspace.scaling.current.is_none() {
+            return;
+        }
+        // The count is only an estimate, so a failed read adds nothing.
+        if let Ok(None) = self.records.get(self.store, table, key) {
+            self.records.added += added_cost(key, value);
+        }
+    }
+}
+
 /// Keeps the cause of a failed read.
 fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
     *cause = Some(error);
@@ -157,7 +177,8 @@ impl leaderless::Store for Tables<'_> {
         }
 
         match found {
-            // The attempt has failed. It continues, so that the pool reads its other keys at the same time.
+            // The result of this attempt will be discarded. Continue, so that the blocks of its other keys are loaded
+            // in parallel.
             Err(StorageError::NotInMemory) => Ok(None),
             found => found.map_err(|error| unreadable(&mut self.error, error)),
         }
@@ -175,8 +196,9 @@ impl leaderless::Store for Tables<'_> {
         for record in self.records.range(self.store, table, start, end, direction) {
             let record = record.map_err(|error| unreadable(&mut self.error, error))?;
 
-            // The core limits the number of deleted records in a step. The overhead of the previous key counts as such
-            // records before this key, so that the core always advances.
+            // The core bounds a step by the deleted records (`None`) that it visits. Report the store's extra work,
+            // `overhead`, as that many deleted records. They come before the next key, so that the core always advances
+            // by at least one key.
             for value in std::iter::repeat_n(None, overhead).chain([record.value]) {
                 let continues = visit(&record.key, value);
                 if !continues {
@@ -205,11 +227,8 @@ impl leaderless::Store for Tables<'_> {
         // A slot move copies all changes of objects and new marks. Each group removes old marks by itself.
         if table == Table::Objects || (table == Table::Marks && value.is_some()) {
             self.records.touched.touch(self.store, self.keyspace, table, key);
-            if let Some(value) = &value
-                && self.keyspace.scaling.current.is_some()
-                && matches!(self.records.get(self.store, table, key), Ok(None))
-            {
-                self.records.added += added_cost(key, value);
+            if let Some(value) = &value {
+                self.count_if_new(table, key, value);
             }
         }
         self.records.set(self.store, table, key, value);

@@ -1,4 +1,8 @@
 //! Adds receipts to the core's responses, and sends them.
+//!
+//! A receipt tells the client which consistency its request has got. Most responses leave at once. The exception is a
+//! read whose staleness bound rests on the last background repair (`StalenessBasis::Repair`). That bound grows with
+//! time, so the response waits for [`LeaderlessService::release`], which has a later clock reading.
 
 use super::LeaderlessService;
 use super::admission::{PendingRequest, RequestKind};
@@ -52,7 +56,7 @@ impl LeaderlessService {
         let reply = result?;
 
         let share = node.hold_result(&reply.answer)?;
-        node.replied.extend(share);
+        node.reply_shares.extend(share);
         self.count_traffic(node, now, request, &reply.answer);
         Ok(self.with_receipt(node, now, request, reply))
     }
@@ -66,7 +70,7 @@ impl LeaderlessService {
             response.receipt.staleness = bound;
 
             let result = match response.receipt.achieved {
-                level @ Level::Bounded(limit) if bound > Some(limit) => {
+                level @ Level::Bounded(limit) if bound.is_some_and(|bound| bound > limit) => {
                     Err(RequestError::CannotServe { level, bound, hint: None })
                 }
                 _ => Ok(response),
@@ -75,7 +79,7 @@ impl LeaderlessService {
         }
     }
 
-    /// Records a response in the statistics of hot slots and siblings.
+    /// Records a read in the statistics of hot slots and siblings. For a write, records only the time.
     fn count_traffic(&self, node: &mut NodeContext, now: Mono, request: &PendingRequest, answer: &Answer) {
         let bytes = |found: &Siblings| found.values.iter().map(|sibling| sibling.value.len()).sum::<usize>();
         match (&request.kind, answer) {
@@ -100,6 +104,7 @@ impl LeaderlessService {
 
     /// Adds a receipt to the response to a step of a slot move.
     pub(super) fn move_response(&self, node: &NodeContext, now: Mono, answer: MoveAnswer) -> Answered {
+        // The step gets the receipt of a local read without keys.
         let request = PendingRequest::new(now, Level::Eventual, RequestKind::Get(Vec::new()));
         let reply = Reply {
             answer: Answer::Move(Box::new(answer)),

@@ -2,6 +2,14 @@
 //!
 //! A failover starts when a replica campaigns to become primary. The replica does so by a compare-and-swap or, in
 //! `raft` and `paxos`, by voting for itself.
+//!
+//! ```text
+//! last message of     campaign     epoch is     primary is     first write is
+//! the old primary     starts       won          ready          acknowledged
+//!       |--- detect ----|-- fence --|- catch_up -|- first_acknowledgement -|
+//! ```
+//!
+//! The durations are only for metrics and logs.
 
 use super::CoreStatus;
 use crate::event::FailoverPhases;
@@ -23,18 +31,24 @@ pub(super) struct Failover {
     /// Whether this replica was primary in the last status.
     is_primary: bool,
     /// When this replica last led the group. A primary hears no other primary, so `heard_at` is older than its term.
-    led_until: Mono,
+    primary_until: Mono,
     /// When this replica started its current campaign to become primary.
     campaigned_at: Option<Mono>,
     /// The last epoch for which this replica campaigned.
     proposed_epoch: Epoch,
-    /// The last epoch that this replica has won.
+    takeover: Takeover,
+}
+
+/// The progress of this replica in the last epoch that it has won.
+#[derive(Debug, Default)]
+struct Takeover {
     epoch: Epoch,
     won_at: Mono,
-    /// When the primary of `epoch` began to serve.
+    /// When the primary began to serve.
     ready_at: Option<Mono>,
+    /// The durations of the phases that have ended.
     phases: FailoverPhases,
-    /// No write was acknowledged in `epoch` yet.
+    /// The primary has not acknowledged a write yet.
     awaits_first_write: bool,
 }
 
@@ -45,14 +59,10 @@ impl Failover {
             followed: None,
             asked_at: None,
             is_primary: false,
-            led_until: now,
+            primary_until: now,
             campaigned_at: None,
             proposed_epoch: Epoch::ZERO,
-            epoch: Epoch::ZERO,
-            won_at: now,
-            ready_at: None,
-            phases: FailoverPhases::default(),
-            awaits_first_write: false,
+            takeover: Takeover { won_at: now, ..Takeover::default() },
         }
     }
 
@@ -90,52 +100,48 @@ impl Failover {
     /// new primary becomes ready to serve.
     pub(super) fn update(&mut self, status: &CoreStatus, now: Mono) -> Option<FailoverPhases> {
         if self.is_primary {
-            self.led_until = now;
+            self.primary_until = now;
         }
         self.is_primary = status.role == Role::Primary;
         if !self.is_primary {
-            self.awaits_first_write = false;
+            self.takeover.awaits_first_write = false;
             return None;
         }
 
-        if self.epoch != status.epoch {
+        if self.takeover.epoch != status.epoch {
             self.begin_epoch(status.epoch, now);
         }
-        if !status.ready || self.ready_at.is_some() {
+        if !status.ready || self.takeover.ready_at.is_some() {
             return None;
         }
 
-        self.ready_at = Some(now);
-        self.phases.catch_up = now.since(self.won_at);
-        Some(self.phases)
+        self.takeover.ready_at = Some(now);
+        self.takeover.phases.catch_up = now.since(self.takeover.won_at);
+        Some(self.takeover.phases)
     }
 
     /// Records that this replica has won `epoch`, which ends the first two phases.
     fn begin_epoch(&mut self, epoch: Epoch, now: Mono) {
-        self.epoch = epoch;
-        self.won_at = now;
-        self.ready_at = None;
-        self.awaits_first_write = true;
-
         let campaigned_at = self.campaigned_at.take().unwrap_or(now);
         let asked_at = self.asked_at.take();
-        self.phases = FailoverPhases {
-            detect: campaigned_at.since(self.heard_at.max(self.led_until)),
+        let phases = FailoverPhases {
+            detect: campaigned_at.since(self.heard_at.max(self.primary_until)),
             fence: now.since(campaigned_at),
             is_planned: asked_at.is_some_and(|asked_at| campaigned_at.since(asked_at) <= PLANNED_WITHIN),
             ..Default::default()
         };
+        self.takeover = Takeover { epoch, won_at: now, ready_at: None, phases, awaits_first_write: true };
     }
 
     /// Records an acknowledged client write. If it is the first of the epoch, returns the durations of all failover
     /// phases.
-    pub(super) fn acknowledged(&mut self, now: Mono) -> Option<(Epoch, FailoverPhases)> {
-        if !self.awaits_first_write {
+    pub(super) fn note_acknowledgement(&mut self, now: Mono) -> Option<(Epoch, FailoverPhases)> {
+        if !self.takeover.awaits_first_write {
             return None;
         }
-        let ready_at = self.ready_at?;
-        self.awaits_first_write = false;
-        self.phases.first_acknowledgement = now.since(ready_at);
-        Some((self.epoch, self.phases))
+        let ready_at = self.takeover.ready_at?;
+        self.takeover.awaits_first_write = false;
+        self.takeover.phases.first_acknowledgement = now.since(ready_at);
+        Some((self.takeover.epoch, self.takeover.phases))
     }
 }

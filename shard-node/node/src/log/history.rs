@@ -1,4 +1,10 @@
 //! Maps each log index to the epoch of its entry (rule "session history").
+//!
+//! A session token names a log position that a client has seen. If this log has another epoch at that index, its
+//! history differs from the one that the client has read.
+//!
+//! Only the first index of each epoch is stored. With the starts `(1, 1)` and `(3, 8)`, entries 1 to 7 have epoch 1,
+//! and all later entries have epoch 3.
 
 use fulcrum_types::{Entry, Epoch, Index, LogPosition};
 

@@ -1,4 +1,7 @@
 //! Node resources that the replicas share, and the faults that stop a replica.
+//!
+//! A *transfer* sends a snapshot or old log entries to a lagging peer, page by page. A page occupies memory until the
+//! peer confirms it. [`NodeIo`] divides a fixed amount of memory among the transfers of all replicas.
 
 use crate::event::{Observation, Output};
 use fulcrum_storage::{SNAPSHOT_PART_BYTES, StorageError, Store};

@@ -1,4 +1,10 @@
 //! Writes of the core that are not durable yet, and the messages that wait for them.
+//!
+//! The store completes its batches in order, so one completed batch confirms all earlier writes. Two kinds of message
+//! wait for a batch:
+//!
+//! - A message that depends on a write, such as the acknowledgement of an entry.
+//! - The confirmation of a part of an incoming snapshot, while the disk lags. The delay slows the sender down.
 
 use fulcrum_replication::Message;
 use fulcrum_storage::BatchId;
@@ -15,9 +21,9 @@ pub(super) struct PendingWrites {
     /// Messages and their recipients, by the write that they wait for.
     held: BTreeMap<WriteId, Vec<(NodeId, Message)>>,
     /// The batch with the newest part of an incoming snapshot, while confirmations must wait for it.
-    part: Option<BatchId>,
+    snapshot_batch: Option<BatchId>,
     /// The newest confirmation of a part, and its recipient.
-    progress: Option<(NodeId, Message)>,
+    snapshot_progress: Option<(NodeId, Message)>,
 }
 
 impl PendingWrites {
@@ -26,7 +32,7 @@ impl PendingWrites {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.batches.is_empty() && !self.is_staging()
+        self.batches.is_empty() && !self.delays_snapshot_progress()
     }
 
     pub(super) fn is_pending(&self, write: WriteId) -> bool {
@@ -40,26 +46,26 @@ impl PendingWrites {
 
     /// Delays the confirmations of a snapshot's parts until this batch is written.
     pub(super) fn await_part(&mut self, batch: BatchId) {
-        self.part = Some(batch);
+        self.snapshot_batch = Some(batch);
     }
 
     /// Whether the confirmation of a part must wait.
-    pub(super) fn is_staging(&self) -> bool {
-        self.part.is_some()
+    pub(super) fn delays_snapshot_progress(&self) -> bool {
+        self.snapshot_batch.is_some()
     }
 
     /// Keeps the confirmation of a part. It includes the earlier ones.
     pub(super) fn hold_progress(&mut self, to: NodeId, message: Message) {
-        self.progress = Some((to, message));
+        self.snapshot_progress = Some((to, message));
     }
 
     /// Returns that confirmation, if its part is in the batches through `done`.
     pub(super) fn release_progress(&mut self, done: BatchId) -> Option<(NodeId, Message)> {
-        if self.part? > done {
+        if self.snapshot_batch? > done {
             return None;
         }
-        self.part = None;
-        self.progress.take()
+        self.snapshot_batch = None;
+        self.snapshot_progress.take()
     }
 
     /// Records that all batches through `done` are durable. Returns the last write in them, if they contain any.

@@ -1,4 +1,8 @@
 //! Runs the effects of the core. This is the only place that matches on `Effect`.
+//!
+//! The replication core is pure: it only describes disk writes, messages and calls to the metadata store. This module
+//! stages the writes in the store, and turns messages and calls into outputs of the node. Effects that concern clients
+//! become [`LogEvent`]s for the key-value service.
 
 use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog};
 use crate::event::{Observation, Output};
@@ -27,15 +31,9 @@ impl ReplicatedLog {
             Effect::Abandon { through, reason } => return Ok(Some(LogEvent::Abandoned { through, reason })),
             Effect::AnswerRead { id, answer } => return Ok(Some(LogEvent::Read { id, answer })),
 
-            // The disk and the peers. A vote for itself begins this replica's campaign.
+            // The disk and the peers.
             Effect::Write { id, change } => {
-                if let LogChange::HardState(state) = &change
-                    && let Some((epoch, candidate)) = state.voted
-                    && candidate == io.node
-                    && epoch > self.last_status.epoch
-                {
-                    self.note_campaign(io, now, epoch);
-                }
+                self.note_own_vote(io, now, &change);
                 return self.write(io, id, &change);
             }
             Effect::Send { to, message, after } => self.send(io, to, message, after),
@@ -72,6 +70,17 @@ impl ReplicatedLog {
         Ok(None)
     }
 
+    /// Detects a campaign in `raft` and `paxos`: the replica stores a vote for itself in a new epoch.
+    fn note_own_vote(&mut self, io: &mut NodeIo, now: Now, change: &LogChange) {
+        if let LogChange::HardState(state) = change
+            && let Some((epoch, candidate)) = state.voted
+            && candidate == io.node
+            && epoch > self.last_status.epoch
+        {
+            self.note_campaign(io, now, epoch);
+        }
+    }
+
     /// Records that this replica campaigns for `epoch`, and reports the election once per epoch.
     fn note_campaign(&mut self, io: &mut NodeIo, now: Now, epoch: Epoch) {
         let is_first_campaign = self.failover.note_campaign(now.mono, epoch);
@@ -86,7 +95,9 @@ impl ReplicatedLog {
         let awaited_write = after.filter(|write| self.pending.is_pending(*write));
         match awaited_write {
             Some(write) => self.pending.hold(write, to, message),
-            None if self.pending.is_staging() && matches!(message.body, Body::SnapshotProgress { .. }) => {
+            None if self.pending.delays_snapshot_progress()
+                && matches!(message.body, Body::SnapshotProgress { .. }) =>
+            {
                 self.pending.hold_progress(to, message);
             }
             None => io.out.push(Output::Send { to, group: self.id, message }),
@@ -152,14 +163,14 @@ impl ReplicatedLog {
             // The whole state is replaced.
             LogChange::InstallSnapshot { meta, .. } => {
                 self.history.replace(&meta.epoch_starts, meta.position);
-                self.restart_after(meta.position.index);
+                self.discard_unapplied(meta.position.index);
                 let snapshot = Some(meta.position);
                 return Some(LogEvent::StateReplaced { snapshot });
             }
             LogChange::DropState { .. } => {
                 self.reverted_from = DataId::ZERO;
                 self.history = Default::default();
-                self.restart_after(Index::ZERO);
+                self.discard_unapplied(Index::ZERO);
                 return Some(LogEvent::StateReplaced { snapshot: None });
             }
         }
@@ -167,7 +178,7 @@ impl ReplicatedLog {
     }
 
     /// Discards the unapplied entries, because a new state includes all entries through `applied`.
-    fn restart_after(&mut self, applied: Index) {
+    fn discard_unapplied(&mut self, applied: Index) {
         self.unapplied = VecDeque::new();
         self.unapplied_bytes = 0;
         self.commit = applied;

@@ -1,4 +1,7 @@
 //! Caches the replication core's status for the service, and reports changes of that status as [`Observation`]s.
+//!
+//! After a step that can change the role, the service calls [`ReplicatedLog::refresh`], reacts to a new role, and then
+//! calls [`ReplicatedLog::report_progress`].
 
 use super::{NodeIo, ReplicatedLog};
 use crate::event::Observation;
@@ -163,8 +166,8 @@ impl ReplicatedLog {
     }
 
     /// Reports the durations of the failover phases, if this is the first acknowledged write after the failover.
-    pub(crate) fn first_acknowledgement(&mut self, io: &mut NodeIo, now: Mono) {
-        if let Some((epoch, phases)) = self.failover.acknowledged(now) {
+    pub(crate) fn report_first_acknowledgement(&mut self, io: &mut NodeIo, now: Mono) {
+        if let Some((epoch, phases)) = self.failover.note_acknowledgement(now) {
             io.observe(Observation::FirstAcknowledgement { group: self.id, epoch, phases });
         }
     }

@@ -1,8 +1,14 @@
-//! What this replica reads from its disk for lagging peers: parts of snapshots, and evicted entries.
+//! Reads *pages* from the disk for lagging peers. A page is a part of a snapshot, or a run of log entries that the core
+//! has evicted from memory.
 //!
-//! A snapshot contains the state at the sender's applied index at the start of the transfer. The core asks for one page
-//! at a time. A page waits while the disk reads its records.
-//! It also waits while the unconfirmed pages of its transfer fill their share of the node's memory.
+//! A snapshot contains the state at the sender's applied index at the start of the transfer. The core asks for pages,
+//! and [`Transfers::next_input`] delivers one when all of this holds:
+//!
+//! - The disk is not still loading its records.
+//! - The pages that the peer has not confirmed leave room in the transfer's share of the node's memory.
+//! - The replica has read no other page in this iteration of the event loop.
+//!
+//! The node measures the number of transfers and their unconfirmed bytes only once per tick ([`NodeIo::logs`]).
 
 use super::{NodeIo, ReplicaFault};
 use crate::event::Observation;
@@ -26,7 +32,7 @@ pub(super) struct Transfers {
 struct OutgoingSnapshot {
     source: SnapshotSource,
     /// Number of parts that the core has asked for, and has not received yet.
-    wanted: u64,
+    wanted_parts: u64,
 }
 
 /// Reads evicted entries for one peer.
@@ -45,7 +51,7 @@ impl Transfers {
     /// Begins a snapshot.
     pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
         let source = SnapshotSource::new(&io.store, self.group, store.generation());
-        self.snapshots.insert((to, transfer), OutgoingSnapshot { source, wanted: 1 });
+        self.snapshots.insert((to, transfer), OutgoingSnapshot { source, wanted_parts: 1 });
         self.is_counted = false;
         io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
     }
@@ -53,7 +59,7 @@ impl Transfers {
     /// Records that the core asks for another part.
     pub(super) fn want_part(&mut self, to: NodeId, transfer: TransferId) {
         if let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) {
-            snapshot.wanted += 1;
+            snapshot.wanted_parts += 1;
         }
     }
 
@@ -91,17 +97,17 @@ impl Transfers {
     }
 
     /// Number of transfers that share the node's memory. All replicas can begin one before the node counts again.
-    fn sharers(&self, io: &NodeIo) -> usize {
+    fn concurrent_transfers(&self, io: &NodeIo) -> usize {
         if self.is_counted { io.logs.transfers } else { io.logs.transfers.max(io.replicas) }
     }
 
     fn page_bytes(&self, io: &NodeIo) -> usize {
-        io.page_bytes(self.sharers(io))
+        io.page_bytes(self.concurrent_transfers(io))
     }
 
     /// Whether this iteration and the memory allow another page for a peer.
     fn has_room(&self, io: &NodeIo, core: &dyn Replica, to: NodeId) -> bool {
-        let limit = io.transfer_share(self.sharers(io)).saturating_sub(self.page_bytes(io));
+        let limit = io.transfer_share(self.concurrent_transfers(io)).saturating_sub(self.page_bytes(io));
         !self.has_read_page && core.unconfirmed_bytes(to) <= limit && io.may_send_to(to)
     }
 
@@ -163,7 +169,7 @@ impl Transfers {
         read.transpose()?;
 
         let bytes: usize = entries.iter().map(Entry::size).sum();
-        self.count_unconfirmed(io, to, bytes);
+        self.count_excess_bytes(io, to, bytes);
         Ok(Some(Input::Entries { to, entries }))
     }
 
@@ -173,17 +179,17 @@ impl Transfers {
             return Ok(None);
         };
 
-        snapshot.wanted -= 1;
+        snapshot.wanted_parts -= 1;
         snapshot.source.part_bytes = page_bytes;
         let Some(chunk) = snapshot.source.next_part()? else {
             return Ok(None);
         };
-        self.count_unconfirmed(io, to, chunk.data.len());
+        self.count_excess_bytes(io, to, chunk.data.len());
         Ok(Some(Input::SnapshotPart { to, transfer, chunk }))
     }
 
-    /// Counts a page as unconfirmed.
-    fn count_unconfirmed(&self, io: &mut NodeIo, peer: NodeId, bytes: usize) {
+    /// Counts the bytes by which a page exceeds its size limit as unconfirmed.
+    fn count_excess_bytes(&self, io: &mut NodeIo, peer: NodeId, bytes: usize) {
         // One large record exceeds any size limit, so it must count before the next tick measures the memory.
         *io.logs.unconfirmed.entry(peer).or_default() += bytes.saturating_sub(self.page_bytes(io));
     }
@@ -191,7 +197,7 @@ impl Transfers {
 
 impl OutgoingSnapshot {
     fn is_due(&self) -> bool {
-        self.wanted > 0 && !self.source.is_reading()
+        self.wanted_parts > 0 && !self.source.is_reading()
     }
 }
 

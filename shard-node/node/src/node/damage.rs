@@ -8,7 +8,8 @@
 //!    Each peer [verifies](super::verification) its data.
 //! 2. The replica waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it
 //!    passes no message and no request. To the group, this is a network partition.
-//! 3. When all promises of the replica have ended, the node asks the group for a read that needs a quorum.
+//! 3. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a
+//!    quorum.
 //! 4. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
 
 use super::Node;
@@ -62,7 +63,7 @@ impl Damage {
 enum Stage {
     /// The replica serves its intact keys.
     Serving,
-    /// The replica is isolated, and its promises run out.
+    /// The replica is isolated, and its lease and promises run out.
     Isolated,
     /// The replica is isolated, and this call probes whether the group works without it.
     Probing(CallId),
@@ -197,9 +198,9 @@ impl Node {
         if is_dispensable && self.has_intact_peer(now.mono, group) {
             let timing = keyspace.options.timing;
             self.keep_active(now, group);
-            self.enter(group, Stage::Isolated, now.mono + timing.grace + timing.lease);
+            self.enter_stage(group, Stage::Isolated, now.mono + timing.grace + timing.lease);
         } else {
-            self.enter(group, Stage::Serving, now.mono + CHECK_EVERY);
+            self.enter_stage(group, Stage::Serving, now.mono + CHECK_EVERY);
         }
     }
 
@@ -210,7 +211,7 @@ impl Node {
         let call = self.context.calls.open(group);
         let to = Participant::new(keyspace.id, group);
         self.context.io.out.push(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
-        self.enter(group, Stage::Probing(call), now + 2 * ANSWER_WITHIN);
+        self.enter_stage(group, Stage::Probing(call), now + 2 * ANSWER_WITHIN);
     }
 
     pub(super) fn is_quorum_probe(&self, group: GroupId, call: CallId) -> bool {
@@ -220,6 +221,7 @@ impl Node {
     /// Rebuilds the replica if its group has answered without it.
     pub(super) fn on_quorum_probe(&mut self, now: Now, group: GroupId, result: &Result<Answered, RequestError>) {
         let Some(keyspace) = self.keyspace_of(group) else { return self.retry_later(now.mono, group) };
+        // In a group with a log, any answer proves a quorum, because the primary needs a lease for it.
         let needed = if keyspace.is_leaderless() { keyspace.options.read_quorum as usize } else { 0 };
         let has_quorum = result.as_ref().is_ok_and(|answered| answered.receipt.acknowledged_by.len() >= needed);
         if !has_quorum || !self.has_intact_peer(now.mono, group) {
@@ -227,7 +229,7 @@ impl Node {
         }
 
         let Some(Damage { reason, .. }) = self.damaged.remove(&group) else { return };
-        self.give_up(group, &reason);
+        self.stop_replica(group, &reason);
         self.stopped.remove(&group);
         self.rebuild(now, group, keyspace, reason);
     }
@@ -236,10 +238,10 @@ impl Node {
     fn retry_later(&mut self, now: Mono, group: GroupId) {
         let permille = ((self.entropy)() % 1000) as u32;
         let jitter = RETRY_AFTER * permille / 1000;
-        self.enter(group, Stage::Serving, now + RETRY_AFTER + jitter);
+        self.enter_stage(group, Stage::Serving, now + RETRY_AFTER + jitter);
     }
 
-    fn enter(&mut self, group: GroupId, stage: Stage, due: Mono) {
+    fn enter_stage(&mut self, group: GroupId, stage: Stage, due: Mono) {
         if let Some(damage) = self.damaged.get_mut(&group) {
             damage.stage = stage;
             damage.due = due;

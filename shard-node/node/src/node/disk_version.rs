@@ -1,5 +1,9 @@
 //! Detects, by the [disk version](fulcrum_storage::disk_version), that the node started on an older copy of its disk.
 //!
+//! The disk version is a counter that the node keeps both on its disk and in the metadata store. A disk that was
+//! restored from a copy has a lower number than the store, and may lack acknowledged writes. A new *data id* tells the
+//! group that a replica must catch up before it counts again.
+//!
 //! Before it receives the first cluster map, the node receives the disk version recorded in the metadata store. If the
 //! version on disk is lower, every replica takes a new data id when it is opened (rule "data id"). Afterwards the node
 //! increments the version, at most once per [`INCREMENT_EVERY`] and only if something was written. The journal records
@@ -24,14 +28,15 @@ use std::time::Duration;
 /// this interval, unless nothing was written since the copy was made.
 const INCREMENT_EVERY: Duration = Duration::from_millis(500);
 /// Replaces a version that was unreadable, until the node receives the recorded one.
-const LOST: u64 = u64::MAX;
+const UNREADABLE_VERSION: u64 = u64::MAX;
 
 /// The disk version of a running node.
 #[derive(Debug, Default)]
 pub(super) struct DiskVersion {
     current: u64,
-    /// See [`dropped_tail`].
-    dropped_tail: u64,
+    /// The id of the last recovery that dropped a tail of the journal, or 0 if none did. A new id makes the replicas
+    /// compare their logs with those of their peers.
+    dropped_tail_id: u64,
     /// The disk is an older copy of this node's disk.
     reverted: bool,
     /// The node opens replicas before it has received the recorded disk version.
@@ -47,24 +52,28 @@ pub(super) struct DiskVersion {
 }
 
 impl DiskVersion {
-    /// Reads the records. If one is unreadable, the replicas compare their logs with those of their peers, as after a
-    /// dropped tail of the journal.
+    /// Reads the version and the id of the dropped tail. If either is unreadable, rewrites both records with a new id,
+    /// as if a tail of the journal had been dropped.
     pub(super) fn read(store: &mut Store, entropy: impl FnOnce() -> u64) -> Result<Self, StorageError> {
         let current = if_readable(disk_version(store))?;
-        let tail = if_readable(dropped_tail(store))?;
+        let tail_id = if_readable(dropped_tail(store))?;
         if let Some(current) = current
-            && let Some(dropped_tail) = tail
+            && let Some(dropped_tail_id) = tail_id
         {
-            return Ok(Self { current, dropped_tail, ..Self::default() });
+            return Ok(Self { current, dropped_tail_id, ..Self::default() });
         }
 
-        let version = Self { current: current.unwrap_or(LOST), dropped_tail: entropy().max(1), ..Self::default() };
+        let version = Self {
+            current: current.unwrap_or(UNREADABLE_VERSION),
+            dropped_tail_id: entropy().max(1),
+            ..Self::default()
+        };
         version.repair(store);
         Ok(version)
     }
 
-    pub(super) fn dropped_tail(&self) -> u64 {
-        self.dropped_tail
+    pub(super) fn dropped_tail_id(&self) -> u64 {
+        self.dropped_tail_id
     }
 
     pub(super) fn is_reverted(&self) -> bool {
@@ -80,9 +89,20 @@ impl DiskVersion {
         self.unchecked = true;
     }
 
+    /// Compares the version with the `recorded` one, and starts the increments. Only the first call has an effect.
+    fn compare(&mut self, recorded: u64, now: Mono) {
+        let has_compared = self.next_increment.is_some();
+        if has_compared {
+            return;
+        }
+        self.reverted = self.current < recorded;
+        self.current = if self.current == UNREADABLE_VERSION { recorded } else { self.current.max(recorded) };
+        self.next_increment = Some(now);
+    }
+
     /// Replaces the records on disk.
     pub(super) fn repair(&self, store: &mut Store) {
-        replace_node_records(store, self.current, self.dropped_tail);
+        replace_node_records(store, self.current, self.dropped_tail_id);
         store.require(Durability::Synced);
     }
 
@@ -116,11 +136,7 @@ impl Node {
     /// first have no effect.
     pub(super) fn compare_disk_version(&mut self, now: Now, recorded: u64) {
         let version = &mut self.disk_version;
-        if version.next_increment.is_none() {
-            version.reverted = version.current < recorded;
-            version.current = if version.current == LOST { recorded } else { version.current.max(recorded) };
-            version.next_increment = Some(now.mono);
-        }
+        version.compare(recorded, now.mono);
 
         // Replicas that were opened before the comparison learn its result now.
         if version.unchecked {

@@ -2,7 +2,7 @@
 
 use super::{GroupStatus, NodeContext};
 use crate::event::{CallId, RequestId};
-use crate::kv::{Forgotten, KeyValueService, Tick};
+use crate::kv::{KeyValueService, RequestProgress, Tick};
 use crate::leaderless::LeaderlessService;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
@@ -134,7 +134,7 @@ impl HostedReplica {
     }
 
     /// Removes a request without answering it. Returns how far the request had progressed.
-    pub(super) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
+    pub(super) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> RequestProgress {
         match self {
             Self::Ordered(service) => service.forget(node, now, id),
             Self::Leaderless(service) => service.forget(id),

@@ -1,4 +1,8 @@
 //! Starts, rebuilds and stops the replicas of this node according to the cluster map.
+//!
+//! A new replica is opened from the disk (`restart`), started by replaying its log, and then hosted, so that it
+//! receives events. If its data is damaged, the node *rebuilds* it: an empty replica takes its place and catches up
+//! from the peers. `leaving` decides when a replica may be removed.
 
 use super::Node;
 use super::hosted::HostedReplica;
@@ -28,9 +32,24 @@ impl Node {
         self.context.map = Some(map.clone());
 
         // Remove replicas first, so that the remaining ones get their memory.
+        self.remove_departed_replicas(now, &map);
+        let placed = map.groups_on(self.context.settings.node).count();
+        self.share_memory(placed.max(self.replicas.len()));
+        self.clean_up_orphans(now, &map);
+
+        for group in map.groups_on(self.context.settings.node) {
+            let Some(keyspace) = map.keyspace_of(group).cloned() else {
+                continue;
+            };
+            self.place(now, group, keyspace);
+        }
+    }
+
+    /// Removes the replicas that `map` places on other nodes, except those that their groups still need.
+    fn remove_departed_replicas(&mut self, now: Now, map: &ClusterMap) {
         let hosted: Vec<GroupId> = self.replicas.keys().chain(self.stopped.keys()).copied().collect();
         for group in hosted {
-            match self.belonging(&map, group) {
+            match self.belonging(map, group) {
                 Belonging::Here => {}
                 // Retain only running replicas. A stopped replica can neither report lost writes nor vote.
                 Belonging::Retained if self.replicas.contains_key(&group) => {
@@ -42,17 +61,6 @@ impl Node {
                 }
                 Belonging::Retained | Belonging::Elsewhere => self.dismiss(group),
             }
-        }
-
-        let placed = map.groups_on(self.context.settings.node).count();
-        self.share_memory(placed.max(self.replicas.len()));
-        self.leave_orphans(now, &map);
-
-        for group in map.groups_on(self.context.settings.node) {
-            let Some(keyspace) = map.keyspace_of(group).cloned() else {
-                continue;
-            };
-            self.place(now, group, keyspace);
         }
     }
 
@@ -66,7 +74,7 @@ impl Node {
     }
 
     /// Measures the logs. A quiescent one holds no more than its share, and has no lagging peer.
-    pub(super) fn survey_logs(&mut self) {
+    pub(super) fn measure_logs(&mut self) {
         let mut load = LogLoad::default();
         for service in self.quiescence.active_groups().filter_map(|group| self.service(group)) {
             service.log().add_to(&mut load);
@@ -104,7 +112,7 @@ impl Node {
     pub(super) fn reopen_leaderless(&mut self, now: Now) {
         let leaderless: Vec<_> = self.replicas.keys().copied().filter(|id| self.leaderless(*id).is_some()).collect();
         for id in leaderless {
-            if let Some(keyspace) = self.give_up(id, "the node has started on an older copy of its disk") {
+            if let Some(keyspace) = self.stop_replica(id, "the node has started on an older copy of its disk") {
                 self.place(now, id, keyspace);
             }
         }
@@ -134,13 +142,13 @@ impl Node {
                 self.replicas.insert(id, replica);
                 self.quiescence.add(id, now.mono);
             }
-            Err(ReplicaFault::Damaged(reason)) => self.fail(now, id, ReplicaFault::Stopped(reason)),
-            Err(fault) => self.fail(now, id, fault),
+            Err(ReplicaFault::Damaged(reason)) => self.on_replica_fault(now, id, ReplicaFault::Stopped(reason)),
+            Err(fault) => self.on_replica_fault(now, id, fault),
         }
     }
 
     /// Stops a replica and fails its requests. Returns the replica's keyspace.
-    pub(super) fn give_up(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
+    pub(super) fn stop_replica(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
         let mut replica = self.replicas.remove(&id)?;
         self.quiescence.remove(id);
         replica.give_up(&mut self.context, &RequestError::Stopped { reason: reason.to_owned() });

@@ -1,5 +1,8 @@
 //! Decides which replicas belong elsewhere, and deletes their data.
 //!
+//! A *loss certificate* records the writes that a failover has lost. An epoch is *unverified* if its primary may lack
+//! committed entries, for example after a forced start.
+//!
 //! **When data may be deleted.** The node's cluster map can be outdated, because the first map from the metadata store
 //! after a start may be an old one. A newer map may place a group on this node although the node's map does not. The
 //! node therefore removes a replica only in two cases: the map is newer than the replica's configuration, or that
@@ -46,12 +49,13 @@ pub(super) enum Belonging {
 }
 
 impl Node {
-    /// Decides where a group's replica belongs, based on `map` and the replica's hard state.
+    /// Decides where a group's replica belongs, based on `map` and the replica's hard state. Stops the node if that
+    /// state cannot be read.
     pub(super) fn belonging(&mut self, map: &ClusterMap, group: GroupId) -> Belonging {
         if self.is_placed(map, group) || map.may_be_unreadable(group) {
             return Belonging::Here;
         }
-        let Some(state) = self.hard_state(group) else {
+        let Some(state) = self.hard_state_or_stop(group) else {
             return Belonging::Here;
         };
 
@@ -95,28 +99,29 @@ impl Node {
 
     /// Stops a replica that belongs elsewhere and deletes its data.
     pub(super) fn dismiss(&mut self, group: GroupId) {
-        self.give_up(group, "the group is no longer placed on this node");
+        self.stop_replica(group, "the group is no longer placed on this node");
         self.stopped.remove(&group);
         self.delete_data(group);
         self.context.observe(Observation::ReplicaRemoved { group });
     }
 
     /// A replica's hard state on disk. None if the disk cannot be read; the node then stops.
-    fn hard_state(&mut self, group: GroupId) -> Option<HardState> {
+    fn hard_state_or_stop(&mut self, group: GroupId) -> Option<HardState> {
         if let Some(replica) = self.replicas.get(&group) {
             return Some(replica.storage().last_hard_state().cloned().unwrap_or_default());
         }
         match GroupStore::hard_state(&self.context.io.store, group) {
             Ok(hard_state) => Some(hard_state.unwrap_or_default()),
             Err(error) => {
-                self.die(error.to_string());
+                self.stop_node(error.to_string());
                 None
             }
         }
     }
 
-    /// Deletes the data on disk of groups that have no replica on this node.
-    pub(super) fn leave_orphans(&mut self, now: Now, map: &ClusterMap) {
+    /// Handles the groups that were on the disk at the start and have no replica here. Starts a replica if its group
+    /// still needs it, and deletes data that belongs elsewhere.
+    pub(super) fn clean_up_orphans(&mut self, now: Now, map: &ClusterMap) {
         for group in self.orphans.clone() {
             match (self.belonging(map, group), map.keyspace_of(group)) {
                 (Belonging::Here, _) => {}
@@ -130,11 +135,14 @@ impl Node {
                 }
             }
         }
+        self.delete_certificates_of_dropped_groups(map);
+    }
 
+    fn delete_certificates_of_dropped_groups(&mut self, map: &ClusterMap) {
         // Group ids are assigned in order and never reused. If the map contains a higher id but not this group, the
         // group was dropped.
         let newest = map.groups().keys().next_back().copied().unwrap_or_default();
-        for group in self.certified.clone() {
+        for group in self.groups_with_certificates.clone() {
             let is_dropped = group < newest && !may_exist(map, group);
             if is_dropped && !self.orphans.contains(&group) {
                 self.delete_data(group);
@@ -147,8 +155,8 @@ impl Node {
         let exists = self.context.map.as_ref().is_some_and(|map| may_exist(map, group));
         let kept = if exists { KeptRecords::Certificates } else { KeptRecords::Nothing };
         match kept {
-            KeptRecords::Certificates => self.certified.insert(group),
-            KeptRecords::Nothing => self.certified.remove(&group),
+            KeptRecords::Certificates => self.groups_with_certificates.insert(group),
+            KeptRecords::Nothing => self.groups_with_certificates.remove(&group),
         };
         GroupStore::remove(&mut self.context.io.store, group, kept);
     }

@@ -3,6 +3,9 @@
 //! A leaderless core reads while it changes its state, so it cannot stop at a missing block. The node therefore first
 //! reads what the replica will read, as an attempt of a [`Fetch`]. Pages of backups and the last part of a snapshot
 //! take the same way. To the replica, the wait looks like a delay of the network.
+//!
+//! An attempt returns `None` if it has missed a block. Background threads then load the block, and [`Node::unpark`]
+//! handles the event again from the start.
 
 use super::Node;
 use crate::event::{Event, RequestId};
@@ -31,8 +34,9 @@ struct ParkedEvent {
 }
 
 impl Node {
-    /// Returns the request if its replica can handle it without waiting for the disk.
-    pub(super) fn fetch_request(
+    /// Returns the request if its replica can handle it without waiting for the disk. Otherwise parks the request, or
+    /// rejects it if its records are unreadable.
+    pub(super) fn prefetch_or_park_request(
         &mut self,
         now: Mono,
         id: RequestId,
@@ -58,8 +62,9 @@ impl Node {
         None
     }
 
-    /// Returns the message if its replica can handle it without waiting for the disk.
-    pub(super) fn fetch_message(
+    /// Returns the message if its replica can handle it without waiting for the disk. Otherwise parks the message.
+    /// Drops it if too many are parked, or if its records are unreadable.
+    pub(super) fn prefetch_or_park_message(
         &mut self,
         now: Mono,
         from: NodeId,

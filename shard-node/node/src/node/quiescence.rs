@@ -1,5 +1,9 @@
 //! Quiescence: idle groups share one heartbeat between two nodes, and their replicas get no ticks.
 //!
+//! A node can host thousands of groups, and most are often idle. Their heartbeats are still needed. With each
+//! acknowledgement, a backup *promises* not to campaign for some time, and the primary's lease rests on these promises.
+//! The node therefore makes and collects the promises on behalf of its quiescent replicas.
+//!
 //! **Guarantees.** Leases, promises, staleness bounds and failover times are the same as with separate heartbeats. One
 //! exception: when a group becomes quiescent, its staleness bound can grow once by one heartbeat interval.
 //!
@@ -68,7 +72,7 @@ struct QuiescentReplica {
 
 impl QuiescentReplica {
     /// Keeps `contact` unless a newer message of its sender is known. Returns whether it was kept.
-    fn note(&mut self, contact: Contact) -> bool {
+    fn keep_if_newest(&mut self, contact: Contact) -> bool {
         // Order messages by the primary's clock. A backup's clock can reset, because it can restart within an epoch.
         let from_primary = contact.from == self.idle.primary;
         let sent = |contact: &Contact| {
@@ -167,7 +171,7 @@ impl Node {
         }
     }
 
-    /// Resumes the replicas that exchange heartbeats with this node.
+    /// Resumes the replicas that exchange heartbeats with the peer `node`.
     pub(super) fn resume_peers_of(&mut self, now: Now, node: NodeId) {
         self.resume_where(now, |quiescent| quiescent.idle.peers.contains(&node));
     }
@@ -195,12 +199,12 @@ impl Node {
     /// Resumes the replicas that need this tick, and sends the node's heartbeats when they are due.
     pub(super) fn tick_quiescence(&mut self, now: Now, disk_healthy: bool) {
         let own = self.context.settings.node;
-        let is_due = now.mono >= self.quiescence.next_resume;
-        if is_due {
+        let is_resume_due = now.mono >= self.quiescence.next_resume;
+        if is_resume_due {
             self.quiescence.next_resume = now.mono + self.context.settings.resume_every;
         }
         let has_stepped = self.quiescence.note_clocks(own, now.mono, now.wall_ms);
-        if has_stepped || is_due || !disk_healthy {
+        if has_stepped || is_resume_due || !disk_healthy {
             return self.resume_all(now);
         }
         if now.mono < self.quiescence.next_check {
@@ -290,7 +294,8 @@ impl Node {
             self.resume_all(now);
         }
 
-        // A returned clock reading counts only if this incarnation can have sent it.
+        // The peer echoes the last clock reading that it has received from this node. The echo counts only if this
+        // incarnation can have sent it.
         let returned = match heartbeat.returned {
             Some((boot, clock)) if boot == self.context.boot && clock <= now.mono => Some(clock),
             _ => None,
@@ -304,23 +309,26 @@ impl Node {
             returned,
             promise: Duration::ZERO,
         };
-        let mut groups = heartbeat.groups;
         if heartbeat.is_acknowledgement {
-            return self.note_acknowledgement(contact, &groups);
+            self.note_acknowledgement(contact, &heartbeat.groups);
+        } else {
+            self.acknowledge_heartbeat(now, contact, heartbeat.groups);
         }
+    }
 
-        // The acknowledgement lists only the groups whose backups make a promise.
+    /// Answers the heartbeat `contact`. The acknowledgement lists only the groups whose backups make a promise.
+    fn acknowledge_heartbeat(&mut self, now: Now, contact: Contact, mut groups: Vec<ListedGroup>) {
         for listed in &mut groups {
-            listed.promise = self.promise(now, listed.group, listed.state, contact).unwrap_or_default();
+            listed.promise = self.make_promise(now, listed.group, listed.state, contact).unwrap_or_default();
         }
         groups.retain(|listed| !listed.promise.is_zero());
         let acknowledgement = NodeHeartbeat {
             is_acknowledgement: true,
             clock: now.mono,
-            returned: Some((header.boot, heartbeat.clock)),
+            returned: Some((contact.boot, contact.clock)),
             groups,
         };
-        self.send_node_heartbeat(now, from, acknowledgement);
+        self.send_node_heartbeat(now, contact.from, acknowledgement);
     }
 
     /// Records an acknowledgement for the quiescent primaries that it lists. Active primaries ignore it, because they
@@ -336,15 +344,15 @@ impl Node {
             let Some(quiescent) = self.quiescence.quiescent.get_mut(&listed.group) else { continue };
             let idle = &quiescent.idle;
             let leads_listed_state = idle.primary == self.context.settings.node && idle.state == listed.state;
-            let is_of_this_period = contact.returned >= Some(quiescent.since);
+            let is_of_this_period = contact.returned.is_some_and(|sent_at| sent_at >= quiescent.since);
             if leads_listed_state && is_of_this_period && idle.peers.contains(&contact.from) {
-                quiescent.note(Contact { promise: listed.promise, ..contact });
+                quiescent.keep_if_newest(Contact { promise: listed.promise, ..contact });
             }
         }
     }
 
     /// Passes a node heartbeat to the backup of a listed group. Returns the length of its promise, if it makes one.
-    fn promise(&mut self, now: Now, group: GroupId, state: IdleState, contact: Contact) -> Option<Duration> {
+    fn make_promise(&mut self, now: Now, group: GroupId, state: IdleState, contact: Contact) -> Option<Duration> {
         let agrees = |idle: &Idle| idle.primary == contact.from && idle.state == state;
 
         // An active backup becomes quiescent too. If it has tasks, it stays active and gets the heartbeat at once.
@@ -359,7 +367,7 @@ impl Node {
 
         let quiescent = self.quiescence.quiescent.get_mut(&group).filter(|quiescent| agrees(&quiescent.idle))?;
         let promise = quiescent.idle.promise;
-        let is_newest = quiescent.note(Contact { promise, ..contact });
+        let is_newest = quiescent.keep_if_newest(Contact { promise, ..contact });
         is_newest.then_some(promise)
     }
 

@@ -69,7 +69,13 @@ impl Opener<'_> {
     }
 
     /// The data id on disk if it can be trusted, else a new one.
-    fn data_id(&mut self, node: &mut NodeContext, group: GroupId, opened: &OpenedGroup, keyspace: &Keyspace) -> DataId {
+    fn choose_data_id(
+        &mut self,
+        node: &mut NodeContext,
+        group: GroupId,
+        opened: &OpenedGroup,
+        keyspace: &Keyspace,
+    ) -> DataId {
         let Some(stored) = opened.hard_state.as_ref().map(|state| state.data).filter(|data| *data != DataId::ZERO)
         else {
             return self.new_data_id();
@@ -102,23 +108,23 @@ impl Opener<'_> {
         let group = opened.storage.group();
         if keyspace.is_leaderless() {
             let start = Start {
-                data: self.data_id(node, group, &opened, &keyspace),
+                data: self.choose_data_id(node, group, &opened, &keyspace),
                 entropy: (self.entropy)(),
-                dropped_tail: self.disk.dropped_tail(),
+                dropped_tail: self.disk.dropped_tail_id(),
             };
             let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked())?;
             return Ok(HostedReplica::Leaderless(Box::new(service)));
         }
 
         let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
-        let data = self.data_id(node, group, &opened, &keyspace);
+        let data = self.choose_data_id(node, group, &opened, &keyspace);
         let options = node.settings.options(group, &keyspace);
         let start = LogStart {
             boot: node.boot,
             data,
             reverted: self.disk.is_reverted(),
             unchecked: self.disk.is_unchecked(),
-            dropped_tail: self.disk.dropped_tail(),
+            dropped_tail: self.disk.dropped_tail_id(),
             applied: machine.applied().position.index,
             fsync: keyspace.options.fsync,
             initial_mode: keyspace.initial_mode(),

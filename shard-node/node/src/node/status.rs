@@ -121,7 +121,7 @@ impl Node {
     pub fn certificates(&self) -> Result<Vec<Certificate>, StorageError> {
         let mut all = Vec::new();
         let here = self.replicas.keys().chain(self.stopped.keys());
-        let all_groups: BTreeSet<&GroupId> = here.chain(&self.certified).collect();
+        let all_groups: BTreeSet<&GroupId> = here.chain(&self.groups_with_certificates).collect();
         for group in all_groups {
             all.extend(self.certificates_of(*group)?);
         }

@@ -1,7 +1,14 @@
 //! The actor under which a replica writes, and the eras that order all actors.
 //!
-//! An actor's id consists of its era and random bits. A replica takes a new actor at each start, so it never uses a dot
-//! twice, even if a crash has lost its last writes. An era is named by its lowest actor id.
+//! A *dot* names one write by its actor and a counter. A replica takes a new actor at each start, so it never uses a
+//! dot twice, even if a crash has lost its last writes.
+//!
+//! ```text
+//! actor id = era (32 bits) | random (32 bits)
+//! ```
+//!
+//! An *era* is a generation of actors, named by its lowest id. Once all replicas write in a later era, the group
+//! *retires* the older actors: one number replaces their entries in all version vectors (`core/retirement.rs`).
 
 use super::codec::{RANDOM_BITS, mix};
 use super::object::{Content, Object, Version};

@@ -1,4 +1,12 @@
 //! Applies one write of a client to the local store, at most once, and builds its outcome.
+//!
+//! A *dot* is the id of one write. A *mark* records that a request was applied or replaced, so that a retry changes
+//! nothing.
+//!
+//! 1. If the object or a mark shows an earlier attempt of the request, the object stays as it is. The replica
+//!    replicates it again, because that attempt may have missed its quorum.
+//! 2. Otherwise [`mutate`] adds a version. The version carries marks for the requests that it has replaced.
+//! 3. The outcome has the causal context for the client's next write, or the new value of a counter.
 
 use super::attempts::Change;
 use super::context::MAX_CONTEXT_ENTRIES;
@@ -96,7 +104,8 @@ fn label_newest_version(replica: &Replica, object: &mut Object, change: &Change,
         Conflicts::Siblings | Conflicts::Counter => None,
     };
 
-    // A sibling that never expires stays until another write marks it. Repeating a delete of siblings is harmless.
+    // The request needs a mark of its own if its version can vanish without one. A sibling without an expiry vanishes
+    // only by a write that marks it as replaced. A delete of siblings needs no mark, because repeating it is harmless.
     if conflicts != Conflicts::Siblings || version.has_expiry() {
         let added = match change.op.mutation {
             Mutation::Increment { by, .. } => Some(by),

@@ -1,9 +1,17 @@
 //! Checks the attempts of client writes before they are applied.
 //!
-//! With siblings, a write replaces only what its context covers, so a second copy does no harm until `marks` drops it.
-//! Under `last_writer_wins` and in counters, a late attempt would replace writes that came after its request. The
-//! replica therefore first asks its peers for the request's mark. If they lack it, no attempt was acknowledged before
-//! this one arrived. The attempt may then replace what the replica had at its arrival.
+//! A client can retry a write at another replica, so one request can have several *attempts*. A *mark* records that a
+//! request was applied or replaced, so that a retry changes nothing.
+//!
+//! With siblings, a write replaces only what its causal context covers, so a second copy does no harm until `marks`
+//! drops it. Under `last_writer_wins` and in counters, a late attempt could destroy a newer write:
+//!
+//! 1. The first attempt of `put x = 1` is delayed on its way to replica A.
+//! 2. The retry succeeds at B and C. The client then writes `x = 2`.
+//! 3. The first attempt reaches A, and would get the newest timestamp.
+//!
+//! The replica therefore first asks its peers for the request's mark, in an *inquiry*. If they lack it, no attempt was
+//! acknowledged before this one arrived. The attempt may then replace what the replica had at its [`Arrival`].
 
 use super::context::Context;
 use super::contract::{Fault, RequestId};
@@ -23,7 +31,9 @@ const MAX_NAMED_REQUESTS: usize = 64 * 1024;
 #[derive(Debug)]
 pub(super) struct Change {
     pub op: WriteOp,
+    /// What the client has seen of the key. `None` for a blind write or a restore.
     pub context: Option<Context>,
+    /// Identifies the write in all its attempts. `None` without an idempotency key.
     pub request: Option<Request>,
     /// Present if the write has waited for an inquiry.
     pub arrival: Option<Arrival>,
@@ -165,6 +175,7 @@ fn context_of(replica: &Replica, op: &WriteOp) -> Result<Option<Context>, Reques
         return Ok(Some(context));
     }
 
+    // A new timeline begins when all members have lost their data. An older context must not replace its writes.
     let timeline = replica.state.timelines.admitted;
     if context.timeline < timeline {
         context.limit_to(timeline);

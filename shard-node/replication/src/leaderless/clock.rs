@@ -1,4 +1,17 @@
 //! The clock of a replica: the exact set of writes that it has seen.
+//!
+//! A *dot* names one write by its *actor*, one run of a replica, and a counter. Writes arrive out of order, so the
+//! clock stores ranges of counters:
+//!
+//! ```text
+//! actor A: 1..=7, 9..=10    base: 7
+//! actor B: 3..=4            base: none
+//! ```
+//!
+//! The *base* is the part before the first gap, as a version vector.
+//!
+//! Old actors leave the clock in two steps. A *retired* actor can have no further writes, so the clock contains all its
+//! dots. Once all replicas have retired it, it is *forgotten*, and the clock drops its ranges.
 
 use fulcrum_types::{DataId, Dot, VersionVector, codec};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -99,13 +112,13 @@ impl Clock {
     }
 
     /// Number of listed writes that `other` does not contain.
-    pub(super) fn ahead_of(&self, other: &Self) -> u64 {
+    pub(super) fn count_ahead_of(&self, other: &Self) -> u64 {
         let lengths = self.without(other, other.retired).map(|(_, (first, last))| last - first + 1);
         lengths.fold(0, u64::saturating_add)
     }
 
     /// Number of listed writes that `floor` does not cover.
-    pub(super) fn above(&self, floor: &VersionVector) -> u64 {
+    pub(super) fn count_above(&self, floor: &VersionVector) -> u64 {
         let lengths = self.actors.iter().flat_map(|(actor, ranges)| {
             let covered = floor.get(*actor);
             ranges.iter().map(move |(first, last)| last.saturating_sub(covered.max(first - 1)))
@@ -118,7 +131,7 @@ impl Clock {
     }
 
     /// Number of ranges. It exceeds the number of actors if the clock has gaps.
-    pub(super) fn ranges(&self) -> usize {
+    pub(super) fn range_count(&self) -> usize {
         self.actors.values().map(Vec::len).sum()
     }
 

@@ -2,13 +2,23 @@
 //!
 //! The collector also empties the store of a replica that discards its data. Each step processes a limited number of
 //! records. `core/retirement.rs` raises the floor.
+//!
+//! The *floor* is the set of writes that every replica is known to have. A tombstone below it has reached all replicas,
+//! so none needs it any more. A *mark* records that a request was applied or replaced, so that a retry changes nothing.
+//!
+//! | garbage | found through | removed when |
+//! | --- | --- | --- |
+//! | index entries, tombstones | [`Table::Dots`] | the floor covers their writes |
+//! | *hidden* data, which has lost a conflict | [`Table::Dots`] | the floor covers the winning write |
+//! | expired values | [`Table::Tasks`] | the wall clocks of all replicas have passed the expiry |
+//! | marks | a pass over all marks | they are older than `remember_for` |
 
 use super::actor::last_dot_below;
 use super::contract::{Fault, Table};
 use super::garbage::{Garbage, hiding_dot, removable_after};
 use super::marks::{Mark, MarkSweep, Request};
 use super::mutation;
-use super::object::{Content, NO_TIMESTAMP, Object, Tombstone, Version};
+use super::object::{BEFORE_ANY_EXPIRY, Content, NO_TIMESTAMP, Object, Tombstone, Version};
 use super::records::{
     DOT_BYTES, GARBAGE_PREFIX_BYTES, TIMED_PREFIX_BYTES, after_dot, dot_key, dot_of, split_timed, timed_key,
 };
@@ -36,7 +46,7 @@ pub(super) struct Collector {
 impl Collector {
     /// A collector that starts at the first key, if the replica is discarding its data.
     pub fn new(now: Mono, state: &State) -> Self {
-        let marks = if state.discarding { MarkSweep::At(Bytes::new()) } else { MarkSweep::Ended(now) };
+        let marks = if state.discarding { MarkSweep::Running(Bytes::new()) } else { MarkSweep::Ended(now) };
         Self { marks, discard_from: Bytes::new() }
     }
 
@@ -103,7 +113,7 @@ fn sweep_index(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Resu
         return Ok(());
     };
 
-    // The page can end before the target.
+    // Record how far the sweep has come. If the page was full, the next step continues at its end.
     let first_remaining = page.next.as_deref().and_then(dot_of);
     match (target, first_remaining) {
         (Some(last), None) => swept.observe(last),
@@ -113,10 +123,11 @@ fn sweep_index(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Resu
     }
     replica.state.set_swept(swept);
 
-    for (name, _) in &page.records {
-        replica.state.stage(step, Table::Dots, name, None);
-        if name.len() > DOT_BYTES {
-            collect_object(replica, step, &name.slice(GARBAGE_PREFIX_BYTES..), 0)?;
+    for (index_key, _) in &page.records {
+        replica.state.stage(step, Table::Dots, index_key, None);
+        let names_garbage = index_key.len() > DOT_BYTES;
+        if names_garbage {
+            collect_object(replica, step, &index_key.slice(GARBAGE_PREFIX_BYTES..), BEFORE_ANY_EXPIRY)?;
         }
     }
     Ok(())
@@ -227,7 +238,7 @@ fn read_with_objects(
 ) -> Result<Option<RecordPage>, Fault> {
     step.try_read(|step| {
         let page = step.read_forward(table, range, limit, STEP_BYTES)?;
-        step.prefetch(page.records.iter().filter_map(|(name, _)| name.get(prefix_bytes..)))?;
+        step.prefetch(page.records.iter().filter_map(|(index_key, _)| index_key.get(prefix_bytes..)))?;
         Ok(page)
     })
 }

@@ -1,4 +1,10 @@
 //! The causal context that clients carry from a read or write to their next write.
+//!
+//! A write replaces exactly the values that its context covers. A *dot* is the id of one write. A version vector covers
+//! all dots of an actor up to a counter, so the context lists exceptions: a client that has seen the write A3 but not
+//! its sibling A2 gets `seen = A3` and `except = [A2]`.
+//!
+//! Contexts return from clients, so decoding checks a checksum and the limits.
 
 use super::codec::mix_bytes;
 use super::marks::Request;
@@ -24,7 +30,7 @@ pub(super) struct Context {
     pub except: Vec<Dot>,
     /// The requests that wrote the values. A retry can have stored a second copy of a value under another dot.
     pub requests: Vec<Request>,
-    /// The timeline of the group.
+    /// Changes when all members of the group have lost their data. A context covers no write of a later timeline.
     #[serde(with = "super::codec::era")]
     pub timeline: DataId,
 }
@@ -81,11 +87,11 @@ impl Context {
         if checksum(key, content) != *stated {
             return None;
         }
-        Self::read(content)
+        Self::decode_content(content)
     }
 
     /// Decodes and validates a context without its checksum.
-    fn read(content: &[u8]) -> Option<Self> {
+    fn decode_content(content: &[u8]) -> Option<Self> {
         let context: Self = codec::decode_versioned(content).ok()?;
         let is_covered = |dot: &Dot| dot.counter > 0 && context.seen.covers(*dot);
         let has_valid_exceptions = context.except.is_sorted_by(|a, b| a < b) && context.except.iter().all(is_covered);
@@ -104,5 +110,5 @@ pub fn context_entries(context: &[u8]) -> Option<usize> {
         return Some(0);
     }
     let (content, _) = context.split_last_chunk::<CHECKSUM_BYTES>()?;
-    Some(Context::read(content)?.seen.actors().count())
+    Some(Context::decode_content(content)?.seen.actors().count())
 }

@@ -1,4 +1,10 @@
 //! The contract between the leaderless core and its runner.
+//!
+//! The runner passes each event as an [`Input`], and executes the resulting [`Effect`]s. The core reads and stages
+//! records directly in the [`Store`]. They become durable in three steps: [`Input::Flush`], [`Effect::Persist`] and
+//! [`Input::Persisted`].
+//!
+//! [The parent module](crate::leaderless) defines actor, dot, clock and floor.
 
 use bytes::Bytes;
 use fulcrum_types::{

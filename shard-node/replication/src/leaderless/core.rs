@@ -1,6 +1,11 @@
 //! The step function of a leaderless replica. It passes each input to the part that owns the affected state.
 //!
 //! The submodules have the procedures that involve several parts, such as a change of the configuration.
+//!
+//! Steps stage their records and queue their messages. [`Input::Flush`] then requests one disk write, and sends the
+//! messages. Ticks drive timeouts and background work: repair, the scrub and garbage collection.
+//!
+//! [The parent module](super) defines actor, dot, clock and floor.
 
 mod configuration;
 mod copy;
@@ -46,13 +51,15 @@ pub struct Core {
     attempts: BTreeMap<u64, Attempt>,
     writes: Writes,
     reads: Reads,
+    /// Decides when this replica has enough data to count for quorums.
     takeover: Takeover,
+    /// Saves the last writes of replicas that leave the group.
     handover: Handover,
     scrubber: Scrubber,
     collector: Collector,
     started: Mono,
     /// When the replica last probed all peers.
-    last_round: Option<Mono>,
+    last_probe_round: Option<Mono>,
     /// This replica's share of [`RECORDS_PER_THREAD`].
     records_per_tick: usize,
 }
@@ -73,7 +80,7 @@ impl Core {
             scrubber: Scrubber::default(),
             collector: Collector::new(now.mono, &replica.state),
             started: now.mono,
-            last_round: None,
+            last_probe_round: None,
             records_per_tick: RECORDS_PER_TICK,
             replica,
         })
@@ -114,14 +121,14 @@ impl Core {
     /// Whether the core has staged changes or messages to send.
     #[must_use]
     pub fn needs_flush(&self) -> bool {
-        self.replica.state.is_dirty() || self.writes.has_open_batch(&self.replica) || self.replica.peers.have_mail()
+        self.replica.state.is_dirty() || self.writes.has_open_batch(&self.replica) || self.replica.peers.have_outgoing()
     }
 
     /// The core needs no tick before this time. Every other input can change it.
     #[must_use]
     pub fn next_tick(&self) -> Mono {
-        match self.last_round {
-            Some(last) if !self.has_work() => last + self.round_interval(),
+        match self.last_probe_round {
+            Some(last) if !self.has_work() => last + self.probe_interval(),
             _ => Mono(0),
         }
     }
@@ -136,7 +143,7 @@ impl Core {
     ///
     /// With a full disk, no replica asks for a page.
     pub fn pause_transfers(&mut self, is_paused: bool, is_disk_full: bool) {
-        self.replica.transfers.pause(is_paused, is_disk_full);
+        self.replica.transfers.set_pause(is_paused, is_disk_full);
     }
 
     /// Whether the replica has taken over the data and serves requests.
@@ -223,7 +230,7 @@ impl Core {
 
         // Repair waits until the store is empty, and then starts at once.
         if self.replica.state.discarding {
-            self.last_round = None;
+            self.last_probe_round = None;
             return self.collector.discard_page(&mut self.replica, step, self.records_per_tick);
         }
 
@@ -240,7 +247,7 @@ impl Core {
         self.writes.close_batch(replica, step.now.mono);
         replica.index.flush(&mut replica.state, step);
         replica.state.flush(step);
-        replica.peers.send_mail(&replica.state, step.effects);
+        replica.peers.send_outgoing(&replica.state, step.effects);
         Ok(())
     }
 
@@ -252,6 +259,7 @@ impl Core {
         self.reads.on_persisted(&mut self.replica, step, id)
     }
 
+    /// Handles the bodies of a message in order. A malformed part counts as lost, like everything after it.
     fn receive(&mut self, step: &mut Step<'_>, from: NodeId, message: &Message) -> Result<(), Fault> {
         if from == self.replica.options.node {
             return Ok(());
@@ -265,10 +273,11 @@ impl Core {
             return Ok(());
         }
 
-        // Only a member may make this replica discard its data. A takeover would not wait to copy from another sender.
+        // If the sender has forgotten actors without this replica, the replica must discard its data and copy it again.
+        // Only a member may cause that, because the replica waits only for the data of members.
         let membership = self.replica.membership();
         let is_current_member = header.version == membership.version && membership.is_in_sync(from);
-        let is_trusted = is_current_member || header.forgotten <= self.replica.state.clean();
+        let is_trusted = is_current_member || header.forgotten <= self.replica.state.clean_below();
         if is_trusted {
             self.follow_eras(step, &header);
         }

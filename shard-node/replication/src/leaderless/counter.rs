@@ -7,6 +7,15 @@
 //! the one with the higher dot as *cancelled*. A read subtracts that copy once, however many replicas have listed it.
 //!
 //! One version replaces the totals of retired actors. Several replicas may write it concurrently, so only one counts.
+//!
+//! An *actor* is the identity under which a replica writes, and changes at least with each start. A *retired* actor can
+//! have no further writes. A *dot* is the id of one write. An example with the actors A and B:
+//!
+//! | event | totals | deleted | value |
+//! | --- | --- | --- | --- |
+//! | A adds 5, B adds 2 | A: 5, B: 2 | | 7 |
+//! | B deletes the counter | | A: 5, B: 2 | none |
+//! | a concurrent increment of A by 1 arrives | A: 6 | A: 5, B: 2 | 1 |
 
 use super::object::{Content, Object, PortableValue, Tombstone, Version};
 use fulcrum_types::{Conflicts, DataId, Dot, Sibling, VersionVector};
@@ -36,7 +45,7 @@ pub(super) fn parse(value: &[u8]) -> Option<i64> {
 
 /// Whether the counter has a value.
 pub(super) fn exists(object: &Object) -> bool {
-    object.stored_values().next().is_some() || parts(object).next().is_some()
+    object.stored_values().next().is_some() || summands(object).next().is_some()
 }
 
 /// The counter's value as a number. It is 0 if the counter does not exist.
@@ -50,12 +59,12 @@ pub(super) fn value(object: &Object, wall_ms: u64) -> i64 {
 /// The value that a read returns. `put` is the initial value that a restore or a slot move has written. Concurrent
 /// increments can exceed the range of `i64`, and the value then stays at the limit.
 pub(super) fn visible(object: &Object, put: Option<PortableValue>) -> Option<PortableValue> {
-    if parts(object).next().is_none() {
+    if summands(object).next().is_none() {
         return put;
     }
 
     let initial = put.and_then(|put| parse(&put.sibling.value)).unwrap_or(0);
-    let sum = parts(object).fold(i128::from(initial), |sum, (_, part)| sum.saturating_add(part));
+    let sum = summands(object).fold(i128::from(initial), |sum, (_, part)| sum.saturating_add(part));
     let sibling = Sibling {
         value: sum.clamp(i64::MIN.into(), i64::MAX.into()).to_string().into(),
         written_at_ms: object.newest_ms(),
@@ -65,8 +74,8 @@ pub(super) fn visible(object: &Object, put: Option<PortableValue>) -> Option<Por
 }
 
 /// The versions that count, each with what it adds.
-fn parts(object: &Object) -> impl Iterator<Item = (&Version, i128)> {
-    let cancelled = cancelled(object);
+fn summands(object: &Object) -> impl Iterator<Item = (&Version, i128)> {
+    let cancelled = cancelled_copies(object);
     let totals = object
         .versions
         .iter()
@@ -108,7 +117,7 @@ fn tombstones(object: &Object) -> impl Iterator<Item = &Tombstone> {
 }
 
 /// Whether a total includes the increment `dot`, and no delete has seen that increment.
-fn includes(object: &Object, dot: Dot) -> bool {
+fn counts_increment(object: &Object, dot: Dot) -> bool {
     let is_its_total = |version: &&Version| match version.content {
         Content::Total { since, .. } => {
             version.dot.actor == dot.actor && (since..=version.dot.counter).contains(&dot.counter)
@@ -120,9 +129,9 @@ fn includes(object: &Object, dot: Dot) -> bool {
 }
 
 /// The cancelled copies that the totals still include.
-fn cancelled(object: &Object) -> BTreeMap<Dot, i128> {
+fn cancelled_copies(object: &Object) -> BTreeMap<Dot, i128> {
     let listed = tombstones(object).flat_map(|tombstone| &tombstone.cancelled);
-    listed.copied().filter(|(dot, _)| includes(object, *dot)).collect()
+    listed.copied().filter(|(dot, _)| counts_increment(object, *dot)).collect()
 }
 
 /// Cancels one of each two copies of an increment. If a delete has seen one copy, it cancels the other. Returns the
@@ -132,18 +141,18 @@ pub(super) fn cancel(
     floor: &VersionVector,
     duplicates: &[DuplicateIncrement],
 ) -> Option<Tombstone> {
-    let mut all = cancelled(object);
-    let before = all.len();
+    let mut cancelled = cancelled_copies(object);
+    let before = cancelled.len();
     for duplicate in duplicates {
         let (higher_dot, _) = duplicate.higher;
         let has_arrived = object.context.covers(higher_dot) || floor.covers(higher_dot);
-        let is_higher_deleted = has_arrived && !includes(object, higher_dot);
+        let is_higher_deleted = has_arrived && !counts_increment(object, higher_dot);
         let (dot, amount) = if is_higher_deleted { duplicate.lower } else { duplicate.higher };
-        if includes(object, dot) {
-            all.insert(dot, amount);
+        if counts_increment(object, dot) {
+            cancelled.insert(dot, amount);
         }
     }
-    if all.len() == before {
+    if cancelled.len() == before {
         return None;
     }
 
@@ -151,7 +160,7 @@ pub(super) fn cancel(
         Content::Deleted(tombstone) => tombstone.cancelled.is_empty(),
         _ => true,
     });
-    Some(Tombstone { cancelled: all.into_iter().collect(), ..Tombstone::default() })
+    Some(Tombstone { cancelled: cancelled.into_iter().collect(), ..Tombstone::default() })
 }
 
 fn retired_totals(object: &Object) -> impl Iterator<Item = RetiredTotal<'_>> {
@@ -175,10 +184,10 @@ fn last_deleted_part(object: &Object, version: &Version) -> Option<(Dot, i128)> 
 }
 
 /// Whether the counter's value depends on the tombstone.
-pub(super) fn needs(object: &Object, tombstone: &Tombstone) -> bool {
+pub(super) fn needs_tombstone(object: &Object, tombstone: &Tombstone) -> bool {
     object.versions.iter().any(|version| deleted_part(tombstone, version).is_some())
         || retired_totals(object).any(|retired| retired.below <= tombstone.below)
-        || tombstone.cancelled.iter().any(|(dot, _)| includes(object, *dot))
+        || tombstone.cancelled.iter().any(|(dot, _)| counts_increment(object, *dot))
 }
 
 /// Removes the total of the dot's actor. Returns the new total, which the caller adds under `dot`.
@@ -232,8 +241,8 @@ pub(super) fn combine_retired(object: &mut Object, below: DataId) -> Option<Cont
         return None;
     }
 
-    let old_parts = parts(object).filter(|(version, _)| is_old(version));
-    let total = old_parts.map(|(_, part)| part).reduce(i128::saturating_add)?;
+    let old_summands = summands(object).filter(|(version, _)| is_old(version));
+    let total = old_summands.map(|(_, part)| part).reduce(i128::saturating_add)?;
     object.versions.retain(|version| !is_old(version));
     Some(Content::RetiredTotal { total, below })
 }

@@ -1,6 +1,10 @@
 //! The dot index maps each write above the floor to its key. Repair finds in it the objects that a peer lacks.
 //!
 //! One record holds a *run* of consecutive dots of one actor, under the last dot of the run.
+//!
+//! A *dot* names one write by its actor, the writing replica, and a counter. The *floor* is the set of writes that
+//! every replica is known to have. For example, the writes 7 to 9 of actor A form the record `A9 -> [key of 7, key of
+//! 8, key of 9]`. A forward scan from any of these dots thus finds the record.
 
 use super::clock::{Clock, Range};
 use super::contract::{Fault, Table};
@@ -55,7 +59,7 @@ impl DotIndex {
         let runs = self.buffer.chunk_by(IndexEntry::is_followed_by).flat_map(|run| run.chunks(RUN_LENGTH));
 
         for run in runs {
-            // Garbage collection would never return to a record below `swept`.
+            // Garbage collection has already passed the dots in `swept`, so it would never remove such a record.
             let last = run[run.len() - 1].write.dot;
             if !state.swept.covers(last) {
                 let records: Vec<_> = run.iter().map(|entry| (&entry.key, &entry.write.marks)).collect();
@@ -101,31 +105,31 @@ fn look_up(
     let end = after_dot(Dot { actor, counter: last.saturating_add(RUN_LENGTH as u64) });
 
     let mut result = Ok(());
-    let mut first_missing = first;
-    step.store.scan(Table::Dots, &start, &end, Direction::Forward, &mut |name, record| {
+    let mut next_wanted = first;
+    step.store.scan(Table::Dots, &start, &end, Direction::Forward, &mut |index_key, record| {
         // The table also has deleted records, and records that name garbage.
         let record = match record {
-            Some(record) if name.len() == DOT_BYTES => record,
+            Some(record) if index_key.len() == DOT_BYTES => record,
             _ => return true,
         };
-        let Some(run) = decode_run(name, &record) else {
+        let Some(run) = decode_run(index_key, &record) else {
             result = Err(Fault::Damaged(Table::Dots));
             return false;
         };
 
         for entry in run.filter(|entry| (first..=last).contains(&entry.write.dot.counter)) {
-            if entry.write.dot.counter == first_missing {
-                first_missing += 1;
+            if entry.write.dot.counter == next_wanted {
+                next_wanted += 1;
             }
             found.push(entry);
         }
-        first_missing <= last && found.len() < limit
+        next_wanted <= last && found.len() < limit
     })?;
     result
 }
 
-fn decode_run(name: &[u8], record: &[u8]) -> Option<impl Iterator<Item = IndexEntry> + use<>> {
-    let last = dot_of(name)?;
+fn decode_run(index_key: &[u8], record: &[u8]) -> Option<impl Iterator<Item = IndexEntry> + use<>> {
+    let last = dot_of(index_key)?;
     let records: Vec<DotRecord> = codec::decode(record).ok()?;
     let first_counter = last.counter.saturating_add(1).saturating_sub(records.len() as u64);
     let dots = (first_counter..=last.counter).map(move |counter| Dot { counter, ..last });

@@ -1,4 +1,8 @@
 //! Which parts of an object are garbage, and from when on. The module `collect` removes them.
+//!
+//! A *dot* is the id of one write. The *floor* is the set of writes that every replica is known to have. A tombstone
+//! must reach every replica, so it becomes garbage only when the floor covers its dot. Data that a later write *hides*
+//! from reads waits for the dot of that write. Expired values wait for a time instead, in the [`Schedule`].
 
 use super::actor::{last_dot_below, last_dot_in_era_of};
 use super::contract::{Fault, Table};
@@ -20,6 +24,7 @@ pub(super) enum Garbage {
 }
 
 impl Garbage {
+    /// Decides when garbage collection should next examine the object.
     pub fn of(object: &Object, conflicts: Conflicts, floor: &VersionVector) -> Self {
         let removable = object.versions.iter().filter_map(|version| removable_after(object, version, conflicts));
         let mut lowest = None;
@@ -49,7 +54,7 @@ impl Garbage {
 /// The version is garbage once the floor covers this dot.
 pub(super) fn removable_after(object: &Object, version: &Version, conflicts: Conflicts) -> Option<Dot> {
     match &version.content {
-        Content::Deleted(tombstone) if counter::needs(object, tombstone) => None,
+        Content::Deleted(tombstone) if counter::needs_tombstone(object, tombstone) => None,
         // A crashed or removed replica can have a later total, which includes the deleted one. The tombstone must
         // stay until that total can no longer arrive.
         Content::Deleted(_) if conflicts == Conflicts::Counter => Some(last_dot_in_era_of(version.dot.actor)),
@@ -62,7 +67,7 @@ pub(super) fn removable_after(object: &Object, version: &Version, conflicts: Con
 pub(super) fn hiding_dot(object: &Object, conflicts: Conflicts) -> Option<Dot> {
     let has_hidden_data = match conflicts {
         Conflicts::Siblings => false,
-        Conflicts::LastWriterWins => object.losers() > 0,
+        Conflicts::LastWriterWins => object.loser_count() > 0,
         Conflicts::Counter => !counter::exists(object) && object.dots().next().is_some(),
     };
     if has_hidden_data { Some(object.winner()?.dot) } else { None }

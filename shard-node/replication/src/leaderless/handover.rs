@@ -2,12 +2,15 @@
 //!
 //! A member that placement asks to leave waits until the others have its writes. The remaining replicas keep repairing
 //! from a removed one, until they have its writes or `hand_over_within` passes without progress.
+//!
+//! Both sides compare *clocks*, the sets of writes that the replicas report to each other. A report is *covered* once
+//! this replica has all its writes.
 
 use super::clock::Clock;
 use super::contract::Effect;
 use super::replica::Replica;
 use super::step::Step;
-use fulcrum_types::{ConfigVersion, Member, Mono, NodeId};
+use fulcrum_types::{Member, Mono, NodeId};
 
 /// Progress of both sides of a removal.
 #[derive(Debug)]
@@ -41,7 +44,8 @@ impl Handover {
             self.leave(replica, step);
         }
 
-        if replica.state.removal > ConfigVersion::ZERO {
+        // The replica keeps track of the removed replicas at least until all members know about the removal.
+        if replica.state.has_unconfirmed_removal() {
             if replica.quorums().members_unaware_of_removal() > 0 {
                 return;
             }
@@ -54,6 +58,7 @@ impl Handover {
 
     /// Leaves the in-sync set once the members that stay have all writes that this replica may have acknowledged.
     fn leave(&mut self, replica: &Replica, step: &mut Step<'_>) {
+        // The clock must first list all writes that the objects contain.
         if self.final_clock.is_none() && replica.state.has_unlisted {
             return;
         }

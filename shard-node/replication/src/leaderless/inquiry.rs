@@ -1,5 +1,8 @@
 //! An inquiry asks the peers which of some marks they have.
 //!
+//! A *mark* records that a request was applied or replaced, so that a retry changes nothing. A retry at a replica
+//! without the mark can leave a second *copy* of the write.
+//!
 //! A write inquires whether an earlier attempt was applied. A read inquires whether one of its versions is the copy of
 //! a replaced request. The replica merges the responses into its store, where the request then finds the marks.
 
@@ -15,7 +18,7 @@ use std::collections::BTreeSet;
 /// Maximum size of the objects in a response.
 const RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Marks, each after its key.
+/// Pairs of a key and a mark of a request that wrote this key.
 pub(super) type MarkSet = BTreeSet<(Bytes, Mark)>;
 
 /// The progress of one inquiry.
@@ -91,7 +94,7 @@ pub(super) fn answer(
         if !replica.state.ready || !marks::is_stored(step, mark)? {
             continue;
         }
-        let record = step.record(&key)?;
+        let record = step.object_record(&key)?;
         let mut entry = Entry::new(key, record);
         entry.marks.push(mark);
 

@@ -8,6 +8,9 @@
 //! - An attempt of a request that has a copy or a mark changes nothing.
 //! - A replica drops a copy of a replaced request, and cancels all copies of an increment but one.
 //! - Some reads and writes must not rely on one replica's marks. They first send an `inquiry` to the peers.
+//!
+//! A *dot* is the id of one write. The *floor* is the set of writes that every replica is known to have. A mark is
+//! removed after `remember_for` ([`MarkSweep`]).
 
 use super::codec::{mix, mix_bytes};
 use super::contract::{Fault, Table};
@@ -58,7 +61,7 @@ impl Request {
         Some(Self { hash: u64::from_be_bytes(*hash), sequence: u64::from_be_bytes(sequence.try_into().ok()?) })
     }
 
-    fn key(self) -> [u8; 16] {
+    fn table_key(self) -> [u8; 16] {
         (u128::from(self.hash) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
 }
@@ -96,7 +99,8 @@ impl MarkRecord {
         Some((self.dot?, i128::from(self.mark.added?)))
     }
 
-    /// Of two records of a request, the one with the higher rank stays.
+    /// Of two records of a request, the one with the higher rank stays. A replacement ranks highest, then the increment
+    /// with the lower dot, then a record that has a dot.
     fn rank(&self) -> impl Ord {
         (self.mark.is_replaced, self.increment().map(Reverse), self.dot.is_some())
     }
@@ -113,7 +117,7 @@ impl MarkRecord {
     }
 
     fn read(step: &mut Step<'_>, request: Request) -> Result<Option<Self>, Fault> {
-        let key = request.key();
+        let key = request.table_key();
         match step.store.get(Table::Marks, &key)? {
             Some(record) => Ok(Some(Self::decode(&key, &record).ok_or(Fault::Damaged(Table::Marks))?)),
             None => Ok(None),
@@ -146,7 +150,7 @@ pub(super) fn store(
             duplicate.get_or_insert(DuplicateIncrement { lower: first.min(second), higher: first.max(second) });
         }
         if old.is_none_or(|old| old.rank() < new.rank()) {
-            state.stage(step, Table::Marks, &mark.request.key(), Some(new.encode()));
+            state.stage(step, Table::Marks, &mark.request.table_key(), Some(new.encode()));
         }
     }
     Ok(duplicate.filter(|copies| copies.lower != copies.higher))
@@ -170,8 +174,10 @@ pub(super) fn store_page(
     Ok(())
 }
 
-/// The versions that may be copies of a replaced request. Once all replicas have a copy, a replacing write removes
-/// it directly. A copy can be alone: garbage collection does not wait for a removed replica.
+/// The versions that may be copies of a replaced request, with their requests.
+///
+/// A version below the floor is none: all replicas have it, so a replacing write removes it directly. The only version
+/// of an object can be one, because a removed replica can supply it after the replacing delete was collected.
 pub(super) fn possible_copies<'a>(
     object: &'a Object,
     floor: &'a VersionVector,
@@ -189,12 +195,12 @@ pub(super) enum MarkSweep {
     /// The last pass ended at this time.
     Ended(Mono),
     /// A pass continues at this key.
-    At(Bytes),
+    Running(Bytes),
 }
 
 impl MarkSweep {
     pub fn is_running(&self) -> bool {
-        matches!(self, Self::At(_))
+        matches!(self, Self::Running(_))
     }
 
     /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`. A replica
@@ -202,9 +208,9 @@ impl MarkSweep {
     pub fn advance(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         let now = step.now.mono;
         let start: &[u8] = match self {
-            Self::Ended(at) if now.since(*at) < replica.options.remember_for => return Ok(()),
+            Self::Ended(ended_at) if now.since(*ended_at) < replica.options.remember_for => return Ok(()),
             Self::Ended(_) => &[],
-            Self::At(key) => key,
+            Self::Running(key) => key,
         };
         let Some(page) = step.try_read(|step| step.read_forward(Table::Marks, (start, &[]), limit, usize::MAX))? else {
             return Ok(());
@@ -219,7 +225,7 @@ impl MarkSweep {
         }
 
         *self = match page.next {
-            Some(key) => Self::At(key),
+            Some(key) => Self::Running(key),
             None => Self::Ended(now),
         };
         Ok(())
@@ -230,7 +236,7 @@ impl MarkSweep {
 /// copy, so only a report whose writes this replica has can advance the time.
 fn forget_until_ms(replica: &Replica, own_wall_ms: u64) -> u64 {
     let mut lowest_ms = own_wall_ms;
-    for node in replica.peers.partners(&replica.state) {
+    for node in replica.peers.repair_partners(&replica.state) {
         let Some(report) = replica.peers.covered_report(node) else { return 0 };
         lowest_ms = lowest_ms.min(report.wall_ms);
     }

@@ -1,4 +1,17 @@
 //! Messages between the replicas of a group. A message is a [`Header`], followed by any number of bodies.
+//!
+//! | request | response | purpose |
+//! | --- | --- | --- |
+//! | `Store` | `Stored` | replicates writes |
+//! | `Get` | `Got` | reads keys from a quorum |
+//! | `Fetch` | `Fetched` | reads a key range, for a scan, a full copy or a scrub |
+//! | `Probe` | `Report` | finds out which writes a peer has |
+//! | `Pull` | `Pulled` | repairs missing writes |
+//! | `Inquire` | `Known` | looks for earlier attempts of a write |
+//!
+//! A *dot* is the id of one write. An *actor* is the identity under which a replica writes, and changes at least with
+//! each start. The *floor* is the set of writes that every replica is known to have. A *mark* records that a request
+//! was applied or replaced, so that a retry changes nothing.
 
 use super::clock::Clock;
 use super::marks::Mark;
@@ -23,13 +36,16 @@ pub(super) struct Header {
     pub version: ConfigVersion,
     /// Present if the recipient may not know this version.
     pub membership: Option<Membership>,
+    /// The first actor id of the generation in which the sender writes.
     #[serde(with = "super::codec::era")]
     pub era: DataId,
+    /// The sender accepts unknown writes of actors below this id only from replicas that have sealed them too.
     #[serde(with = "super::codec::era")]
     pub sealed: DataId,
     /// The sender holds no write of an actor below this id that the group has given up.
     #[serde(with = "super::codec::era")]
     pub clean: DataId,
+    /// The sender's clock no longer lists the actors below this id.
     #[serde(with = "super::codec::era")]
     pub forgotten: DataId,
     pub timelines: Timelines,
@@ -40,6 +56,7 @@ pub(super) struct Header {
 pub(super) struct Responder {
     pub version: ConfigVersion,
     pub data: DataId,
+    /// Whether the sender has taken over the data of its peers.
     pub ready: bool,
 }
 
@@ -112,10 +129,18 @@ pub(super) struct Report {
     pub wall_ms: u64,
     /// The current actor of the replica.
     pub actor: DataId,
+    /// The replica has sealed the actors below this id, and `clock` has all its writes of them.
     #[serde(with = "super::codec::era")]
     pub sealed: DataId,
     pub floor: VersionVector,
     pub clock: Clock,
+}
+
+impl Report {
+    /// Makes the report state that no actor is sealed.
+    pub(super) fn withdraw_seal(&mut self) {
+        self.sealed = DataId::ZERO;
+    }
 }
 
 /// Asks for the objects of a key range.

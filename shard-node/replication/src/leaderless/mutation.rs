@@ -1,4 +1,14 @@
 //! How a put, a delete or an increment changes an object in memory, under each rule for conflicts.
+//!
+//! | `conflicts` | a put or a delete replaces |
+//! | --- | --- |
+//! | `siblings` | the values that the client has seen, according to its causal context |
+//! | `last_writer_wins` | also the versions with an earlier timestamp |
+//! | `counter` | the increments that the replica had when the write arrived |
+//!
+//! Each new version gets a *dot*, the id of its write. The *floor* is the set of writes that every replica is known to
+//! have. Two limits bound an object: one on its siblings, and one on the entries that the contexts of clients add to
+//! it.
 
 use super::attempts::Change;
 use super::context::{Context, MAX_CONTEXT_ENTRIES};
@@ -73,7 +83,9 @@ pub(super) fn mutate(
         Conflicts::LastWriterWins => written_at_ms = remove_older(replica, object, change, wall_ms),
         Conflicts::Counter => dots.push(delete_counter(replica, object, change, wall_ms)),
     }
-    if dots.is_empty() && entries_max.is_some_and(|max| context_entries(object, &replica.state.floor) > max) {
+
+    let has_tombstone = !dots.is_empty();
+    if !has_tombstone && entries_max.is_some_and(|max| context_entries(object, &replica.state.floor) > max) {
         return Err(WriteOutcome::TooManySiblings);
     }
 
@@ -85,8 +97,8 @@ pub(super) fn mutate(
             let expires_at_ms = mutation.expires_at_ms(wall_ms, None);
             Content::Value(Value { bytes: value.clone(), expires_at_ms, origin: None })
         }
-        None if dots.is_empty() => Content::Deleted(Tombstone::default()),
-        None => return Ok(dots),
+        None if has_tombstone => return Ok(dots),
+        None => Content::Deleted(Tombstone::default()),
     };
     dots.push(replica.actor.write(object, written_at_ms, content));
     Ok(dots)
@@ -147,7 +159,8 @@ fn remove_older(replica: &Replica, object: &mut Object, change: &Change, wall_ms
     let seen_by_replica_ms = change.object_at_arrival().unwrap_or(object).newest_ms();
     let written_at_ms = wall_ms.max(seen_by_client_ms.max(seen_by_replica_ms).saturating_add(1));
 
-    // A write that has not arrived may have replaced this request. The winner then stays, hidden.
+    // This may be a late retry of a request that a missing write has replaced. The new version is then dropped later,
+    // so the current winner must stay in the object.
     let may_lack_mark = change.request.is_some() && !replica.state.clock.base().covers_all(&object.context);
     let kept = if may_lack_mark { object.winner().map(|winner| winner.dot) } else { None };
 

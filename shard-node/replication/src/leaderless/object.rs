@@ -3,6 +3,15 @@
 //! The context of an object covers every write of its key that the replica has seen. A covered write that is not among
 //! the versions has been replaced. A stored context omits what the replica's *floor* covers: the floor is a part of
 //! every context. A key without a record therefore still rejects the writes that were deleted long ago.
+//!
+//! A *dot* is the id of one write. The *floor* is the set of writes that every replica is known to have. In this merge,
+//! the write B1 has replaced A1, and C1 is concurrent with both:
+//!
+//! | | versions | context |
+//! | --- | --- | --- |
+//! | one replica | A1, C1 | A1, C1 |
+//! | another replica | B1 | A1, B1 |
+//! | merged | B1, C1 | A1, B1, C1 |
 
 use super::codec::{mix, mix_bytes};
 use super::counter;
@@ -14,6 +23,8 @@ use std::collections::BTreeSet;
 
 /// The timestamp of a version that no client has written. It loses against every other under `last_writer_wins`.
 pub(super) const NO_TIMESTAMP: u64 = 0;
+/// A wall clock reading at which no value has expired.
+pub(super) const BEFORE_ANY_EXPIRY: u64 = 0;
 /// Approximate size of an encoded version without its value.
 const VERSION_BYTES: usize = 80;
 /// Approximate size of an encoded entry of a context.
@@ -53,7 +64,8 @@ pub(super) struct Tombstone {
 /// What a write has left in an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Content {
-    /// The write has not arrived, and nothing has replaced it. It is an exception from the context.
+    /// A placeholder for a write that the context covers, but that has neither arrived nor been replaced. Without it, a
+    /// merge would take that write for a replaced one.
     Unseen,
     Value(Value),
     /// The sum of one actor's increments, from its counter `since` on.
@@ -92,7 +104,7 @@ pub(super) struct Version {
     pub content: Content,
     /// Versions with the same request are copies of one write.
     pub request: Option<Request>,
-    /// The marks that the write carries.
+    /// The requests that this write has applied or replaced. They make late retries harmless.
     pub marks: Vec<Mark>,
 }
 
@@ -232,7 +244,7 @@ impl Object {
     }
 
     /// Number of values that have lost under `last_writer_wins`.
-    pub(super) fn losers(&self) -> usize {
+    pub(super) fn loser_count(&self) -> usize {
         let values = self.distinct_values().count();
         if self.winner().is_some_and(Version::has_data) { values.saturating_sub(1) } else { values }
     }
@@ -253,7 +265,7 @@ impl Object {
 
     pub(super) fn first_expiry(&self) -> Option<u64> {
         let expiries = self.stored_values().map(|value| value.expires_at_ms);
-        expiries.filter(|at| *at != 0).min()
+        expiries.filter(|expires_at_ms| *expires_at_ms != 0).min()
     }
 
     pub(super) fn stored_values(&self) -> impl Iterator<Item = &Value> {
@@ -281,11 +293,11 @@ impl Object {
     }
 
     pub(super) fn version(&self, dot: Dot) -> Option<&Version> {
-        self.position(dot).ok().map(|at| &self.versions[at])
+        self.position(dot).ok().map(|index| &self.versions[index])
     }
 
     pub(super) fn version_mut(&mut self, dot: Dot) -> Option<&mut Version> {
-        self.position(dot).ok().map(|at| &mut self.versions[at])
+        self.position(dot).ok().map(|index| &mut self.versions[index])
     }
 
     fn position(&self, dot: Dot) -> Result<usize, usize> {
@@ -295,8 +307,8 @@ impl Object {
     pub(super) fn add(&mut self, version: Version) {
         self.context.observe(version.dot);
         match self.position(version.dot) {
-            Ok(at) => self.versions[at] = version,
-            Err(at) => self.versions.insert(at, version),
+            Ok(index) => self.versions[index] = version,
+            Err(index) => self.versions.insert(index, version),
         }
     }
 
@@ -316,11 +328,11 @@ impl Object {
         // This side takes the versions that it has never seen, and later states of those that it has.
         for version in &other.versions {
             match self.position(version.dot) {
-                Ok(at) if self.versions[at].content.tag() < version.content.tag() => {
-                    self.versions[at] = version.clone();
+                Ok(index) if self.versions[index].content.tag() < version.content.tag() => {
+                    self.versions[index] = version.clone();
                 }
-                Err(at) if !self.context.covers(version.dot) && !floor.covers(version.dot) => {
-                    self.versions.insert(at, version.clone());
+                Err(index) if !self.context.covers(version.dot) && !floor.covers(version.dot) => {
+                    self.versions.insert(index, version.clone());
                 }
                 _ => continue,
             }

@@ -2,7 +2,7 @@
 
 use super::contract::Message;
 use super::message::{Body, Header, Objects};
-use super::object::{Object, PortableValue};
+use super::object::{BEFORE_ANY_EXPIRY, Object, PortableValue};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, codec};
 
@@ -75,6 +75,7 @@ fn outline(body: Body) -> Outline {
 
 fn values(objects: Objects) -> Vec<(Bytes, Vec<PortableValue>)> {
     let entries = objects.entries.into_iter().filter(|entry| !entry.key.is_empty());
-    let decode = |record: &Bytes| Object::decode(record).unwrap_or_default().visible(Conflicts::Siblings, 0);
+    let decode =
+        |record: &Bytes| Object::decode(record).unwrap_or_default().visible(Conflicts::Siblings, BEFORE_ANY_EXPIRY);
     entries.map(|entry| (entry.key, decode(&entry.object))).collect()
 }

@@ -1,4 +1,11 @@
 //! Pages of a key range, which replicas exchange for scans, full copies and scrubs.
+//!
+//! A request can carry a hash of the requester's own page, so that equal replicas exchange no values:
+//!
+//! | hash | covers | used by | an equal page has |
+//! | --- | --- | --- | --- |
+//! | checksum | keys and values | scrubs, which look for damage | no entries |
+//! | digest | keys and the ids of their versions | scans | only keys |
 
 use super::codec::{mix, mix_bytes};
 use super::contract::{Fault, Table};
@@ -16,27 +23,9 @@ pub(super) fn answer_fetch(
     from: NodeId,
     fetch: &Fetch,
 ) -> Result<(), Fault> {
-    let RecordPage { mut records, next } = step.read_for_peer(fetch)?;
-
-    // The response omits the objects that the peer has already.
-    let mut is_equal = false;
-    if !fetch.wants_marks {
-        if let Some(theirs) = fetch.checksum
-            && next.is_none()
-            && theirs == checksum(&records)?
-        {
-            records.clear();
-            is_equal = true;
-        }
-        if let Some(theirs) = fetch.digest
-            && theirs == digest(&records)?
-        {
-            for (_, record) in &mut records {
-                record.clear();
-            }
-            is_equal = true;
-        }
-    }
+    let mut local = step.read_for_peer(fetch)?;
+    let is_equal = omit_equal_objects(fetch, &mut local)?;
+    let RecordPage { records, next } = local;
 
     let entries = records.into_iter().map(|(key, record)| Entry::new(key, record)).collect();
     let page = Page {
@@ -52,6 +41,31 @@ pub(super) fn answer_fetch(
         replica.counts.repair_bytes += bytes;
     }
     Ok(())
+}
+
+/// Removes the objects from a page if the request's hash shows that the peer has them. Returns whether it does.
+fn omit_equal_objects(fetch: &Fetch, page: &mut RecordPage) -> Result<bool, Fault> {
+    if fetch.wants_marks {
+        return Ok(false);
+    }
+
+    let mut is_equal = false;
+    if let Some(theirs) = fetch.checksum
+        && page.next.is_none()
+        && theirs == checksum(&page.records)?
+    {
+        page.records.clear();
+        is_equal = true;
+    }
+    if let Some(theirs) = fetch.digest
+        && theirs == digest(&page.records)?
+    {
+        for (_, record) in &mut page.records {
+            record.clear();
+        }
+        is_equal = true;
+    }
+    Ok(is_equal)
 }
 
 /// The entries of a peer's page of `range`, and an empty entry for each local key that the page lacks. Also returns the

@@ -1,4 +1,9 @@
 //! All peers of a replica, and the messages that wait for the next flush or for the disk.
+//!
+//! The core *posts* encoded bodies during its steps. A flush sends all bodies for one peer under one header. A body
+//! that vouches for the disk, such as an acknowledgement, first waits until a disk write is durable.
+//!
+//! A peer's report of its writes is *covered* once this replica has all of them.
 
 use super::clock::Clock;
 use super::contract::{Effect, Message};
@@ -20,11 +25,12 @@ struct DelayedBody {
     body: Bytes,
 }
 
+/// The other replicas of a group.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     /// The other nodes in the configuration, sorted.
     configured: Vec<NodeId>,
-    /// Also has removed replicas, and unknown senders until they have their responses.
+    /// The configured peers, the removed ones that may still have writes, and unknown senders that await a response.
     peers: BTreeMap<NodeId, Peer>,
     /// In the order of their disk writes.
     delayed: VecDeque<DelayedBody>,
@@ -35,7 +41,7 @@ impl Peers {
     /// Follows the configuration in `state`. This replica runs on the node `own`.
     pub fn configure(&mut self, now: Mono, own: NodeId, state: &State) {
         self.configured = state.membership.nodes_except(own);
-        for node in self.partners(state) {
+        for node in self.repair_partners(state) {
             self.entry(node).on_configured(now);
         }
     }
@@ -46,7 +52,7 @@ impl Peers {
     }
 
     /// The replicas with which this replica compares its clock. They include removed ones that may still have writes.
-    pub fn partners(&self, state: &State) -> Vec<NodeId> {
+    pub fn repair_partners(&self, state: &State) -> Vec<NodeId> {
         [&self.configured[..], &state.departed].concat()
     }
 
@@ -63,9 +69,9 @@ impl Peers {
         self.peers.remove(&node);
     }
 
-    /// Forgets all other peers, once their mail is sent.
+    /// Forgets the peers outside `nodes`, unless bodies wait to be sent to them.
     pub fn retain(&mut self, nodes: &[NodeId]) {
-        self.peers.retain(|node, peer| nodes.contains(node) || peer.has_mail());
+        self.peers.retain(|node, peer| nodes.contains(node) || peer.has_outgoing());
     }
 
     pub fn is_reachable(&self, node: NodeId) -> bool {
@@ -142,23 +148,23 @@ impl Peers {
         }
     }
 
-    pub fn have_mail(&self) -> bool {
-        self.peers.values().any(Peer::has_mail)
+    pub fn have_outgoing(&self) -> bool {
+        self.peers.values().any(Peer::has_outgoing)
     }
 
-    pub fn drop_mail(&mut self) {
+    pub fn drop_outgoing(&mut self) {
         self.delayed.clear();
         for peer in self.peers.values_mut() {
-            peer.take_mail();
+            peer.take_outgoing();
         }
     }
 
     /// Sends the posted bodies, in one message per peer unless they are large.
-    pub fn send_mail(&mut self, state: &State, effects: &mut Vec<Effect>) {
-        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.has_mail()) {
+    pub fn send_outgoing(&mut self, state: &State, effects: &mut Vec<Effect>) {
+        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.has_outgoing()) {
             let header = state.header(peer.version());
 
-            for bodies in split_by_size(peer.take_mail(), Bytes::len) {
+            for bodies in split_by_size(peer.take_outgoing(), Bytes::len) {
                 let body_bytes: usize = bodies.iter().map(Bytes::len).sum();
                 let mut encoded = Vec::with_capacity(HEADER_BYTES + body_bytes);
                 codec::put(&mut encoded, &header);

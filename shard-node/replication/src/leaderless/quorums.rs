@@ -1,5 +1,7 @@
 //! How many replicas a request needs, also while the set of replicas changes.
 //!
+//! N is the replication factor, and W the write quorum. A replica is *ready* once it has the data to serve requests.
+//!
 //! One invariant makes quorums intersect: *at most N - W ready members lack an acknowledged write.* A member is a
 //! replica in `in_sync`. These rules keep the invariant:
 //!
@@ -17,7 +19,7 @@
 use super::contract::Options;
 use super::peers::Peers;
 use super::state::DurableState;
-use fulcrum_types::{ConfigVersion, Mono, NodeId, RequestError};
+use fulcrum_types::{Mono, NodeId, RequestError};
 use std::time::Duration;
 
 /// A read-only view of a replica that computes its quorums.
@@ -40,15 +42,17 @@ impl<'a> Quorums<'a> {
 
     /// Number of members that must answer a session read.
     pub fn read(self) -> usize {
-        if self.options.write_quorum == 1 && self.options.read_quorum > self.may_lack() {
+        // With W = 1, the write quorum does not grow with extra members. A read quorum that overlaps it must grow
+        // instead.
+        if self.options.write_quorum == 1 && self.options.read_quorum > self.max_lacking() {
             self.options.read_quorum + self.extra_members()
         } else {
             self.options.read_quorum
         }
     }
 
-    /// So many ready members together have every acknowledged write. `None` while a removed replica may have the only
-    /// copy of one.
+    /// The size of a *complete quorum*: any so many ready members together have every acknowledged write. `None` while
+    /// a removed replica may have the only copy of one.
     pub fn complete(self) -> Option<usize> {
         // In a new group, other replicas may have become members meanwhile.
         let replicas = (self.peers.configured().len() + 1).min(self.options.replication_factor);
@@ -58,11 +62,12 @@ impl<'a> Quorums<'a> {
             1 if self.state.departed.is_empty() => Some(members),
             1 => None,
             // One member alone proves nothing if there are others, because it may not know that it was removed.
-            _ => Some((self.may_lack() + 1).max(2).min(members)),
+            _ => Some((self.max_lacking() + 1).max(2).min(members)),
         }
     }
 
-    /// So many replicas include one that has an acknowledged attempt, unless a write must succeed with fewer.
+    /// Number of replicas that a write asks for its earlier attempts. This is a complete quorum, but at most the write
+    /// quorum, so that asking does not make writes less available.
     pub fn inquiry(self) -> usize {
         self.write().min(self.complete().unwrap_or(usize::MAX))
     }
@@ -71,7 +76,7 @@ impl<'a> Quorums<'a> {
     pub fn takeover(self) -> usize {
         // With W = 1, a replica that replaces a lost one cannot wait for the lost one.
         let others = self.options.replication_factor.saturating_sub(1).max(1);
-        (self.may_lack() + 1).min(others)
+        (self.max_lacking() + 1).min(others)
     }
 
     /// Number of members that answer, including this replica.
@@ -94,12 +99,12 @@ impl<'a> Quorums<'a> {
 
     /// Whether replicas that do not know about a removal could still form a quorum that misses a new write.
     pub fn is_fenced(self) -> bool {
-        if self.state.removal == ConfigVersion::ZERO || self.options.write_quorum == 1 {
+        if !self.state.has_unconfirmed_removal() || self.options.write_quorum == 1 {
             return false;
         }
         let members = self.members_unaware_of_removal();
         let departed = self.state.departed.iter().filter(|node| !self.knows_removal(**node)).count();
-        members > 0 && members + departed > self.may_lack()
+        members > 0 && members + departed > self.max_lacking()
     }
 
     pub fn members_unaware_of_removal(self) -> usize {
@@ -154,7 +159,7 @@ impl<'a> Quorums<'a> {
     }
 
     /// N - W: the number of ready members that may lack an acknowledged write.
-    fn may_lack(self) -> usize {
+    fn max_lacking(self) -> usize {
         self.options.replication_factor.saturating_sub(self.options.write_quorum)
     }
 

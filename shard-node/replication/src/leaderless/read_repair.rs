@@ -1,4 +1,8 @@
 //! Read repair. A replica merges the objects that its peers return for a read, and updates the peers that have less.
+//!
+//! For a get, a peer returns only the objects that differ from this replica's. The merged object goes back to that peer
+//! if it has other versions, and to all other peers if it is new here. Nothing waits for these messages, because
+//! background repair covers their loss.
 
 use super::contract::Fault;
 use super::message::{Body, Entry, Header, Page};
@@ -17,6 +21,7 @@ pub(super) fn merge_and_repair(
     page: &Page,
     entries: &[Entry],
 ) -> Result<bool, Fault> {
+    // Even a response without objects does not count if its sender may hold writes that the group has given up.
     if entries.is_empty() {
         return Ok(header.clean >= replica.state.clock.forgotten);
     }
@@ -24,7 +29,7 @@ pub(super) fn merge_and_repair(
         return Ok(false);
     };
 
-    // The merge would take a record that the local disk has lost for a delete.
+    // First restore the records that the local disk has lost. The merge would treat their keys as deleted.
     scrub::restore_lost(replica, step, from, header, page, Bytes::is_empty)?;
 
     let mut for_sender = Vec::new();

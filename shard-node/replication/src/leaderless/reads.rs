@@ -49,7 +49,7 @@ impl From<Fault> for ReadError {
 pub(super) struct Reads {
     /// By the id of their current round of messages.
     pending: BTreeMap<u64, PendingRead>,
-    /// The ids of the reads that wait only for a disk write, each after that write.
+    /// The reads that wait only for the disk, as pairs of the awaited write and the key in `pending`.
     awaiting_disk: Vec<(WriteId, u64)>,
 }
 
@@ -71,6 +71,7 @@ impl Reads {
     }
 
     pub fn tick(&mut self, replica: &mut Replica, step: &mut Step<'_>) -> Result<(), Fault> {
+        // Each read that still waits for the disk registers again.
         self.awaiting_disk.clear();
         for read in std::mem::take(&mut self.pending).into_values() {
             self.advance(replica, step, read)?;
@@ -135,7 +136,7 @@ impl Reads {
         let direction = scan.direction;
         let (mut entries, boundary) = with_absent_keys(step, &scan.range, direction, page)?;
         if page.is_equal {
-            // The empty objects of the page would count as deleted.
+            // An equal page has only keys. A merge would treat its empty objects as deletes.
             entries.retain(|entry| !page.contains(&entry.key, direction));
         }
 
@@ -210,7 +211,7 @@ pub(super) fn answer_get(
     let mut next = None;
     let mut bytes = 0;
     for (key, digest) in keys {
-        let record = step.record(&key)?;
+        let record = step.object_record(&key)?;
         if decode_stored(&record)?.digest() == digest {
             continue;
         }

@@ -3,6 +3,15 @@
 //! Reads, writes and background work keep their own progress, and borrow the [`Replica`] for a step. This file has the
 //! replica's role in its group, and its requests to peers. `objects` reads and stores objects. `merge` adds the objects
 //! of peers, and `duplicates` removes the second copies of retried writes from them.
+//!
+//! The configuration lists a node in `replicas` if it should hold a replica, and in `in_sync` once it was admitted:
+//!
+//! | in `replicas` | in `in_sync` | the replica |
+//! | --- | --- | --- |
+//! | yes | no | takes over the data of the members |
+//! | yes | yes | is a member, unless it has lost the listed data |
+//! | no | yes | is leaving |
+//! | no | no | is removed |
 
 mod duplicates;
 mod merge;
@@ -36,10 +45,14 @@ const FIRST_ID_BITS: u32 = 40;
 pub(super) struct Replica {
     pub options: Options,
     pub state: DurableState,
+    /// Issues the ids of this replica's writes.
     pub actor: Actor,
     pub peers: Peers,
+    /// Maps recent writes to their keys, for repair.
     pub index: DotIndex,
+    /// The keys with garbage that is due at a certain time.
     pub schedule: Schedule,
+    /// The running repair or full copy.
     pub transfers: Transfers,
     pub counts: Counts,
     /// A random number that names this run of the core.
@@ -154,7 +167,8 @@ impl Replica {
         size
     }
 
-    /// Wraps entries that were read under the current floor.
+    /// Adds the current floor, the writes that every replica has, to entries. Stored objects omit it from their
+    /// contexts, so it must not have risen since the entries were read.
     pub fn with_floor(&self, entries: Vec<Entry>) -> Objects {
         Objects { floor: self.state.floor.clone(), entries }
     }
@@ -167,7 +181,7 @@ impl Replica {
     /// Fails unless `required` members answer. It then probes the peers, so that a retry finds those that are back.
     pub fn require_reachable(&mut self, now: Mono, required: usize) -> Result<(), RequestError> {
         if self.quorums().reachable() < required {
-            self.probe_all_soon(now);
+            self.probe_all_if_due(now);
             return Err(self.quorums().no_quorum(required));
         }
         Ok(())
@@ -181,15 +195,15 @@ impl Replica {
     }
 
     /// Probes a peer, unless the last probe was sent less than `retry_after` ago.
-    pub fn probe_soon(&mut self, now: Mono, node: NodeId) {
+    pub fn probe_if_due(&mut self, now: Mono, node: NodeId) {
         if !self.peers.entry(node).was_probed_within(now, self.options.retry_after) {
             self.probe(now, node);
         }
     }
 
-    pub fn probe_all_soon(&mut self, now: Mono) {
-        for node in self.peers.partners(&self.state) {
-            self.probe_soon(now, node);
+    pub fn probe_all_if_due(&mut self, now: Mono) {
+        for node in self.peers.repair_partners(&self.state) {
+            self.probe_if_due(now, node);
         }
     }
 

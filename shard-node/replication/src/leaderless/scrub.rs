@@ -3,6 +3,9 @@
 //! A replica compares checksums of consecutive key ranges with each peer, one range per tick. If a checksum differs,
 //! the peer sends the range. Writes in flight also cause that, so a version counts as a difference only if the replica
 //! that holds it has seen every write that could have replaced it. A replica restores the versions that it has lost.
+//!
+//! A *clock* is the set of writes that a replica has seen. A version is lost if the local clock contains its write, the
+//! object lacks it, and nothing has replaced it.
 
 use super::contract::{Fault, Table};
 use super::message::{Body, Entry, Fetch, Header, Page};
@@ -68,7 +71,7 @@ impl Scrubber {
             Some(&node) if replica.peers.is_reachable(node) && replica.peers.configured().contains(&node) => {
                 scrub.request_range(replica, step, node, limit)?;
             }
-            Some(_) => scrub.continue_at(None),
+            Some(_) => scrub.next_peer(),
             None => {
                 self.stop();
                 replica.counts.scrubs += 1;
@@ -94,7 +97,10 @@ impl Scrubber {
             return Ok(());
         };
 
-        scrub.continue_at(page.next.clone().or(request.end));
+        match page.next.clone().or(request.end) {
+            Some(next) => scrub.start = next,
+            None => scrub.next_peer(),
+        }
         restore_lost(replica, step, from, header, page, |_| true)
     }
 }
@@ -134,12 +140,10 @@ impl Scrub {
         Ok(())
     }
 
-    /// Continues at the key `next`, or else with the next peer.
-    fn continue_at(&mut self, next: Option<Bytes>) {
-        if next.is_none() {
-            self.peers.pop();
-        }
-        self.start = next.unwrap_or_default();
+    /// Continues with the first range of the next peer.
+    fn next_peer(&mut self) {
+        self.peers.pop();
+        self.start = Bytes::new();
         self.request = None;
     }
 }
@@ -154,12 +158,12 @@ pub(super) fn restore_lost(
     is_suspect: fn(&Bytes) -> bool,
 ) -> Result<(), Fault> {
     let are_both_ready = replica.state.ready && replica.membership().counts_for_reads(from, page.responder);
-    if !are_both_ready || header.clean != replica.state.clean() {
+    if !are_both_ready || header.clean != replica.state.clean_below() {
         return Ok(());
     }
 
     for entry in &page.objects.entries {
-        if is_suspect(&step.record(&entry.key)?) {
+        if is_suspect(&step.object_record(&entry.key)?) {
             restore_lost_versions(replica, step, page, entry)?;
         }
     }

@@ -3,6 +3,19 @@
 //! Other modules read the [`State`] through a [`DurableState`], and change it only by the methods of that type. These
 //! methods request the disk write, so no caller can forget it. The next flush stores the state together with the staged
 //! records of all other tables.
+//!
+//! A *dot* is the id of one write. The *clock* is the set of dots that the replica has seen. An *actor* is the identity
+//! under which a replica writes, and changes at least with each start. Actor ids begin with an *era*, so one id
+//! separates older actors from newer ones.
+//!
+//! A replica is in one of these phases:
+//!
+//! | phase | flag | the replica |
+//! | --- | --- | --- |
+//! | discarding | `discarding` | empties its store, because the group has continued without its data |
+//! | taking over | none | copies the writes of the members |
+//! | resuming | `is_resuming` | was ready before its restart, and waits for its peers |
+//! | ready | `ready` | serves requests, and counts for quorums |
 
 use super::clock::Clock;
 use super::contract::{Effect, Fault, Options, Start, Store, Table, Totals};
@@ -22,12 +35,13 @@ const STATE_KEY: &[u8] = b"s";
 /// The record in [`Table::Clock`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
+    /// Identifies the data. It changes when the replica may have lost acknowledged writes.
     pub data: DataId,
     /// The replica has taken over the data of its peers.
     pub ready: bool,
     /// The replica was ready before its start, and now waits for its peers.
     pub is_resuming: bool,
-    /// See [`super::Start::dropped_tail`].
+    /// The id of the last recovery that dropped an unreadable tail of the journal.
     pub dropped_tail: u64,
     pub clock: Clock,
     /// The writes that every replica has. Every object's context includes them.
@@ -64,12 +78,12 @@ pub(super) struct State {
 
 impl State {
     /// The replica holds no write of an actor below this id that the group has given up.
-    pub fn clean(&self) -> DataId {
+    pub fn clean_below(&self) -> DataId {
         self.clock.retired.max(self.discarded)
     }
 
     /// Whether the replica is ready, or only waits for its peers after a start.
-    pub fn has_been_ready(&self) -> bool {
+    pub fn is_ready_or_resuming(&self) -> bool {
         self.ready || self.is_resuming
     }
 
@@ -83,8 +97,13 @@ impl State {
         if self.has_unlisted || self.has_partial_copy() { self.clock.retired } else { self.sealed }
     }
 
+    /// Whether some member may not know about the last removal of a replica.
+    pub fn has_unconfirmed_removal(&self) -> bool {
+        self.removal > ConfigVersion::ZERO
+    }
+
     pub fn writes_above_floor(&self) -> u64 {
-        self.clock.above(&self.floor)
+        self.clock.count_above(&self.floor)
     }
 
     pub fn responder(&self) -> Responder {
@@ -99,7 +118,7 @@ impl State {
             membership: is_peer_outdated.then(|| self.membership.clone()),
             era: self.era,
             sealed: self.sealed,
-            clean: self.clean(),
+            clean: self.clean_below(),
             forgotten: self.clock.forgotten,
             timelines: self.timelines,
         }
@@ -113,7 +132,7 @@ pub(super) struct DurableState {
     /// Changes were staged after the last flush.
     is_dirty: bool,
     /// The write of the last flush.
-    written: WriteId,
+    last_flushed: WriteId,
     /// The last write that is durable.
     persisted: WriteId,
     /// The write that stores the current configuration, and the start of the current takeover.
@@ -143,12 +162,12 @@ impl DurableState {
 
         // With W = 1, no peer needs to have the writes of a dropped tail.
         let lacks_tail = stored.dropped_tail != start.dropped_tail && options.write_quorum > 1;
-        let is_resuming = stored.has_been_ready() && stored.data == start.data && !lacks_tail;
+        let is_resuming = stored.is_ready_or_resuming() && stored.data == start.data && !lacks_tail;
 
         Ok(Self {
             state: State { data: start.data, dropped_tail: start.dropped_tail, ready: false, is_resuming, ..stored },
             is_dirty: true,
-            written: WriteId::ZERO,
+            last_flushed: WriteId::ZERO,
             persisted: WriteId::ZERO,
             membership_write: WriteId::ZERO.next(),
             pending_bases: VecDeque::new(),
@@ -157,7 +176,7 @@ impl DurableState {
     }
 
     /// The state, for a change that the next flush must store.
-    fn change(&mut self) -> &mut State {
+    fn modify(&mut self) -> &mut State {
         self.is_dirty = true;
         &mut self.state
     }
@@ -181,9 +200,9 @@ impl DurableState {
         }
         step.store.set(Table::Clock, STATE_KEY, Some(codec::encode(&self.state)));
         self.is_dirty = false;
-        self.written = self.written.next();
-        self.pending_bases.push_back((self.written, self.state.clock.base()));
-        step.effects.push(Effect::Persist(self.written));
+        self.last_flushed = self.last_flushed.next();
+        self.pending_bases.push_back((self.last_flushed, self.state.clock.base()));
+        step.effects.push(Effect::Persist(self.last_flushed));
     }
 
     pub fn on_persisted(&mut self, id: WriteId) {
@@ -199,7 +218,7 @@ impl DurableState {
 
     /// The write that makes everything durable that is staged now.
     pub fn barrier(&self) -> WriteId {
-        if self.is_dirty { self.written.next() } else { self.written }
+        if self.is_dirty { self.last_flushed.next() } else { self.last_flushed }
     }
 
     pub fn is_durable(&self, write: WriteId) -> bool {
@@ -220,7 +239,7 @@ impl DurableState {
 impl DurableState {
     /// Takes a newer configuration, which no longer contains the peers `removed`.
     pub fn set_membership(&mut self, membership: Membership, removed: &[NodeId]) {
-        let state = self.change();
+        let state = self.modify();
         state.departed.retain(|node| !membership.contains(*node));
         if !removed.is_empty() {
             state.departed.extend(removed);
@@ -232,16 +251,16 @@ impl DurableState {
 
     /// Records that all members know about the last removal.
     pub fn confirm_removal(&mut self) {
-        self.change().removal = ConfigVersion::ZERO;
+        self.modify().removal = ConfigVersion::ZERO;
     }
 
     pub fn forget_departed(&mut self) {
-        self.change().departed.clear();
+        self.modify().departed.clear();
     }
 
     /// Stops counting for quorums, until [`Self::become_ready`].
     pub fn start_takeover(&mut self) {
-        let state = self.change();
+        let state = self.modify();
         state.ready = false;
         state.is_resuming = false;
         self.membership_write = self.barrier();
@@ -249,7 +268,7 @@ impl DurableState {
 
     /// Ends the takeover. A ready member makes its timeline active.
     pub fn become_ready(&mut self) {
-        let state = self.change();
+        let state = self.modify();
         state.ready = true;
         state.is_resuming = false;
         state.timelines.active = state.timelines.admitted;
@@ -265,12 +284,12 @@ impl DurableState {
     }
 
     pub fn enter_timeline(&mut self, timeline: DataId) {
-        self.change().timelines.admitted = timeline;
+        self.modify().timelines.admitted = timeline;
     }
 
     pub fn activate_timeline(&mut self, timeline: DataId) {
         if timeline > self.timelines.active {
-            self.change().timelines.active = timeline;
+            self.modify().timelines.active = timeline;
         }
     }
 }
@@ -278,27 +297,27 @@ impl DurableState {
 /// The clock, the floor and the stored objects.
 impl DurableState {
     pub fn add_to_clock(&mut self, dot: Dot) {
-        self.change().clock.insert(dot.actor, (dot.counter, dot.counter));
+        self.modify().clock.insert(dot.actor, (dot.counter, dot.counter));
     }
 
     /// Adds writes to the floor, and to the clock, which must always cover the floor.
     pub fn add_to_floor(&mut self, floor: &VersionVector) {
-        let state = self.change();
+        let state = self.modify();
         state.floor.merge(floor);
         state.clock.absorb(floor);
     }
 
     pub fn set_swept(&mut self, swept: VersionVector) {
-        self.change().swept = swept;
+        self.modify().swept = swept;
     }
 
     pub fn set_has_unlisted(&mut self, has_unlisted: bool) {
-        self.change().has_unlisted = has_unlisted;
+        self.modify().has_unlisted = has_unlisted;
     }
 
     /// Replaces the share of one object in the totals.
     pub fn update_totals(&mut self, old: Totals, new: Totals) {
-        let totals = &mut self.change().totals;
+        let totals = &mut self.modify().totals;
         totals.keys = (totals.keys + new.keys).saturating_sub(old.keys);
         totals.keys_with_siblings =
             (totals.keys_with_siblings + new.keys_with_siblings).saturating_sub(old.keys_with_siblings);
@@ -316,45 +335,45 @@ impl DurableState {
     }
 
     pub fn record_scrub(&mut self, wall_ms: u64) {
-        self.change().scrubbed_at_ms = wall_ms;
+        self.modify().scrubbed_at_ms = wall_ms;
     }
 }
 
 /// The retirement of actors. `core/retirement.rs` explains the steps.
 impl DurableState {
     pub fn set_era(&mut self, era: DataId) {
-        self.change().era = era;
+        self.modify().era = era;
     }
 
     /// Asks for the retirement of the actors of `era`.
     pub fn await_era(&mut self, era: DataId) {
         if era > self.awaited {
-            self.change().awaited = era;
+            self.modify().awaited = era;
         }
     }
 
     pub fn seal_below(&mut self, era: DataId) {
         if era > self.sealed {
-            self.change().sealed = era;
+            self.modify().sealed = era;
         }
     }
 
     /// Withdraws the seal from all actors that are not retired yet.
     pub fn unseal(&mut self) {
-        self.change().sealed = self.clean();
+        self.modify().sealed = self.clean_below();
     }
 
     /// Seals and retires the actors below `era`.
     pub fn retire_below(&mut self, era: DataId) {
         self.seal_below(era);
         if era > self.clock.retired {
-            self.change().clock.retired = era;
+            self.modify().clock.retired = era;
         }
     }
 
     /// Forgets all writes. Their records stay in the store until [`Self::record_discarded_page`] reports the last one.
     pub fn start_discarding(&mut self, era: DataId) {
-        let state = self.change();
+        let state = self.modify();
         state.discarding = true;
         state.discarded = era;
         state.sealed = era;
@@ -372,11 +391,11 @@ impl DurableState {
     }
 
     pub fn record_discarded_page(&mut self, has_more: bool) {
-        self.change().discarding = has_more;
+        self.modify().discarding = has_more;
     }
 
     /// Forgets the retirement because of which the replica has discarded its data.
     pub fn forget_discarded_era(&mut self) {
-        self.change().discarded = DataId::ZERO;
+        self.modify().discarded = DataId::ZERO;
     }
 }

@@ -39,7 +39,7 @@ impl Step<'_> {
     }
 
     /// The encoded object of a key. Empty if there is none.
-    pub fn record(&mut self, key: &[u8]) -> Result<Bytes, Fault> {
+    pub fn object_record(&mut self, key: &[u8]) -> Result<Bytes, Fault> {
         Ok(self.store.get(Table::Objects, key)?.unwrap_or_default())
     }
 
@@ -104,7 +104,7 @@ impl Step<'_> {
     pub fn prefetch<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) -> Result<(), Fault> {
         let mut bytes = 0;
         for key in keys {
-            bytes += self.record(key)?.len();
+            bytes += self.object_record(key)?.len();
             if bytes > MAX_PAGE_BYTES {
                 break;
             }

@@ -1,6 +1,13 @@
 //! Decides when a replica has taken over enough data to become a member, and then to become ready.
 //!
-//! Repair does the copying. This module only reads the covered reports. The module `quorums` states the rules.
+//! 1. The replica gets the writes of enough members, and asks for its *admission* to the in-sync set.
+//! 2. It gets their writes again, from members that know about the admission. This includes the writes that were
+//!    acknowledged in between.
+//! 3. It is *ready*: it serves requests and counts for quorums.
+//!
+//! Repair does the copying. This module only reads its result. A peer's report of its writes is *covered* once this
+//! replica has all of them. The *founders* of a new group have nothing to copy. If all members have lost their data,
+//! the admission begins a new [`timeline`]. The module `quorums` states the rules.
 
 use super::membership::Membership;
 use super::replica::Replica;
@@ -19,12 +26,12 @@ pub(super) struct Takeover {
     /// The first configuration in which the replica saw itself as a member since then.
     admitted_in: Option<ConfigVersion>,
     /// When the replica last asked for its admission.
-    asked_at: Option<Mono>,
+    admission_asked_at: Option<Mono>,
 }
 
 impl Takeover {
     pub fn new(now: Mono) -> Self {
-        Self { founders: None, since: now, admitted_in: None, asked_at: None }
+        Self { founders: None, since: now, admitted_in: None, admission_asked_at: None }
     }
 
     /// Starts over, so that earlier reports no longer count.
@@ -53,7 +60,7 @@ impl Takeover {
     }
 
     /// Whether the replica has the writes of all other members, or of enough ready ones.
-    pub fn is_complete(&self, replica: &Replica) -> bool {
+    pub fn has_enough_data(&self, replica: &Replica) -> bool {
         let membership = replica.membership();
         let is_founder = self.founders.as_ref() == Some(&membership.replicas);
         if is_founder {
@@ -83,7 +90,7 @@ impl Takeover {
     }
 
     /// Concludes a complete takeover. A member becomes ready, and any other replica asks for its admission.
-    pub fn conclude(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
+    pub fn become_ready_or_ask(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
         let is_durable = replica.state.is_membership_durable();
         if replica.is_member() {
             if is_durable || replica.state.timelines.is_active() {
@@ -93,9 +100,9 @@ impl Takeover {
         }
 
         let now = step.now.mono;
-        let is_due = self.asked_at.is_none_or(|at| now.since(at) >= replica.options.retry_after);
+        let is_due = self.admission_asked_at.is_none_or(|at| now.since(at) >= replica.options.retry_after);
         if is_due && is_durable {
-            self.asked_at = Some(now);
+            self.admission_asked_at = Some(now);
             step.effects.extend(timeline::admission(replica));
         }
     }

@@ -10,6 +10,9 @@
 //! 3. A replica that was not admitted discards its data when a member reports the timeline as active. The
 //!    configuration alone is not enough, because an operator may have restored older disks to all members.
 //! 4. A context of an earlier timeline covers no write of a later one.
+//!
+//! An *era* is a generation of the ids under which replicas write. A replica takes a new *data id* when it may have
+//! lost acknowledged writes.
 
 use super::codec::RANDOM_BITS;
 use super::contract::Effect;

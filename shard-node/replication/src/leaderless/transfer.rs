@@ -2,6 +2,15 @@
 //!
 //! It asks for a page only when the previous one is durable, so a slow disk slows the transfer down.
 //! `core/repair.rs` and `core/copy.rs` start the transfers and merge the pages.
+//!
+//! | transfer | asks for | after a timeout |
+//! | --- | --- | --- |
+//! | repair ([`pull`]) | the writes that this replica lacks | ends; the peer's next report starts another |
+//! | full copy ([`fetch`]) | all marks, then all objects | repeats any page but the first, possibly at another peer |
+//!
+//! The *floor* is the set of writes that every replica is known to have. A replica that lacks writes below a peer's
+//! floor needs a full copy, and takes over that floor at the end. A *mark* records that a request was applied or
+//! replaced, so that a retry changes nothing.
 
 use super::message::{Body, Fetch};
 use super::peer::Peer;
@@ -11,7 +20,7 @@ use bytes::Bytes;
 use fulcrum_types::{Direction, Mono, NodeId, VersionVector};
 
 /// A copy ends if its source leaves a page unanswered so many times.
-const ATTEMPTS: u32 = 10;
+const ATTEMPTS_PER_PAGE: u32 = 10;
 /// A copy looks for another source after so many attempts.
 const ATTEMPTS_PER_SOURCE: u32 = 4;
 
@@ -51,7 +60,7 @@ pub(super) enum CopyPosition {
 }
 
 impl Transfers {
-    pub fn pause(&mut self, is_paused: bool, is_disk_full: bool) {
+    pub fn set_pause(&mut self, is_paused: bool, is_disk_full: bool) {
         self.is_paused = is_paused;
         self.is_disk_full = is_disk_full;
     }
@@ -79,7 +88,7 @@ impl Transfers {
     }
 
     /// That floor, if the copy has passed `key`. It keeps a late message from adding a value that was deleted.
-    pub fn copied_floor(&self, key: &[u8]) -> Option<&VersionVector> {
+    pub fn floor_if_copied(&self, key: &[u8]) -> Option<&VersionVector> {
         match self.copy_position()? {
             CopyPosition::Objects(next) if key < &next[..] => self.copy_floor(),
             _ => None,
@@ -121,16 +130,17 @@ pub(super) fn retry(replica: &mut Replica, now: Mono) {
     match copy {
         None if was_paused => pull(replica, now, source),
         Some(copy) if was_paused => send(replica, now, source, id, Some(copy)),
-        Some(mut copy) if copy.floor.is_some() && copy.attempts < ATTEMPTS => {
+        Some(mut copy) if copy.floor.is_some() && copy.attempts < ATTEMPTS_PER_PAGE => {
             // A replica that reaches no peer gains nothing by starting over.
-            let partners = replica.peers.partners(&replica.state);
-            let reaches_any = partners.iter().any(|node| replica.peers.is_reachable(*node));
-            if reaches_any || !partners.contains(&source) {
+            let repair_partners = replica.peers.repair_partners(&replica.state);
+            let reaches_any = repair_partners.iter().any(|node| replica.peers.is_reachable(*node));
+            if reaches_any || !repair_partners.contains(&source) {
                 copy.attempts += 1;
             }
             let source = other_source(replica, source, &copy).unwrap_or(source);
             send(replica, now, source, id, Some(copy));
         }
+        // Give up the transfer. The source's next report can start a new one.
         _ => replica.peers.entry(source).forget_uncovered_reports(),
     }
 }
@@ -166,8 +176,8 @@ fn fetch_at(id: u64, position: &CopyPosition, max_bytes: usize) -> Fetch {
 }
 
 fn must_pause(replica: &Replica) -> bool {
-    let is_spare = !replica.state.ready && replica.quorums().others_suffice();
-    replica.transfers.is_disk_full || (replica.transfers.is_paused && is_spare)
+    let is_dispensable = !replica.state.ready && replica.quorums().others_suffice();
+    replica.transfers.is_disk_full || (replica.transfers.is_paused && is_dispensable)
 }
 
 /// A peer that can continue a copy whose source is silent. All marks must come from one source.

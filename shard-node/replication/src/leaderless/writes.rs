@@ -1,5 +1,12 @@
 //! Replicates writes and waits for their quorum. The writes of one flush form a *batch*, which shares one message
 //! and one acknowledgement per peer.
+//!
+//! 1. [`Writes::apply`] changes the local objects, and adds the request to the open batch.
+//! 2. [`Writes::close_batch`] sends the batch to all peers, in several *parts* if it is large.
+//! 3. Each peer acknowledges a part once it is durable there ([`store_for_peer`]).
+//! 4. The client gets its response once a quorum of the members has all parts on disk.
+//!
+//! Nothing undoes a write that misses its deadline. Repair can still spread it, so its outcome is unknown.
 
 use super::apply::apply;
 use super::attempts::Attempt;
@@ -201,7 +208,7 @@ impl Writes {
         let is_part_of_batch = id - batch_id < batch.parts.len() as u64;
         if is_part_of_batch && !batch.acknowledgements.contains(&acknowledgement) {
             batch.acknowledgements.push(acknowledgement);
-            self.complete(replica, step, batch_id);
+            self.answer_if_stored(replica, step, batch_id);
         }
     }
 
@@ -210,20 +217,20 @@ impl Writes {
             && replica.state.is_durable(batch.local_write)
         {
             self.last_durable = id;
-            self.complete(replica, step, id);
+            self.answer_if_stored(replica, step, id);
         }
     }
 
     /// Gives up writes at their deadlines, and repeats unanswered batches.
     pub fn tick(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
-        // A new configuration can have lowered the quorum, or lifted the fence.
+        // A new configuration can have lowered the quorum. Writes also wait until enough replicas know about a removal.
         let ids: Vec<u64> = self.batches.keys().copied().collect();
         for id in ids {
-            self.complete(replica, step, id);
+            self.answer_if_stored(replica, step, id);
         }
 
         let now = step.now.mono;
-        self.abandon(step, now);
+        self.abandon_until(step, now);
         for batch in self.batches.values_mut() {
             batch.resend_if_due(replica, now);
         }
@@ -232,11 +239,11 @@ impl Writes {
     /// Answers all writes with an unknown outcome.
     pub fn abandon_all(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
         self.close_batch(replica, step.now.mono);
-        self.abandon(step, Mono(u64::MAX));
+        self.abandon_until(step, Mono(u64::MAX));
     }
 
     /// Answers the writes whose deadline is at most `until` with an unknown outcome.
-    fn abandon(&mut self, step: &mut Step<'_>, until: Mono) {
+    fn abandon_until(&mut self, step: &mut Step<'_>, until: Mono) {
         for batch in self.batches.values_mut() {
             for write in batch.pending.extract_if(.., |write| write.deadline <= until) {
                 let reason = "too few replicas have confirmed the write in time; it can still spread".to_owned();
@@ -248,7 +255,7 @@ impl Writes {
     }
 
     /// Answers the requests of a batch that have their quorum under the current configuration.
-    fn complete(&mut self, replica: &Replica, step: &mut Step<'_>, id: u64) {
+    fn answer_if_stored(&mut self, replica: &Replica, step: &mut Step<'_>, id: u64) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         let quorums = replica.quorums();
         let lacks_own_copy = quorums.needs_own_copy() && !replica.state.is_durable(batch.local_write);
@@ -281,15 +288,15 @@ pub(super) fn store_for_peer(
     let Some(sender) = replica.sender(header, objects) else {
         return Ok(());
     };
-    let ranges_before = replica.state.clock.ranges();
+    let ranges_before = replica.state.clock.range_count();
     let accepted = replica.merge_all(step, &sender, &objects.entries)?;
     let has_accepted_all = accepted == objects.entries.len();
 
     // A new gap in the clock shows that an earlier message is missing. A probe starts its repair.
     let clock = &replica.state.clock;
-    let has_new_gap = clock.ranges() > ranges_before.max(clock.actors().len());
+    let has_new_gap = clock.range_count() > ranges_before.max(clock.actors().len());
     if has_new_gap || !has_accepted_all {
-        replica.probe_soon(step.now.mono, from);
+        replica.probe_if_due(step.now.mono, from);
     }
 
     if let Some(id) = id

@@ -2,6 +2,13 @@
 //!
 //! Unlike the primary role, this state exists for the whole life of a replica, because promises outlast a change of
 //! the role. It never changes the epoch or the role itself. [`super::replica`] does that.
+//!
+//! | task | submodules |
+//! | --- | --- |
+//! | follow the primary's log | `append`, `snapshots` |
+//! | support the primary's lease, and serve reads | `promises`, `staleness` |
+//! | elect a new primary | `campaign`, `reports`; `in_sync` by compare-and-swap; `votes` and `fetch` by votes |
+//! | detect and record lost entries | `reverted`, `divergence`, `certificate` |
 
 mod append;
 mod campaign;
@@ -40,7 +47,7 @@ pub(crate) struct Backup {
     leader: Option<NodeId>,
     /// The current epoch, if this replica entered it since the process started. `None` if the epoch was restored from
     /// disk.
-    entered: Option<Epoch>,
+    entered_epoch: Option<Epoch>,
 
     /// Highest index up to which the log is known to match the primary's log of this epoch.
     matched: Index,
@@ -50,7 +57,7 @@ pub(crate) struct Backup {
     needed_after: Index,
     /// The primary's commit index, as last reported in this epoch.
     leader_commit: Index,
-    /// The newest unverified epoch that a heartbeat has named.
+    /// The newest epoch whose primary may lack committed entries, as heartbeats have named it. 0: none.
     unverified: Epoch,
 
     pub(super) promises: Promises,
@@ -60,7 +67,7 @@ pub(crate) struct Backup {
     /// The last snapshot that this replica has begun to receive.
     incoming: Option<Incoming>,
     /// The snapshot that this voter sends to the winner of this epoch's election. `paxos` only.
-    supplied: Option<Outgoing>,
+    supplied_snapshot: Option<Outgoing>,
     campaign: Campaign,
 }
 
@@ -79,7 +86,7 @@ impl Backup {
     /// Resets all per-epoch state. Promises not to take over stay in force.
     pub(super) fn enter_epoch(&mut self, local: &LocalState, now: Mono) {
         self.leader = None;
-        self.entered = Some(local.epoch());
+        self.entered_epoch = Some(local.epoch());
         self.matched = Index::ZERO;
         self.held = Index::ZERO;
         self.leader_commit = Index::ZERO;
@@ -160,13 +167,13 @@ impl Backup {
 
     /// Highest index that no peer needs. A backup also keeps the entries that do not match the primary's log of this
     /// epoch yet, because they may be needed for a loss certificate.
-    pub(super) fn unneeded(&self, local: &LocalState) -> Index {
+    pub(super) fn last_unneeded(&self, local: &LocalState) -> Index {
         let held = self.matched.min(self.held);
         if local.options().serves_absent_peers() { held.min(self.needed_after) } else { held }
     }
 
     /// Highest index that may leave the memory.
-    pub(super) fn evictable(&self, local: &LocalState) -> Index {
+    pub(super) fn last_evictable(&self, local: &LocalState) -> Index {
         if local.is_voting() { self.matched } else { self.matched.min(self.held) }
     }
 
@@ -175,7 +182,7 @@ impl Backup {
     /// Returns the primary if this backup is idle.
     pub(super) fn idle_leader(&self, local: &LocalState) -> Option<NodeId> {
         let has_caught_up = local.is_log_confirmed() && self.matched == local.commit();
-        if has_caught_up && self.promises.is_binding() && self.supplied.is_none() { self.leader } else { None }
+        if has_caught_up && self.promises.is_binding() && self.supplied_snapshot.is_none() { self.leader } else { None }
     }
 
     /// Takes over the promises that the runner has made while this backup was idle.

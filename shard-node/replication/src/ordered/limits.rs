@@ -1,4 +1,7 @@
 //! Limits that the roles derive from the [`Options`] and from the size of the group.
+//!
+//! Most of them bound the log that a replica keeps for a lagging peer. A peer that needs more gets a snapshot instead.
+//! The runner signals a full disk by setting `catch_up_bytes` to 0.
 
 use crate::contract::Options;
 use std::time::Duration;

@@ -2,6 +2,11 @@
 //!
 //! The roles read this state freely, but change it only through methods. Each method emits the disk write that belongs
 //! to its change, so memory and disk cannot drift apart.
+//!
+//! The *hard state* is what the disk holds besides the log, such as the epoch, the configuration and the vote. Writes
+//! complete later, so each message has an [`Envelope`] that names the write for which it must wait.
+//!
+//! The indexes are always ordered: compacted <= applied <= commit <= last.
 
 mod changes;
 mod compaction;
@@ -241,7 +246,7 @@ impl LocalState {
     /// Replaces the state machine and the log by a staged snapshot.
     pub(super) fn install_snapshot(&mut self, transfer: TransferId, meta: SnapshotMeta, effects: &mut Vec<Effect>) {
         self.reset_log(&meta, effects);
-        let hard_state = self.updated_hard_state();
+        let hard_state = self.refresh_hard_state();
         let id = self.write(LogChange::InstallSnapshot { transfer, meta, hard_state }, effects);
         self.disk.note_replacement(id, self.commit);
     }
@@ -252,7 +257,7 @@ impl LocalState {
         self.hard.reverted_from = DataId::ZERO;
         self.reset_log(&SnapshotMeta::default(), effects);
 
-        let hard_state = self.updated_hard_state();
+        let hard_state = self.refresh_hard_state();
         let id = self.write(LogChange::DropState { hard_state }, effects);
         self.disk.note_replacement(id, Index::ZERO);
     }
@@ -270,13 +275,13 @@ impl LocalState {
     // ---- writes ----
 
     pub(super) fn persist_hard_state(&mut self, effects: &mut Vec<Effect>) {
-        let change = LogChange::HardState(self.updated_hard_state());
+        let change = LogChange::HardState(self.refresh_hard_state());
         let id = self.write(change, effects);
         self.disk.note_hard_state(id);
     }
 
-    /// The hard state with the current commit index and the epochs of the current log.
-    fn updated_hard_state(&mut self) -> HardState {
+    /// Copies the commit index and the epochs of the log into the hard state, and returns it for a write.
+    fn refresh_hard_state(&mut self) -> HardState {
         self.hard.commit = self.commit;
         self.hard.epoch_starts.clear();
         self.hard.epoch_starts.extend_from_slice(self.log.starts());

@@ -6,6 +6,11 @@
 //!
 //! **Evicted** entries are compacted, but the runner keeps them on disk for lagging peers.
 //!
+//! ```text
+//! | only in the state machine | evicted: on disk | retained: in memory |
+//!                             ^ stored_after     ^ compacted           ^ last
+//! ```
+//!
 //! If two logs have an entry with the same epoch and index, all earlier entries are also identical. This holds because
 //! an epoch belongs to one incarnation of one primary (rule "new epoch"), and that primary assigns each index once.
 
@@ -149,7 +154,7 @@ impl Log {
     /// `epoch` at `index`, the two logs cannot match beyond the returned position.
     pub(super) fn last_within(&self, index: Index, epoch: Epoch) -> LogPosition {
         let index = index.min(self.last().index);
-        let reach = match self.end_of(epoch) {
+        let reach = match self.first_index_after_epoch(epoch) {
             Some(first) => index.min(first.prev()),
             None => index,
         };
@@ -157,7 +162,7 @@ impl Log {
     }
 
     /// First index of the first epoch after `epoch`, if the log contains one.
-    pub(super) fn end_of(&self, epoch: Epoch) -> Option<Index> {
+    pub(super) fn first_index_after_epoch(&self, epoch: Epoch) -> Option<Index> {
         self.starts.iter().find(|(other, _)| *other > epoch).map(|(_, first)| *first)
     }
 

@@ -6,6 +6,14 @@
 //!
 //! A far replica is not a slow one. Each backup therefore also measures its own disk, and reports the result. The
 //! primary counts the smaller of the two times, which excludes the network.
+//!
+//! | state | condition, in terms of [`SlowLimits`] |
+//! | --- | --- |
+//! | delaying | the delay exceeds `remove_above` |
+//! | slow | the replica has been delaying for `remove_after` |
+//! | excluded | it was slow, and its delay has not yet stayed within `return_below` for `return_after` |
+//!
+//! A *relapse* soon after an exclusion doubles the next one.
 
 use crate::contract::SlowLimits;
 use fulcrum_types::{Index, Mono};

@@ -1,6 +1,10 @@
 //! The primary role. It orders, commits and acknowledges entries, and changes the members within its epoch.
 //!
 //! Most events only update what the primary knows, and then call [`Primary::advance`], which derives the consequences.
+//!
+//! Each `tend_` method checks one duty, and takes its next step if one is due. It is safe to call at any time.
+//!
+//! A new primary first appends a no-op. It is *ready* to serve clients once that entry is committed.
 
 mod commit;
 mod hand_over;
@@ -104,7 +108,7 @@ impl Primary {
         self.reads.reject_all(effects);
         for peer in self.peers.into_values() {
             if let Flow::Snapshot(outgoing) = peer.flow {
-                local.transfers.keep(*outgoing, effects);
+                local.transfers.keep_if_under_way(*outgoing, effects);
             }
         }
     }

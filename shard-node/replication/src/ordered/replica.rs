@@ -107,7 +107,7 @@ impl OrderedReplica {
 
         if !self.is_primary() {
             self.backup.repeat_refused_pre_vote(&self.local, now, effects);
-            self.backup.search(&mut self.local, now, effects);
+            self.backup.report_without_primary(&mut self.local, now, effects);
         }
     }
 
@@ -154,8 +154,8 @@ impl OrderedReplica {
     /// loss certificate may have to list them.
     fn on_evict(&mut self, now: Mono, effects: &mut Vec<Effect>) {
         let evictable = match &self.primary {
-            Some(primary) => primary.evictable(&self.local, now),
-            None => self.backup.evictable(&self.local),
+            Some(primary) => primary.last_evictable(&self.local, now),
+            None => self.backup.last_evictable(&self.local),
         };
         self.local.shorten_log(evictable, self.last_unneeded(now), effects);
     }
@@ -163,8 +163,8 @@ impl OrderedReplica {
     /// Highest index that no peer needs.
     fn last_unneeded(&self, now: Mono) -> Index {
         match &self.primary {
-            Some(primary) => primary.unneeded(&self.local, now),
-            None => self.backup.unneeded(&self.local),
+            Some(primary) => primary.last_unneeded(&self.local, now),
+            None => self.backup.last_unneeded(&self.local),
         }
     }
 

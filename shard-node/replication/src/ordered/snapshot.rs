@@ -54,7 +54,7 @@ impl Transfers {
     }
 
     /// Continues a transfer after this replica has stepped down, if the peer has a part of it.
-    pub(super) fn keep(&mut self, outgoing: Outgoing, effects: &mut Vec<Effect>) {
+    pub(super) fn keep_if_under_way(&mut self, outgoing: Outgoing, effects: &mut Vec<Effect>) {
         if outgoing.is_under_way() {
             self.former.push(outgoing);
         } else {

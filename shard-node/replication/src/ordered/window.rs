@@ -1,4 +1,7 @@
 //! Flow control for snapshots and evicted entries, with the scheduler's [window](fulcrum_types::window).
+//!
+//! The window limits the unconfirmed messages of a transfer. It adapts to the delay of the confirmations, so that the
+//! transfer builds only a short queue in front of the messages of clients.
 
 use fulcrum_types::Mono;
 use fulcrum_types::window::{Baseline, TARGET_DELAY, WINDOW_MIN, Window, WindowPermit};

@@ -2,6 +2,9 @@
 //!
 //! The driver copies the changes of a batch in passes, while the source still serves it. Once few changes remain, the
 //! driver seals the slots and makes a last pass. Clients wait only from the seal on.
+//!
+//! To *seal* slots means that the source stops serving them. Besides changed keys, a pass carries the source's new
+//! transaction markers and *retry outcomes*, the stored results by which a group recognises a repeated write.
 
 use bytes::Bytes;
 use fulcrum_types::{Index, Mono, MovePage, Pull, Seal, SlotSet, Version};
@@ -49,9 +52,9 @@ pub(crate) struct Batch {
     /// Whether the source had removed all expired values when it sealed the slots.
     pub(crate) is_swept: bool,
     /// When the driver last asked the cluster map to seal the slots. `None` if it must ask again.
-    pub(crate) sealed_in_map: Option<Mono>,
+    pub(crate) sealed_in_map_at: Option<Mono>,
     /// Whether the driver has checked for this batch that the metadata store responds.
-    pub(crate) checked_store: bool,
+    pub(crate) has_checked_store: bool,
 }
 
 /// One read of all changes, in one or more pages.
@@ -68,6 +71,7 @@ pub(crate) struct Pass {
 /// The source's state at the first page of a pass. The pass is only certain to contain the changes up to that page.
 #[derive(Clone, Copy, Debug)]
 struct PassStart {
+    /// The pass contains all changes of keys up to this version.
     settled: Version,
     index: Index,
 }
@@ -77,7 +81,7 @@ pub(crate) struct PassEnd {
     /// The pass contains everything that the source had applied up to this index.
     pub(crate) through: Index,
     /// Whether the driver should stop catching up and seal the slots.
-    pub(crate) is_close: bool,
+    pub(crate) should_seal: bool,
 }
 
 impl Batch {
@@ -91,8 +95,8 @@ impl Batch {
             pages: 0,
             last_cost: u64::MAX,
             is_swept: false,
-            sealed_in_map: None,
-            checked_store: false,
+            sealed_in_map_at: None,
+            has_checked_store: false,
         }
     }
 
@@ -145,8 +149,8 @@ impl Batch {
         self.keys_after = start.settled;
         self.passes += 1;
 
-        let is_close = (is_first && page.keys < FEW_KEYS) || is_growing || self.passes >= PASSES_MAX;
-        Some(PassEnd { through: start.index, is_close })
+        let should_seal = (is_first && page.keys < FEW_KEYS) || is_growing || self.passes >= PASSES_MAX;
+        Some(PassEnd { through: start.index, should_seal })
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Small pages delay clients only briefly, and several of them in flight hide the round trips. The destination stores a
 //! page only if it begins where the previous one ended. The last response therefore tells which pages it has.
+//!
+//! A source that can lose writes in a failover must *confirm* the pages before the driver sends them. The destination
+//! could otherwise import a write that the source later loses.
 
 use crate::slot_move::contract::Progress;
 use crate::slot_move::driver::Settings;
@@ -12,7 +15,8 @@ use fulcrum_types::{LogPosition, MovePage};
 #[derive(Clone, Debug)]
 pub(crate) struct PulledPage {
     pub(crate) page: MovePage,
-    /// `None` for a page of changes. Such a page is a burst of its own.
+    /// The key at which a page of the initial copy begins. `None` for a page of later changes, which is a burst of its
+    /// own.
     pub(crate) copy_start: Option<Bytes>,
 }
 
@@ -32,7 +36,7 @@ pub(crate) enum BurstStep {
 #[derive(Debug, Default)]
 pub(crate) struct Burst {
     pages: Vec<PulledPage>,
-    /// No failover can lose the state from which this many pages were read.
+    /// Number of pages, from the first one on, whose content no failover can lose.
     confirmed: usize,
     /// Number of pages that were sent to the destination.
     sent: usize,
@@ -57,7 +61,8 @@ impl Burst {
         self.confirmed = self.pages.len();
     }
 
-    /// Returns `None` before the first page.
+    /// Takes the next step. A page that it returns in [`BurstStep::Send`] counts as sent. Returns `None` before the
+    /// first page.
     pub(crate) fn next_step(&mut self, settings: &Settings) -> Option<BurstStep> {
         let last = self.pages.last()?;
         let bytes: usize = self.pages.iter().map(|pulled| pulled.page.records.len()).sum();

@@ -1,6 +1,18 @@
 //! What a driver knows, and how it derives its next action from that.
 //!
-//! [`responses`] updates this knowledge. [`leaderless`] adds the steps for groups without a log.
+//! A move takes slots from a *source* group to a *destination* group:
+//!
+//! 1. `Begin` and `Open` prepare the two groups.
+//! 2. The driver copies all keys of the moving slots, in [bursts](Burst) of pages. The source keeps serving them.
+//! 3. The slots change their owner in [batches](Batch). The driver copies the recent changes of a batch, *seals* it so
+//!    that the source stops serving it, and copies the last changes.
+//! 4. The metadata store *decides* the batch. The destination then *adopts* it, and the source *releases* it.
+//! 5. After the last batch, both groups `End` the move, and *purge* the keys that they do not own.
+//!
+//! The move's record in the metadata store has a *round*, which fences competing drivers. A seal can be decided only in
+//! its own round. A driver *claims* the move to get a round of its own.
+//!
+//! [`responses`] updates the driver's knowledge. [`leaderless`] adds the steps for groups without a log.
 
 mod leaderless;
 mod responses;
@@ -80,23 +92,23 @@ pub struct Driver {
     settings: Settings,
     assignment: MoveAssignment,
     /// The newest assignment from [`Driver::observe`]. It takes effect after the pending result.
-    observed: Option<MoveAssignment>,
+    observed_assignment: Option<MoveAssignment>,
     pending: Option<PendingEffect>,
     /// A pause before the next action.
     sleep: Duration,
     /// When the metadata store last responded.
-    store_answered: Mono,
+    store_answered_at: Mono,
 
     source: Option<Source>,
     destination: Option<Destination>,
     /// The source holds no seal of an earlier round, and accepts none.
     source_round: u64,
     /// A round that this driver has given up. It must start a new round before it seals again.
-    spent_round: Option<u64>,
+    abandoned_round: Option<u64>,
     /// The adoption of the last decided batch.
     adoption: Option<BatchAdoption>,
     /// Whether a group has lost a part of this move, for example by a forced start.
-    is_broken: bool,
+    has_lost_progress: bool,
     /// The last reading of the destination's replicated time.
     destination_time: Option<Reading>,
     /// Whether that time has jumped. The imported values may then have expired early, so the move must start again.
@@ -105,7 +117,7 @@ pub struct Driver {
 
     burst: Burst,
     /// The source's epoch at the last page.
-    epoch: Epoch,
+    source_epoch: Epoch,
     batch: Option<Batch>,
     /// The next batch starts at this slot. It advances, so that a locked slot does not delay the others.
     next_slot: Slot,
@@ -118,7 +130,7 @@ pub struct Driver {
     /// The pause that the last seal has begun.
     slot_pause: Option<SlotPause>,
     /// The lengths of the pauses that have ended since [`Driver::take_pauses`].
-    pauses: Vec<Duration>,
+    ended_pauses: Vec<Duration>,
     progress: Progress,
     /// When the driver returned the first effect that has failed since the last progress.
     waiting_since: Option<Mono>,
@@ -132,23 +144,23 @@ impl Driver {
             id,
             settings,
             assignment,
-            observed: None,
+            observed_assignment: None,
             pending: None,
             sleep: Duration::ZERO,
-            store_answered: Mono::default(),
+            store_answered_at: Mono::default(),
 
             source: None,
             destination: None,
             source_round: 0,
-            spent_round: None,
+            abandoned_round: None,
             adoption: None,
-            is_broken: false,
+            has_lost_progress: false,
             destination_time: None,
             has_time_jumped: false,
             cleanup: Cleanup::default(),
 
             burst: Burst::default(),
-            epoch: Epoch::ZERO,
+            source_epoch: Epoch::ZERO,
             batch: None,
             next_slot: Slot(0),
             batch_slots: settings.batch_slots,
@@ -156,7 +168,7 @@ impl Driver {
 
             growth: Growth::default(),
             slot_pause: None,
-            pauses: Vec::new(),
+            ended_pauses: Vec::new(),
             progress: Progress::default(),
             waiting_since: None,
         }
@@ -164,9 +176,9 @@ impl Driver {
 
     /// Tells the driver about a newer cluster map. The driver ignores other moves and older rounds.
     pub fn observe(&mut self, assignment: &MoveAssignment) {
-        let known = &self.observed.as_ref().unwrap_or(&self.assignment).record;
+        let known = &self.observed_assignment.as_ref().unwrap_or(&self.assignment).record;
         if assignment.record.id == known.id && assignment.record.round > known.round {
-            self.observed = Some(assignment.clone());
+            self.observed_assignment = Some(assignment.clone());
         }
     }
 
@@ -178,7 +190,7 @@ impl Driver {
 
     /// Returns for how long each batch was unavailable, for the batches that moved since the last call.
     pub fn take_pauses(&mut self) -> Vec<Duration> {
-        std::mem::take(&mut self.pauses)
+        std::mem::take(&mut self.ended_pauses)
     }
 
     /// Handles the result of the previous effect, and returns the next effect.
@@ -197,8 +209,8 @@ impl Driver {
                 }
             }
         }
-        if let Some(observed) = self.observed.take() {
-            self.follow(observed);
+        if let Some(observed_assignment) = self.observed_assignment.take() {
+            self.follow_assignment(observed_assignment);
         }
 
         let sleep = std::mem::take(&mut self.sleep);
@@ -231,7 +243,7 @@ impl Driver {
     }
 
     /// Continues with a newer record. A seal of an earlier round was either decided or can no longer be decided.
-    fn follow(&mut self, newer: MoveAssignment) {
+    fn follow_assignment(&mut self, newer: MoveAssignment) {
         if newer.record.round <= self.assignment.record.round {
             return;
         }
@@ -249,49 +261,56 @@ impl Driver {
     /// Chooses the next action. Actions that end a pause of slots come first.
     fn next_action(&mut self, now: Mono) -> Effect {
         let record = &self.assignment.record;
-        let from = record.from;
-        let round = record.round;
         let is_over = record.cancelled || record.remaining.is_empty();
-        if self.is_broken && !is_over {
-            return self.store(MoveChange::Cancel);
+        if self.has_lost_progress && !is_over {
+            return self.change_record(MoveChange::Cancel);
         }
 
         // Finish what this driver or an earlier one has begun.
         if let Some(effect) = self.end_pause_without_source() {
             return effect;
         }
-        if !self.is_broken
-            && let Some(effect) = self.settle()
+        if !self.has_lost_progress
+            && let Some(effect) = self.begin_or_complete_batch()
         {
             return effect;
         }
-        if let Some(effect) = self.clean(is_over) {
+        if let Some(effect) = self.end_and_purge(is_over) {
             return effect;
         }
 
         if self.has_time_jumped {
-            return self.store(MoveChange::Cancel);
+            return self.change_record(MoveChange::Cancel);
         }
         if self.opens_before_claim() {
             return self.transfer(now);
         }
 
-        // A seal needs an unused round that belongs to this driver, and that the source knows.
-        let is_spent = self.spent_round == Some(round);
-        if is_spent && self.source_round <= round {
-            return self.call(from, MoveStep::Unseal { round: round + 1 });
-        }
-        if is_spent || self.assignment.record.driver != self.id {
-            return self.store(MoveChange::Claim { driver: self.id });
-        }
-        if self.source_round < round {
-            return self.call(from, MoveStep::Unseal { round });
+        if let Some(effect) = self.acquire_round() {
+            return effect;
         }
         self.transfer(now)
     }
 
+    /// A seal needs an unused round that belongs to this driver, and that the source knows. Returns the next step
+    /// towards such a round, or `None` if the driver has one.
+    fn acquire_round(&self) -> Option<Effect> {
+        let SlotMove { from, round, driver, .. } = self.assignment.record;
+        let is_abandoned = self.abandoned_round == Some(round);
+        if is_abandoned && self.source_round <= round {
+            return Some(self.call(from, MoveStep::Unseal { round: round + 1 }));
+        }
+        if is_abandoned || driver != self.id {
+            return Some(self.change_record(MoveChange::Claim { driver: self.id }));
+        }
+        if self.source_round < round {
+            return Some(self.call(from, MoveStep::Unseal { round }));
+        }
+        None
+    }
+
     /// Begins the move at the source, and completes a decided batch.
-    fn settle(&self) -> Option<Effect> {
+    fn begin_or_complete_batch(&self) -> Option<Effect> {
         let record = &self.assignment.record;
         let from = record.from;
         let to = record.to;
@@ -320,7 +339,7 @@ impl Driver {
     }
 
     /// Ends the move in both groups if it is over, and deletes the keys that a group does not own.
-    fn clean(&mut self, is_over: bool) -> Option<Effect> {
+    fn end_and_purge(&mut self, is_over: bool) -> Option<Effect> {
         let MoveAssignment { record, source_slots, destination_slots, .. } = &self.assignment;
         if is_over {
             self.progress.phase = Phase::Cleaning;
@@ -334,7 +353,7 @@ impl Driver {
             let step = MoveStep::Purge { budget: self.page_budget() };
             return Some(if is_awaited { self.call(group, step) } else { self.send(group, step) });
         }
-        if is_over { Some(self.store(MoveChange::Finish)) } else { None }
+        if is_over { Some(self.change_record(MoveChange::Finish)) } else { None }
     }
 
     /// Takes the next step of the copy or of the current batch.
@@ -391,13 +410,13 @@ impl Driver {
         let effect = match batch.stage {
             Stage::CatchingUp => self.pull(changes, batch.budget(burst_bytes / self.settings.burst_pages, burst_bytes)),
             Stage::Sealing { .. } if self.must_seal_in_map(&batch) => {
-                batch.sealed_in_map = Some(now);
-                self.store(MoveChange::Seal(Box::new(slots)))
+                batch.sealed_in_map_at = Some(now);
+                self.change_record(MoveChange::Seal(Box::new(slots)))
             }
             Stage::Sealing { .. } => self.call(from, MoveStep::Seal { round, slots }),
             Stage::Sealed(_) => self.pull(changes, batch.budget(burst_bytes, burst_bytes)),
             Stage::Closing(_) => self.call(to, MoveStep::Seal { round, slots }),
-            Stage::Deciding(seal) => self.store(MoveChange::Decide(Box::new(seal))),
+            Stage::Deciding(seal) => self.change_record(MoveChange::Decide(Box::new(seal))),
         };
         self.batch = Some(batch);
         effect
@@ -417,7 +436,7 @@ impl Driver {
         Batch::new(chosen.into_iter().collect())
     }
 
-    fn store(&self, change: MoveChange) -> Effect {
+    fn change_record(&self, change: MoveChange) -> Effect {
         let round = self.assignment.record.round;
         Effect::Store { round, change }
     }

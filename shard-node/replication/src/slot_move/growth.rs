@@ -1,7 +1,10 @@
-//! Enlarges the pages of the copy and the purge while clients create keys faster than usual pages skip them.
+//! Enlarges the pages of a slot move while clients create keys very fast.
 //!
-//! Appends would otherwise stay ahead of the move forever. The groups limit separately how much of a page they copy or
-//! delete.
+//! The copy and the purge each scan a group's keys in order, and skip those that they do not need. Each burst of pages
+//! has a budget for that work, its *cost*. If clients append keys faster than the bursts skip them, the scan never
+//! ends. The budget therefore follows the growth of the group.
+//!
+//! The groups limit separately how much of a page they copy or delete.
 
 use fulcrum_types::GroupId;
 use std::collections::BTreeMap;
@@ -26,7 +29,7 @@ impl Growth {
         let previous = self.added.insert(group, added).unwrap_or(added);
         let growth = added.saturating_sub(previous);
 
-        // Doubling avoids a huge page after a wait.
+        // The cost at most doubles per burst, because the growth during a long wait would cause a huge page.
         self.cost = (growth / SKIP_COST_DIVISOR).min(self.cost.max(GROWTH_MIN) * 2);
     }
 

@@ -330,21 +330,21 @@ fn a_pause_ends_without_a_response_from_a_leaderless_source() {
 #[test]
 fn a_batch_stops_catching_up_once_a_pass_costs_more_than_the_last() {
     let mut batch = Batch::new(SlotSet::ALL);
-    let is_close = [500, 400, 401].map(|cost| {
+    let should_seal = [500, 400, 401].map(|cost| {
         let page = MovePage { keys: 5_000, cost, ..MovePage::default() };
-        batch.note_import(&page).unwrap().is_close
+        batch.note_import(&page).unwrap().should_seal
     });
-    assert_eq!(is_close, [false, false, true]);
+    assert_eq!(should_seal, [false, false, true]);
 }
 
 #[test]
 fn a_long_last_pass_renews_its_seal_in_the_map_after_1_s() {
     let (mut batch, sealed) = (Batch::new(SlotSet::ALL), Stage::Sealed(Seal::default()));
-    (batch.stage, batch.sealed_in_map, batch.pass.resume) = (sealed, Some(Mono(0)), "more".into());
+    (batch.stage, batch.sealed_in_map_at, batch.pass.resume) = (sealed, Some(Mono(0)), "more".into());
     let [early, since] = [999, 1_000].map(|ms| Mono(0) + Duration::from_millis(ms));
     batch.renew_seal(early);
     assert_eq!(batch.stage, sealed);
     batch.renew_seal(since);
-    assert_eq!((batch.stage, batch.sealed_in_map), (Stage::Sealing { since }, None));
+    assert_eq!((batch.stage, batch.sealed_in_map_at), (Stage::Sealing { since }, None));
     assert_eq!(batch.pass.resume, "more");
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 /// Two times count as equal up to this difference. Sealed slots wait that long for the destination's time.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(1);
-/// Without a jump, replicated time runs faster than the driver's clock by less than this fraction.
-const SLEW: i64 = 10;
+/// Without a jump, replicated time gains less on the driver's clock than the elapsed time divided by this number.
+const SLEW_DIVISOR: i64 = 10;
 
 /// A group's replicated time, at some moment between `sent` and `received`.
 #[derive(Clone, Copy, Debug)]
@@ -40,11 +40,12 @@ impl Reading {
 
     /// Whether the group's time has jumped forward since an `earlier` reading.
     pub(crate) fn has_jumped_since(self, earlier: Self) -> bool {
-        let slew_ms = millis(self.received.since(earlier.sent)) / SLEW;
+        let slew_ms = millis(self.received.since(earlier.sent)) / SLEW_DIVISOR;
         self.lead_over(earlier).min_ms > millis(TOLERANCE) + slew_ms
     }
 
-    /// The shift for a page that the source has read at this time. An error of measurement makes no value expire early.
+    /// The milliseconds to add to the expiry times in a page that the source has read at this time. An error of
+    /// measurement makes no value expire early.
     pub(crate) fn shift_to(self, destination: Self) -> i64 {
         let lead = self.lead_over(destination);
         let differs = lead.min_ms > millis(TOLERANCE) || lead.max_ms < -millis(TOLERANCE);

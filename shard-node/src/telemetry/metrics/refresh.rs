@@ -1,4 +1,7 @@
 //! Gauges that are updated once per second from the status of the replicas.
+//!
+//! Each refresh of the replicas removes their series and builds them again. Several groups can share a series, so the
+//! `add_*` methods add to it or keep the maximum. Status responses also read two of the counters back from here.
 
 use super::NodeMetrics;
 use crate::runtime::inbox::ShedCounts;
@@ -14,13 +17,13 @@ use std::collections::BTreeMap;
 impl NodeMetrics {
     /// Adds the transaction counts of a group that this node leads to its keyspace's gauges.
     fn add_transactions(&self, keyspace: &str, status: &TransactionsStatus) {
-        for (sum, more) in [
+        for (sum, count) in [
             (&self.transactions_in_doubt, status.in_doubt),
             (&self.transactions_unresolved, status.unresolved),
             (&self.locked_keys, status.locked_keys),
             (&self.lock_waiters, status.waiting),
         ] {
-            sum.with_label_values(&[keyspace]).add(gauge(more));
+            sum.with_label_values(&[keyspace]).add(gauge(count));
         }
         let age = self.transactions_in_doubt_oldest_seconds.with_label_values(&[keyspace]);
         age.set(age.get().max(status.oldest.as_secs_f64()));
@@ -97,7 +100,7 @@ impl NodeMetrics {
             seconds.set(seconds.get().max(peer.lag.as_secs_f64()));
         }
 
-        if let Some(peer) = waited_for(&status.core) {
+        if let Some(peer) = sole_peer_delaying_commit(&status.core) {
             self.commit_waits_total.with_label_values(&[peer.to_string()]).inc();
         }
     }
@@ -111,6 +114,7 @@ impl NodeMetrics {
     pub(crate) fn commit_waits(&self) -> BTreeMap<NodeId, u64> {
         let mut waits = BTreeMap::new();
         for (label, total) in totals(&self.commit_waits_total) {
+            // The label is a node's name, such as `n3`.
             if let Some(number) = label.strip_prefix('n')
                 && let Ok(number) = number.parse()
             {
@@ -181,7 +185,7 @@ impl NodeMetrics {
 }
 
 /// Returns the in-sync peer that the next commit is waiting for. Returns `None` unless exactly one such peer exists.
-fn waited_for(status: &Status) -> Option<NodeId> {
+fn sole_peer_delaying_commit(status: &Status) -> Option<NodeId> {
     if status.commit >= status.persisted {
         return None;
     }

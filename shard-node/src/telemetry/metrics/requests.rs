@@ -67,7 +67,7 @@ impl RequestMetrics {
     }
 
     /// Updates the names of keyspaces and the keyspace of each group.
-    pub(crate) fn follow(&mut self, map: &ClusterMap) {
+    pub(crate) fn set_map(&mut self, map: &ClusterMap) {
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.metrics.served().keep_keyspaces(names);
 

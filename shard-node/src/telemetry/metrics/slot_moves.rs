@@ -16,7 +16,7 @@ fulcrum_server::declare_metrics! {
 
 impl MoveMetrics {
     /// Sets the gauges from the progress of all drivers on this node.
-    pub(crate) fn show_drivers<'a>(&self, drivers: impl Iterator<Item = &'a Progress>) {
+    pub(crate) fn set_driver_gauges<'a>(&self, drivers: impl Iterator<Item = &'a Progress>) {
         let mut active = 0;
         let mut waiting = 0;
         for progress in drivers {
@@ -29,7 +29,7 @@ impl MoveMetrics {
         self.waiting.set(waiting);
     }
 
-    pub(crate) fn count(&self, keys: u64, bytes: u64, pauses: &[Duration]) {
+    pub(crate) fn count_progress(&self, keys: u64, bytes: u64, pauses: &[Duration]) {
         self.keys_total.inc_by(keys);
         self.bytes_total.inc_by(bytes);
         for pause in pauses {

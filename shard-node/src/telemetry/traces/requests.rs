@@ -1,5 +1,15 @@
 //! Traces of client requests. Each gets a span from arrival to response, with child spans that show where the time
 //! went.
+//!
+//! ```text
+//! write:  | queue | propose | fsync    |     | apply |
+//!                           | replicate      |
+//! read:   | queue | wait |
+//! ```
+//!
+//! A read has a `wait` span only if a later iteration of the event loop answers it. This module collects the times, and
+//! records the spans with the response. If the response has waited for no backup, `replicate` ends later: when all
+//! backups that were sent the entry have acknowledged it.
 
 use super::{ACK_TIMEOUT, ChildSpan, TRACES_MAX};
 use fulcrum_api::trace::{self, FinishedSpan, SpanError, SpanSide, Value};
@@ -18,12 +28,14 @@ use std::ops::RangeInclusive;
 
 /// A traced request that the event loop has taken from the inbox.
 struct RequestTrace {
+    /// The caller's span.
     parent: TraceContext,
+    /// The span of the request on this node.
     context: TraceContext,
     name: &'static str,
     group: GroupId,
     arrived: Mono,
-    taken: Mono,
+    dequeued: Mono,
     /// Number of the event loop iteration that dequeued the request.
     iteration: u64,
     entry: Option<EntryTrace>,
@@ -58,8 +70,7 @@ struct Fsync {
 pub(super) struct RequestSpans {
     /// The requests that are not answered yet.
     requests: HashMap<RequestId, RequestTrace>,
-    /// Traced log entries by group and index. An entry stays in this map until all backups have acknowledged it, even
-    /// if the response was sent earlier.
+    /// Traced log entries by group and index. An entry stays after its response if its `replicate` span is still open.
     by_index: BTreeMap<(GroupId, Index), TracedWrite>,
     /// Number of event loop iterations so far.
     iteration: u64,
@@ -91,7 +102,7 @@ impl RequestSpans {
         self.iteration += 1;
     }
 
-    pub(super) fn taken(
+    pub(super) fn request_dequeued(
         &mut self,
         id: RequestId,
         request: &GroupRequest,
@@ -106,18 +117,13 @@ impl RequestSpans {
         let traced = RequestTrace {
             parent,
             context: trace::reserve(parent).unwrap_or(parent),
-            name: name(&request.operation),
+            name: span_name(&request.operation),
             group: request.group,
             arrived,
-            taken: now,
+            dequeued: now,
             iteration: self.iteration,
             entry: None,
-            is_write: match &request.operation {
-                Operation::Write(_) => true,
-                Operation::Transaction(step) => !step.is_read(),
-                // Cuts and slot moves are not traced as writes, because they belong to no client request.
-                Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => false,
-            },
+            is_write: is_client_write(&request.operation),
             lock_waits: 0,
         };
         self.requests.insert(id, traced);
@@ -155,7 +161,8 @@ impl RequestSpans {
         }
     }
 
-    pub(super) fn durable(&mut self, done: &BatchDone, now: Mono) {
+    /// Marks the entries of this batch and of earlier ones as durable.
+    pub(super) fn batch_done(&mut self, done: &BatchDone, now: Mono) {
         let sync = done.sync.unwrap_or_default();
         let sync_us = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
         for entry in self.requests.values_mut().filter_map(|traced| traced.entry.as_mut()) {
@@ -165,7 +172,8 @@ impl RequestSpans {
         }
     }
 
-    pub(super) fn sends(
+    /// Notes that entries go to a backup. Returns the trace contexts that the message must carry.
+    pub(super) fn message_sent(
         &mut self,
         to: NodeId,
         group: GroupId,
@@ -190,9 +198,10 @@ impl RequestSpans {
         traced
     }
 
+    /// Notes a backup's acknowledgement, and ends the `replicate` spans that have waited only for it.
     pub(super) fn acknowledged(&mut self, from: NodeId, group: GroupId, through: Index, now: Mono) {
-        let mut complete = Vec::new();
-        for (at, write) in self.by_index.range_mut((group, Index::ZERO)..=(group, through)) {
+        let mut fully_acknowledged = Vec::new();
+        for (key, write) in self.by_index.range_mut((group, Index::ZERO)..=(group, through)) {
             let answered = matches!(write, TracedWrite::Answered { .. });
             let Some(entry) = write.entry_mut(&mut self.requests) else {
                 continue;
@@ -203,18 +212,19 @@ impl RequestSpans {
                 entry.acknowledged.push((from, now));
             }
             if answered && entry.acknowledged.len() == entry.sent_to.len() {
-                complete.push(*at);
+                fully_acknowledged.push(*key);
             }
         }
 
-        for at in complete {
-            if let Some(TracedWrite::Answered { parent, entry }) = self.by_index.remove(&at) {
+        for key in fully_acknowledged {
+            if let Some(TracedWrite::Answered { parent, entry }) = self.by_index.remove(&key) {
                 record_replication(&Anchor::now(), parent, &entry, now);
             }
         }
     }
 
-    pub(super) fn answered<'a>(
+    /// Records the spans of a request.
+    pub(super) fn request_answered<'a>(
         &mut self,
         id: RequestId,
         keyspace_of: impl FnOnce(GroupId) -> &'a str,
@@ -228,7 +238,7 @@ impl RequestSpans {
         let anchor = Anchor::now();
         traced.record(&anchor, keyspace_of(traced.group), result, now);
         if traced.has_waited(self.iteration) {
-            let wait = ChildSpan::new(traced.context, "wait", traced.taken, now);
+            let wait = ChildSpan::new(traced.context, "wait", traced.dequeued, now);
             trace::record(wait.into_record(&anchor));
         }
 
@@ -238,19 +248,20 @@ impl RequestSpans {
         let key = (group, entry.position.index);
         self.by_index.remove(&key);
         let Ok(Answered { receipt, .. }) = result else { return };
-        if let Some(done) = entry.replicated(receipt) {
+        if let Some(done) = entry.replicated_at(receipt) {
             record_replication(&anchor, context, &entry, done);
         } else if !entry.sent_to.is_empty() {
             self.by_index.insert(key, TracedWrite::Answered { parent: context, entry: Box::new(entry) });
         }
     }
 
-    pub(super) fn forget(&mut self, id: RequestId) {
+    pub(super) fn request_cancelled(&mut self, id: RequestId) {
         if let Some(RequestTrace { group, entry: Some(entry), .. }) = self.requests.remove(&id) {
             self.by_index.remove(&(group, entry.position.index));
         }
     }
 
+    /// Drops the open `replicate` spans whose backups have not acknowledged in time.
     pub(super) fn expire(&mut self, now: Mono) {
         self.by_index.retain(|_, write| match write {
             TracedWrite::Pending(_) => true,
@@ -292,23 +303,26 @@ impl RequestTrace {
             events: Vec::new(),
             failed: result.as_ref().err().map(SpanError::from),
         });
+        self.record_phases(anchor, result, now);
+    }
 
-        let part = |name, start, end| ChildSpan::new(self.context, name, start, end);
-        trace::record(part("queue", self.arrived, self.taken).into_record(anchor));
+    fn record_phases(&self, anchor: &Anchor, result: &Result<Answered, RequestError>, now: Mono) {
+        let phase = |name, start, end| ChildSpan::new(self.context, name, start, end);
+        trace::record(phase("queue", self.arrived, self.dequeued).into_record(anchor));
 
         let Some(entry) = &self.entry else { return };
-        trace::record(part("propose", self.taken, entry.proposed).into_record(anchor));
+        trace::record(phase("propose", self.dequeued, entry.proposed).into_record(anchor));
 
         let Some(Fsync { ended: durable, sync_us }) = entry.durable else {
             return;
         };
-        let mut fsync = part("fsync", entry.proposed, durable);
+        let mut fsync = phase("fsync", entry.proposed, durable);
         fsync.attributes.push(("fulcrum.fsync_us", sync_us.into()));
         trace::record(fsync.into_record(anchor));
 
         if let Ok(answered) = result {
-            let committed = entry.replicated(&answered.receipt).unwrap_or(durable).max(durable);
-            trace::record(part("apply", committed, now).into_record(anchor));
+            let committed = entry.replicated_at(&answered.receipt).unwrap_or(durable).max(durable);
+            trace::record(phase("apply", committed, now).into_record(anchor));
         }
     }
 }
@@ -316,10 +330,10 @@ impl RequestTrace {
 impl EntryTrace {
     /// Returns when the last backup named in the receipt acknowledged the entry. `None` if the response waited for no
     /// backup.
-    fn replicated(&self, receipt: &Receipt) -> Option<Mono> {
+    fn replicated_at(&self, receipt: &Receipt) -> Option<Mono> {
         let named = |node: &NodeId| receipt.acknowledged_by.contains(node);
         let times = self.acknowledged.iter().filter(|(node, _)| named(node));
-        times.map(|(_, at)| *at).max()
+        times.map(|(_, time)| *time).max()
     }
 }
 
@@ -330,9 +344,9 @@ fn record_replication(anchor: &Anchor, parent: TraceContext, entry: &EntryTrace,
     span.attributes = vec![("fulcrum.index", entry.position.index.0.into())];
 
     let mut record = span.into_record(anchor);
-    let acknowledgements = entry.acknowledged.iter().filter(|(_, at)| *at <= done);
+    let acknowledgements = entry.acknowledged.iter().filter(|(_, time)| *time <= done);
     record.events =
-        acknowledgements.map(|(node, at)| (anchor.at(*at), format!("acknowledged by {node}").into())).collect();
+        acknowledgements.map(|(node, time)| (anchor.at(*time), format!("acknowledged by {node}").into())).collect();
     trace::record(record);
 }
 
@@ -347,7 +361,16 @@ fn receipt_attributes(receipt: &Receipt) -> [(&'static str, Value); 6] {
     ]
 }
 
-fn name(operation: &Operation) -> &'static str {
+/// Whether an operation of a client can cause a log entry. Backup cuts and slot moves belong to no client.
+fn is_client_write(operation: &Operation) -> bool {
+    match operation {
+        Operation::Write(_) => true,
+        Operation::Transaction(step) => !step.is_read(),
+        Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => false,
+    }
+}
+
+fn span_name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Read(read) => match read.query {
             Query::Get { .. } => "read",

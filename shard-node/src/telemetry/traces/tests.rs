@@ -59,12 +59,12 @@ fn acknowledge(persisted: u64) -> Message {
 fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
     let mut traces = Traces::default();
     let traced = [(Index(4), context(2)), (Index(6), context(3))];
-    traces.received(NodeId(1), GROUP, &append(1, 4..=6), &traced, Mono(1));
+    traces.message_received(NodeId(1), GROUP, &append(1, 4..=6), &traced, Mono(1));
     // A resent entry is not traced again.
-    traces.received(NodeId(1), GROUP, &append(1, 4..=6), &traced, Mono(2));
+    traces.message_received(NodeId(1), GROUP, &append(1, 4..=6), &traced, Mono(2));
     assert!(!traces.entries.is_empty());
     for (persisted, left) in [(3, 2), (5, 1), (5, 1), (6, 0)] {
-        let sent = traces.sends(NodeId(1), GROUP, &acknowledge(persisted), Mono(9));
+        let sent = traces.message_sent(NodeId(1), GROUP, &acknowledge(persisted), Mono(9));
         assert!(sent.is_empty());
         assert_eq!(
             traces.entries.len(),
@@ -78,7 +78,7 @@ fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
 fn unacknowledged_entries_expire_and_their_number_is_limited() {
     let mut traces = Traces::default();
     let many: Vec<EntryContext> = (1..=2 * TRACES_MAX as u64).map(|index| (Index(index), context(index))).collect();
-    traces.received(NodeId(1), GROUP, &append(1, 1..=1), &many, Mono(0));
+    traces.message_received(NodeId(1), GROUP, &append(1, 1..=1), &many, Mono(0));
     assert_eq!(traces.entries.len(), TRACES_MAX);
     traces.tick(Mono(0) + ACK_TIMEOUT);
     assert!(traces.is_empty());
@@ -113,12 +113,12 @@ fn a_read_that_waits_beyond_its_iteration_records_the_wait() {
     let scan = Query::Scan(ScanQuery::new(KeyRange::default(), 1, 1));
     let [at_once, later] = [(RequestId(1), context(71)), (RequestId(2), context(72))];
     traces.iteration_begins();
-    traces.taken(at_once.0, &read(Query::get(Vec::new())), at_once.1, Mono(1), Mono(2));
-    traces.taken(later.0, &read(scan), later.1, Mono(1), Mono(2));
+    traces.request_dequeued(at_once.0, &read(Query::get(Vec::new())), at_once.1, Mono(1), Mono(2));
+    traces.request_dequeued(later.0, &read(scan), later.1, Mono(1), Mono(2));
     let refused = Err(RequestError::DeadlineExceeded);
-    traces.answered(at_once.0, |_| "orders", &refused, Mono(3));
+    traces.request_answered(at_once.0, |_| "orders", &refused, Mono(3));
     traces.iteration_begins();
-    traces.answered(later.0, |_| "orders", &refused, Mono(8));
+    traces.request_answered(later.0, |_| "orders", &refused, Mono(8));
     let spans = SPANS.lock();
     let parts_of = |asked_by: TraceContext| {
         let whole = spans.iter().find(|span| span.parent == Some(asked_by.span)).unwrap();

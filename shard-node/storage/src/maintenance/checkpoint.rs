@@ -1,81 +1,104 @@
 //! Checkpoints: the changes in memory become one new table in each tree that they concern.
+//!
+//! A checkpoint first removes the cleared ranges from the existing tables, and then writes the new records. One edit
+//! commits both, together with the number of the last batch. The journal may then overwrite the batches up to it.
+//!
+//! A [`Pin`] is a snapshot of one group's state that a backup needs, even after a restart. It is written in the same
+//! way, but to its own copy of the group's trees.
 
-use super::Maintenance;
 use super::garbage::Growth;
+use super::{Edit, Maintenance};
 use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::layers::records_through;
-use crate::pins::Pin;
+use crate::pins::{Pin, PinId};
 use crate::reader::{Reader, Record, RecordIter};
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, TreeId, Trees};
 use bytes::Bytes;
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Direction;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
     pub(crate) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
+        // Pins come first. After this checkpoint, a restart no longer replays the log entries that created them.
         self.store_pins()?;
         self.delete_obsolete();
+        self.catch_up_on_merges();
 
-        // A checkpoint adds runs, and each run makes reads slower.
-        while self.merges_lag() {
-            let Ok(true) = self.merge() else { break };
-            self.delete_obsolete();
-        }
-
-        let mut changed = Vec::new();
+        let mut changed_trees = Vec::new();
         self.edit(|this, edit| {
             edit.manifest.through = through;
             let trees = &mut edit.manifest.trees;
-            changed = apply_clears(trees, changes);
+            changed_trees = apply_clears(trees, changes);
             for space in Space::ALL {
-                changed.extend(this.write_space(trees, &mut edit.file, space, changes)?);
+                changed_trees.extend(this.write_space(trees, &mut edit.file, space, changes)?);
             }
             Ok(())
         })?;
 
         // The changed trees may have new garbage.
         let now = SystemClock.now().mono;
-        for id in changed {
+        for id in changed_trees {
             self.growth.entry(id).or_insert_with(|| Growth::new(now, 0)).note_change(now);
         }
         self.may_merge = true;
         Ok(())
     }
 
-    /// Adds new pins to the manifest and removes released ones, in one edit. On a full disk, a later call does it.
+    /// Merges while a tree has too many runs. A checkpoint adds runs, and each run makes reads slower.
+    fn catch_up_on_merges(&mut self) {
+        while self.merges_lag() {
+            match self.merge_step() {
+                Ok(true) => self.delete_obsolete(),
+                // A failed merge must not prevent the checkpoint, whose clears may free disk space. The merge stays
+                // due, so the background work repeats it.
+                Ok(false) | Err(_) => break,
+            }
+        }
+    }
+
+    /// Makes the manifest list exactly the pins that the event loop wants.
     pub(super) fn store_pins(&mut self) -> Result<(), StorageError> {
-        if self.engine.pins.lock().keys().eq(self.manifest.pins.keys()) {
+        let is_current = self.engine.pins.lock().keys().eq(self.manifest.pins.keys());
+        if is_current {
             return Ok(());
         }
 
         let wanted = self.engine.pins.lock().clone();
-        let stored = self.edit(|this, edit| {
-            edit.manifest.pins.clear();
-            for (id, Pin { layers, mut trees }) in wanted {
-                apply_clears(&mut trees, &layers);
-                this.write_space(&mut trees, &mut edit.file, Space::State, &layers)?;
-                edit.manifest.pins.insert(id, trees);
-            }
-            Ok(())
-        });
+        let result = self.edit(|this, edit| this.write_pins(wanted, edit));
+        self.free_layers_of_stored_pins();
 
-        // A durable pin needs no changes in memory.
-        for (id, trees) in &self.manifest.pins {
-            let mut pins = self.engine.pins.lock();
-            let Some(pin) = pins.get_mut(id) else { continue };
-            let replaced = std::mem::replace(pin, Pin::durable(trees));
-            // The event loop shares the lock, so free the layers outside it.
-            drop(pins);
-            drop(replaced);
-        }
-
-        match stored {
+        match result {
+            // New pins stay readable in memory, and the next call tries again.
             Err(StorageError::Full { .. }) => Ok(()),
             other => other,
+        }
+    }
+
+    /// Replaces the pins of an edit. The changes that a pin has only in memory become tables.
+    fn write_pins(&self, pins: BTreeMap<PinId, Pin>, edit: &mut Edit) -> Result<(), StorageError> {
+        edit.manifest.pins.clear();
+        for (id, Pin { layers, mut trees }) in pins {
+            apply_clears(&mut trees, &layers);
+            self.write_space(&mut trees, &mut edit.file, Space::State, &layers)?;
+            edit.manifest.pins.insert(id, trees);
+        }
+        Ok(())
+    }
+
+    /// Makes the pins that the manifest lists read from their tables, and frees their changes in memory.
+    fn free_layers_of_stored_pins(&self) {
+        for (id, trees) in &self.manifest.pins {
+            let replaced = match self.engine.pins.lock().get_mut(id) {
+                Some(pin) => std::mem::replace(pin, Pin::durable(trees)),
+                None => continue,
+            };
+            // Freeing is slow, and the event loop shares the lock. The lock is already released here.
+            drop(replaced);
         }
     }
 
@@ -87,12 +110,14 @@ impl Maintenance {
         space: Space,
         changes: &[Arc<Batch>],
     ) -> Result<Vec<TreeId>, StorageError> {
+        // `flatten` discards no error, because this walk reads only memory.
         let layers = changes.iter().map(|batch| &**batch);
         let mut records = records_through(layers, &NoRecords, space, &[], &[], Direction::Forward).flatten().peekable();
         let mut pacer = self.engine.checkpoint_urgency.pacer();
         let directory = self.engine.directory();
 
-        let mut changed = Vec::new();
+        let mut changed_trees = Vec::new();
+        // The keys of a tree are consecutive, so each round writes the table of one tree.
         while let Some(first) = records.peek() {
             let id = TreeId::of(space, &first.key);
             // A later merge rewrites these tables soon, so compressing them would waste CPU time.
@@ -105,22 +130,22 @@ impl Maintenance {
             if let Some(table) = table.finish().map_err(|error| directory.io_error(error))? {
                 Arc::make_mut(trees.entry(id).or_default()).add(table);
             }
-            changed.push(id);
+            changed_trees.push(id);
         }
-        Ok(changed)
+        Ok(changed_trees)
     }
 }
 
 /// Removes the cleared ranges from the tables. Returns the trees that they concern.
 fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
-    let mut changed = Vec::new();
+    let mut changed_trees = Vec::new();
     for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
         for (id, tree) in trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
             Arc::make_mut(tree).clear(range);
-            changed.push(*id);
+            changed_trees.push(*id);
         }
     }
-    changed
+    changed_trees
 }
 
 /// An empty bottom layer. A walk above it returns only the changes.

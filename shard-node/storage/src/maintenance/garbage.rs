@@ -4,6 +4,8 @@
 //! size, so the thread samples the tree at evenly spaced bytes. It merges the whole tree if too many samples are dead.
 //!
 //! **Within a file,** garbage is the tables that no tree uses. The thread copies the other tables to a new file.
+//!
+//! The [`Thresholds`] tolerate much garbage in recent data, less in settled data, and very little on a full disk.
 
 use super::merge::Tombstones;
 use super::{FileUsage, Maintenance, unless_damaged};
@@ -28,7 +30,7 @@ const GROWTH_BYTES_MIN: u64 = 256 * 1024;
 /// A file is rewritten below this used share.
 const USED_PERCENT: Thresholds = Thresholds { recent: 30, settled: 75, full_disk: 88 };
 /// A file is old after this many times `idle_after`. Most tables of a checkpoint are merged before that.
-const FILE_AGE: u32 = 3;
+const OLD_FILE_IDLE_PERIODS: u32 = 3;
 
 /// Percentages that decide when garbage is worth the work of removing it.
 struct Thresholds {
@@ -39,16 +41,23 @@ struct Thresholds {
     full_disk: u64,
 }
 
+/// A tree that is due for sampling.
+struct DueTree {
+    id: TreeId,
+    /// The share of garbage from which the tree is merged.
+    merge_percent: u64,
+}
+
 /// The changes of a tree since it was last sampled.
 pub(super) struct Growth {
     changed_at: Mono,
     /// The lowest size of the tree since then.
-    from_bytes: u64,
+    lowest_bytes: u64,
 }
 
 impl Growth {
-    pub(super) fn new(changed_at: Mono, from_bytes: u64) -> Self {
-        Self { changed_at, from_bytes }
+    pub(super) fn new(changed_at: Mono, lowest_bytes: u64) -> Self {
+        Self { changed_at, lowest_bytes }
     }
 
     pub(super) fn note_change(&mut self, now: Mono) {
@@ -59,17 +68,17 @@ impl Growth {
 impl Maintenance {
     /// Samples the trees that have grown or become idle, and begins to merge those with much garbage. Returns whether
     /// more trees are due.
-    pub(super) fn estimate_garbage(&mut self, now: Mono) -> Result<bool, StorageError> {
-        let due = self.due_for_sampling(now);
-        for (id, percent) in &due {
+    pub(super) fn begin_garbage_merges(&mut self, now: Mono) -> Result<bool, StorageError> {
+        let due = self.take_due_for_sampling(now);
+        for DueTree { id, merge_percent } in &due {
             let Some(tree) = self.manifest.trees.get(id) else { continue };
             // Only a merge of all runs drops the garbage.
-            if self.first_free_run(tree) > 0 {
+            if self.first_mergeable_run(tree) > 0 {
                 continue;
             }
 
             let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
-            if garbage >= GARBAGE_BYTES_MIN && 100 * garbage >= percent * tree.bytes() {
+            if garbage >= GARBAGE_BYTES_MIN && 100 * garbage >= merge_percent * tree.bytes() {
                 self.manifest.trees.entry(*id).and_modify(|tree| Arc::make_mut(tree).begin_merge(0));
                 self.may_merge = true;
             }
@@ -77,8 +86,8 @@ impl Maintenance {
         Ok(due.len() == TREES_PER_STEP)
     }
 
-    /// Returns trees to sample, each with the share of garbage that it may keep.
-    fn due_for_sampling(&mut self, now: Mono) -> Vec<(TreeId, u64)> {
+    /// Returns the trees to sample, and restarts or ends the tracking of their [`Growth`].
+    fn take_due_for_sampling(&mut self, now: Mono) -> Vec<DueTree> {
         let is_full = self.engine.reserve.fullness() != Fullness::Normal;
         let mut due = Vec::new();
         let mut finished = Vec::new();
@@ -94,19 +103,19 @@ impl Maintenance {
             // After this sample, the tree needs no other until it changes again.
             let is_idle = now.since(growth.changed_at) >= self.engine.idle_after;
             if is_full || is_idle {
-                let percent = if is_full { GARBAGE_PERCENT.full_disk } else { GARBAGE_PERCENT.settled };
-                due.push((*id, percent));
+                let merge_percent = if is_full { GARBAGE_PERCENT.full_disk } else { GARBAGE_PERCENT.settled };
+                due.push(DueTree { id: *id, merge_percent });
                 finished.push(*id);
                 continue;
             }
 
             let bytes = tree.bytes();
-            let has_grown = bytes >= growth.from_bytes + GROWTH_BYTES_MIN.max(growth.from_bytes / 4);
+            let has_grown = bytes >= growth.lowest_bytes + GROWTH_BYTES_MIN.max(growth.lowest_bytes / 4);
             if has_grown && id.space != Space::Log {
-                due.push((*id, GARBAGE_PERCENT.recent));
-                growth.from_bytes = bytes;
+                due.push(DueTree { id: *id, merge_percent: GARBAGE_PERCENT.recent });
+                growth.lowest_bytes = bytes;
             } else {
-                growth.from_bytes = growth.from_bytes.min(bytes);
+                growth.lowest_bytes = growth.lowest_bytes.min(bytes);
             }
         }
 
@@ -125,12 +134,12 @@ impl Maintenance {
         let stride = tree.bytes().div_ceil(SAMPLES);
         let mut offset = stride / 2;
         let mut garbage = 0;
-        for (at, run) in tree.runs.iter().enumerate() {
+        for (position, run) in tree.runs().iter().enumerate() {
             for table in &run.tables {
                 while offset < table.bytes() {
                     let record = table.sample(files, offset)?;
                     let is_live = record.value.is_some() && table.keys.contains(&record.key);
-                    if !is_live || tree.replaces(at, files, &record.key)? {
+                    if !is_live || tree.has_newer_record(position, files, &record.key)? {
                         garbage += stride;
                     }
                     offset += stride;
@@ -152,17 +161,9 @@ impl Maintenance {
         let is_moved = |table: &Table| files_to_rewrite.contains(&table.file);
         self.edit(|this, edit| {
             for tree in edit.manifest.trees.values_mut().filter(|tree| tree.tables().any(is_moved)) {
-                let tree = Arc::make_mut(tree);
-                for run in &mut tree.runs {
-                    for table in std::mem::take(&mut run.tables) {
-                        if is_moved(&table) {
-                            run.tables.extend(this.rewrite(table, &mut edit.file)?);
-                        } else {
-                            run.tables.push(table);
-                        }
-                    }
-                }
-                tree.prune();
+                Arc::make_mut(tree).rewrite_tables(|table| {
+                    if is_moved(&table) { this.rewrite(table, &mut edit.file) } else { Ok(Some(table)) }
+                })?;
             }
             Ok(())
         })?;
@@ -173,6 +174,7 @@ impl Maintenance {
     fn files_to_rewrite(&self, now: Mono) -> BTreeSet<u64> {
         let is_full = self.engine.reserve.fullness() != Fullness::Normal;
         let mut damage = self.engine.files.damage.lock();
+        // Forget the damage of files that no tree uses any more.
         damage.files.retain(|file| self.usage.contains_key(file));
         damage.tables.retain(|table| self.usage.contains_key(&table.file));
 
@@ -196,7 +198,7 @@ impl Maintenance {
 
     /// Whether the trees use too little of a file.
     fn is_sparse(&self, file: u64, usage: &FileUsage, is_full: bool, now: Mono) -> bool {
-        let is_old = now.since(usage.written_at) >= self.engine.idle_after * FILE_AGE;
+        let is_old = now.since(usage.written_at) >= self.engine.idle_after * OLD_FILE_IDLE_PERIODS;
         let percent = if is_full {
             USED_PERCENT.full_disk
         } else if is_old {
@@ -209,11 +211,12 @@ impl Maintenance {
         100 * usage.used_bytes < size * percent
     }
 
-    /// Returns a copy of a table, or the table itself if it is unreadable.
+    /// Returns a copy of a table, or the table itself if it is unreadable. Returns `None` if clears have left no
+    /// record.
     fn rewrite(&self, old: Table, file: &mut FileWriter) -> Result<Option<Table>, StorageError> {
-        let run = Run { tables: vec![old.clone()], inputs: 0 };
+        let run = Run::new(old.clone());
         let mut table = TableWriter::new(file, Compression::Lz4);
-        match unless_damaged(self.copy(&[run], &mut table, Tombstones::Keep, u64::MAX))? {
+        match unless_damaged(self.copy_records(&[run], &mut table, Tombstones::Keep, u64::MAX))? {
             Some(_) => table.finish().map_err(|error| self.engine.directory().io_error(error)),
             None => Ok(Some(old)),
         }

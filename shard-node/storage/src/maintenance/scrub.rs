@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 /// The scrub reads this many bytes per step, and takes a step every twentieth of `idle_after`: 4 MiB/s by default.
 const STEP_BYTES: u64 = 2 * 1024 * 1024;
 /// The pause between two passes, as a multiple of `idle_after`.
-const PAUSE: u32 = 6;
+const PAUSE_IDLE_PERIODS: u32 = 6;
 
 /// The progress of a pass.
 pub(super) struct Scrub {
@@ -48,14 +48,14 @@ impl Scrub {
             match self.continue_file(files, number, &mut budget) {
                 Ok(None) => return,
                 Ok(Some(checksum)) if checksum == summary.checksum => {}
-                Ok(Some(_)) => files.suspect(number, "the scrub has found a wrong checksum"),
-                Err(error) => files.suspect(number, &error.to_string()),
+                Ok(Some(_)) => files.mark_for_rewrite(number, "the scrub has found a wrong checksum"),
+                Err(error) => files.mark_for_rewrite(number, &error.to_string()),
             }
             self.next_file = number + 1;
         }
 
         // The pass is complete. The next read tries the unreadable tables again, and reports those still in use.
-        *self = Self::new(now + engine.idle_after * PAUSE);
+        *self = Self::new(now + engine.idle_after * PAUSE_IDLE_PERIODS);
         files.damage.lock().tables.clear();
     }
 

@@ -1,13 +1,19 @@
 //! Blocks: the unit in which tables are read, checked and cached.
 //!
-//! A block holds records in key order, then the offset of each record, then their number. A record is the length of
-//! its key, a flag for tombstones, the key and the value. On disk, one more byte says whether the block is compressed.
+//! ```text
+//! block:   | records in key order | offset of each record: u32 | number of records: u32 |
+//! record:  | key length: u16 | 1 for a value, 0 for a tombstone: u8 | key | value |
+//! on disk: | block, plain or compressed | PLAIN or LZ4: u8 |
+//! ```
+//!
+//! These numbers are little-endian. A *position* is the number of a record in its block. An index block has the same
+//! format. Each of its values is the [`Handle`] of a child block, optionally followed by a Bloom filter.
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 /// Size of a record without its key and value.
-const HEAD_BYTES: usize = 3;
+const RECORD_HEADER_BYTES: usize = 3;
 /// Size of the offset of a record, and of the number of records.
 const OFFSET_BYTES: usize = size_of::<u32>();
 /// The last byte of a stored block names its compression.
@@ -115,7 +121,7 @@ impl Block {
         let Some(record) = self.bytes.get(self.start(position)..self.start(position + 1)) else {
             return false;
         };
-        record.len() >= HEAD_BYTES && record.len() >= HEAD_BYTES + key_length(record)
+        record.len() >= RECORD_HEADER_BYTES && record.len() >= RECORD_HEADER_BYTES + key_length(record)
     }
 
     /// Number of records.
@@ -137,14 +143,14 @@ impl Block {
 
     pub(super) fn key(&self, position: usize) -> &[u8] {
         let record = &self.bytes[self.start(position)..];
-        &record[HEAD_BYTES..][..key_length(record)]
+        &record[RECORD_HEADER_BYTES..][..key_length(record)]
     }
 
     /// Returns `None` for a tombstone.
     pub(super) fn value(&self, position: usize) -> Option<&[u8]> {
         let record = &self.bytes[self.start(position)..self.start(position + 1)];
-        let has_value = record[HEAD_BYTES - 1] != 0;
-        if has_value { Some(&record[HEAD_BYTES + key_length(record)..]) } else { None }
+        let has_value = record[RECORD_HEADER_BYTES - 1] != 0;
+        if has_value { Some(&record[RECORD_HEADER_BYTES + key_length(record)..]) } else { None }
     }
 
     /// Returns a key or a value of this block without copying it.
@@ -206,7 +212,7 @@ impl BlockBuilder {
     pub(super) fn last_key(&self) -> &[u8] {
         let Some(start) = self.starts.last() else { return &[] };
         let record = &self.bytes[*start as usize..];
-        &record[HEAD_BYTES..][..key_length(record)]
+        &record[RECORD_HEADER_BYTES..][..key_length(record)]
     }
 
     /// Passes the block as it is stored to `write`, and empties the builder.

@@ -3,6 +3,10 @@
 //! The blocks are divided into stripes of 64 pages, and the parity has one page per stripe: the XOR of its pages. It
 //! restores any one page of a stripe. A node thus repairs a flipped bit or a bad sector alone, even if every other
 //! replica has damage too.
+//!
+//! ```text
+//! | stripe 0 | stripe 1 | ... | last stripe, padded to a whole page | parity page 0 | parity page 1 | ... |
+//! ```
 
 use super::block::Handle;
 use serde::{Deserialize, Serialize};
@@ -38,6 +42,13 @@ pub(crate) struct FileSummary {
     pub(crate) users: Arc<()>,
 }
 
+impl FileSummary {
+    /// Whether no table and no other copy of this summary refers to the file.
+    pub(crate) fn is_unused(&self) -> bool {
+        Arc::strong_count(&self.users) == 1
+    }
+}
+
 /// A table file that is being written.
 pub(crate) struct FileWriter {
     pub(crate) number: u64,
@@ -68,7 +79,8 @@ impl FileWriter {
         self.add_to_parity(handle.offset, block);
         self.length = handle.end();
 
-        if handle.offset / SYNC_BYTES != self.length / SYNC_BYTES {
+        let is_sync_due = handle.offset / SYNC_BYTES != self.length / SYNC_BYTES;
+        if is_sync_due {
             self.file.flush()?;
             self.file.get_ref().sync_data()?;
         }

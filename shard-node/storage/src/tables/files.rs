@@ -1,4 +1,11 @@
 //! Reads the blocks of table files, through one cache and one set of open files for all trees.
+//!
+//! A read checks the block cache first. The event loop then tries the page cache of the operating system, because it
+//! should not wait for the disk (see [`Access`]).
+//!
+//! Reads also record [`Damage`]. A block with a wrong checksum is restored from the parity of its file, and maintenance
+//! later rewrites the file. If parity cannot restore the block, its table is *unreadable*, and the replica must be
+//! rebuilt.
 
 use super::block::{Block, Handle};
 use super::file::{FileOffset, repair};
@@ -105,7 +112,7 @@ impl TableFiles {
     }
 
     /// Keeps a new file open, so that the event loop can read it from the page cache.
-    pub(crate) fn add(&self, number: u64, file: File) {
+    pub(crate) fn keep_open(&self, number: u64, file: File) {
         self.open.insert(number, Arc::new(file));
     }
 
@@ -134,7 +141,7 @@ impl TableFiles {
             Access::Request => self.read_for_request(table, handle)?,
             Access::Fetch | Access::Maintenance => self.read(table, handle)?,
         };
-        let block = Block::decode(stored).ok_or_else(|| self.unreadable(table, "a block is malformed"))?;
+        let block = Block::decode(stored).ok_or_else(|| self.report_unreadable(table, "a block is malformed"))?;
 
         if access != Access::Maintenance {
             self.blocks.insert(id, block.clone());
@@ -174,7 +181,7 @@ impl TableFiles {
     /// Reads a block from the disk. If it is damaged, restores it from the parity.
     fn read(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
         let file = self.open(table.file).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => self.unreadable(table, "the file is missing"),
+            ErrorKind::NotFound => self.report_unreadable(table, "the file is missing"),
             _ => self.directory.io_error(error),
         })?;
 
@@ -191,12 +198,12 @@ impl TableFiles {
         };
 
         let reason = format!("block at byte {}: {reason}", handle.offset);
-        self.suspect(table.file, &reason);
-        repair(&file, handle).ok_or_else(|| self.unreadable(table, &reason))
+        self.mark_for_rewrite(table.file, &reason);
+        repair(&file, handle).ok_or_else(|| self.report_unreadable(table, &reason))
     }
 
     /// Makes maintenance rewrite a file.
-    pub(crate) fn suspect(&self, file: u64, reason: &str) {
+    pub(crate) fn mark_for_rewrite(&self, file: u64, reason: &str) {
         if self.damage.lock().files.insert(file) {
             self.counters.damaged_files.fetch_add(1, Ordering::Relaxed);
             let file = self.path(file);
@@ -205,7 +212,7 @@ impl TableFiles {
     }
 
     /// Records that a table cannot be read, and returns the error.
-    pub(super) fn unreadable(&self, table: &Table, reason: &str) -> StorageError {
+    pub(super) fn report_unreadable(&self, table: &Table, reason: &str) -> StorageError {
         let file = self.path(table.file).display().to_string();
         let error = StorageError::Unreadable { group: table.group(), file, reason: reason.to_owned() };
 

@@ -2,13 +2,15 @@
 //!
 //! Replacing the file commits a checkpoint or a round of merges. It holds its content twice, because all replicas of
 //! the node depend on it.
+//!
+//! Each copy is a checksummed, LZ4-compressed record with the fields of [`Manifest`] in order.
 
 use super::file::FileSummary;
 use super::{Tree, TreeId, Trees};
 use crate::directory::Directory;
 use crate::error::StorageError;
 use crate::pins::PinId;
-use crate::record::{seal_bytes, unseal_bytes};
+use crate::record::{add_checksum, strip_checksum};
 use bytes::Bytes;
 use fulcrum_os::durable_file;
 use fulcrum_types::codec;
@@ -32,7 +34,8 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// Reads the file. A new store creates the file before the folder of its tables.
+    /// Reads the file, or creates it in a new data directory. The folder of the tables is created later, so a missing
+    /// file beside that folder is damage.
     pub(crate) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = directory.file(NAME);
         let bytes = match fs::read(&path) {
@@ -56,7 +59,7 @@ impl Manifest {
 
     /// Decodes one copy of the content. Returns `None` if it is damaged.
     fn decode(record: &Bytes) -> Option<Self> {
-        let compressed = unseal_bytes(record).ok()?;
+        let compressed = strip_checksum(record).ok()?;
         let mut content = Bytes::from(lz4_flex::decompress_size_prepended(&compressed).ok()?);
 
         let through = codec::take(&mut content).ok()?;
@@ -78,7 +81,7 @@ impl Manifest {
         for (id, trees) in &self.pins {
             codec::put(&mut content, &(id, as_list(trees)));
         }
-        let record = seal_bytes(&lz4_flex::compress_prepend_size(&content));
+        let record = add_checksum(&lz4_flex::compress_prepend_size(&content));
 
         // A failed draft changes nothing. After a failed rename, the content of the file is unknown.
         durable_file::write_draft(directory.path(), NAME, &[&record, &record])
@@ -92,7 +95,7 @@ fn take_trees(content: &mut Bytes, files: &BTreeMap<u64, FileSummary>) -> Option
     let list: Vec<(TreeId, Tree)> = codec::take(content).ok()?;
     let mut trees = Trees::new();
     for (id, mut tree) in list {
-        for table in tree.runs.iter_mut().flat_map(|run| &mut run.tables) {
+        for table in tree.tables_mut() {
             table.users = files.get(&table.file)?.users.clone();
         }
         trees.insert(id, Arc::new(tree));

@@ -2,6 +2,13 @@
 //!
 //! An index block has one record per child, with the child's last key and its [`Handle`]. The record of a data block
 //! also has a Bloom filter. All blocks pass through the cache, so a table needs no memory in proportion to its size.
+//!
+//! The writer puts each block after its children. A table of depth 2 thus looks like this in its file:
+//!
+//! ```text
+//! | data | data | ... | index | data | ... | index | root |
+//! ^ Table::start                                   ^ Table::root
+//! ```
 
 use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
 use super::file::{FileOffset, FileWriter};
@@ -23,11 +30,21 @@ pub(super) const BLOCK_BYTES: usize = 4096;
 /// An index block has at least this many children, even if their keys are long.
 const CHILDREN_MIN: usize = 8;
 
+/// The result of looking up a key.
+pub(super) enum Lookup {
+    /// The key has no record here. An older table may have one.
+    Absent,
+    /// The key is deleted, whatever older tables hold.
+    Tombstone,
+    Value(Bytes),
+}
+
 /// A table in a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Table {
+    /// The number of the file.
     pub(crate) file: u64,
-    /// The keys that count. Clears and merges narrow the range, and the other records stay in the file.
+    /// The keys that reads can see. Clears and merges narrow the range, and the other records stay in the file.
     pub(crate) keys: KeyRange,
     /// Offset of the first block. The root is the last one.
     start: u64,
@@ -54,33 +71,36 @@ impl Table {
         GroupId(group_of(&self.keys.start))
     }
 
-    /// Returns the record of a key with this hash, if the table has one. The inner `None` is a tombstone.
+    /// Looks up a key. `hash` is its XXH3 hash, for the Bloom filters.
     pub(super) fn find(
         &self,
         files: &TableFiles,
         key: &[u8],
         hash: u64,
         access: Access,
-    ) -> Result<Option<Option<Bytes>>, StorageError> {
+    ) -> Result<Lookup, StorageError> {
         // Descend through the index to the only data block that can have the key.
         let mut block = files.block(self, self.root, access)?;
         for _ in 0..self.depth {
             let position = block.seek(key);
             if position == block.len() {
-                return Ok(None);
+                return Ok(Lookup::Absent);
             }
             let (child, filter) = self.child(files, &block, position)?;
             if !may_hold(filter, hash) {
-                return Ok(None);
+                return Ok(Lookup::Absent);
             }
             block = files.block(self, child, access)?;
         }
 
         let position = block.seek(key);
         if position == block.len() || block.key(position) != key {
-            return Ok(None);
+            return Ok(Lookup::Absent);
         }
-        Ok(Some(block.value(position).map(|value| block.share(value))))
+        match block.value(position) {
+            Some(value) => Ok(Lookup::Value(block.share(value))),
+            None => Ok(Lookup::Tombstone),
+        }
     }
 
     /// Returns the place and the filter of a child of an index block.
@@ -93,7 +113,7 @@ impl Table {
         index
             .value(position)
             .and_then(Handle::decode)
-            .ok_or_else(|| files.unreadable(self, "an index block is malformed"))
+            .ok_or_else(|| files.report_unreadable(self, "an index block is malformed"))
     }
 
     /// Returns a record of the block that lies `offset` bytes into the table.
@@ -210,8 +230,9 @@ impl<'a> TableWriter<'a> {
         self.first_key.get_or_insert_with(|| Bytes::copy_from_slice(&record.key));
 
         let open = &self.levels[0];
-        if open.size() >= BLOCK_BYTES || (open.len() > 0 && record.bytes() >= BLOCK_BYTES) {
-            self.close(0)?;
+        let needs_own_block = open.len() > 0 && record.bytes() >= BLOCK_BYTES;
+        if open.size() >= BLOCK_BYTES || needs_own_block {
+            self.close_block(0)?;
         }
 
         self.hashes.push(xxh3_64(&record.key));
@@ -220,7 +241,7 @@ impl<'a> TableWriter<'a> {
     }
 
     /// Writes the open block of a level, and adds it to the level above.
-    fn close(&mut self, level: usize) -> io::Result<()> {
+    fn close_block(&mut self, level: usize) -> io::Result<()> {
         let last_key = self.levels[level].last_key().to_vec();
         let handle = self.write_block(level)?;
         let value = handle.encode(&self.hashes);
@@ -229,7 +250,9 @@ impl<'a> TableWriter<'a> {
         // The parent must exist and have room.
         match self.levels.get(level + 1) {
             None => self.levels.push(BlockBuilder::default()),
-            Some(parent) if parent.size() >= BLOCK_BYTES && parent.len() >= CHILDREN_MIN => self.close(level + 1)?,
+            Some(parent) if parent.size() >= BLOCK_BYTES && parent.len() >= CHILDREN_MIN => {
+                self.close_block(level + 1)?
+            }
             Some(_) => {}
         }
         self.levels[level + 1].add(&last_key, Some(&value));
@@ -252,7 +275,7 @@ impl<'a> TableWriter<'a> {
         // Closing a level can add another. The block of the top level is the root.
         let mut depth = 0;
         while depth + 1 < self.levels.len() {
-            self.close(depth)?;
+            self.close_block(depth)?;
             depth += 1;
         }
         let root = self.write_block(depth)?;

@@ -1,11 +1,27 @@
 //! A log-structured merge tree: a stack of sorted runs, in which the newest record of a key counts.
+//!
+//! A checkpoint adds the newest run. A read checks the runs from the newest to the oldest.
+//!
+//! **Merges** take many steps, and the tree is readable after each of them. A merge inserts an empty *output* run
+//! directly before its *input* runs. Each step moves the lowest keys of the inputs to the output:
+//!
+//! ```text
+//!                   older run   output   input   input
+//! before            a..z                 a..z    a..z
+//! begin_merge(1)    a..z        empty    a..z    a..z
+//! advance_merge     a..z        a..m     n..z    n..z
+//! advance_merge     a..z        a..z     empty   empty
+//! end_merge(1)      a..z        a..z
+//! ```
+//!
+//! The output stores only the number of its inputs, so these runs must stay together. For that reason, only the methods
+//! of [`Tree`] can add or remove runs.
 
 use super::files::{Access, TableFiles};
-use super::table::Table;
+use super::table::{Lookup, Table};
 use crate::error::StorageError;
 use crate::keys::without;
 use crate::reader::{BYTES_PER_WORK, Record, RecordIter};
-use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -17,7 +33,7 @@ const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tree {
     /// Oldest first.
-    pub(crate) runs: Vec<Run>,
+    runs: Vec<Run>,
 }
 
 /// Tables with disjoint keys, in key order.
@@ -25,17 +41,26 @@ pub(crate) struct Tree {
 pub(crate) struct Run {
     pub(crate) tables: Vec<Table>,
     /// How many of the following runs a merge is moving into this one. 0 if there is no such merge.
-    pub(crate) inputs: usize,
+    inputs: usize,
 }
 
 impl Run {
+    /// Creates a run of one table.
+    pub(crate) fn new(table: Table) -> Self {
+        Self { tables: vec![table], inputs: 0 }
+    }
+
+    fn is_merge_output(&self) -> bool {
+        self.inputs > 0
+    }
+
     /// Size on disk, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.tables.iter().map(Table::bytes).sum()
     }
 
     /// Removes the records of a range.
-    pub(crate) fn clear(&mut self, range: &KeyRange) {
+    fn clear(&mut self, range: &KeyRange) {
         for table in std::mem::take(&mut self.tables) {
             for keys in without(&table.keys, range) {
                 let mut part = table.clone();
@@ -64,6 +89,15 @@ impl Run {
 }
 
 impl Tree {
+    /// The runs, oldest first. A *position* is an index into this slice.
+    pub(crate) fn runs(&self) -> &[Run] {
+        &self.runs
+    }
+
+    pub(super) fn tables_mut(&mut self) -> impl Iterator<Item = &mut Table> {
+        self.runs.iter_mut().flat_map(|run| &mut run.tables)
+    }
+
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Table> {
         self.runs.iter().flat_map(|run| &run.tables)
     }
@@ -74,7 +108,7 @@ impl Tree {
     }
 
     pub(crate) fn is_merging(&self) -> bool {
-        self.runs.iter().any(|run| run.inputs > 0)
+        self.runs.iter().any(Run::is_merge_output)
     }
 
     /// Adds the newest records. A table that follows all keys of the newest run extends it, so that sorted data such as
@@ -83,7 +117,7 @@ impl Tree {
         let may_extend = !self.is_merging() && table.bytes() >= EXTENSION_BYTES_MIN;
         match self.runs.last_mut() {
             Some(run) if may_extend && run.precedes(&table) => run.tables.push(table),
-            _ => self.runs.push(Run { tables: vec![table], inputs: 0 }),
+            _ => self.runs.push(Run::new(table)),
         }
     }
 
@@ -92,7 +126,32 @@ impl Tree {
         for run in &mut self.runs {
             run.clear(range);
         }
-        self.prune();
+        self.remove_empty_runs();
+    }
+
+    /// Replaces each table with the result of `rewrite`. `None` removes the table. An error leaves the tree incomplete.
+    pub(crate) fn rewrite_tables(
+        &mut self,
+        mut rewrite: impl FnMut(Table) -> Result<Option<Table>, StorageError>,
+    ) -> Result<(), StorageError> {
+        for run in &mut self.runs {
+            for table in std::mem::take(&mut run.tables) {
+                run.tables.extend(rewrite(table)?);
+            }
+        }
+        self.remove_empty_runs();
+        Ok(())
+    }
+
+    /// Returns the position from which no run takes part in a merge or has a damaged table.
+    pub(crate) fn first_mergeable_run(&self, is_damaged: impl Fn(&Table) -> bool) -> usize {
+        let mut first = 0;
+        for (position, run) in self.runs.iter().enumerate() {
+            if run.is_merge_output() || run.tables.iter().any(&is_damaged) {
+                first = first.max(position + run.inputs + 1);
+            }
+        }
+        first
     }
 
     /// Begins to merge the run at `first` with all newer runs.
@@ -100,54 +159,75 @@ impl Tree {
         self.runs.insert(first, Run { tables: Vec::new(), inputs: self.runs.len() - first });
     }
 
-    /// Ends the merge into the run at `output`. The runs that it has emptied go, or they would count as inputs again.
+    /// Returns the position of the output of the newest unfinished merge.
+    pub(crate) fn newest_merge(&self) -> Option<usize> {
+        self.runs.iter().rposition(Run::is_merge_output)
+    }
+
+    /// Returns the inputs of the merge into the run at `output`.
+    pub(crate) fn merge_inputs(&self, output: usize) -> &[Run] {
+        &self.runs[output + 1..][..self.runs[output].inputs]
+    }
+
+    /// Moves the keys in `copied` from the inputs to the run at `output`. `table` has their records, if any remain.
+    pub(crate) fn advance_merge(&mut self, output: usize, table: Option<Table>, copied: &KeyRange) {
+        self.runs[output].tables.extend(table);
+        let inputs = self.runs[output].inputs;
+        for run in &mut self.runs[output + 1..][..inputs] {
+            run.clear(copied);
+        }
+    }
+
+    /// Ends the merge into the run at `output`, even if its inputs still have keys. Removes its empty runs.
     pub(crate) fn end_merge(&mut self, output: usize) {
         let inputs = std::mem::take(&mut self.runs[output].inputs);
         self.runs.extract_if(output..=output + inputs, |run| run.tables.is_empty()).for_each(drop);
     }
 
     /// Removes the empty runs. During a merge they stay, because [`Run::inputs`] counts them.
-    pub(crate) fn prune(&mut self) {
+    fn remove_empty_runs(&mut self) {
         if !self.is_merging() {
             self.runs.retain(|run| !run.tables.is_empty());
         }
     }
 
-    /// Whether a run above the run `at` has a record of this key.
-    pub(crate) fn replaces(&self, at: usize, files: &TableFiles, key: &[u8]) -> Result<bool, StorageError> {
-        Ok(find(&self.runs[at + 1..], files, key, Access::Maintenance)?.is_some())
+    /// Whether a run that is newer than the one at `position` has a value or a tombstone for this key.
+    pub(crate) fn has_newer_record(
+        &self,
+        position: usize,
+        files: &TableFiles,
+        key: &[u8],
+    ) -> Result<bool, StorageError> {
+        let lookup = find(&self.runs[position + 1..], files, key, Access::Maintenance)?;
+        Ok(!matches!(lookup, Lookup::Absent))
     }
 }
 
-/// Returns the newest record of a key. The inner `None` is a tombstone.
-pub(super) fn find(
-    runs: &[Run],
-    files: &TableFiles,
-    key: &[u8],
-    access: Access,
-) -> Result<Option<Option<Bytes>>, StorageError> {
+/// Returns the newest record of a key.
+pub(super) fn find(runs: &[Run], files: &TableFiles, key: &[u8], access: Access) -> Result<Lookup, StorageError> {
     let hash = xxh3_64(key);
     for run in runs.iter().rev() {
         let Some(table) = run.tables_from(key).first() else { continue };
         if key < &table.keys.start[..] {
             continue;
         }
-        if let Some(record) = table.find(files, key, hash, access)? {
-            return Ok(Some(record));
+        match table.find(files, key, hash, access)? {
+            Lookup::Absent => {}
+            record => return Ok(record),
         }
     }
-    Ok(None)
+    Ok(Lookup::Absent)
 }
 
 /// Returns the newest record of each key in a range, including tombstones. It ends after an error.
-pub(crate) fn merged<'a>(
+pub(crate) fn walk_runs<'a>(
     runs: &'a [Run],
     files: &'a TableFiles,
     range: &KeyRange,
     direction: Direction,
     access: Access,
 ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
-    let mut merge = Merge { unread: Vec::new(), heads: Vec::new(), direction };
+    let mut cursor = MergeCursor { unread: Vec::new(), heads: Vec::new(), direction };
     for (age, run) in runs.iter().rev().enumerate() {
         let tables = run.tables_within(range);
         if tables.is_empty() {
@@ -157,46 +237,51 @@ pub(crate) fn merged<'a>(
         let range = range.clone();
         let records =
             direction.order(tables.iter()).flat_map(move |table| table.walk(files, range.clone(), direction, access));
-        merge.unread.push(Source { age, records: Box::new(records) });
+        cursor.unread.push(RunCursor { age, records: Box::new(records) });
     }
 
     std::iter::from_fn(move || {
-        let record = merge.next();
+        let record = cursor.next_record();
         if record.is_err() {
-            merge.end();
+            cursor.abandon();
         }
         record.transpose()
     })
 }
 
 /// The records of one run.
-struct Source<'a> {
+struct RunCursor<'a> {
     /// 0 for the newest run.
     age: usize,
     records: RecordIter<'a>,
 }
 
 /// Merges the records of several runs by key.
-struct Merge<'a> {
+struct MergeCursor<'a> {
     /// The runs whose next record was not read yet. Reading it late saves a block at the end of a walk.
-    unread: Vec<Source<'a>>,
-    /// The next record of each other run. The last one is due first.
-    heads: Vec<(Record, Source<'a>)>,
+    unread: Vec<RunCursor<'a>>,
+    /// The other runs, each with its next record. They are sorted so that `pop` returns the next key of the walk, and
+    /// among equal keys the newest record.
+    heads: Vec<(Record, RunCursor<'a>)>,
     direction: Direction,
 }
 
-impl Merge<'_> {
-    fn next(&mut self) -> Result<Option<Record>, StorageError> {
-        // Give every run a head. Among equal keys, the newest run is due first.
+impl MergeCursor<'_> {
+    /// Moves the runs from `unread` to `heads`. Drops the runs that have no more records.
+    fn read_heads(&mut self) -> Result<(), StorageError> {
         while let Some(mut source) = self.unread.pop() {
             let Some(record) = source.records.next().transpose()? else { continue };
-            let is_later = |(head, head_source): &(Record, Source<'_>)| {
+            let is_later = |(head, head_source): &(Record, RunCursor<'_>)| {
                 self.direction.compare(&head.key, &record.key).then(head_source.age.cmp(&source.age)).is_gt()
             };
-            let at = self.heads.partition_point(is_later);
-            self.heads.insert(at, (record, source));
+            let position = self.heads.partition_point(is_later);
+            self.heads.insert(position, (record, source));
         }
+        Ok(())
+    }
 
+    fn next_record(&mut self) -> Result<Option<Record>, StorageError> {
+        self.read_heads()?;
         let Some((mut newest, source)) = self.heads.pop() else {
             return Ok(None);
         };
@@ -210,7 +295,8 @@ impl Merge<'_> {
         Ok(Some(newest))
     }
 
-    fn end(&mut self) {
+    /// Makes the cursor return no more records.
+    fn abandon(&mut self) {
         self.unread.clear();
         self.heads.clear();
     }

@@ -1,6 +1,9 @@
 //! Copies the keyspaces of a cut to data files, one group at a time.
 //!
 //! The command's task reads the pages of a group, while another thread compresses and writes them.
+//!
+//! An ordered keyspace is read from the snapshots of the cut. A leaderless keyspace has no snapshots, so it is scanned
+//! and saved like a single group.
 
 use super::{BackgroundTasks, BackupError, storage_error};
 use crate::backup::KeyValueRecord;
@@ -34,9 +37,11 @@ pub(super) struct CutCopier<'a> {
     saved_groups: u64,
 }
 
-/// A page of rows for the file writer. `None` marks the end of the group, so that the writer can distinguish a complete
-/// read from an aborted one.
-type NextPage = Option<Vec<Row>>;
+/// A message to the file writer. If the channel closes before `EndOfGroup`, the read was aborted.
+enum NextPage {
+    Rows(Vec<Row>),
+    EndOfGroup,
+}
 
 impl<'a> CutCopier<'a> {
     pub(super) fn new(
@@ -76,7 +81,8 @@ impl<'a> CutCopier<'a> {
             self.save_scan(keyspace, &client.keyspace(&keyspace.name).at(Level::Session).within(self.deadline)).await
         };
 
-        // A successful scan may have read a new keyspace with the same name.
+        // A drop can explain a failure. It also matters after a successful scan, which finds its keyspace by name and
+        // may therefore have read a new one.
         if (is_ordered && saved.is_ok()) || !is_dropped(client, keyspace).await {
             return saved.map(Some);
         }
@@ -96,8 +102,8 @@ impl<'a> CutCopier<'a> {
             let pages = cut.pages(group.group, bytes::Bytes::new()).within(self.deadline);
             let rows =
                 stream::try_unfold(pages, |mut pages| async move { Ok(pages.next().await?.map(|rows| (rows, pages))) });
-            let what = format!("cannot read group {} of {}", group.group, cut.name());
-            groups.push(self.save_group(*group, &what, rows).await?);
+            let error_prefix = format!("cannot read group {} of {}", group.group, cut.name());
+            groups.push(self.save_group(*group, &error_prefix, rows).await?);
         }
         Ok(groups)
     }
@@ -105,27 +111,27 @@ impl<'a> CutCopier<'a> {
     /// Saves all keys of a leaderless keyspace under the id of its first group. A scan, unlike a read of each group,
     /// returns every key once while slots move.
     async fn save_scan(&mut self, keyspace: &KeyspaceInfo, handle: &Keyspace) -> Result<Vec<GroupEntry>, BackupError> {
-        let what = format!("cannot read keyspace '{}'", keyspace.name);
+        let error_prefix = format!("cannot read keyspace '{}'", keyspace.name);
         let Some(&first_group) = keyspace.groups.first() else {
-            return Err(CliError::new(Exit::Failed, "ANSWER", &what, "the router reported no groups").into());
+            return Err(CliError::new(Exit::Failed, "ANSWER", &error_prefix, "the router reported no groups").into());
         };
 
         let group =
             CutGroup { keyspace: keyspace.id, group: first_group, position: LogPosition::default(), time_ms: 0 };
-        Ok(vec![self.save_group(group, &what, sorted_pages(handle)).await?])
+        Ok(vec![self.save_group(group, &error_prefix, sorted_pages(handle)).await?])
     }
 
-    /// Writes `rows` to the files of a group. `what` begins the message of a failed read.
+    /// Writes `rows` to the files of a group. `error_prefix` begins the message of a failed read.
     async fn save_group(
         &mut self,
         group: CutGroup,
-        what: &str,
+        error_prefix: &str,
         rows: impl Stream<Item = Result<Vec<Row>, Error>>,
     ) -> Result<GroupEntry, BackupError> {
         let (pages, source) = mpsc::channel(PAGES_AHEAD);
         let writer = GroupWriter::new(self.directory, group.group.0);
         let writing = self.background.write(move || write_pages(group, writer, source));
-        let read = self.read(what, rows, pages).await;
+        let read = self.read_pages(error_prefix, rows, pages).await;
         let written = writing.await;
 
         // A failed read also fails the writer, so its error comes first.
@@ -139,27 +145,28 @@ impl<'a> CutCopier<'a> {
 
     /// Reads all pages of a group and passes them to the writer. If the writer has failed, this returns `Ok`, because
     /// the writer reports the error.
-    async fn read(
+    async fn read_pages(
         &mut self,
-        what: &str,
+        error_prefix: &str,
         source: impl Stream<Item = Result<Vec<Row>, Error>>,
         pages: mpsc::Sender<NextPage>,
     ) -> Result<(), BackupError> {
         let mut source = std::pin::pin!(source);
-        loop {
-            let page = source.try_next().await.map_err(|error| BackupError::classify(what, &error))?;
-            let is_last = page.is_none();
-            let rows = page.as_ref().map_or(0, Vec::len);
-            let bytes: usize = page.iter().flatten().map(|row| row.key.len() + row.value.value.len()).sum();
-
-            let writer_has_failed = pages.send(page).await.is_err();
-            if writer_has_failed || is_last {
+        while let Some(page) = source.try_next().await.map_err(|error| BackupError::classify(error_prefix, &error))? {
+            let rows = page.len();
+            let bytes: usize = page.iter().map(|row| row.key.len() + row.value.value.len()).sum();
+            let writer_has_failed = pages.send(NextPage::Rows(page)).await.is_err();
+            if writer_has_failed {
                 return Ok(());
             }
 
             self.progress.add(rows as u64);
             self.throttle.wait(bytes as u64).await;
         }
+
+        // A writer that has failed reports its own error.
+        let _ = pages.send(NextPage::EndOfGroup).await;
+        Ok(())
     }
 }
 
@@ -182,7 +189,7 @@ fn write_pages(
         let Some(page) = pages.blocking_recv() else {
             return Err(io::Error::other("the group was not read completely"));
         };
-        let Some(rows) = page else { break };
+        let NextPage::Rows(rows) = page else { break };
         for row in rows {
             highest_version = row.value.version.0.max(highest_version);
             writer.add(&KeyValueRecord {

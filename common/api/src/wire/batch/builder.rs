@@ -1,4 +1,7 @@
 //! Encodes items one at a time, and divides them into batches of a limited size.
+//!
+//! Items go into the current batch. If the next item does not fit, the builder **seals** that batch: it freezes the
+//! bytes and queues them. [`BatchBuilder::take`] returns the queued batches first, and then seals the current one.
 
 use super::{Batch, ITEMS};
 use crate::wire::Malformed;
@@ -21,10 +24,10 @@ const BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub struct BatchBuilder<M> {
     batch_bytes_max: usize,
     /// The batch that is being filled.
-    encoded: BytesMut,
+    current: BytesMut,
     /// Completed batches, oldest first.
-    full: VecDeque<Bytes>,
-    full_bytes: usize,
+    sealed: VecDeque<Bytes>,
+    sealed_bytes: usize,
     meter: Option<Box<dyn BatchMeter>>,
     item: PhantomData<fn(M)>,
 }
@@ -42,9 +45,9 @@ impl<M> Default for BatchBuilder<M> {
     fn default() -> Self {
         Self {
             batch_bytes_max: BATCH_BYTES,
-            encoded: BytesMut::new(),
-            full: VecDeque::new(),
-            full_bytes: 0,
+            current: BytesMut::new(),
+            sealed: VecDeque::new(),
+            sealed_bytes: 0,
             meter: None,
             item: PhantomData,
         }
@@ -67,52 +70,52 @@ impl<M: Message> BatchBuilder<M> {
 
     /// Starts an item. The caller must append exactly `length` bytes to the returned buffer.
     pub(super) fn begin_item(&mut self, length: usize) -> &mut BytesMut {
-        if !self.encoded.is_empty() && self.encoded.len() + length > self.batch_bytes_max {
-            let full = self.seal();
-            self.full_bytes += full.len();
-            self.full.push_back(full);
+        if !self.current.is_empty() && self.current.len() + length > self.batch_bytes_max {
+            let sealed = self.seal();
+            self.sealed_bytes += sealed.len();
+            self.sealed.push_back(sealed);
         }
         if let Some(meter) = &mut self.meter {
-            meter.grow_to(self.encoded.len() + length);
+            meter.grow_to(self.current.len() + length);
         }
 
-        self.encoded.reserve(length + PREFIX_BYTES_MAX);
-        encode_key(ITEMS, WireType::LengthDelimited, &mut self.encoded);
-        encode_varint(length as u64, &mut self.encoded);
-        &mut self.encoded
+        self.current.reserve(length + PREFIX_BYTES_MAX);
+        encode_key(ITEMS, WireType::LengthDelimited, &mut self.current);
+        encode_varint(length as u64, &mut self.current);
+        &mut self.current
     }
 
     /// Whether there are no batches and no items.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.encoded.is_empty() && self.full.is_empty()
+        self.current.is_empty() && self.sealed.is_empty()
     }
 
     /// Size of the batch that is currently being filled, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.encoded.len()
+        self.current.len()
     }
 
     /// Takes the oldest batch. Call it until [`BatchBuilder::is_empty`] returns `true`.
     pub fn take(&mut self) -> Batch<M> {
-        let Some(full) = self.full.pop_front() else {
+        let Some(sealed) = self.sealed.pop_front() else {
             return Batch::of(self.seal());
         };
-        self.full_bytes -= full.len();
-        Batch::of(full)
+        self.sealed_bytes -= sealed.len();
+        Batch::of(sealed)
     }
 
     /// Size of all batches, in bytes.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
-        self.full_bytes + self.encoded.len()
+        self.sealed_bytes + self.current.len()
     }
 
     /// Removes the last item if it exceeds the size of a message, and returns the error for it. The receiver would end
     /// the stream, with all other requests on it. Such an item is always alone in its batch.
     pub fn remove_oversized(&mut self) -> Option<Malformed> {
-        let bytes = self.encoded.len();
+        let bytes = self.current.len();
         if bytes <= MAX_MESSAGE_BYTES {
             return None;
         }
@@ -123,11 +126,11 @@ impl<M: Message> BatchBuilder<M> {
 
     /// Completes the batch that is being filled.
     fn seal(&mut self) -> Bytes {
-        let encoded = if self.encoded.capacity() > 2 * LARGE_BYTES {
+        let encoded = if self.current.capacity() > 2 * LARGE_BYTES {
             // An idle stream must not keep a large buffer.
-            std::mem::take(&mut self.encoded)
+            std::mem::take(&mut self.current)
         } else {
-            self.encoded.split()
+            self.current.split()
         };
 
         match &mut self.meter {

@@ -2,6 +2,14 @@
 //!
 //! A shard-node encodes a response in the client's format, and the router passes it through without decoding it. The
 //! field numbers follow `kv.proto` and `shard.proto`. The tests compare the results with those of the generated code.
+//!
+//! Protobuf puts the length of a nested message before its bytes. Each method therefore computes the lengths from the
+//! inside out, and then writes from the outside in:
+//!
+//! ```text
+//! node to router:    Response { id, Passthrough { message: <GetResponse>, staleness_us } }
+//! router to client:  PipelineAnswer { id, get: <the same bytes> }
+//! ```
 
 use super::BatchBuilder;
 use crate::wire::types::micros;

@@ -1,4 +1,7 @@
 //! The memory that each field of the public API needs after decoding. It is computed once, from the descriptors.
+//!
+//! One occurrence of a field with `n` encoded bytes costs `element_bytes + n * expansion`, plus the cost of its nested
+//! fields. See [`Field`]. The content of a byte string costs nothing, because it shares the buffer of the request.
 
 use super::{DEPTH_MAX, Method};
 use crate::wire::DESCRIPTORS;
@@ -29,8 +32,10 @@ pub(super) struct Field {
     pub(super) message: Option<MessageType>,
     /// Memory per element. It is 0 unless the field is a list.
     pub(super) element_bytes: usize,
-    /// Memory per encoded byte. One byte can be an element of a list of numbers, and errors copy texts.
+    /// Memory per encoded byte. In a packed list of numbers, each byte can become a whole element. A text counts
+    /// several times, because error messages can quote it.
     pub(super) expansion: usize,
+    /// Whether the field holds the name of a keyspace.
     pub(super) is_keyspace: bool,
 }
 

@@ -2,12 +2,22 @@
 //!
 //! A check finds a current store, a store that was rolled back, or the store of another cluster. A current store
 //! replaces the copy. A rolled-back store receives the copy. The store of another cluster is never written.
+//!
+//! The **mark** is the key that declares the store rolled back. It points to the **saved copy**, the newest state that
+//! a process has written there. A node's **witness** is a counter in the store that the node only increments.
+//!
+//! | Marked | Listing is older than the own copy | Action |
+//! | --- | --- | --- |
+//! | no | no | take the listing as the own copy |
+//! | no | yes | save the own copy, write the mark, and check again |
+//! | yes | yes, and the saved copy lacks something | save a merged copy, and check again |
+//! | yes | otherwise | report that the saved copy is complete, and serve from it |
 
-use super::{GuardState, Memory, Mode, Verdict};
+use super::{GuardState, KnownState, Mode, Verdict};
 use crate::rollback::copy::StoreCopy;
 use crate::rollback::frozen::Rollback;
 use crate::rollback::saved::{SavedCopy, find_saved, save};
-use crate::rollback::{count, find};
+use crate::rollback::{find, parse_counter};
 use crate::{Compare, KeyValue, Listing, Metadata, MetadataError, Op};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +43,7 @@ impl GuardState {
             let evidence = self.rollback_evidence(&known, &listing);
 
             let Some(saved) = saved else {
-                let Some(reason) = evidence else { return Ok(self.accept(listing)) };
+                let Some(reason) = evidence else { return Ok(self.accept_current_store(listing)) };
 
                 // This process is the first to notice the rollback. The next attempt reads the mark back.
                 if let Err(error) = save(&*self.store, &self.keys, &known.copy, &reason, listing.revision, None).await {
@@ -56,8 +66,8 @@ impl GuardState {
                 }
             }
 
-            self.report(&saved, &listing).await?;
-            self.adopt(current);
+            self.write_report(&saved, &listing).await?;
+            self.adopt_saved_copy(current);
             return Ok(self.enter_rollback(Rollback::of(saved)));
         }
 
@@ -68,7 +78,7 @@ impl GuardState {
 
     /// Compares the listing with this process's copy and witness counter. If the listing shows an older state, returns
     /// a description of the evidence.
-    pub(in crate::rollback) fn rollback_evidence(&self, known: &Memory, listing: &Listing) -> Option<String> {
+    pub(in crate::rollback) fn rollback_evidence(&self, known: &KnownState, listing: &Listing) -> Option<String> {
         if known.copy.is_empty() {
             return None;
         }
@@ -83,8 +93,9 @@ impl GuardState {
 
         // Only shard-nodes have a witness. A repair may have restored an older value of it.
         let (node, _) = self.node.as_ref()?;
-        let is_repaired = count(find(listing, &self.keys.repairs())) > count(known.copy.get(&self.keys.repairs()));
-        let stored_witness = count(find(listing, &self.keys.witness(*node)));
+        let is_repaired =
+            parse_counter(find(listing, &self.keys.repairs())) > parse_counter(known.copy.get(&self.keys.repairs()));
+        let stored_witness = parse_counter(find(listing, &self.keys.witness(*node)));
         if is_repaired || stored_witness >= known.witness {
             return None;
         }
@@ -121,25 +132,25 @@ impl GuardState {
         self.enter_rollback(Rollback::other_cluster(&self.keys, known))
     }
 
-    /// Records that the copy has changed in a key that processes act on.
-    pub(super) fn note_change(&self, memory: &mut Memory) {
+    /// Schedules a write of the copy to disk and an increment of the witness, after a change of the copy.
+    pub(super) fn note_change(&self, memory: &mut KnownState) {
         memory.is_unsaved = true;
-        memory.sum = None;
-        self.changed.notify_one();
-        self.unsaved.notify_one();
+        memory.revision_sum = None;
+        self.witness_due.notify_one();
+        self.save_due.notify_one();
     }
 
     /// Replaces this process's copy by a later state of the store. Ignores an older state.
-    pub(in crate::rollback) fn install(&self, memory: &mut Memory, copy: StoreCopy) {
+    pub(in crate::rollback) fn install(&self, memory: &mut KnownState, copy: StoreCopy) {
         let found = copy.version(&self.keys);
         let known = memory.copy.version(&self.keys);
         if found < known {
             return;
         }
 
-        let is_important = |entry: &&KeyValue| self.keys.is_important(&entry.key);
-        let previous = memory.copy.entries().filter(is_important);
-        if copy.entries().filter(is_important).ne(previous) {
+        let is_cluster_state = |entry: &&KeyValue| self.keys.is_cluster_state(&entry.key);
+        let previous = memory.copy.entries().filter(is_cluster_state);
+        if copy.entries().filter(is_cluster_state).ne(previous) {
             self.note_change(memory);
         }
 
@@ -147,7 +158,7 @@ impl GuardState {
             && let Some((node, _)) = &self.node
         {
             // Reload the witness counter from the store, because the repair may have restored an older value.
-            memory.witness = count(copy.get(&self.keys.witness(*node)));
+            memory.witness = parse_counter(copy.get(&self.keys.witness(*node)));
             self.note_change(memory);
             self.must_register.store(true, Ordering::Relaxed);
         }
@@ -156,7 +167,7 @@ impl GuardState {
     }
 
     /// Takes a listing that shows no rollback as the new copy. Calls then pass through to the store.
-    fn accept(&self, listing: Listing) -> Verdict {
+    fn accept_current_store(&self, listing: Listing) -> Verdict {
         let copy = StoreCopy::of(&self.keys, &listing);
         self.install(&mut self.memory.lock(), copy);
 
@@ -173,7 +184,7 @@ impl GuardState {
 
     /// Replaces this process's copy with `current`: the copy saved in the rolled-back store, plus later changes. The
     /// process needs these changes if the store is restored a second time.
-    fn adopt(&self, current: StoreCopy) {
+    fn adopt_saved_copy(&self, current: StoreCopy) {
         let mut claim = self.claim.lock();
         if let Some(found) = current.get(claim.key()) {
             claim.record_revision(found);
@@ -190,7 +201,12 @@ impl GuardState {
     /// Adds a value that was written during a rollback to this process's copy of the metadata.
     pub(super) fn learn_change(&self, found: &KeyValue) {
         let mut memory = self.memory.lock();
-        if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) {
+        if self.keys.overlay_key(&found.key).is_none() {
+            return;
+        }
+
+        let is_added = memory.copy.put_newer(found);
+        if is_added {
             self.note_change(&mut memory);
         }
     }
@@ -210,11 +226,11 @@ impl GuardState {
 
     /// Records in the store that the saved metadata copy includes everything this node knows. A repair waits for this
     /// report from every node.
-    async fn report(&self, saved: &SavedCopy, listing: &Listing) -> Result<(), MetadataError> {
+    async fn write_report(&self, saved: &SavedCopy, listing: &Listing) -> Result<(), MetadataError> {
         let Some((node, _)) = &self.node else { return Ok(()) };
         let node = node.0.to_string();
         if !saved.mark.has_report(&self.keys, listing, &node) {
-            let unchanged = Compare::new(self.keys.mark(), saved.at);
+            let unchanged = Compare::new(self.keys.mark(), saved.mark_revision);
             let put = Op::put(format!("{}{node}", self.keys.reports()), "{}");
             self.store.txn(vec![unchanged], vec![put]).await?;
         }

@@ -42,13 +42,8 @@ pub(super) struct Liveness {
 }
 
 impl Liveness {
-    /// Returns whether the node is suspected. If it is, it will be probed again.
     pub(super) fn is_suspected(&self) -> bool {
-        let suspected = self.suspected.load(Ordering::Relaxed);
-        if suspected {
-            self.check_soon();
-        }
-        suspected
+        self.suspected.load(Ordering::Relaxed)
     }
 
     /// Wakes [`monitor`].
@@ -84,8 +79,8 @@ pub(super) async fn monitor(mut client: NodeClient, outbox: Arc<Outbox>) {
         liveness.check.notified().await;
         let responses_before = liveness.responses();
         sleep(QUIET).await;
-        let is_in_question = outbox.has_unanswered() || liveness.suspected.load(Ordering::Relaxed);
-        if !is_in_question || liveness.responses() != responses_before {
+        let needs_probe = outbox.has_unanswered() || liveness.is_suspected();
+        if !needs_probe || liveness.responses() != responses_before {
             continue;
         }
 

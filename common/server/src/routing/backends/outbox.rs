@@ -36,7 +36,7 @@ pub(super) struct Outbox {
     pub(super) liveness: Liveness,
     queue: Mutex<SendQueue>,
     /// Wakes the stream's task when a request waits to be sent or the outbox is closed.
-    filled: Notify,
+    work_available: Notify,
 }
 
 /// The handler of a request that has no response yet.
@@ -95,7 +95,7 @@ impl SendQueue {
 
 impl Outbox {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, liveness: Liveness::default(), queue: Mutex::default(), filled: Notify::new() }
+        Self { node, liveness: Liveness::default(), queue: Mutex::default(), work_available: Notify::new() }
     }
 
     /// Queues the request of `handler`, or passes it the reason for the rejection.
@@ -122,7 +122,7 @@ impl Outbox {
 
         // One wake-up serves all requests of a batch.
         if is_first {
-            self.filled.notify_one();
+            self.work_available.notify_one();
         }
         if on_silence != OnSilence::Wait {
             self.liveness.check_soon();
@@ -138,7 +138,7 @@ impl Outbox {
     pub(super) fn close(&self) {
         self.queue.lock().is_closed = true;
         self.liveness.check_soon();
-        self.filled.notify_one();
+        self.work_available.notify_one();
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -152,7 +152,7 @@ impl Outbox {
     /// Waits until there is a request to send or the outbox is closed.
     pub(super) async fn wait_for_work(&self) {
         while !self.has_work() {
-            self.filled.notified().await;
+            self.work_available.notified().await;
         }
     }
 

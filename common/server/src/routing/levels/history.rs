@@ -1,11 +1,23 @@
 //! What a router remembers of reads that accept several levels: their latencies, and the budgets for extra reads.
+//!
+//! Latencies are kept for each **path**: a group, a replica and a level. There are two kinds of extra reads. A
+//! **hedge** asks a weaker level while a stronger one is overdue. A **probe** asks a slow path, to notice its recovery.
+//!
+//! Extra reads would worsen an overload, but they are needed after a fault. The history tells the two apart:
+//!
+//! | State | Sign | Extra reads |
+//! | --- | --- | --- |
+//! | slow path | responses arrive, but late | use the budgets |
+//! | **silent** path | a read has failed, and no other got a response meanwhile | hedges and probes are free |
+//! | **stalled** node | none of its groups has answered for 100 ms | hedges are free |
 
 use fulcrum_types::{GroupId, Level, LoweredBy, Mono, NodeId};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// The two budgets together allow 3.5 % extra reads.
+/// One hedge per 40 reads, and up to 100 at once.
 const HEDGES: ExtraReadBudget = ExtraReadBudget::new(40, 100);
+/// One probe per 100 reads, and up to 10 at once.
 const PROBES: ExtraReadBudget = ExtraReadBudget::new(100, 10);
 /// Interval between probes that get no response.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
@@ -84,6 +96,7 @@ struct PathRecord {
 }
 
 impl PathRecord {
+    /// Records a latency. A read that overlaps the previous measurement can only lower it.
     fn measure(&mut self, now: Mono, sent_at: Mono, latency: Duration) {
         if sent_at >= self.measured_at {
             self.latencies = [latency, self.latencies[0]];
@@ -122,7 +135,8 @@ impl Default for ReadHistory {
 }
 
 impl ReadHistory {
-    /// Returns the shorter of the last two latencies, or zero.
+    /// Returns the shorter of the last two latencies. Returns zero if they are unknown or outdated, so that reads try
+    /// the path again.
     pub(super) fn latency(&self, now: Mono, path: &ReadPath) -> Duration {
         let Some(record) = self.paths.get(path) else { return Duration::ZERO };
         let is_forgotten = now.since(record.measured_at) >= REMEMBERED_FOR;
@@ -177,8 +191,9 @@ impl ReadHistory {
         }
     }
 
-    /// Returns whether a read may probe a slow path. If all its levels are slow, the cluster may be overloaded.
-    pub(super) fn take_probe(&mut self, now: Mono, path: &ReadPath, all_are_slow: bool) -> bool {
+    /// Returns whether a read may probe a slow path. If so, records the probe and charges the budget. `all_are_slow`
+    /// suggests an overload, so it forbids probes beyond the budget.
+    pub(super) fn try_start_probe(&mut self, now: Mono, path: &ReadPath, all_are_slow: bool) -> bool {
         let Some(record) = self.paths.get_mut(path) else {
             return false;
         };
@@ -205,7 +220,7 @@ impl ReadHistory {
     }
 
     pub(super) fn record_response(&mut self, now: Mono, path: ReadPath, sent_at: Mono, reason: LoweredBy) {
-        let record = self.record(path);
+        let record = self.record_or_create(path);
         if record.is_silent {
             // The reads that have waited for the end of the fault say nothing about later ones.
             *record = PathRecord { measured_at: now, recovered_at: now, ..PathRecord::default() };
@@ -224,7 +239,7 @@ impl ReadHistory {
         target: Duration,
         reason: LoweredBy,
     ) {
-        let record = self.record(path);
+        let record = self.record_or_create(path);
         record.measure(now, sent_at, target.max(record.latencies[0]));
         record.reason = Some(reason);
     }
@@ -242,7 +257,8 @@ impl ReadHistory {
         self.nodes.get(&path.of_node()).copied().unwrap_or_default()
     }
 
-    fn record(&mut self, path: ReadPath) -> &mut PathRecord {
+    /// Returns the record of a path. Clears the whole history first if it is full.
+    fn record_or_create(&mut self, path: ReadPath) -> &mut PathRecord {
         if self.paths.len() >= PATHS_MAX {
             self.paths.clear();
             self.nodes.clear();

@@ -1,6 +1,10 @@
 // The words of the diagram: the label of each step, and one sentence that explains it.
 //
 // A caption that is `major` also appears in the margin of the picture.
+//
+// `BY_TYPE` has one function for each type of step in `steps.js`. It passes messages on to `SENT`, and the changes of a
+// replica to `CHANGED`. For example, an acknowledgement gets the label "ack 7" and the sentence "n2 confirms that
+// entry 7 is on its disk."
 
 import { list, nodeNames, plural, sentence } from "../format.js";
 import { isVoting } from "./messages.js";

@@ -100,6 +100,7 @@ function remark({ is_full, is_thinned }) {
   );
 }
 
+/** Returns the cached layout, or computes a new one and moves the replay to the same times in it. */
 function layoutOf(groups, summary, width) {
   const options = { ...optionsOf(summary), marks: replay.tab === 0 };
   const key = JSON.stringify([recording.id, recording.events.length, groups, options, width]);
@@ -122,8 +123,11 @@ function layoutOf(groups, summary, width) {
   return layout;
 }
 
-/** The first visible step and the marked step. Without a choice, they follow a running recording. */
-function position(layout, isRunning) {
+/**
+ * Updates `replay.first`, and returns the first visible step and the marked step. Without a choice, they follow a
+ * running recording.
+ */
+function scrollToMarkedStep(layout, isRunning) {
   const last = layout.rows.length - 1;
   const height = rowsHeight();
   const opening = isRunning ? last : (layout.conclusion ?? lastVisible(layout, layout.moment, height));
@@ -169,7 +173,7 @@ function goTo(index) {
 
 /** The drawing, the caption of the marked step, and the controls of the replay. */
 function figure(layout, summary) {
-  const { first, current, height } = position(layout, summary.is_running);
+  const { first, current, height } = scrollToMarkedStep(layout, summary.is_running);
   const last = layout.rows.length - 1;
 
   // Before the first choice, slow motion plays the steps that lead to the marked one.

@@ -1,6 +1,10 @@
 // Draws the steps of a diagram as SVG. Each party has a vertical line, and time runs downwards.
 //
 // Rows have the height that their words need, so the picture shows the order of events and not their durations.
+//
+// From left to right, the picture has a gutter with times, the lines (`lanes`), and a margin with sentences. `layOut`
+// places all rows, and `drawing` draws the visible ones. A `frame` is that layout with the scroll position. A `world`
+// has the states of the replicas and the faults after a step. A `look` consists of CSS classes.
 
 import { caption, dot, newestValues, vectorClock } from "./captions.js";
 import { el } from "../dom.js";

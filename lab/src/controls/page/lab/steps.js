@@ -1,7 +1,14 @@
 // Arranges a recording as the steps and the lines of one diagram. Each step is one row of the picture.
 //
-// A step has a `type`: "send", "arrive", "client", "state", "text" or "band". Its `world` holds the states of the
-// replicas after it, and the faults.
+// A lane is the vertical line of a replica, a router or the metadata store. The `world` of a step holds the states of
+// the replicas after it, and the faults. Its `type` is one of these:
+//
+//   send     a message leaves a lane, or several copies of it do
+//   arrive   a message reaches a lane
+//   client   a request from a client without a lane, or the response to it
+//   state    a replica changes, for example its role or epoch
+//   text     a remark of the scenario, or a lost connection
+//   band     a rule across all lanes: a fault begins or ends, or the scenario begins its next step
 
 import { isNode, isVoting, laneId, MessageFilter, messagesOf, namesOf } from "./messages.js";
 

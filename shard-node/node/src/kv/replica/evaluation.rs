@@ -15,6 +15,14 @@ use fulcrum_storage::{StorageError, Store};
 use fulcrum_types::{Answer, Index, Level, LogPosition, Query, RecordedOutcome, RequestError, ScanQuery, WriteOutcome};
 use std::cmp::Ordering;
 
+/// How an evaluation has ended.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
+pub(crate) enum Evaluation {
+    Finished(ReadResult),
+    /// The read has reached its limit of work. The next evaluation gets further.
+    OutOfWork,
+}
+
 /// The result of a read.
 pub(crate) struct ReadResult {
     pub(crate) answer: Result<Answer, RequestError>,
@@ -29,15 +37,15 @@ impl ReadResult {
 }
 
 impl LocalReplica {
-    /// Evaluates a read. Returns `None` if it has reached its limit of work and must be evaluated again.
+    /// Evaluates a read. An error for the client is part of the result. A fault concerns the replica itself.
     pub(crate) fn evaluate(
         &mut self,
         node: &NodeContext,
         tasks: &TransactionTasks,
         read: &Read,
-    ) -> Result<Option<ReadResult>, ReplicaFault> {
+    ) -> Result<Evaluation, ReplicaFault> {
         if let Err(error) = self.check_before_evaluation(node, read) {
-            return Ok(Some(ReadResult::rejected(error)));
+            return Ok(Evaluation::Finished(ReadResult::rejected(error)));
         }
 
         let store = &node.io.store;
@@ -52,7 +60,7 @@ impl LocalReplica {
             ReadKind::Transactional(wanted) => match wanted.evaluate(self, store, tasks, read.arrived) {
                 Ok(answer) => Ok(Answer::Transaction(answer)),
                 Err(TransactionReadError::Rejected(error)) => Err(error),
-                Err(TransactionReadError::Unfinished) => return Ok(None),
+                Err(TransactionReadError::Unfinished) => return Ok(Evaluation::OutOfWork),
                 Err(TransactionReadError::Storage(error)) => return Err(error.into()),
             },
         };
@@ -61,7 +69,7 @@ impl LocalReplica {
             Ok(answer) => self.find_intents(store, read, answer)?,
             Err(_) => Vec::new(),
         };
-        Ok(Some(ReadResult { answer, intents }))
+        Ok(Evaluation::Finished(ReadResult { answer, intents }))
     }
 
     /// The history, the slots and the replication mode can all change while a read waits.
@@ -101,7 +109,8 @@ impl LocalReplica {
         }
     }
 
-    /// Returns the first values that fit into a response. A coalesced get needs all of them.
+    /// Returns the first values that fit into a response. A coalesced get, which a router has combined from several
+    /// requests, fails unless all fit.
     fn get(
         &mut self,
         node: &NodeContext,
@@ -114,7 +123,8 @@ impl LocalReplica {
 
         for key in keys {
             let value = match self.machine.get(&node.io.store, key) {
-                // The attempt has failed. It continues, so that the pool reads the other keys at the same time.
+                // This evaluation will be repeated. Continue, so that the blocks of the other keys are loaded in
+                // parallel.
                 Err(StorageError::NotInMemory) => None,
                 found => found?,
             };
@@ -136,7 +146,8 @@ impl LocalReplica {
     fn scan(&self, store: &Store, read: &Read, scan: &ScanQuery) -> Result<Answer, StorageError> {
         let Rows { rows, next } = self.machine.scan(store, scan, self.scanned_slots(read).as_ref())?;
 
-        // The router asks many groups at once. It gets a large row only by asking for it.
+        // The router scans many groups at once, so oversized rows could exhaust its memory. End the page before such a
+        // row, unless the scan begins exactly at its key.
         if matches!(read.kind, ReadKind::Query(Query::Scan(_)))
             && let [(key, row)] = &rows[..]
             && key.len() + row.value.len() > scan.max_bytes as usize

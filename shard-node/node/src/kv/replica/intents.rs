@@ -1,4 +1,7 @@
 //! Finds the intents that can change the answer of a read. `kv/intent_reads.rs` then learns their decisions.
+//!
+//! An intent is a write of a prepared transaction. The transaction may already have committed in its home group, so a
+//! read that ignored the intent could miss an acknowledged write. Eventual reads accept that.
 
 use super::LocalReplica;
 use crate::kv::read_table::{FoundIntent, IntentTarget, Read, ReadKind, TransactionRead};

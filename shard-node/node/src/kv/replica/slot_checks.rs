@@ -3,6 +3,9 @@
 //! A replica serves a slot only if its node's cluster map assigns the slot to the group, and its applied state owns the
 //! slot and has not sealed it. The map is checked at admission. The state is checked when a command is applied or a
 //! read is evaluated, because a seal can precede either.
+//!
+//! A slot move *seals* a slot with a log entry, after which the source no longer serves it. The errors tell the router
+//! what to do: `WrongGroup` asks for a newer map, `SlotMoving` for a retry, and `CannotServe` for another replica.
 
 use super::LocalReplica;
 use crate::context::NodeContext;

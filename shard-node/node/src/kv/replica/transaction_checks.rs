@@ -60,8 +60,9 @@ impl LocalReplica {
     fn check_mode(&self, operation: &TransactionOperation) -> Result<(), RequestError> {
         let reads_values =
             matches!(operation, TransactionOperation::Read { .. } | TransactionOperation::Validate { .. });
-        let has_changed = self.keyspace.may_hold_transactions() || self.log.last_status().mode_change > 0;
-        if self.mode().may_lose_writes() && (reads_values || !has_changed) {
+        let may_have_open_transactions =
+            self.keyspace.may_hold_transactions() || self.log.last_status().mode_change > 0;
+        if self.mode().may_lose_writes() && (reads_values || !may_have_open_transactions) {
             return Err(RequestError::NoTransactions { keyspace: self.keyspace.name.clone(), mode: self.mode() });
         }
         Ok(())
@@ -166,12 +167,12 @@ impl LocalReplica {
         let here = self.as_participant();
         let voters = request.votes.iter().map(|vote| vote.participant);
         let others = request.participants.iter().copied().filter(|other| *other != here);
-        let fits = if request.home == here {
+        let has_expected_votes = if request.home == here {
             request.only_locks() || (request.decides() && voters.eq(others))
         } else {
             request.votes.is_empty()
         };
-        if fits {
+        if has_expected_votes {
             return Ok(());
         }
 

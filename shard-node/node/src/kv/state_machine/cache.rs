@@ -67,12 +67,12 @@ impl Cache {
     pub(crate) fn resize(&mut self, bytes: usize) {
         self.budget = bytes / 2;
         if self.young_bytes > self.budget {
-            self.age();
+            self.rotate_generations();
         }
     }
 
     /// Drops the old generation, and makes the young one old.
-    fn age(&mut self) {
+    fn rotate_generations(&mut self) {
         self.old = std::mem::take(&mut self.young);
         self.young_bytes = 0;
     }
@@ -87,7 +87,7 @@ impl Cache {
         // A hit in the old generation makes the entry young again.
         let (entry, _) = self.old.find_entry(hash, |entry| entry.has_key(key)).ok()?.remove();
         let found = read(entry.record());
-        self.add(entry);
+        self.add_to_young(entry);
         Some(found)
     }
 
@@ -107,7 +107,7 @@ impl Cache {
     /// Adds the record of a key that is not cached.
     pub(crate) fn insert(&mut self, key: &[u8], record: &[u8]) {
         if key.len() + record.len() + ENTRY_BYTES <= self.budget / ENTRIES_MIN {
-            self.add(Entry {
+            self.add_to_young(Entry {
                 hash: self.hasher.hash_one(key),
                 key_length: key.len(),
                 bytes: [key, record].concat().into(),
@@ -115,9 +115,9 @@ impl Cache {
         }
     }
 
-    fn add(&mut self, entry: Entry) {
+    fn add_to_young(&mut self, entry: Entry) {
         if self.young_bytes + entry.size() > self.budget {
-            self.age();
+            self.rotate_generations();
         }
         self.young_bytes += entry.size();
         self.young.insert_unique(entry.hash, entry, |entry| entry.hash);
@@ -176,7 +176,7 @@ mod tests {
     fn a_write_updates_a_cached_record_in_either_generation() {
         let mut cache = Cache::new(10_000);
         cache.insert(b"k", b"1");
-        cache.age();
+        cache.rotate_generations();
         for record in ["2", "3", "longer", ""] {
             cache.update(b"k", record.as_bytes());
             assert_eq!(get(&mut cache, b"k"), Some(record.into()));

@@ -1,5 +1,8 @@
 //! Derives the changes of an applied entry from the entry and its annotation.
 //!
+//! Watches read these changes from the log. The *annotation* is a note that the state machine stores beside an entry.
+//! It holds what the command does not show, such as a failed condition or the result of an increment.
+//!
 //! A change is an effect that a reader can observe: a value was set, deleted or expired. A renewal is no change.
 //! Changes from writes come first, then changes from expiries. The writes of a cross-group transaction become changes
 //! at the entry that resolves the transaction, because they become visible there. Its annotation contains the writes.
@@ -75,7 +78,7 @@ impl ChangeList<'_> {
     fn add_writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
         let mut incremented = annotation.incremented.iter().peekable();
         for (number, op) in (0u32..).zip(ops) {
-            for (_, version) in annotation.upon_expired.iter().filter(|(op, _)| *op == number) {
+            for (_, version) in annotation.upon_expired.iter().filter(|(write, _)| *write == number) {
                 self.push(op.key.clone(), ChangeKind::Expire { version: *version });
             }
             if op.is_renewal() || annotation.unchanged.contains(&number) {
@@ -83,7 +86,7 @@ impl ChangeList<'_> {
             }
 
             // The command does not show the result of an increment.
-            if let Some((_, record)) = incremented.next_if(|(op, _)| *op == number) {
+            if let Some((_, record)) = incremented.next_if(|(write, _)| *write == number) {
                 self.add_record(op.key, record.clone());
                 continue;
             }

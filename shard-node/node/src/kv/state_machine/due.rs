@@ -1,7 +1,8 @@
 //! Indexes of records by the time at which they are due. Values, transaction records and clients each have one.
 //!
-//! An entry only says when to look at a record. The record itself decides what is due. Each log entry sweeps a bounded
-//! number of due entries, the same number on every replica.
+//! The key of an index entry is a big-endian time followed by a subject, so a scan finds the earliest entries first.
+//! An index entry is only a reminder: its record may have changed since, so the sweep reads the record before it acts.
+//! Each log entry sweeps a bounded number of index entries, the same number on every replica.
 
 use super::damaged;
 use super::place::Place;
@@ -56,10 +57,10 @@ impl DueIndex {
         self.next_ms = self.next_ms.min(at_ms);
     }
 
-    /// Returns up to `most` due entries, and moves past them. The caller must delete them from the store, or call
+    /// Returns up to `limit` due entries, and moves past them. The caller must delete them from the store, or call
     /// [`DueIndex::rewind_to`].
-    pub(super) fn take(&mut self, store: &Store, now_ms: u64, most: usize) -> Result<Vec<DueEntry>, StorageError> {
-        let (entries, next_ms) = self.scan(store, self.next_ms, now_ms, most)?;
+    pub(super) fn take(&mut self, store: &Store, now_ms: u64, limit: usize) -> Result<Vec<DueEntry>, StorageError> {
+        let (entries, next_ms) = self.scan(store, self.next_ms, now_ms, limit)?;
         self.next_ms = next_ms;
         Ok(entries)
     }
@@ -69,24 +70,24 @@ impl DueIndex {
         self.next_ms = self.next_ms.min(entry.at_ms);
     }
 
-    /// Returns the entries that [`DueIndex::take`] would return. Ignores errors.
-    pub(super) fn prefetch(&self, store: &Store, now_ms: u64, most: usize) -> Vec<DueEntry> {
-        self.prefetch_from(store, self.next_ms, now_ms, most)
+    /// Loads and returns the entries that [`DueIndex::take`] would return. Ignores errors, because `take` reports them.
+    pub(super) fn prefetch(&self, store: &Store, now_ms: u64, limit: usize) -> Vec<DueEntry> {
+        self.prefetch_from(store, self.next_ms, now_ms, limit)
     }
 
     /// Like [`DueIndex::prefetch`], if the log entry first schedules a record at `from_ms`.
-    pub(super) fn prefetch_from(&self, store: &Store, from_ms: u64, now_ms: u64, most: usize) -> Vec<DueEntry> {
-        let (entries, _) = self.scan(store, from_ms, now_ms, most).unwrap_or_default();
+    pub(super) fn prefetch_from(&self, store: &Store, from_ms: u64, now_ms: u64, limit: usize) -> Vec<DueEntry> {
+        let (entries, _) = self.scan(store, from_ms, now_ms, limit).unwrap_or_default();
         entries
     }
 
-    /// Returns up to `most` due entries, and the time of the entry after them.
+    /// Returns up to `limit` due entries, and the time of the entry after them.
     fn scan(
         &self,
         store: &Store,
         from_ms: u64,
         now_ms: u64,
-        most: usize,
+        limit: usize,
     ) -> Result<(Vec<DueEntry>, u64), StorageError> {
         let mut entries = Vec::new();
         if from_ms > now_ms {
@@ -97,7 +98,7 @@ impl DueIndex {
         for record in store.range(Space::State, &start, &self.place.end(self.kind)) {
             let (index_key, _) = record?;
             let entry = DueEntry::decode(index_key)?;
-            if entries.len() == most || entry.at_ms > now_ms {
+            if entries.len() == limit || entry.at_ms > now_ms {
                 return Ok((entries, entry.at_ms));
             }
             entries.push(entry);

@@ -1,5 +1,9 @@
 //! Slot moves as replicated state: the slots that a group owns, and its part in the current move.
 //!
+//! A move copies slots from a *source* group to a *destination* while clients keep writing. The source then *seals* a
+//! batch of slots, which stops their requests. The destination imports the last changes and *adopts* the batch, and the
+//! source *releases* it.
+//!
 //! **Guarantees.** A group changes no key of a slot that it does not serve. It serves the slots that it owns and has
 //! not sealed. Imported keys stay invisible until the group adopts their slots. Every step may be repeated or arrive
 //! late.

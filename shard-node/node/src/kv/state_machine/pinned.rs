@@ -1,5 +1,8 @@
 //! Reads the pinned snapshot of a backup cut.
 //!
+//! A *cut* is the moment that a backup shows. A transaction can be prepared at that moment, so that its writes are
+//! still *intents*. They belong in the backup only if the snapshot of the transaction's home group has its commit.
+//!
 //! [`PinnedState::page`] returns keys with their intents, and [`PinnedState::verdicts`] returns the decisions of a home
 //! group. The backup reader combines the two.
 
@@ -82,7 +85,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
         }
 
         // The summary saves the read of a large value that has expired.
-        if Summary::decode(stored.clone())?.current(self.time).is_none() {
+        if Summary::decode(stored.clone())?.live_version(self.time).is_none() {
             return Ok(None);
         }
         Ok(self.place.record(self.reader, key, stored)?.visible(self.time))

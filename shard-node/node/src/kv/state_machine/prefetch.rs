@@ -6,6 +6,7 @@
 //! [`Fetch`]: fulcrum_storage::Fetch
 
 use super::moves::MovedRecord;
+use super::value::NO_EXPIRY;
 use super::{Command, StateMachine, SweepLimits};
 use fulcrum_storage::Store;
 use fulcrum_types::{
@@ -36,12 +37,12 @@ impl StateMachine {
         }
 
         // Every entry also sweeps due records.
-        let most = SweepLimits::for_writes(writes);
-        for entry in self.values.due().prefetch(store, now.0, most.values) {
+        let sweep_limits = SweepLimits::for_writes(writes);
+        for entry in self.values.due().prefetch(store, now.0, sweep_limits.values) {
             self.values.prefetch(store, &entry.subject, &Condition::None);
         }
-        self.transactions.prefetch_sweep(store, &self.moves, now, most.transactions);
-        self.retries.prefetch_sweep(store, now, most.retries);
+        self.transactions.prefetch_sweep(store, &self.moves, now, sweep_limits.transactions);
+        self.retries.prefetch_sweep(store, now, sweep_limits.retries);
     }
 
     /// Returns the number of writes.
@@ -63,7 +64,7 @@ impl StateMachine {
 
         // The entry itself sweeps a value that has already expired.
         let expires_at_ms = op.mutation.expires_at_ms(now.0, None);
-        if (1..=now.0).contains(&expires_at_ms) {
+        if expires_at_ms != NO_EXPIRY && expires_at_ms <= now.0 {
             self.values.due().prefetch_from(store, expires_at_ms, now.0, 1);
         }
     }
@@ -92,7 +93,7 @@ impl StateMachine {
                 let mut rest = page.records.clone();
                 while let Ok(record) = codec::take(&mut rest) {
                     match record {
-                        // The group has no record of a key that the copy brings.
+                        // The initial copy brings only new keys, so their import reads nothing.
                         MovedRecord::Key(..) if copy_start.is_some() => {}
                         MovedRecord::Key(key, _) => self.values.prefetch(store, &key, &Condition::None),
                         MovedRecord::Client(client) => self.retries.prefetch_import(store, &client),

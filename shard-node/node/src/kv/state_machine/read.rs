@@ -1,4 +1,7 @@
 //! Reads of the state at the applied position.
+//!
+//! A scan hides deleted keys, expired values, the queues of client locks, and keys of slots that the request does not
+//! cover. Skipping them costs work too, so a page can end early, even without a row.
 
 use super::StateMachine;
 use super::due::NEVER;
@@ -58,7 +61,7 @@ impl StateMachine {
         self.moves.version_bases()
     }
 
-    /// See `MoveAnswer::added`.
+    /// The cost of copying the keys that clients have created here. A slot move sizes its pages by its growth.
     pub(crate) fn added_work(&self) -> u64 {
         self.values.added()
     }
@@ -78,8 +81,8 @@ impl StateMachine {
 
     /// Returns the value of a key.
     pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<VersionedValue>, StorageError> {
-        let at = self.time();
-        Ok(self.values.read_record(store, key)?.and_then(|record| record.visible(at)))
+        let now = self.time();
+        Ok(self.values.read_record(store, key)?.and_then(|record| record.visible(now)))
     }
 
     /// Returns one page of a scan. Its first row may exceed the byte limit.
@@ -99,6 +102,7 @@ impl StateMachine {
             skipped_work += record.wasted();
 
             match &record.value {
+                // The key is deleted, or its value has expired.
                 None => {}
                 Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped_work += 1,
 
@@ -153,7 +157,7 @@ impl StateMachine {
         summary: &Summary,
     ) -> Result<Option<VersionedValue>, StorageError> {
         if scan.keys_only {
-            let version = summary.current(self.time);
+            let version = summary.live_version(self.time);
             return Ok(version.map(|version| VersionedValue {
                 value: Bytes::new(),
                 version,

@@ -1,6 +1,10 @@
 //! The retry table: outcomes of past writes by client and sequence number. It prevents a retry from being applied
 //! twice.
 //!
+//! A client numbers its writes. Its *low-water mark* says that all writes with lower numbers have completed. For a
+//! client with mark 5 and outcomes for 5 and 6, the table rejects write 4, answers 6 from its record, and lets 7 be
+//! applied.
+//!
 //! **Guarantees.** The table is in the store and has no size limit, so no client can fill it for others. The times in a
 //! request never decide how long a record stays. Memory and the work per entry do not depend on the number of clients.
 //!
@@ -78,7 +82,7 @@ pub(crate) struct RetryTable {
     visits: DueIndex,
     staged_times: StoredTimes,
     /// The records of the clients that have sent requests or have changed since the table was last staged.
-    open: BTreeMap<ClientId, Client>,
+    unstaged_clients: BTreeMap<ClientId, Client>,
 }
 
 /// The times of the table, as they are in the store.
@@ -113,13 +117,13 @@ impl RetryTable {
             skipped_ms: times.skipped_ms,
             visits: DueIndex::starting_at(place, StateKind::ClientDue, times.next_visit_ms),
             staged_times: times,
-            open: BTreeMap::new(),
+            unstaged_clients: BTreeMap::new(),
         })
     }
 
-    /// Stages the open client records, and the times if they have changed.
+    /// Stages the client records that are in memory, and the times if they have changed.
     pub(super) fn stage(&mut self, store: &mut Store) {
-        while let Some((id, client)) = self.open.pop_first() {
+        while let Some((id, client)) = self.unstaged_clients.pop_first() {
             store.put_encoded(self.place.prefix(StateKind::Client), &id.0.to_be_bytes(), |to| codec::put(to, &client));
         }
 
@@ -153,7 +157,7 @@ impl RetryTable {
         if key.sequence.0 == u64::MAX {
             return Ok(RetryStatus::Rejected(ApplyRejection::SequenceTooHigh));
         }
-        if key.low_water != Sequence::ZERO && self.is_old_id(key, id_time) {
+        if has_mark(key) && self.is_old_id(key, id_time) {
             return Ok(RetryStatus::Rejected(ApplyRejection::OutcomeExpired));
         }
         self.find(store, key)
@@ -180,10 +184,10 @@ impl RetryTable {
         slot: Slot,
         now: ReplicatedTime,
     ) -> Result<RecordedOutcome, StorageError> {
-        // The group may have applied a request with an old id and forgotten it. A key without a mark promises that its
-        // request is recent, but only a known client gets that trust.
-        let may_have_forgotten = self.is_old_id(key, moves.id_time(now))
-            && (key.low_water != Sequence::ZERO || self.client(store, key.client)?.is_none());
+        // If the client id is old, the group may have applied the request and forgotten it since. Clients without a
+        // mark need not renew their ids, so for them this holds only if the record of the client is gone too.
+        let may_have_forgotten =
+            self.is_old_id(key, moves.id_time(now)) && (has_mark(key) || self.client(store, key.client)?.is_none());
         let unknown = if may_have_forgotten { RecordedOutcome::Expired } else { RecordedOutcome::NotSeen };
 
         let mut recorded = match self.find(store, key)? {
@@ -218,7 +222,7 @@ impl RetryTable {
         recording: Recording,
     ) -> Result<(), StorageError> {
         let id = key.client;
-        let mut client = match self.open.remove(&id) {
+        let mut client = match self.unstaged_clients.remove(&id) {
             Some(client) => client,
             None => self.stored_client(writer.store, id)?.unwrap_or_default(),
         };
@@ -227,8 +231,8 @@ impl RetryTable {
         raise_mark(writer, id, &mut client, key.low_water.0);
 
         // Prefer the client's record, which costs no further write.
-        let fits = recording == Recording::First && client.recent.room() > 0;
-        let is_recent = fits && may_be_recent(writer.moves, key, outcomes.len());
+        let has_room = recording == Recording::First && client.recent.room() > 0;
+        let is_recent = has_room && may_use_client_record(writer.moves, key, outcomes.len());
         if is_recent && let Some((slot, outcome)) = outcomes.next() {
             client.slots |= slot_bit(slot);
             client.recent.insert(key.sequence.0, slot, &outcome);
@@ -240,12 +244,12 @@ impl RetryTable {
         let trimmed = if client.since_trim == 0 { self.trim(writer, id, &mut client, TRIM_MAX) } else { Ok(0) };
 
         // Keep the client even after an error, because it holds the outcomes of earlier entries.
-        self.keep_client(writer, id, client);
+        self.save_client(writer, id, client);
         trimmed.map(drop)
     }
 
     fn client(&self, store: &Store, id: ClientId) -> Result<Option<Cow<'_, Client>>, StorageError> {
-        match self.open.get(&id) {
+        match self.unstaged_clients.get(&id) {
             Some(client) => Ok(Some(Cow::Borrowed(client))),
             None => Ok(self.stored_client(store, id)?.map(Cow::Owned)),
         }
@@ -272,7 +276,8 @@ impl RetryTable {
         Ok(record.map(|(_, outcomes)| outcomes))
     }
 
-    /// Stores the outcomes of a request in a record of their own, after the index of the current entry.
+    /// Stores the outcomes of a request in a record of their own. The record also holds the index of the current entry,
+    /// under which a slot move lists it.
     fn put_outcomes(
         &self,
         writer: &mut EntryWriter<'_>,
@@ -300,10 +305,15 @@ impl RetryTable {
     }
 }
 
+/// Whether the sender of a request maintains its own low-water mark, as client libraries do.
+fn has_mark(key: &IdempotencyKey) -> bool {
+    key.low_water != Sequence::ZERO
+}
+
 /// Whether the outcome of a request with this number of writes may go into its client's record. A move reads such
 /// outcomes only in its first pass, so its source adds none.
-fn may_be_recent(moves: &Moves, key: &IdempotencyKey, writes: usize) -> bool {
-    key.low_water != Sequence::ZERO && writes == 1 && !moves.is_source()
+fn may_use_client_record(moves: &Moves, key: &IdempotencyKey, writes: usize) -> bool {
+    has_mark(key) && writes == 1 && !moves.is_source()
 }
 
 /// Raises the client's mark to `low_water`, unless it is higher already.

@@ -3,6 +3,15 @@
 //!
 //! The bytes of a large value have a record of their own, and the key's record holds its [`Summary`]. Writes, renewals,
 //! expiries and walks over the keys need only summaries. Otherwise a batch of 1,024 would read up to 1 GiB in one step.
+//!
+//! A stored record begins with a tag:
+//!
+//! | tag | followed by |
+//! | --- | --- |
+//! | [`VALUE`] | version, value |
+//! | [`EXPIRING`] | version, expiry time, value |
+//! | [`TOMBSTONE`] | version, time of removal |
+//! | [`LARGE`] | version, length of the value, expiry time |
 
 use super::damaged;
 use super::place::Place;
@@ -17,6 +26,9 @@ const VALUE: u8 = 1;
 const EXPIRING: u8 = 2;
 const TOMBSTONE: u8 = 3;
 const LARGE: u8 = 4;
+
+/// The expiry time of a value that never expires.
+pub(super) const NO_EXPIRY: u64 = 0;
 
 /// Maximum size of the tag, the version and the time at the start of a record.
 const HEADER_BYTES_MAX: usize = 21;
@@ -41,10 +53,10 @@ pub(crate) enum Content {
 }
 
 impl ValueRecord {
-    /// Returns the value, unless the key is deleted or the value has expired by `at`.
-    pub(super) fn visible(self, at: ReplicatedTime) -> Option<VersionedValue> {
+    /// Returns the value, unless the key is deleted or the value has expired by `now`.
+    pub(super) fn visible(self, now: ReplicatedTime) -> Option<VersionedValue> {
         match self.content {
-            Content::Value { value, expires_at_ms } if expires_at_ms == 0 || expires_at_ms > at.0 => {
+            Content::Value { value, expires_at_ms } if expires_at_ms == NO_EXPIRY || expires_at_ms > now.0 => {
                 Some(VersionedValue { value, version: self.version, expires_at_ms })
             }
             _ => None,
@@ -57,11 +69,11 @@ impl ValueRecord {
         due_ms
     }
 
-    /// Converts that time to the replicated time of a group that is `shift_ms` ahead.
+    /// Converts [`Self::due_ms`] to the replicated time of a group that is `shift_ms` ahead.
     pub(super) fn shift_due_time(&mut self, shift_ms: i64) {
         let (Content::Value { expires_at_ms: due_ms, .. } | Content::Tombstone { until_ms: due_ms }) =
             &mut self.content;
-        if *due_ms != 0 {
+        if *due_ms != NO_EXPIRY {
             *due_ms = due_ms.saturating_add_signed(shift_ms).max(1);
         }
     }
@@ -80,7 +92,7 @@ impl ValueRecord {
     pub(super) fn decode(mut rest: Bytes) -> Result<Self, Malformed> {
         let (tag, version): (u8, Version) = codec::take(&mut rest)?;
         let content = match tag {
-            VALUE => Content::Value { expires_at_ms: 0, value: rest },
+            VALUE => Content::Value { expires_at_ms: NO_EXPIRY, value: rest },
             EXPIRING => Content::Value { expires_at_ms: codec::take(&mut rest)?, value: rest },
             TOMBSTONE => Content::Tombstone { until_ms: codec::decode(&rest)? },
             _ => return Err(Malformed::Invalid),
@@ -92,14 +104,21 @@ impl ValueRecord {
 /// Appends an encoded [`ValueRecord`]. Without a value, it is a tombstone.
 fn put_record(buffer: &mut Vec<u8>, version: Version, due_ms: u64, value: Option<&[u8]>) {
     match value {
-        Some(_) if due_ms == 0 => codec::put(buffer, &(VALUE, version)),
+        Some(_) if due_ms == NO_EXPIRY => codec::put(buffer, &(VALUE, version)),
         Some(_) => codec::put(buffer, &(EXPIRING, version, due_ms)),
         None => codec::put(buffer, &(TOMBSTONE, version, due_ms)),
     }
     buffer.extend_from_slice(value.unwrap_or_default());
 }
 
-/// The record of a key without its large value. The default stands for a key without a record.
+/// The record of a key without its large value.
+///
+/// | the key has | `version` | `length` | `small_value` |
+/// | --- | --- | --- | --- |
+/// | no record (the default) | `None` | `None` | `None` |
+/// | a tombstone | `Some` | `None` | `None` |
+/// | a large value | `Some` | `Some` | `None` |
+/// | a small value | `Some` | `Some` | `Some` |
 #[derive(Clone, Debug, Default)]
 pub(super) struct Summary {
     /// Version of the last write.
@@ -169,18 +188,18 @@ impl Summary {
         self.small_value.as_deref().is_some_and(|value| Mutation::add_to_counter(Some(value), 0).is_ok())
     }
 
-    /// Returns the version of the value, unless the key is deleted or the value has expired by `at`.
-    pub(super) fn current(&self, at: ReplicatedTime) -> Option<Version> {
-        if self.length.is_some() && !self.is_due(at) { self.version } else { None }
+    /// Returns the version of the value, unless the key is deleted or the value has expired by `now`.
+    pub(super) fn live_version(&self, now: ReplicatedTime) -> Option<Version> {
+        if self.length.is_some() && !self.is_due(now) { self.version } else { None }
     }
 
-    /// Returns the version of the value if it has expired by `at`.
-    pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
-        if self.length.is_some() && self.is_due(at) { self.version } else { None }
+    /// Returns the version of the value if it has expired by `now`.
+    pub(super) fn expired_version(&self, now: ReplicatedTime) -> Option<Version> {
+        if self.length.is_some() && self.is_due(now) { self.version } else { None }
     }
 
-    fn is_due(&self, at: ReplicatedTime) -> bool {
-        self.due_ms != 0 && self.due_ms <= at.0
+    fn is_due(&self, now: ReplicatedTime) -> bool {
+        self.due_ms != NO_EXPIRY && self.due_ms <= now.0
     }
 
     /// Returns the contribution of the record to the data size. A tombstone adds nothing.
@@ -209,7 +228,8 @@ impl Place {
 
         let summary = Summary::decode(stored)?;
         let large = match reader.get(Space::State, &self.key(StateKind::LargeValue, key)) {
-            // The attempt has failed. It continues, so that the pool reads the other values of a page at the same time.
+            // The read will be repeated when the block is in memory, and this result is discarded. Continue with zeros
+            // of the right length, so that the other values of a page are loaded in parallel.
             Err(StorageError::NotInMemory) => vec![0; summary.length.unwrap_or(0)].into(),
             found => found?.ok_or_else(|| damaged("large value", "the record is missing"))?,
         };

@@ -11,7 +11,7 @@ use super::due::{DueEntry, DueIndex};
 use super::limits::Limits;
 use super::moves::added_cost;
 use super::place::Place;
-use super::value::{Content, LARGE_VALUE_BYTES, Summary, ValueRecord};
+use super::value::{Content, LARGE_VALUE_BYTES, NO_EXPIRY, Summary, ValueRecord};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, RecordIter, Space, StateKind, StorageError, Store};
 use fulcrum_types::{Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, Version};
@@ -25,7 +25,8 @@ pub(crate) struct Values {
     /// How long a tombstone stays.
     tombstone_ms: u64,
     size: DataSize,
-    /// See `MoveAnswer::added`. It differs between replicas.
+    /// The cost of copying the keys that clients have created since this state was opened. A slot move sizes its pages
+    /// by the growth of this number. It differs between replicas.
     added: u64,
 }
 
@@ -66,6 +67,7 @@ impl Values {
 impl Values {
     /// Reads a record of the kind `Value`.
     fn read_stored(&mut self, store: &Store, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        // The cache holds an empty record for an absent key.
         if let Some(cached) = self.cache.get(key, Bytes::copy_from_slice) {
             return Ok(if cached.is_empty() { None } else { Some(cached) });
         }
@@ -96,13 +98,13 @@ impl Values {
         condition: &Condition,
         now: ReplicatedTime,
     ) -> Result<bool, StorageError> {
-        let current = found.current(now);
+        let current = found.live_version(now);
         Ok(match condition {
             Condition::None => true,
             Condition::Absent => current.is_none(),
             Condition::Exists => current.is_some(),
             Condition::VersionIs(version) => current == Some(*version),
-            // Compare the sizes first, so that an entry reads no more bytes than it has.
+            // Compare the sizes first, so that a small condition cannot cause the read of a large value.
             Condition::ValueIs(value) if found.length != Some(value.len()) => false,
             Condition::ValueIs(value) => {
                 let found = self.read_record(store, key)?.and_then(|record| record.visible(now));
@@ -117,10 +119,10 @@ impl Values {
         &mut self,
         store: &Store,
         read: &ReadCheck,
-        at: ReplicatedTime,
+        now: ReplicatedTime,
     ) -> Result<bool, StorageError> {
         let found = self.read_summary(store, &read.key)?;
-        let exists = found.current(at).is_some();
+        let exists = found.live_version(now).is_some();
         Ok(found.version.unwrap_or_default() == read.version && exists == read.exists)
     }
 
@@ -135,7 +137,7 @@ impl Values {
     ) -> RecordIter<'a> {
         let hidden_version = move |stored: &Bytes| {
             let found = Summary::decode(stored.clone()).ok()?;
-            if found.current(applied_time).is_some() { None } else { found.version }
+            if found.live_version(applied_time).is_some() { None } else { found.version }
         };
         let end = if range.end.is_empty() { self.place.end(StateKind::Value) } else { self.value_key(&range.end) };
         store.visible(KeyRange::new(self.value_key(&range.start), end), direction, hidden_version)
@@ -146,7 +148,7 @@ impl Values {
         self.cache.prefetch(keys);
     }
 
-    /// Reads the records that a write with this condition needs. Ignores errors.
+    /// Loads the records that a write with this condition needs. Ignores errors, because the write reports them.
     pub(super) fn prefetch(&mut self, store: &Store, key: &[u8], condition: &Condition) {
         if matches!(condition, Condition::ValueIs(value) if value.len() >= LARGE_VALUE_BYTES) {
             drop(self.read_record(store, key));
@@ -158,7 +160,7 @@ impl Values {
 
 /// Writes. Most of them take the summary of the record that they replace.
 impl Values {
-    /// Writes a record, and schedules it unless the index entry of `replaced` comes in time for it.
+    /// Writes a record. Adds an entry to the due index, unless that of `replaced` is still pending and early enough.
     pub(super) fn put(
         &mut self,
         store: &mut Store,
@@ -171,7 +173,7 @@ impl Values {
 
         let due_ms = record.due_ms();
         let is_scheduled = replaced.due_ms > now.0 && replaced.due_ms <= due_ms;
-        if due_ms != 0 && !is_scheduled {
+        if due_ms != NO_EXPIRY && !is_scheduled {
             self.schedule(store, due_ms, key);
         }
     }
@@ -202,7 +204,7 @@ impl Values {
         if let Content::Tombstone { until_ms } = &mut record.content {
             *until_ms = now.0.saturating_add(self.tombstone_ms).max(*until_ms);
         }
-        if record.due_ms() != 0 {
+        if record.due_ms() != NO_EXPIRY {
             self.schedule(store, record.due_ms(), key);
         }
 
@@ -236,9 +238,9 @@ impl Values {
         &mut self,
         store: &Store,
         now: ReplicatedTime,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<DueEntry>, StorageError> {
-        self.due.take(store, now.0, most)
+        self.due.take(store, now.0, limit)
     }
 
     /// Writes the summary of a record and its large value. Returns the work that this adds to a slot move.

@@ -4,6 +4,9 @@
 //! base, so that the versions of a key never go back. A restore raises it too.
 //!
 //! Versions must stay below [`Version::bound_at`] of the current time, because a restore starts there.
+//!
+//! For example, a group at index 100 imports a key with version 5,000. It adds a base of 4,900 plus a margin, which
+//! applies from index 100 on. Earlier entries keep their versions.
 
 use fulcrum_types::{Index, ReplicatedTime, Version};
 use serde::{Deserialize, Serialize};
@@ -13,7 +16,7 @@ use serde::{Deserialize, Serialize};
 const MARGIN_MIN: u64 = 1_000;
 const MARGIN_MAX: u64 = 1_000_000;
 /// No request raises the base above this value, so that versions never overflow.
-const HIGHEST_FLOOR: Version = Version(1 << 62);
+const RESTORED_VERSION_MAX: Version = Version(1 << 62);
 
 /// The version bases of a group, each with the first index at which it applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,19 +48,19 @@ impl VersionBases {
         }
     }
 
-    /// Makes the versions at `index` and later higher than `floor`. Returns whether a base was added.
-    pub(super) fn raise_above(&mut self, index: Index, floor: Version, now: ReplicatedTime) -> bool {
-        let is_too_low = self.version_at(index) <= floor;
+    /// Makes the versions at `index` and later higher than `highest_used`. Returns whether a base was added.
+    pub(super) fn raise_above(&mut self, index: Index, highest_used: Version, now: ReplicatedTime) -> bool {
+        let is_too_low = self.version_at(index) <= highest_used;
         if is_too_low {
-            let room = Version::bound_at(now.0).0.saturating_sub(floor.0);
+            let room = Version::bound_at(now.0).0.saturating_sub(highest_used.0);
             let margin = room.clamp(MARGIN_MIN, MARGIN_MAX);
-            self.0.push((index, (floor.0 - index.0).saturating_add(margin)));
+            self.0.push((index, (highest_used.0 - index.0).saturating_add(margin)));
         }
         is_too_low
     }
 
-    /// Like [`Self::raise_above`], for a floor that a client has chosen.
-    pub(super) fn raise_for_restore(&mut self, index: Index, floor: Version, now: ReplicatedTime) -> bool {
-        self.raise_above(index, floor.min(HIGHEST_FLOOR), now)
+    /// Like [`Self::raise_above`], for a version that a client has chosen.
+    pub(super) fn raise_for_restore(&mut self, index: Index, highest_used: Version, now: ReplicatedTime) -> bool {
+        self.raise_above(index, highest_used.min(RESTORED_VERSION_MAX), now)
     }
 }

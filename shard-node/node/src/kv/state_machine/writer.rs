@@ -64,13 +64,14 @@ impl<'a> EntryWriter<'a> {
     /// Applies a write. `number` is its index within the entry. The caller has checked its slot and the locks.
     pub(super) fn write(&mut self, number: u32, op: &WriteOp) -> Result<WriteOutcome, StorageError> {
         let Moment { version, time: now, .. } = self.moment;
+        // The writes of a restore name a version that all later versions must exceed.
         if let Some(floor) = WriteOp::restore_floor(&op.context) {
             self.moves.raise_versions_for_restore(self.store, self.moment, floor);
         }
 
         // Decide whether the write takes effect.
         let found = self.read_summary(&op.key)?;
-        let current = found.current(now);
+        let current = found.live_version(now);
         if !self.values.holds(self.store, &op.key, &found, &op.condition, now)? {
             self.annotation.unchanged.push(number);
             return Ok(WriteOutcome::ConditionFailed { current });
@@ -90,7 +91,7 @@ impl<'a> EntryWriter<'a> {
         self.replace(&op.key, &found, &record);
 
         // Tell watches what the command does not show.
-        if let Some(version) = found.expired(now) {
+        if let Some(version) = found.expired_version(now) {
             self.annotation.upon_expired.push((number, version));
         }
         if current.is_none() && op.mutation == Mutation::Delete {
@@ -104,7 +105,7 @@ impl<'a> EntryWriter<'a> {
 
     /// Extends the expiry of the value `found`.
     fn renew(&mut self, op: &WriteOp, found: Summary) -> Result<WriteOutcome, StorageError> {
-        let Some(version) = found.current(self.moment.time) else {
+        let Some(version) = found.live_version(self.moment.time) else {
             return Ok(WriteOutcome::ConditionFailed { current: None });
         };
 
@@ -122,13 +123,14 @@ impl<'a> EntryWriter<'a> {
         let replaced = self.read_summary(key)?;
         self.replace(key, &replaced, &record);
 
-        // An increment takes over the expiry that it found at the prepare. Only the sum then expires.
+        // An increment keeps the expiry time of the old counter. If that time has passed, watches must see only the
+        // expiry of the new counter.
         let is_delete = matches!(record.content, Content::Tombstone { .. });
         let keeps_expiry = !is_delete && record.due_ms() == replaced.due_ms;
-        let deletes_nothing = is_delete && replaced.current(now).is_none();
+        let deletes_nothing = is_delete && replaced.live_version(now).is_none();
         self.annotation.committed.push(CommittedWrite {
             key: key.clone(),
-            upon_expired: if keeps_expiry { None } else { replaced.expired(now) },
+            upon_expired: if keeps_expiry { None } else { replaced.expired_version(now) },
             record: if deletes_nothing { None } else { Some(record) },
         });
         Ok(())
@@ -143,20 +145,26 @@ impl<'a> EntryWriter<'a> {
         }
     }
 
-    /// Handles up to `most` due keys: removes expired values and old tombstones.
-    pub(super) fn sweep_values(&mut self, most: usize, has_intent: impl Fn(&[u8]) -> bool) -> Result<(), StorageError> {
+    /// Handles up to `limit` due keys: removes expired values and old tombstones.
+    pub(super) fn sweep_values(
+        &mut self,
+        limit: usize,
+        has_intent: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), StorageError> {
         let now = self.moment.time;
-        for DueEntry { index_key, subject: key, .. } in self.values.take_due(self.store, now, most)? {
+        for DueEntry { index_key, subject: key, .. } in self.values.take_due(self.store, now, limit)? {
             self.store.delete(Space::State, index_key);
 
             let found = self.read_summary(&key)?;
-            match found.expired(now) {
+            match found.expired_version(now) {
                 // Only the group that serves a slot may remove a value, because a watch must see the expiry once.
                 Some(_) if !self.moves.serves_keys([&key].into_iter()) => self.postpone_if_moving(&key, &found),
                 // The intent may be an increment, which precedes this expiry if it commits. Watches must see that
                 // order, so the resolve schedules the key again.
                 Some(_) if has_intent(&key) && found.is_counter() => {}
                 Some(version) => self.expire(key, &found, version),
+
+                // The key has no expired value. It may have been renewed or overwritten since it was scheduled.
                 None if found.is_due_tombstone(now) => self.values.delete_record(self.store, &key, &found),
                 None if found.due_ms > now.0 => self.values.schedule(self.store, found.due_ms, &key),
                 None => {}
@@ -197,7 +205,7 @@ pub(super) fn effect_of(
     moment: Moment,
 ) -> Result<(Content, WriteOutcome), WriteOutcome> {
     let version = moment.version;
-    let current = found.current(moment.time);
+    let current = found.live_version(moment.time);
     let expires_at_ms = mutation.expires_at_ms(moment.time.0, current.map(|_| found.due_ms));
 
     let Mutation::Increment { by, at_least, .. } = *mutation else {
@@ -208,7 +216,7 @@ pub(super) fn effect_of(
         return Ok((content, WriteOutcome::Applied { version, existed: current.is_some() }));
     };
 
-    // A large value is not a counter, like an empty one.
+    // A large value has no `small_value`. It is passed as an empty value, which is not a valid counter either.
     let counter = current.map(|_| found.small_value.as_deref().unwrap_or_default());
     let value = Mutation::add_to_counter(counter, by)?;
     if at_least.is_some_and(|bound| value < bound) {

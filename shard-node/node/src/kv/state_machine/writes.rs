@@ -18,12 +18,12 @@ pub(super) struct RequestWrites<'a> {
     idempotency: Option<&'a IdempotencyKey>,
     ops: &'a [WriteOp],
     /// Number of writes that precede `ops` in the log entry, which can hold several requests.
-    first: u32,
+    first_number: u32,
 }
 
 impl<'a> RequestWrites<'a> {
-    pub(super) fn new(request: &'a WriteRequest, first: u32) -> Self {
-        Self { idempotency: request.idempotency.as_ref(), ops: &request.ops, first }
+    pub(super) fn new(request: &'a WriteRequest, first_number: u32) -> Self {
+        Self { idempotency: request.idempotency.as_ref(), ops: &request.ops, first_number }
     }
 
     pub(super) fn apply(
@@ -41,7 +41,7 @@ impl<'a> RequestWrites<'a> {
             match retries.check(writer.store, key, writer.moves.id_time(writer.moment.time))? {
                 RetryStatus::New => {}
                 RetryStatus::Applied(recorded) if writer.moves.has_moved() => {
-                    return self.apply_rest(writer, retries, transactions, key, recorded);
+                    return self.apply_retry_after_move(writer, retries, transactions, key, recorded);
                 }
                 RetryStatus::Applied(recorded) => return Ok(ApplyOutcome::Repeated(without_slots(recorded))),
                 RetryStatus::Rejected(error) => return Ok(ApplyOutcome::Rejected(error)),
@@ -52,7 +52,7 @@ impl<'a> RequestWrites<'a> {
         }
 
         let mut outcomes = Vec::with_capacity(self.ops.len());
-        for (number, op) in (self.first..).zip(self.ops) {
+        for (number, op) in (self.first_number..).zip(self.ops) {
             outcomes.push(writer.write(number, op)?);
         }
 
@@ -66,7 +66,7 @@ impl<'a> RequestWrites<'a> {
 
     /// Applies a retry slot by slot. After a move, this group's part of a batch can contain writes that this group
     /// applied, writes that another group applied, and writes that no group has applied.
-    fn apply_rest(
+    fn apply_retry_after_move(
         &self,
         writer: &mut EntryWriter<'_>,
         retries: &mut RetryTable,
@@ -88,7 +88,7 @@ impl<'a> RequestWrites<'a> {
         }
 
         let mut outcomes = Vec::with_capacity(self.ops.len());
-        for ((number, op), known) in (self.first..).zip(self.ops).zip(known) {
+        for ((number, op), known) in (self.first_number..).zip(self.ops).zip(known) {
             if let Some(outcome) = known {
                 writer.annotation.unchanged.push(number);
                 outcomes.push(outcome);

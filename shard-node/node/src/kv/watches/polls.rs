@@ -1,9 +1,12 @@
 //! The polls that wait for a change at one replica.
 //!
+//! A poll asks for the changes of a *selection* (a key, a prefix or all keys) after a *cursor* (a position in the log).
+//! When it has found a change or its wait has ended, it leaves this table and becomes a read.
+//!
 //! A poll that has searched the whole log is *indexed* by its selection, and shares one cursor with all such polls.
 //! Any other poll searches alone, from its own cursor.
 
-use super::search::{FoundChanges, first_of, try_find};
+use super::search::{FoundChanges, first_index_after, search_in_memory};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::read_table::{Read, ReadKind};
@@ -21,15 +24,15 @@ pub(super) struct WatchPoll {
     query: ChangesQuery,
     wait_until: Mono,
     /// The log contains no change for this poll up to and including this index.
-    examined: Index,
+    searched_through: Index,
     /// Whether the search for the indexed polls has found a change for this one.
     has_change: bool,
 }
 
 impl WatchPoll {
     pub(super) fn new(now: Mono, read: Read, query: ChangesQuery) -> Self {
-        let examined = query.after.map(|after| first_of(after).prev()).unwrap_or_default();
-        Self { read, wait_until: now + query.wait, query, examined, has_change: false }
+        let searched_through = query.after.map(|after| first_index_after(after).prev()).unwrap_or_default();
+        Self { read, wait_until: now + query.wait, query, searched_through, has_change: false }
     }
 
     /// Searches the next part of the log. Returns whether the poll must become a read now.
@@ -42,9 +45,9 @@ impl WatchPoll {
         let max_bytes = 1;
         let after = self.query.after.unwrap_or_default();
         let selects = |key: &[u8]| is_watched(&self.query.selection, key);
-        match try_find(replica, node, &mut self.read.fetch, after, max_bytes, selects)? {
+        match search_in_memory(replica, node, &mut self.read.fetch, after, max_bytes, selects)? {
             Some(found) if found.changes.is_empty() => {
-                self.examined = found.reached.position.index;
+                self.searched_through = found.reached.position.index;
                 self.query.after = Some(found.reached);
                 Ok(false)
             }
@@ -67,11 +70,11 @@ impl WatchPoll {
 #[derive(Default)]
 pub(crate) struct Watches {
     polls: BTreeMap<RequestId, WatchPoll>,
-    /// The polls that are not indexed, ordered by their `examined` index.
+    /// The polls that are not indexed, ordered by their `searched_through` index.
     unindexed: BTreeSet<(Index, RequestId)>,
     indexed: SelectionIndex,
     /// The cursor of all indexed polls. It replaces their own when they leave the index.
-    indexed_at: Cursor,
+    shared_cursor: Cursor,
     /// All polls, by the end of their wait.
     waits: BTreeSet<(Mono, RequestId)>,
     /// The time until which the group counts as watched and retains extra log for watches.
@@ -85,11 +88,12 @@ impl Watches {
 
     /// Whether any poll has not yet searched the log up to the index `applied`.
     pub(crate) fn is_behind(&self, applied: Index) -> bool {
-        self.unindexed.first().is_some_and(|(examined, _)| *examined < applied) || self.is_index_behind(applied)
+        self.unindexed.first().is_some_and(|(searched_through, _)| *searched_through < applied)
+            || self.is_index_behind(applied)
     }
 
     fn is_index_behind(&self, applied: Index) -> bool {
-        !self.indexed.is_empty() && self.indexed_at.position.index < applied
+        !self.indexed.is_empty() && self.shared_cursor.position.index < applied
     }
 
     pub(crate) fn forget(&mut self, id: RequestId) {
@@ -103,15 +107,15 @@ impl Watches {
         std::mem::take(&mut self.polls).into_keys().collect()
     }
 
-    /// Adds a poll. It joins the index if it has the same cursor.
+    /// Adds a poll. It joins the index if its cursor equals the shared one.
     pub(super) fn insert(&mut self, id: RequestId, poll: WatchPoll, applied: LogPosition) {
         if self.indexed.is_empty() {
-            self.indexed_at = Cursor::behind(applied);
+            self.shared_cursor = Cursor::behind(applied);
         }
-        if poll.query.after == Some(self.indexed_at) {
+        if poll.query.after == Some(self.shared_cursor) {
             self.indexed.insert((&poll.query.selection).into(), id.0);
         } else {
-            self.unindexed.insert((poll.examined, id));
+            self.unindexed.insert((poll.searched_through, id));
         }
 
         self.waits.insert((poll.wait_until, id));
@@ -126,9 +130,9 @@ impl Watches {
             return None;
         }
 
-        poll.query.after = Some(self.indexed_at);
-        poll.examined = self.indexed_at.position.index;
-        self.unindexed.insert((poll.examined, id));
+        poll.query.after = Some(self.shared_cursor);
+        poll.searched_through = self.shared_cursor.position.index;
+        self.unindexed.insert((poll.searched_through, id));
         Some(poll)
     }
 
@@ -139,7 +143,7 @@ impl Watches {
         node: &NodeContext,
     ) -> Result<(), ReplicaFault> {
         if self.is_index_behind(replica.applied().index) {
-            match try_find(replica, node, &mut Fetch::default(), self.indexed_at, u32::MAX, |_| true)? {
+            match search_in_memory(replica, node, &mut Fetch::default(), self.shared_cursor, u32::MAX, |_| true)? {
                 Some(found) => self.advance_index(&found),
                 None => self.unindex_all(),
             }
@@ -164,20 +168,20 @@ impl Watches {
                 }
             }
         }
-        self.indexed_at = found.reached;
+        self.shared_cursor = found.reached;
     }
 
     fn take(&mut self, id: RequestId) -> Option<WatchPoll> {
         self.unindex(id);
         let poll = self.polls.remove(&id)?;
-        self.unindexed.remove(&(poll.examined, id));
+        self.unindexed.remove(&(poll.searched_through, id));
         self.waits.remove(&(poll.wait_until, id));
         Some(poll)
     }
 
     /// Removes and returns one poll that has applied entries left to search.
     pub(super) fn take_behind(&mut self, applied: Index) -> Option<(RequestId, WatchPoll)> {
-        let (_, id) = *self.unindexed.first().filter(|(examined, _)| *examined < applied)?;
+        let (_, id) = *self.unindexed.first().filter(|(searched_through, _)| *searched_through < applied)?;
         self.take(id).map(|poll| (id, poll))
     }
 

@@ -1,6 +1,10 @@
 //! Searches a replica's log for the changes after the cursor of a watch.
 //!
 //! One search covers a bounded part of the log, so that a watch that is far behind cannot block the event loop.
+//!
+//! A search also stops where the group's slots change. If an entry releases or adopts slots, the response reports that,
+//! and the watch follows the slots. If an entry *resets* them after a loss of data, no watch can follow, and the poll
+//! fails with `Compacted`.
 
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
@@ -31,7 +35,7 @@ pub(super) struct FoundChanges {
     reset_at: Option<Index>,
 }
 
-/// Evaluates a watch poll: returns the changes after its cursor.
+/// Evaluates a watch poll: returns the changes after its cursor. The inner error is the response to the poll.
 pub(crate) fn answer_poll(
     replica: &LocalReplica,
     node: &NodeContext,
@@ -48,7 +52,7 @@ pub(crate) fn answer_poll(
         }));
     };
 
-    if first_of(after) <= replica.log.kept_after() {
+    if first_index_after(after) <= replica.log.kept_after() {
         return Ok(Err(RequestError::Compacted {
             group: replica.id,
             after: after.position,
@@ -57,7 +61,7 @@ pub(crate) fn answer_poll(
     }
 
     // The changes before a reset are still valid. The next poll then fails.
-    let found = find(replica, node, after, query.max_bytes, |key| is_watched(&query.selection, key))?;
+    let found = search_log(replica, node, after, query.max_bytes, |key| is_watched(&query.selection, key))?;
     if let Some(kept_after) = found.reset_at
         && found.changes.is_empty()
     {
@@ -74,7 +78,7 @@ pub(crate) fn answer_poll(
 
 /// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,
 /// or report a change of slot ownership, damage, or a cursor that was compacted or lost in a failover.
-pub(super) fn try_find(
+pub(super) fn search_in_memory(
     replica: &LocalReplica,
     node: &NodeContext,
     fetch: &mut Fetch,
@@ -82,11 +86,11 @@ pub(super) fn try_find(
     max_bytes: u32,
     selects: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<FoundChanges>, ReplicaFault> {
-    if !replica.log.history().holds(after.position) || first_of(after) <= replica.log.kept_after() {
+    if !replica.log.history().holds(after.position) || first_index_after(after) <= replica.log.kept_after() {
         return Ok(None);
     }
 
-    match fetch.attempt(|| find(replica, node, after, max_bytes, selects)) {
+    match fetch.attempt(|| search_log(replica, node, after, max_bytes, selects)) {
         None | Some(Err(ReplicaFault::Unreadable(_))) => Ok(None),
         Some(Ok(found)) if found.ownership.is_some() || found.reset_at.is_some() => Ok(None),
         Some(found) => found.map(Some),
@@ -95,7 +99,7 @@ pub(super) fn try_find(
 
 /// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
 /// at a change of slot ownership.
-fn find(
+fn search_log(
     replica: &LocalReplica,
     node: &NodeContext,
     after: Cursor,
@@ -105,7 +109,7 @@ fn find(
     let applied = replica.machine.applied();
     let mut found =
         FoundChanges { changes: Vec::new(), reached: after, time: applied.time, ownership: None, reset_at: None };
-    let first = first_of(after);
+    let first = first_index_after(after);
     let last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
     if first > last {
         return Ok(found);
@@ -152,7 +156,7 @@ fn find(
 }
 
 /// The first entry to search. If only some changes of the cursor's entry were sent, the search starts with that entry.
-pub(super) fn first_of(after: Cursor) -> Index {
+pub(super) fn first_index_after(after: Cursor) -> Index {
     match after.part {
         Some(_) => after.position.index.max(Index(1)),
         None => after.position.index.next(),

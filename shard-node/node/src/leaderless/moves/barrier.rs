@@ -1,5 +1,8 @@
 //! Waits until all replicas of the group agree with the first one.
 //!
+//! A step of a slot move may rely on a change of the cluster map, or on a write, only when every replica has it. A
+//! *clock* here is the set of writes that a replica has seen.
+//!
 //! The first replica sends a **probe** with its map version and its clock to every replica, including itself. A replica
 //! replies when it has that map and those writes, and both are on its disk. The reply contains its own clock. The
 //! barrier is passed when the first replica has the writes of all replies.
@@ -56,8 +59,12 @@ pub(super) struct Barrier {
 
 impl Barrier {
     pub(super) fn new(node: &mut NodeContext, group: GroupId, clock: Clock, deadline: Mono) -> Self {
-        let probe =
-            Probe { is_reply: false, id: (node.boot.0, node.own_proposal().0), map_version: node.map_version(), clock };
+        let probe = Probe {
+            is_reply: false,
+            id: (node.boot.0, node.next_internal_id().0),
+            map_version: node.map_version(),
+            clock,
+        };
         let replicas = node.map.iter().flat_map(|map| map.replicas(group));
         Self {
             probe,
@@ -111,19 +118,17 @@ impl LeaderlessService {
         node.map_version() < self.moves.oldest_map
     }
 
-    /// Returns whether the replica may handle a message. `header.version` is the version of the sender's map.
-    pub(in crate::leaderless) fn admit_message(
-        &mut self,
-        node: &mut NodeContext,
-        from: NodeId,
-        header: &Header,
-    ) -> bool {
-        // This replica may have missed probes. Its peers answer it only if its map is at least as new as those.
+    /// Makes a replica that joins during a scale promise its current map. It may have missed probes, and its peers
+    /// answer it only if its map is at least as new as those.
+    pub(in crate::leaderless) fn raise_oldest_map_if_joining(&mut self, node: &mut NodeContext) {
         let version = node.map_version();
         if !self.core.is_ready() && self.keyspace.scaling.scale.is_some() && version > self.moves.oldest_map {
             self.raise_oldest_map(node, version);
         }
+    }
 
+    /// Whether the replica may handle a message. `header.version` is the version of the sender's map.
+    pub(in crate::leaderless) fn accepts_sender(&self, node: &NodeContext, from: NodeId, header: &Header) -> bool {
         if header.version.0 >= self.moves.oldest_map.0 {
             return true;
         }
@@ -165,14 +170,18 @@ impl LeaderlessService {
     }
 
     fn on_probe(&mut self, from: NodeId, probe: Probe) {
-        if !probe.is_reply {
-            // A repeated probe must not restart the wait for the disk.
-            if self.moves.probe.as_ref().is_none_or(|pending| pending.probe.id != probe.id) {
-                self.moves.probe = Some(PendingProbe { from, probe, reply: None });
-            }
-            return;
+        if probe.is_reply {
+            return self.note_probe_reply(from, probe);
         }
 
+        // A repeated probe must not restart the wait for the disk.
+        if self.moves.probe.as_ref().is_none_or(|pending| pending.probe.id != probe.id) {
+            self.moves.probe = Some(PendingProbe { from, probe, reply: None });
+        }
+    }
+
+    /// Records the first reply of a replica to the probe of the current barrier.
+    fn note_probe_reply(&mut self, from: NodeId, probe: Probe) {
         if let Some(WaitingStep { barrier, .. }) = &mut self.moves.waiting
             && barrier.probe.id == probe.id
             && let Some(reply) = barrier.replies.get_mut(&from)

@@ -1,5 +1,14 @@
 //! The first replica of a destination. It replaces the object of each imported key by a write of its own.
 //!
+//! The move's driver transfers one batch of slots per round, and *decides* a round by assigning the batch to this group
+//! in the cluster map. It sends these steps:
+//!
+//! | step | effect |
+//! | --- | --- |
+//! | `Open` | starts the move, in round 0 only |
+//! | `Import` | stores a page that the source has read, if the page is the next in order |
+//! | `Seal` | closes the round, so that the replica refuses further pages |
+//!
 //! The other replicas serve a batch as soon as their maps show the decision. The first replica may learn it later, and
 //! a late copy of a page would then overwrite the writes of clients. The driver therefore closes the round before it
 //! decides. The first replica accepts pages again when its map shows a later round, and thus which slots remain.
@@ -33,29 +42,29 @@ impl LeaderlessService {
         node: &mut NodeContext,
         attempt: &Attempt,
     ) -> Result<Outcome, ReplicaFault> {
-        let record = attempt.record;
+        let slot_move = attempt.slot_move;
         // After round 0, the group may hold imports that this replica has forgotten.
         if let MoveRequest::Step(MoveStep::Open { begun, .. }) = attempt.request
             && self.moves.task.is_none()
-            && record.round == 0
+            && slot_move.round == 0
         {
             let incoming =
                 Incoming { begun: *begun, copy_start: Some(Bytes::new()), imported: Index::ZERO, closed_round: 0 };
-            self.moves.task = Some((record.id, Task::Destination(Box::new(incoming))));
+            self.moves.task = Some((slot_move.id, Task::Destination(Box::new(incoming))));
         }
         let Some((_, Task::Destination(incoming))) = &mut self.moves.task else {
             return Ok(done(MoveState::NotBegun));
         };
 
         match attempt.request {
-            // The step has had its effect before the barrier.
+            // This is the second run of the request, after all replicas have confirmed the effect of the first.
             _ if attempt.is_confirmed => {}
             MoveRequest::Step(MoveStep::Seal { round, .. }) => {
                 incoming.closed_round = incoming.closed_round.max(*round);
                 return Ok(Outcome::AwaitsReplicas);
             }
             MoveRequest::Step(MoveStep::Import { page, copy_start, after }) => {
-                let is_open = record.round > incoming.closed_round && !record.cancelled;
+                let is_open = slot_move.round > incoming.closed_round && !slot_move.cancelled;
                 let is_in_order = (*after..=page.read_at.index).contains(&incoming.imported);
                 if is_open && is_in_order && incoming.copy_start == *copy_start {
                     return self.import(node, attempt, page, copy_start.is_some());
@@ -70,7 +79,7 @@ impl LeaderlessService {
             copy_start: incoming.copy_start.clone(),
             imported: incoming.imported,
             stored: attempt.is_confirmed,
-            adoption: record.decided.map(|_| Adoption::default()),
+            adoption: slot_move.decided.map(|_| Adoption::default()),
         }))
     }
 
@@ -92,12 +101,12 @@ impl LeaderlessService {
                 return Ok(failed(RequestError::Invalid { reason }));
             }
         };
-        objects.retain(|(key, _)| attempt.record.remaining.contains(self.keyspace.slot_of(key)));
+        objects.retain(|(key, _)| attempt.slot_move.remaining.contains(self.keyspace.slot_of(key)));
 
         // A restart with a map of round 0 would otherwise open the move again.
         self.raise_oldest_map(node, node.map_version());
         for (key, values) in objects {
-            self.with_core(node, |core, store| core.replace(attempt.now, &key, values, attempt.record.from, store))?;
+            self.with_core(node, |core, store| core.replace(attempt.now, &key, values, attempt.slot_move.from, store))?;
         }
         self.with_core(node, |core, store| core.import_marks(attempt.now, &marks, store))?;
 

@@ -1,4 +1,11 @@
 //! The records of a page between two leaderless groups, and the limit for the work of one step.
+//!
+//! A slot move copies its data in pages. A page is a sequence of two kinds of records:
+//!
+//! | record | encoding |
+//! | --- | --- |
+//! | object: the state of a key | the key, then its values. Without values, the destination deletes the key |
+//! | mark: a request that was applied | an empty key, then the request |
 
 use bytes::{Bytes, BytesMut};
 use fulcrum_cluster::keyspace::Keyspace;
@@ -14,7 +21,7 @@ const TAKE_COST: usize = 64;
 const SKIP_COST: usize = 32;
 const SKIPPED_BYTES_PER_COST: usize = 8;
 
-/// The first byte of a [`position`] names its table.
+/// The first byte of a [`record_id`] names its table.
 const OBJECTS_TAG: u8 = 0;
 const MARKS_TAG: u8 = 1;
 
@@ -59,18 +66,18 @@ pub(super) struct Content {
     pub(super) marks: Vec<Request>,
 }
 
-/// Encodes a position in the records of a move: all objects, followed by all marks.
-pub(super) fn position(table: Table, key: &[u8]) -> Bytes {
+/// Identifies a record by its table and key. The ids of all objects sort before those of all marks.
+pub(super) fn record_id(table: Table, key: &[u8]) -> Bytes {
     let tag = if table == Table::Marks { MARKS_TAG } else { OBJECTS_TAG };
     [&[tag], key].concat().into()
 }
 
-/// Decodes a [`position`]. No bytes mean the first object.
-pub(super) fn split_position(position: &Bytes) -> (Table, Bytes) {
-    match position.first() {
+/// Decodes a [`record_id`]. No bytes mean the first object.
+pub(super) fn split_record_id(id: &Bytes) -> (Table, Bytes) {
+    match id.first() {
         None => (Table::Objects, Bytes::new()),
-        Some(&OBJECTS_TAG) => (Table::Objects, position.slice(1..)),
-        Some(_) => (Table::Marks, position.slice(1..)),
+        Some(&OBJECTS_TAG) => (Table::Objects, id.slice(1..)),
+        Some(_) => (Table::Marks, id.slice(1..)),
     }
 }
 

@@ -1,4 +1,8 @@
 //! Deletes the keys of other groups after a move. They would otherwise reappear if their slots returned.
+//!
+//! The source purges the slots that it has given away. The destination purges only what it has imported for a cancelled
+//! move. The group's first replica writes the deletes, a bounded number per request of the move's driver. They
+//! replicate like any other write.
 
 use super::super::LeaderlessService;
 use super::{Attempt, Outcome, Task, done, has_ended};
@@ -11,8 +15,8 @@ impl LeaderlessService {
     /// Ends the move, or continues its purge. Each step first passes a barrier. The first replica then has every key,
     /// and all replicas have the deletes of the previous step.
     pub(super) fn purge(&mut self, node: &mut NodeContext, attempt: &Attempt) -> Result<Outcome, ReplicaFault> {
-        let id = attempt.record.id;
-        if !has_ended(attempt.record) {
+        let id = attempt.slot_move.id;
+        if !has_ended(attempt.slot_move) {
             return Ok(done(MoveState::NotBegun));
         }
         if !self.must_purge(attempt) {
@@ -41,7 +45,7 @@ impl LeaderlessService {
         let (keys, next) = self.select_keys(node, foreign, &start, *budget)?;
         for key in keys {
             self.with_core(node, |core, store| {
-                core.replace(attempt.now, &key, Vec::new(), attempt.record.from, store)
+                core.replace(attempt.now, &key, Vec::new(), attempt.slot_move.from, store)
             })?;
         }
         self.moves.task = Some((id, Task::Purge(next)));
@@ -50,14 +54,14 @@ impl LeaderlessService {
 
     /// Whether the group may hold keys of other groups, and is not about to be retired with all its data.
     fn must_purge(&self, attempt: &Attempt) -> bool {
-        let record = attempt.record;
+        let slot_move = attempt.slot_move;
         let has_slots = !self.mapped_slots.is_empty();
-        if record.from == self.id {
-            return record.decided.is_some() && has_slots;
+        if slot_move.from == self.id {
+            return slot_move.decided.is_some() && has_slots;
         }
 
         // A destination has foreign keys only after a cancelled move. A running scale will repeat that move.
         let is_repeated = attempt.keyspace.scaling.running().is_some_and(|scale| !scale.cancelled);
-        !record.remaining.is_empty() && (has_slots || is_repeated)
+        !slot_move.remaining.is_empty() && (has_slots || is_repeated)
     }
 }

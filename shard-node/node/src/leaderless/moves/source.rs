@@ -1,10 +1,17 @@
-//! The first replica of a source. It reads pages from its own objects.
+//! The source of a slot move between leaderless groups. The group's first replica serves the move's driver.
 //!
-//! The driver follows the changes of a source by their positions in its log. A leaderless group has no log, so this
-//! replica keeps one for the move: [`TouchedKeys`](super::TouchedKeys).
+//! 1. `Begin` starts to list the records that clients change ([`TouchedKeys`](super::TouchedKeys)).
+//! 2. `Pull::Copy` reads the unchanged records of the moving slots, page by page: first the objects, then the marks
+//!    that recognize retries.
+//! 3. `Pull::Changes` reads the listed records of a batch of slots.
+//! 4. `Seal` waits until no replica serves the batch, and this replica has all its writes. The driver then pulls the
+//!    last changes.
+//!
+//! Steps 3 and 4 repeat in rounds, one batch per round.
 
 use super::super::LeaderlessService;
-use super::page::{Budget, position, put_mark, put_object, slot_of, split_position};
+use super::page::{Budget, put_mark, put_object, record_id, slot_of, split_record_id};
+use super::touched::ChangeRange;
 use super::{Attempt, Outcome, Task, done, has_ended};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
@@ -12,7 +19,7 @@ use bytes::{Bytes, BytesMut};
 use fulcrum_replication::leaderless::{Request, Table};
 use fulcrum_storage::{BYTES_PER_WORK, Record};
 use fulcrum_types::{
-    Direction, MovePage, MoveRequest, MoveStartId, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet, Version,
+    Direction, MovePage, MoveRequest, MoveStartId, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet,
 };
 
 /// The numbers of changes start at the wall clock in microseconds, so they exceed those that an earlier move has left.
@@ -29,8 +36,10 @@ pub(super) struct Outgoing {
 /// The keys of one page with their stored objects, its marks, and the start of the next page.
 #[derive(Default)]
 pub(super) struct Selection {
+    /// The object is `None` if its key was deleted.
     objects: Vec<(Bytes, Option<Bytes>)>,
     marks: Vec<Request>,
+    /// Number of objects that were read, including those that were not selected.
     examined: u32,
     next: Option<Bytes>,
 }
@@ -53,21 +62,21 @@ impl LeaderlessService {
         node: &mut NodeContext,
         attempt: &Attempt,
     ) -> Result<Outcome, ReplicaFault> {
-        let record = attempt.record;
+        let slot_move = attempt.slot_move;
         let time = ReplicatedTime(self.core.group_time_ms(attempt.now));
 
         let is_begin = matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }));
-        if is_begin && self.moves.task.is_none() && !has_ended(record) {
-            self.records.touched.begin(record.remaining, time.0.saturating_mul(CHANGES_PER_MS));
-            let begun = MoveStartId { issuer: node.boot.0, sequence: node.own_proposal().0 };
-            self.moves.task = Some((record.id, Task::Source(Box::new(Outgoing { begun, seal: None }))));
+        if is_begin && self.moves.task.is_none() && !has_ended(slot_move) {
+            self.records.touched.start_listing(slot_move.remaining, time.0.saturating_mul(CHANGES_PER_MS));
+            let begun = MoveStartId { issuer: node.boot.0, sequence: node.next_internal_id().0 };
+            self.moves.task = Some((slot_move.id, Task::Source(Box::new(Outgoing { begun, seal: None }))));
         }
         let Some((_, Task::Source(outgoing))) = &mut self.moves.task else {
             return Ok(done(MoveState::NotBegun));
         };
 
         // A seal ends with its round.
-        outgoing.seal.take_if(|seal| seal.round != record.round);
+        outgoing.seal.take_if(|seal| seal.round != slot_move.round);
 
         match attempt.request {
             // The barrier before the seal shows that all replicas run. A seal would otherwise pause the slots in vain.
@@ -77,7 +86,9 @@ impl LeaderlessService {
                 return Ok(Outcome::AwaitsReplicas);
             }
             MoveRequest::Pull { pull, budget } => return self.pull(node, attempt, pull, Budget::new(*budget)),
-            &MoveRequest::Step(MoveStep::Seal { round, slots }) if round == record.round && slots == record.sealed => {
+            &MoveRequest::Step(MoveStep::Seal { round, slots })
+                if round == slot_move.round && slots == slot_move.sealed =>
+            {
                 if !attempt.is_confirmed {
                     return Ok(Outcome::AwaitsReplicas);
                 }
@@ -104,7 +115,7 @@ impl LeaderlessService {
         pull: &Pull,
         mut budget: Budget,
     ) -> Result<Outcome, ReplicaFault> {
-        let selection = self.select_page(node, attempt.record.remaining, pull, &mut budget)?;
+        let selection = self.select_page(node, attempt.slot_move.remaining, pull, &mut budget)?;
         let keys = selection.objects.len() as u32;
 
         // A key without values tells the destination to delete it.
@@ -143,7 +154,8 @@ impl LeaderlessService {
         match pull {
             Pull::Copy { start } => self.select_copy(node, moving, start, budget),
             Pull::Changes { slots, keys_after, keys_through, resume, .. } => {
-                self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, budget)
+                let changes = ChangeRange { after: *keys_after, through: *keys_through };
+                self.select_changes(node, *slots & moving, changes, resume, budget)
             }
         }
     }
@@ -157,11 +169,12 @@ impl LeaderlessService {
         budget: u32,
     ) -> Result<(Vec<Bytes>, Option<Bytes>), ReplicaFault> {
         let mut selection = Selection::default();
-        let next = self.select(node, slots, (Table::Objects, start), &mut Budget::new(budget), &mut selection)?;
+        let next =
+            self.select_from_table(node, slots, Table::Objects, start, &mut Budget::new(budget), &mut selection)?;
         Ok((selection.objects.into_iter().map(|(key, _)| key).collect(), next))
     }
 
-    /// Selects the objects of `slots` and then their marks, from the position `start` on.
+    /// Selects the objects of `slots` and then their marks, from the record id `start` on.
     fn select_copy(
         &self,
         node: &NodeContext,
@@ -169,26 +182,28 @@ impl LeaderlessService {
         start: &Bytes,
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {
-        let (mut table, start) = split_position(start);
+        let (mut table, start) = split_record_id(start);
         let mut selection = Selection::default();
-        let mut next = self.select(node, slots, (table, &start), budget, &mut selection)?;
+        let mut next = self.select_from_table(node, slots, table, &start, budget, &mut selection)?;
         if table == Table::Objects && next.is_none() {
             table = Table::Marks;
-            next = self.select(node, slots, (table, &[]), budget, &mut selection)?;
+            next = self.select_from_table(node, slots, table, &[], budget, &mut selection)?;
         }
-        selection.next = next.map(|key| position(table, &key));
+        selection.next = next.map(|key| record_id(table, &key));
         Ok(selection)
     }
 
     /// Adds records of one table to a selection. Returns the first key that exceeds the budget.
-    fn select(
+    fn select_from_table(
         &self,
         node: &NodeContext,
         slots: SlotSet,
-        (table, start): (Table, &[u8]),
+        table: Table,
+        start: &[u8],
         budget: &mut Budget,
         selection: &mut Selection,
     ) -> Result<Option<Bytes>, ReplicaFault> {
+        // The purge after a move selects records too, and must skip none.
         let is_copy = matches!(self.moves.task, Some((_, Task::Source(_))));
         for record in self.records.range(&node.io.store, table, start, &[], Direction::Forward) {
             let Record { key, value: record, overhead, .. } = record?;
@@ -211,8 +226,9 @@ impl LeaderlessService {
             let slot = slot_of(&self.keyspace, table, &key);
             let mut is_selected = slots.contains(slot);
             if is_selected && is_copy {
-                // The copy leaves changed keys to the batches, so that it overtakes appends.
-                is_selected = !self.records.touched.lists(&node.io.store, slot, &position(table, &key))?;
+                // `Pull::Changes` will read a changed record. If the copy read it too, a client that keeps adding keys
+                // could prevent the copy from ever ending.
+                is_selected = !self.records.touched.is_listed(&node.io.store, slot, &record_id(table, &key))?;
             }
             if is_selected {
                 selection.add(table, key, Some(record), budget);
@@ -223,12 +239,12 @@ impl LeaderlessService {
         Ok(None)
     }
 
-    /// Selects the keys of `slots` whose last change is after the first of `changes`, and not after the second.
+    /// Selects the records of `slots` whose last change is within `changes`, from the cursor `start` on.
     fn select_changes(
         &mut self,
         node: &NodeContext,
         slots: SlotSet,
-        changes: (Version, Version),
+        changes: ChangeRange,
         start: &[u8],
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {

@@ -1,6 +1,19 @@
-//! The index of the objects and marks that have changed since a move began. Only the first replica keeps one.
+//! The index of the records that have changed at the source since a slot move began.
+//!
+//! Clients keep writing while a move copies the records, so the move must later copy the changes too. A leaderless
+//! group has no log to read them from. The replica that serves the move therefore numbers its changes, and lists each
+//! changed record under its last number. A record is an object (the state of a key) or a mark (of an applied request).
+//!
+//! Each changed record has two entries of the kind [`StateKind::Touched`]:
+//!
+//! | entry | key | value | purpose |
+//! | --- | --- | --- | --- |
+//! | listing | slot, change number, record id | empty | finds the changes of a slot, in order |
+//! | pointer | [`POINTER_PREFIX`], record id | change number | finds the listing that the next change replaces |
+//!
+//! A [`record_id`] is the record's table and key. A surplus listing is harmless: it only causes a needless copy.
 
-use super::page::{position, slot_of, split_position};
+use super::page::{record_id, slot_of, split_record_id};
 use crate::kv::state_machine::{TOUCHED_PREFIX, touched_end, touched_key};
 use bytes::{Buf, Bytes};
 use fulcrum_cluster::keyspace::Keyspace;
@@ -10,143 +23,182 @@ use fulcrum_storage::{
 };
 use fulcrum_types::{Epoch, GroupId, Index, LogPosition, Slot, SlotSet, Version};
 
-/// Prefix of the entries that map a key to the number of its last change. No slot has this number.
-const BY_KEY: &[u8] = &[0xff, 0xff];
+/// The first bytes of a pointer's key. No slot has this number, so pointers sort after all listings.
+const POINTER_PREFIX: &[u8] = &[0xff, 0xff];
 
-/// Lists each changed record, by its [`position`], under its slot and the number of its last change.
+/// The index of one replica. Its entries are in the store.
 pub(in crate::leaderless) struct TouchedKeys {
     group: GroupId,
     generation: Generation,
-    /// The slots whose changes are listed.
-    slots: Option<Box<SlotSet>>,
+    /// The slots whose changes are listed. `None` between moves.
+    moving_slots: Option<Box<SlotSet>>,
     /// The number of the last change.
-    changes: u64,
-    /// Where the deletion of an old index continues. `None` if the store has no entries.
-    leftovers: Option<Bytes>,
-    /// The reads of that deletion.
-    fetch: Fetch,
+    last_change: u64,
+    cleanup: Cleanup,
+    /// Loads the entries that the cleanup deletes next.
+    cleanup_fetch: Fetch,
 }
 
-/// An entry of the index.
+/// How far the entries of past moves are deleted.
+enum Cleanup {
+    /// The store may hold entries anywhere in the index.
+    NotStarted,
+    /// The entries up to this cursor are deleted.
+    Reached(Bytes),
+    Finished,
+}
+
+/// A decoded listing.
 pub(super) struct TouchedKey {
-    /// The position in the index: the slot, the number of the change, and the key.
+    /// The key of the listing. A later read can continue here.
     pub(super) cursor: Bytes,
     pub(super) table: Table,
+    /// The key of the changed record in `table`.
     pub(super) key: Bytes,
+}
+
+/// The change numbers above `after`, up to and including `through`.
+#[derive(Clone, Copy)]
+pub(super) struct ChangeRange {
+    pub(super) after: Version,
+    pub(super) through: Version,
 }
 
 impl TouchedKeys {
     pub(in crate::leaderless) fn new(group: GroupId, generation: Generation) -> Self {
-        Self { group, generation, slots: None, changes: 0, leftovers: Some(Bytes::new()), fetch: Fetch::default() }
+        Self {
+            group,
+            generation,
+            moving_slots: None,
+            last_change: 0,
+            // A move before the restart may have left entries.
+            cleanup: Cleanup::NotStarted,
+            cleanup_fetch: Fetch::default(),
+        }
     }
 
-    /// Starts to list the changes of `slots`, with numbers above `floor`. Entries of an earlier move may remain. They
-    /// only cause needless copies.
-    pub(super) fn begin(&mut self, slots: SlotSet, floor: u64) {
-        self.slots = Some(Box::new(slots));
-        self.leftovers = Some(Bytes::new());
-        self.changes = self.changes.max(floor);
+    /// Starts to list the changes of `slots`. Entries of an earlier move may remain.
+    pub(super) fn start_listing(&mut self, slots: SlotSet, numbers_above: u64) {
+        self.moving_slots = Some(Box::new(slots));
+        self.cleanup = Cleanup::NotStarted;
+        self.last_change = self.last_change.max(numbers_above);
     }
 
-    /// The position of the last change. This index is the log of the move, and no failover gives it a second epoch.
+    /// Stops listing changes. The entries stay until [`Self::delete_entries`] has removed them.
+    pub(super) fn stop_listing(&mut self) {
+        self.moving_slots = None;
+    }
+
+    /// The last change number as a log position, which the move protocol expects. A leaderless group has no failovers,
+    /// so the epoch is constant.
     pub(super) fn last_position(&self) -> LogPosition {
-        LogPosition::new(Epoch::ZERO, Index(self.changes))
+        LogPosition::new(Epoch::ZERO, Index(self.last_change))
     }
 
-    /// The version of the last change, as [`Self::of_slot`] takes it.
+    /// The last change number as a version. The move protocol selects changes by their versions.
     pub(super) fn last_version(&self) -> Version {
-        Version(self.changes)
+        Version(self.last_change)
     }
 
     /// Lists a changed record if its slot is moving away.
     pub(in crate::leaderless) fn touch(&mut self, store: &mut Store, keyspace: &Keyspace, table: Table, key: &[u8]) {
-        let Some(slots) = &self.slots else { return };
-        let slot = slot_of(keyspace, table, key);
-        if !slots.contains(slot) {
-            return;
-        }
-        let key = &position(table, key)[..];
+        let Some(slot) = self.moving_slot_of(keyspace, table, key) else { return };
+        let id = record_id(table, key);
 
-        // If the read fails, the old entry stays and causes a needless copy.
-        if let Ok(Some(previous)) = self.entry_of(store, slot, key) {
+        // A failed read only leaves a surplus listing.
+        if let Ok(Some(previous)) = self.follow_pointer(store, slot, &id) {
             store.delete(Space::State, previous);
         }
 
-        self.changes += 1;
-        let listed = touched_key(slot, self.last_version(), key);
-        let change = self.changes.to_be_bytes();
-        store.put(Space::State, self.key(&listed), Bytes::new());
-        store.put(Space::State, self.key(&[BY_KEY, key].concat()), Bytes::copy_from_slice(&change));
+        self.last_change += 1;
+        store.put(Space::State, self.listing_key(slot, self.last_change, &id), Bytes::new());
+        store.put(Space::State, self.pointer_key(&id), Bytes::copy_from_slice(&self.last_change.to_be_bytes()));
     }
 
-    /// Reads the entry that a change of this object will replace, so that an attempt covers it.
+    /// Loads the pointer of an object into memory, so that [`Self::touch`] does not wait for the disk.
     pub(in crate::leaderless) fn prefetch(&self, store: &Store, keyspace: &Keyspace, key: &[u8]) {
-        let Some(slots) = &self.slots else { return };
-        let slot = slot_of(keyspace, Table::Objects, key);
-        if slots.contains(slot) {
-            drop(self.entry_of(store, slot, &position(Table::Objects, key)));
+        if let Some(slot) = self.moving_slot_of(keyspace, Table::Objects, key) {
+            // The result does not matter, because `touch` repeats the read.
+            drop(self.follow_pointer(store, slot, &record_id(Table::Objects, key)));
         }
     }
 
-    /// Where the last change of `key` was listed.
-    fn entry_of(&self, store: &Store, slot: Slot, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let change = store.get(Space::State, &self.key(&[BY_KEY, key].concat()))?;
-        let change = change.and_then(|mut change| change.try_get_u64().ok());
-        Ok(change.map(|change| self.key(&touched_key(slot, Version(change), key))))
+    /// Returns the slot of a record, if that slot is moving away.
+    fn moving_slot_of(&self, keyspace: &Keyspace, table: Table, key: &[u8]) -> Option<Slot> {
+        let moving_slots = self.moving_slots.as_ref()?;
+        let slot = slot_of(keyspace, table, key);
+        moving_slots.contains(slot).then_some(slot)
     }
 
-    /// Whether [`Self::of_slot`] returns `key`. After an earlier move, only one of its two entries may be left.
-    pub(super) fn lists(&self, store: &Store, slot: Slot, key: &[u8]) -> Result<bool, StorageError> {
-        let Some(entry) = self.entry_of(store, slot, key)? else {
-            return Ok(false);
-        };
-        Ok(store.get(Space::State, &entry)?.is_some())
+    /// Reads the pointer of the record `id`. Returns the store key of the listing that it points to.
+    fn follow_pointer(&self, store: &Store, slot: Slot, id: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let Some(mut pointer) = store.get(Space::State, &self.pointer_key(id))? else { return Ok(None) };
+        let Ok(change) = pointer.try_get_u64() else { return Ok(None) };
+        Ok(Some(self.listing_key(slot, change, id)))
     }
 
-    /// Returns the entries of `slot` whose changes are in `after + 1..=through`, from the cursor `start` on.
+    /// Whether the record `id` has a listing. Its pointer is no proof, because a cleanup deletes the listings first.
+    pub(super) fn is_listed(&self, store: &Store, slot: Slot, id: &[u8]) -> Result<bool, StorageError> {
+        let Some(listing) = self.follow_pointer(store, slot, id)? else { return Ok(false) };
+        Ok(store.get(Space::State, &listing)?.is_some())
+    }
+
+    /// Returns the listings of `slot` within `changes`, from the cursor `start` on.
     pub(super) fn of_slot<'a>(
         &self,
         store: &'a Store,
         slot: Slot,
-        (after, through): (Version, Version),
+        changes: ChangeRange,
         start: &[u8],
     ) -> impl Iterator<Item = Result<TouchedKey, StorageError>> + use<'a> {
-        let first = touched_end(slot, after);
-        let end = touched_end(slot, through);
+        let first = touched_end(slot, changes.after);
+        let end = touched_end(slot, changes.through);
         let start = start.max(&first[..]).min(&end[..]);
 
-        let records = store.range(Space::State, &self.key(start), &self.key(&end));
+        let records = store.range(Space::State, &self.store_key(start), &self.store_key(&end));
         records.map(|record| {
-            let cursor = record?.0.slice(STATE_PREFIX..);
-            let (table, key) = split_position(&cursor.slice(TOUCHED_PREFIX.min(cursor.len())..));
+            let (listing, _) = record?;
+            let cursor = listing.slice(STATE_PREFIX..);
+            let (table, key) = split_record_id(&cursor.slice(TOUCHED_PREFIX.min(cursor.len())..));
             Ok(TouchedKey { cursor, table, key })
         })
     }
 
-    /// Stops listing changes, and deletes at most `limit` entries.
-    pub(super) fn tidy(&mut self, store: &mut Store, limit: usize) -> Result<(), StorageError> {
-        self.slots = None;
-        let start = match &self.leftovers {
-            Some(start) if !self.fetch.is_pending() => self.key(start),
-            _ => return Ok(()),
+    /// Deletes up to `limit` entries of past moves. If they are not in memory, it loads them for a later call.
+    pub(super) fn delete_entries(&mut self, store: &mut Store, limit: usize) -> Result<(), StorageError> {
+        let cursor: &[u8] = match &self.cleanup {
+            Cleanup::NotStarted => &[],
+            Cleanup::Reached(cursor) => &cursor[..],
+            Cleanup::Finished => return Ok(()),
         };
+        if self.cleanup_fetch.is_pending() {
+            return Ok(());
+        }
 
-        // If the read needs the disk, a later tick repeats it.
+        let start = self.store_key(cursor);
         let (_, end) = state_range(self.group, self.generation, StateKind::Touched);
         let read = || store.range(Space::State, &start, &end).take(limit).collect::<Result<Vec<_>, _>>();
-        let Some(records) = self.fetch.attempt(read) else {
-            return Ok(());
-        };
+        let Some(entries) = self.cleanup_fetch.attempt(read) else { return Ok(()) };
 
-        self.leftovers = None;
-        for (listed, _) in records? {
-            self.leftovers = Some(listed.slice(STATE_PREFIX..));
-            store.delete(Space::State, listed);
+        // The cleanup continues only while it finds entries.
+        self.cleanup = Cleanup::Finished;
+        for (store_key, _) in entries? {
+            self.cleanup = Cleanup::Reached(store_key.slice(STATE_PREFIX..));
+            store.delete(Space::State, store_key);
         }
         Ok(())
     }
 
-    fn key(&self, cursor: &[u8]) -> Bytes {
+    fn listing_key(&self, slot: Slot, change: u64, id: &[u8]) -> Bytes {
+        self.store_key(&touched_key(slot, Version(change), id))
+    }
+
+    fn pointer_key(&self, id: &[u8]) -> Bytes {
+        self.store_key(&[POINTER_PREFIX, id].concat())
+    }
+
+    /// Turns a key within the index into a key of the store.
+    fn store_key(&self, cursor: &[u8]) -> Bytes {
         state_key(self.group, self.generation, StateKind::Touched, cursor)
     }
 }

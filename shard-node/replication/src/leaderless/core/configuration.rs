@@ -1,14 +1,18 @@
 //! Follows the group's configuration and timeline, which arrive from the metadata store or in the messages of peers.
 //!
-//! A change can end the replica's membership, and so start a takeover. The modules `quorums` and `timeline` state the
-//! rules.
+//! A change can end the replica's membership. The replica then starts a *takeover*: it copies the writes of enough
+//! members, before it is *ready* and counts for quorums again. The module `quorums` states the rules.
+//!
+//! A new *timeline* begins when all members have lost their data. Replicas are *admitted* to it, and it is *active*
+//! once one of them is ready. Data of older timelines must not mix with it, so the replica ignores such senders, or
+//! discards its own data. The module `timeline` states the rules.
 
 use super::Core;
 use crate::leaderless::membership::Membership;
 use crate::leaderless::message::Header;
 use crate::leaderless::step::Step;
 use crate::leaderless::timeline::{self, Timelines};
-use fulcrum_types::{DataId, Mono, NodeId};
+use fulcrum_types::{Mono, NodeId};
 
 impl Core {
     /// Takes a configuration from the metadata store.
@@ -30,13 +34,13 @@ impl Core {
 
         // The probe shows the old version to the sender, which then includes its configuration.
         if header.version > self.replica.membership().version {
-            self.replica.probe_soon(now, from);
+            self.replica.probe_if_due(now, from);
             return false;
         }
 
         // Only a response proves that messages pass in both directions again.
         if !self.replica.peers.is_reachable(from) {
-            self.replica.probe_soon(now, from);
+            self.replica.probe_if_due(now, from);
         }
         self.follow_timelines(step, from, header.timelines)
     }
@@ -45,7 +49,7 @@ impl Core {
     fn follow_timelines(&mut self, step: &mut Step<'_>, from: NodeId, theirs: Timelines) -> bool {
         let is_in_sync = self.replica.membership().is_in_sync(from);
         if theirs.active > self.timeline() && is_in_sync {
-            self.discard(step, DataId::ZERO);
+            self.discard(step, None);
             timeline::enter(&mut self.replica, theirs.active);
         }
 
@@ -53,7 +57,7 @@ impl Core {
         let oldest_accepted = if is_in_sync { mine.active } else { mine.admitted };
         if theirs.admitted < oldest_accepted || theirs.active > mine.admitted {
             // The probe tells the sender which timeline is active.
-            self.replica.probe_soon(step.now.mono, from);
+            self.replica.probe_if_due(step.now.mono, from);
             return false;
         }
 
@@ -84,24 +88,25 @@ impl Core {
         replica.peers.configure(now, replica.options.node, &replica.state);
         timeline::follow_configuration(replica);
 
-        // The group may seal and retire actors without this replica.
+        // While this replica is no member, the group can retire actors without it. Its own progress towards a
+        // retirement is then void.
         if was_removed || (was_in_sync && !replica.is_in_sync()) {
             replica.state.unseal();
             replica.peers.forget_reports();
         }
 
         if !replica.is_member() {
-            // A configuration without members was outdated, and this replica has lost data.
+            // The node is listed with another data id. The group is therefore not new, and this replica has lost data.
             if replica.is_in_sync() {
                 self.takeover.forget_founders();
             }
             // Reports from before a new timeline must not admit a replica whose data is not part of that timeline.
-            if replica.state.has_been_ready() || begins_timeline {
+            if replica.state.is_ready_or_resuming() || begins_timeline {
                 self.start_takeover(now);
             }
         }
 
-        self.start_round(now);
+        self.start_probe_round(now);
         self.advance_takeover(step);
     }
 
@@ -116,6 +121,7 @@ impl Core {
     pub(super) fn advance_takeover(&mut self, step: &mut Step<'_>) {
         let now = step.now.mono;
         let replica = &mut self.replica;
+        // A restarted member waits only briefly for its peers, and then serves with the data that it has.
         if !replica.options.wait_after_restart && now.since(self.started) >= replica.options.silent_after {
             replica.state.stop_resuming();
         }
@@ -126,12 +132,12 @@ impl Core {
         }
 
         self.takeover.track_admission(replica);
-        if !self.takeover.is_complete(replica) {
+        if !self.takeover.has_enough_data(replica) {
             return;
         }
         let is_settled = self.settle_copies(now);
         if is_settled {
-            self.takeover.conclude(&mut self.replica, step);
+            self.takeover.become_ready_or_ask(&mut self.replica, step);
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Full copies, for a replica that lacks writes below the floor of a peer. The dot index no longer has those writes.
 //!
+//! The *floor* is the set of writes that every replica is known to have. Ordinary repair finds only the later writes,
+//! through the *dot index*. A *mark* records that a request was applied or replaced, so that a retry changes nothing.
+//!
 //! The replica copies the marks of one peer and then merges all its objects, page by page. A key that a page lacks
 //! counts as an empty object under the peer's floor, so the copy also removes values that were deleted meanwhile. At
 //! the end, the replica takes over the floor of the first page, and repairs the rest through the dot index.
@@ -79,20 +82,20 @@ impl Core {
     fn finish_copy(&mut self, step: &mut Step<'_>, floor: &VersionVector) {
         self.replica.transfers.stop();
         self.replica.counts.full_copies += 1;
-        self.take_floor(step.now.mono, floor);
+        self.extend_floor(step.now.mono, floor);
         self.cover_reports(step);
         self.advance_transfer(step.now.mono);
     }
 
-    /// Returns whether the replica has no partial copy. Call it once the replica has the writes of the members.
+    /// Resolves the unfinished copies, once the replica has the writes of the members. Returns false if that must wait.
     ///
     /// If even the members lack the rest of a copy, its source has lost its data. Repair cannot spread the copied part,
-    /// because no clock lists it. The replica therefore adds an unused dot to its floor, so that its peers copy all its
-    /// objects.
+    /// because no clock lists it. The replica therefore adds the id of a write that never happened to its floor. Its
+    /// peers are then behind that floor, and copy all its objects.
     pub(super) fn settle_copies(&mut self, now: Mono) -> bool {
         // The copy may lack only a retirement that the replica has postponed.
         let replica = &mut self.replica;
-        retirement::follow_reports(replica);
+        retirement::inherit_from_reports(replica);
 
         if replica.state.has_partial_copy() {
             if replica.transfers.copy_floor().is_some() || replica.state.has_unlisted {
@@ -100,7 +103,7 @@ impl Core {
             }
             replica.actor.begin_era(&mut replica.state);
             let unused = replica.actor.next_dot();
-            self.take_floor(now, &VersionVector::from_iter([unused]));
+            self.extend_floor(now, &VersionVector::from_iter([unused]));
         }
 
         self.replica.state.forget_copies();

@@ -1,11 +1,17 @@
 //! Moves values and marks between groups. A slot move exports them at its source, and writes them at its destination.
+//!
+//! A *dot* is the id of one write. It is valid only in its group, so each imported value becomes a new write. The value
+//! remembers its old dot as its `origin`, so that a causal context from before the move still replaces it. A *mark*
+//! records that a request was applied or replaced, so that a retry changes nothing.
+//!
+//! These functions only stage changes, and produce no effects. The next flush stores and sends the changes.
 
 use super::Core;
 use crate::leaderless::contract::{Fault, Store};
 use crate::leaderless::marks::{Mark, Request};
 use crate::leaderless::message::{Entry, ListedWrite};
 use crate::leaderless::mutation::delete_all;
-use crate::leaderless::object::{Content, PortableValue, Value, Version};
+use crate::leaderless::object::{BEFORE_ANY_EXPIRY, Content, PortableValue, Value, Version};
 use crate::leaderless::records::decode_stored;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, GroupId, Now};
@@ -20,7 +26,7 @@ impl Core {
     /// # Errors
     /// The record is damaged.
     pub fn export(&self, stored: Bytes) -> Result<Vec<PortableValue>, Fault> {
-        Ok(decode_stored(&stored)?.visible(self.replica.options.conflicts, 0))
+        Ok(decode_stored(&stored)?.visible(self.replica.options.conflicts, BEFORE_ANY_EXPIRY))
     }
 
     /// Replaces everything that this replica has of a key, as a write without a response. No values mean a delete. The

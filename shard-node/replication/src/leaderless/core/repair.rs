@@ -3,6 +3,10 @@
 //! Each replica probes every peer, and the peer reports its durable clock. A report is *covered* once the replica has
 //! all its writes. Covered reports prove staleness bounds, complete a takeover and raise the floor. Most writes of a
 //! report are already on their way, so the replica waits briefly before it pulls, and it pulls from one peer at a time.
+//!
+//! A *clock* is the set of writes that a replica has seen. The *floor* is the set of writes that every replica is known
+//! to have. A peer can look up only the writes above its floor, so a replica that lacks older ones needs a [full
+//! copy](super::copy). A *takeover* is the repair that a replica needs before it counts for quorums.
 
 use super::{Core, retirement};
 use crate::leaderless::clock::Clock;
@@ -24,8 +28,8 @@ impl Core {
     pub(super) fn tick_repair(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let now = step.now.mono;
         detect_silent_peers(&mut self.replica, now);
-        if self.last_round.is_none_or(|last| now.since(last) >= self.round_interval()) {
-            self.start_round(now);
+        if self.last_probe_round.is_none_or(|last| now.since(last) >= self.probe_interval()) {
+            self.start_probe_round(now);
         }
 
         self.cover_reports(step);
@@ -37,7 +41,7 @@ impl Core {
     }
 
     /// The time between two rounds of probes.
-    pub(super) fn round_interval(&self) -> Duration {
+    pub(super) fn probe_interval(&self) -> Duration {
         let Replica { state, options, .. } = &self.replica;
         if !state.ready && !self.replica.is_removed() {
             return options.retry_after;
@@ -49,10 +53,10 @@ impl Core {
     }
 
     /// Probes all peers.
-    pub(super) fn start_round(&mut self, now: Mono) {
-        self.last_round = Some(now);
+    pub(super) fn start_probe_round(&mut self, now: Mono) {
+        self.last_probe_round = Some(now);
         let replica = &mut self.replica;
-        for node in replica.peers.partners(&replica.state) {
+        for node in replica.peers.repair_partners(&replica.state) {
             replica.probe(now, node);
             replica.peers.entry(node).update_blocking(now, &replica.state);
         }
@@ -88,7 +92,7 @@ impl Core {
     pub(super) fn cover_reports(&mut self, step: &mut Step<'_>) {
         let has_changed = self.replica.peers.cover_reports(&self.replica.state.clock);
         if has_changed || self.replica.peers.configured().is_empty() {
-            retirement::follow_reports(&mut self.replica);
+            retirement::inherit_from_reports(&mut self.replica);
             self.raise_floor(step.now.mono);
             self.advance_takeover(step);
         }
@@ -158,13 +162,13 @@ impl Core {
 
 /// Probes the peers whose responses are overdue, and marks them as silent after `silent_after`.
 fn detect_silent_peers(replica: &mut Replica, now: Mono) {
-    let partners = replica.peers.partners(&replica.state);
-    replica.peers.retain(&partners);
-    for node in partners {
+    let repair_partners = replica.peers.repair_partners(&replica.state);
+    replica.peers.retain(&repair_partners);
+    for node in repair_partners {
         let peer = replica.peers.entry(node);
         peer.update_silence(now, replica.options.silent_after);
         if !peer.is_silent() && peer.unanswered_for(now) >= replica.options.retry_after {
-            replica.probe_soon(now, node);
+            replica.probe_if_due(now, node);
         }
     }
 }
@@ -182,7 +186,7 @@ fn next_source(replica: &Replica, now: Mono) -> Option<NodeId> {
 
 /// Reports the replica's clock to a peer, once that clock is durable.
 pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId, probe: Probe) {
-    replica.peers.entry(from).on_probe(probe.incarnation);
+    replica.peers.entry(from).note_incarnation(probe.incarnation);
 
     let report = Report {
         probe,
@@ -218,7 +222,7 @@ pub(super) fn answer_pull(
             }
             entry.dots.push(write);
         } else {
-            let mut entry = Entry::new(key.clone(), step.record(&key)?);
+            let mut entry = Entry::new(key.clone(), step.object_record(&key)?);
             bytes += entry.size();
             if bytes > page_bytes && !by_key.is_empty() {
                 break;

@@ -1,4 +1,9 @@
 //! Admits the requests of clients, and holds back the writes that must first inquire about earlier attempts.
+//!
+//! A client may have sent the same write to another replica before. A *mark* records that a request was applied or
+//! replaced, so that a retry changes nothing. An *inquiry* asks the peers for the marks of a write. The write waits in
+//! `Core::attempts` until enough peers have answered, and is checked again at each response and tick. It is not applied
+//! yet, so it can still fail with a definite error.
 
 use super::Core;
 use crate::leaderless::attempts::Attempt;
@@ -96,7 +101,7 @@ impl Core {
         let required = attempt.required_quorum(&self.replica);
         let admission = match self.admit(step.now.mono, attempt.deadline, required) {
             _ if attempt.is_cancelled() => Err(RequestError::NotReady),
-            // Another replica may reach its peers.
+            // The peers have not answered in time. Report that, because a retry at another replica may succeed.
             Err(RequestError::DeadlineExceeded) => Err(self.replica.quorums().no_quorum(required)),
             admission => admission,
         };

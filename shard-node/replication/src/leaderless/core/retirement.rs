@@ -1,5 +1,9 @@
 //! Raises the floor and retires actors, so that clocks stay small and garbage collection can proceed.
 //!
+//! The *floor* is the set of writes that every replica is known to have. A peer's report of its writes is *covered*
+//! once this replica has all of them. An *actor* is the identity under which a replica writes, and changes at least
+//! with each start.
+//!
 //! The floor rises to what all replicas have reported, once this replica has covered those reports. It then has every
 //! write that is concurrent with a write below the floor. It removes index entries and tombstones below the floor.
 //!
@@ -40,11 +44,11 @@ impl Core {
             replica.state.seal_below(sealed);
             replica.state.retire_below(retired);
         }
-        self.take_floor(now, &floor);
+        self.extend_floor(now, &floor);
     }
 
     /// Adds to the floor. The store must contain the effects of all these writes.
-    pub(super) fn take_floor(&mut self, now: Mono, floor: &VersionVector) {
+    pub(super) fn extend_floor(&mut self, now: Mono, floor: &VersionVector) {
         if self.replica.state.floor.covers_all(floor) {
             return;
         }
@@ -60,8 +64,8 @@ impl Core {
             return;
         }
         replica.actor.follow_era(&mut replica.state, header.era);
-        if header.forgotten > replica.state.clean() {
-            self.discard(step, header.forgotten);
+        if header.forgotten > replica.state.clean_below() {
+            self.discard(step, Some(header.forgotten));
         }
     }
 
@@ -73,9 +77,9 @@ impl Core {
             return true;
         }
 
-        if has_given_up_writes(&replica.state, report) {
+        if holds_abandoned_writes(&replica.state, report) {
             if replica.membership().is_in_sync(from) {
-                self.discard(step, report.clock.retired);
+                self.discard(step, Some(report.clock.retired));
             }
             return false;
         }
@@ -83,7 +87,7 @@ impl Core {
         // The members ignore a non-member that has forgotten actors which they have not retired. It could never join.
         let is_ahead = replica.state.clock.forgotten > report.clock.retired;
         if is_ahead && replica.membership().counts_for_reads(from, report.responder) && !replica.is_in_sync() {
-            self.discard(step, DataId::ZERO);
+            self.discard(step, None);
             return false;
         }
 
@@ -94,11 +98,11 @@ impl Core {
         true
     }
 
-    /// Starts to discard all data. `era` is 0, or the group has retired the actors below it without this replica.
+    /// Starts to discard all data. The group has retired the actors below `missed_era`, if set, without this replica.
     ///
     /// The replica may hold a write that the group has given up. The contexts of its objects would still remove the
     /// values which that write has replaced, and nothing tells those effects from the effects of other writes.
-    pub(super) fn discard(&mut self, step: &mut Step<'_>, era: DataId) {
+    pub(super) fn discard(&mut self, step: &mut Step<'_>, missed_era: Option<DataId>) {
         let now = step.now.mono;
         if self.replica.state.totals.bytes > 0 {
             step.effects.push(Effect::Discarded);
@@ -111,13 +115,13 @@ impl Core {
         if replica.actor.last_dot().counter > 0 {
             replica.actor.begin_era(&mut replica.state);
         }
-        replica.state.start_discarding(era);
+        replica.state.start_discarding(missed_era.unwrap_or(DataId::ZERO));
 
         // All work in progress refers to the discarded data. Its messages would leave with a header of the new state.
         replica.index = DotIndex::default();
         replica.transfers.stop();
         replica.peers.forget_reports();
-        replica.peers.drop_mail();
+        replica.peers.drop_outgoing();
         self.scrubber.stop();
         self.collector = Collector::new(now, &replica.state);
     }
@@ -125,14 +129,14 @@ impl Core {
 
 /// Retires the actors that a covered report has retired. A replica with new data thereby inherits the retirement
 /// from its sources, before a third replica forgets those actors.
-pub(super) fn follow_reports(replica: &mut Replica) {
+pub(super) fn inherit_from_reports(replica: &mut Replica) {
     if replica.state.has_unlisted || replica.is_removed() {
         return;
     }
 
     let reports = replica.peers.configured().iter().filter_map(|node| replica.peers.covered_report(*node));
     let retired = reports
-        .filter(|report| !has_given_up_writes(&replica.state, report))
+        .filter(|report| !holds_abandoned_writes(&replica.state, report))
         .map(|report| report.clock.retired)
         .max()
         .unwrap_or_default();
@@ -167,7 +171,7 @@ fn reports_of_all_peers(replica: &Replica) -> Option<Vec<&Report>> {
     let mut reports = Vec::new();
     for node in peers.configured() {
         let report = peers.covered_report(*node)?;
-        if has_given_up_writes(state, report) {
+        if holds_abandoned_writes(state, report) {
             // The next report makes the replica discard them.
             return None;
         }
@@ -219,13 +223,13 @@ fn common_base(state: &DurableState, reports: &[&Report]) -> VersionVector {
 }
 
 /// Whether this replica has writes that a peer lacked when it retired their actors.
-fn has_given_up_writes(state: &State, report: &Report) -> bool {
+fn holds_abandoned_writes(state: &State, report: &Report) -> bool {
     // An old copy of a disk has not taken part in the retirement. Its floor can cover writes that were lost since.
-    if !state.has_been_ready() && report.clock.retired > state.sealed && !state.floor.is_empty() {
+    if !state.is_ready_or_resuming() && report.clock.retired > state.sealed && !state.floor.is_empty() {
         return true;
     }
 
-    let first_actor = state.clean().max(report.clock.forgotten);
+    let first_actor = state.clean_below().max(report.clock.forgotten);
     let oldest_surplus = state.clock.without(&report.clock, first_actor).next();
     oldest_surplus.is_some_and(|(actor, _)| actor < report.clock.retired)
 }

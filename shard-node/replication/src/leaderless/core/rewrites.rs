@@ -11,7 +11,8 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 /// A record up to this size counts fully, which saves decoding it.
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
-/// No object counts more than a put may leave. A restore can then write a larger, merged object along with other keys.
+/// An object counts with at most this size, the limit for the siblings after a put. Merges can make an object larger,
+/// and a restore must still be able to write it in a batch with other keys.
 const OBJECT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The stored data that a batch of writes has to handle.

@@ -1,4 +1,12 @@
 //! Builds the response to a get or a scan from the local store. It is a *draft* until the read has proved its level.
+//!
+//! While it reads the objects, the builder notes what the read must still wait for:
+//!
+//! - The writes in the response, which must be durable here.
+//! - *Missing siblings*: concurrent writes that an object names, but that have not arrived. The peers must be asked.
+//! - Versions that may stem from a late retry of a replaced request. A peer would have a *mark* that says so.
+//!
+//! A scan whose first page has no visible row gets a second *round*, with the next part of its range.
 
 use super::{GET_BYTES, ReadError};
 use crate::leaderless::attempts::invalid;
@@ -33,7 +41,7 @@ pub(super) struct Draft {
     /// The store covered the session's clock.
     pub covers_session: bool,
     /// The marks that would show a version of the response to be a copy of a replaced request.
-    pub doubts: MarkSet,
+    pub marks_to_check: MarkSet,
 }
 
 impl Draft {
@@ -56,8 +64,8 @@ pub(super) struct DraftBuilder {
     /// The siblings that the last draft names in its contexts, but lacks. They may have replaced a write which the read
     /// must not miss, so such a draft needs the responses of a complete quorum.
     missing_siblings: Vec<Dot>,
-    /// The doubts of the next draft.
-    doubts: MarkSet,
+    /// Collects [`Draft::marks_to_check`] for the next draft.
+    marks_to_check: MarkSet,
     /// A scan ends at this boundary, because the page of a responder ended there.
     scan_end: Option<Bytes>,
     is_second_round: bool,
@@ -118,7 +126,8 @@ impl DraftBuilder {
                 continue;
             }
 
-            // The router asks many groups at once. It gets a large row only by asking for it.
+            // An oversized row ends the page, unless the scan begins at its key. The router scans many groups at once,
+            // and must not get such a row from each.
             let is_large = record.len() > max_bytes && !scan.keys_only;
             let is_withheld = is_large && (self.is_second_round || !scan.begins_at(&key));
             if rows.len() == limit || is_withheld {
@@ -156,7 +165,7 @@ impl DraftBuilder {
             durable_after: if is_durable { WriteId::ZERO } else { replica.state.barrier() },
             fresh_at: if self.lacks_sibling() { None } else { replica.quorums().fresh_at(now) },
             covers_session,
-            doubts: std::mem::take(&mut self.doubts),
+            marks_to_check: std::mem::take(&mut self.marks_to_check),
         }
     }
 
@@ -192,10 +201,10 @@ impl DraftBuilder {
             self.clock.observe(version.dot);
         }
 
-        // A single version raises no doubt: a peer that had the replacing write would have returned it.
+        // A single version needs no check: a peer that had the replacing write would have returned it.
         if object.versions.len() > 1 {
             for (_, request) in marks::possible_copies(object, &replica.state.floor) {
-                self.doubts.insert((key.clone(), Mark::replaced(request)));
+                self.marks_to_check.insert((key.clone(), Mark::replaced(request)));
             }
         }
 
@@ -219,7 +228,7 @@ pub(super) fn load_objects(
     let mut objects = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for key in &*keys {
-        let object = decode_stored(&step.record(key)?)?;
+        let object = decode_stored(&step.object_record(key)?)?;
         bytes += object.value_bytes();
         if bytes > GET_BYTES && !objects.is_empty() {
             break;

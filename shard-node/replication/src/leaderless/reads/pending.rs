@@ -4,6 +4,15 @@
 //! 2. It drafts the response from the local store.
 //! 3. It inquires whether a version of the draft is the copy of a replaced request.
 //! 4. It waits until the writes of the draft are durable.
+//!
+//! | level | proof |
+//! | --- | --- |
+//! | `eventual` | none |
+//! | `session` | a read quorum has answered, and together has all writes of the session token |
+//! | bounded staleness | repair has recently caught up with enough peers, or a complete quorum has answered |
+//!
+//! A *complete quorum* is large enough to have every acknowledged write. Every level needs one if the draft has a
+//! *missing sibling*: a concurrent write that an object names, but that has not arrived.
 
 use super::ReadError;
 use super::draft::{Draft, DraftBuilder, KEPT_DRAFT_BYTES, load_objects};
@@ -37,8 +46,8 @@ pub(super) struct PendingRead {
     rounds: u32,
     /// The peers whose objects are merged.
     responders: Vec<NodeId>,
-    /// The union of their bases, if the session needs them.
-    bases: VersionVector,
+    /// The writes that the responders have reported to have, if the session needs them.
+    responder_writes: VersionVector,
     /// The siblings that were missing when the replica began to ask its peers.
     sought_siblings: Vec<Dot>,
     inquiry: Inquiry,
@@ -72,7 +81,7 @@ impl PendingRead {
             asked_at: None,
             rounds: 0,
             responders: Vec::new(),
-            bases: VersionVector::new(),
+            responder_writes: VersionVector::new(),
             sought_siblings: Vec::new(),
             inquiry: Inquiry::default(),
             builder: DraftBuilder::default(),
@@ -107,7 +116,7 @@ impl PendingRead {
     }
 
     pub fn count_response(&mut self, from: NodeId, page: &Page) {
-        self.bases.merge(&page.base);
+        self.responder_writes.merge(&page.base);
         if !self.responders.contains(&from) {
             self.responders.push(from);
         }
@@ -140,7 +149,7 @@ impl PendingRead {
                 }
             }
             if let Some(draft) = self.draft.take() {
-                return Ok(self.confirm(replica, step, draft, required)?);
+                return Ok(self.reply_or_wait(replica, step, draft, required)?);
             }
         }
     }
@@ -158,7 +167,7 @@ impl PendingRead {
 
         let Some(answer) = answer else {
             self.restart_round();
-            self.bases = VersionVector::new();
+            self.responder_writes = VersionVector::new();
             self.waiting_since = step.now.mono;
             return Ok(None);
         };
@@ -167,7 +176,7 @@ impl PendingRead {
     }
 
     /// Turns a draft into the response, unless it must wait for an inquiry or for the disk.
-    fn confirm(
+    fn reply_or_wait(
         &mut self,
         replica: &mut Replica,
         step: &mut Step<'_>,
@@ -175,9 +184,9 @@ impl PendingRead {
         required: usize,
     ) -> Result<Progress, Fault> {
         // A peer that has answered may know that a version of the draft was replaced under another dot.
-        if !draft.doubts.is_empty() && !self.responders.is_empty() {
-            if !draft.doubts.is_subset(self.inquiry.marks()) {
-                self.inquiry = Inquiry::new(draft.doubts.clone());
+        if !draft.marks_to_check.is_empty() && !self.responders.is_empty() {
+            if !draft.marks_to_check.is_subset(self.inquiry.marks()) {
+                self.inquiry = Inquiry::new(draft.marks_to_check.clone());
             }
             if !self.is_inquiry_answered(replica) {
                 self.draft = Some(draft);
@@ -231,7 +240,7 @@ impl PendingRead {
         let now = time.mono;
         self.forget_outdated_responses(replica);
 
-        let requirement = self.requirement(replica, now)?;
+        let requirement = self.apply_level(replica, now)?;
         let required = requirement.replicas.max(self.request.quorum as usize).max(1);
         if requirement.is_proved && self.responders.len() + 1 >= required {
             return Ok(Some(required));
@@ -254,14 +263,14 @@ impl PendingRead {
         self.responders.retain(|node| replica.membership().is_in_sync(*node));
 
         // The peers may have answered before they had a sibling that is now missing.
-        let has_new_gap = self.builder.missing_siblings().iter().any(|dot| !self.sought_siblings.contains(dot));
-        if has_new_gap && !self.responders.is_empty() && self.has_complete_quorum(replica) {
+        let lacks_new_sibling = self.builder.missing_siblings().iter().any(|dot| !self.sought_siblings.contains(dot));
+        if lacks_new_sibling && !self.responders.is_empty() && self.has_complete_quorum(replica) {
             self.restart_round();
         }
     }
 
     /// Applies the rule of the read's level. Drops a draft that does not meet it.
-    fn requirement(&mut self, replica: &mut Replica, now: Mono) -> Result<Requirement, RequestError> {
+    fn apply_level(&mut self, replica: &mut Replica, now: Mono) -> Result<Requirement, RequestError> {
         let has_all_siblings = !self.builder.lacks_sibling() || self.has_complete_quorum(replica);
         match self.request.level {
             Level::Eventual => Ok(Requirement { replicas: 1, is_proved: has_all_siblings }),
@@ -270,12 +279,13 @@ impl PendingRead {
                 let covers_session = self.draft.is_some() || self.covers_session(replica);
                 Ok(Requirement { replicas: replica.quorums().read(), is_proved: covers_session && has_all_siblings })
             }
-            Level::Bounded(bound) => self.bounded_requirement(replica, now, bound),
+            Level::Bounded(bound) => self.apply_staleness_bound(replica, now, bound),
             level @ Level::Linearizable => Err(RequestError::IllegalLevel { level, mode: Mode::Leaderless }),
         }
     }
 
-    fn bounded_requirement(
+    /// Drops a draft that is staler than `bound`, and probes the peers if the replica cannot prove that bound alone.
+    fn apply_staleness_bound(
         &mut self,
         replica: &mut Replica,
         now: Mono,
@@ -294,7 +304,7 @@ impl PendingRead {
         }
 
         // This read needs a complete quorum. New reports can spare the next reads from that.
-        replica.probe_all_soon(now);
+        replica.probe_all_if_due(now);
         match replica.quorums().complete() {
             Some(replicas) if replicas <= replica.quorums().reachable() => {
                 Ok(Requirement { replicas, is_proved: false })
@@ -315,14 +325,14 @@ impl PendingRead {
             return true;
         }
         let base = replica.state.clock.base();
-        seen.iter().all(|dot| base.covers(dot) || self.bases.covers(dot))
+        seen.iter().all(|dot| base.covers(dot) || self.responder_writes.covers(dot))
     }
 
     /// The session may depend on an actor that was lost with all its writes. Only a new era retires that actor.
     fn retire_lost_actors(&self, replica: &mut Replica, wall_ms: u64) {
         let seen = &self.request.seen_clock;
         for dot in seen.actors().chain([last_dot_below(seen.retired_below())]) {
-            if !self.bases.covers(dot) {
+            if !self.responder_writes.covers(dot) {
                 await_retirement(&mut replica.state, dot.actor, wall_ms);
             }
         }
@@ -330,7 +340,7 @@ impl PendingRead {
 
     /// The error of a read that cannot prove its level. The probes improve the chances of a retry.
     fn cannot_serve(&self, replica: &mut Replica, now: Mono) -> RequestError {
-        replica.probe_all_soon(now);
+        replica.probe_all_if_due(now);
         RequestError::CannotServe { level: self.request.level, bound: replica.quorums().staleness(now), hint: None }
     }
 }

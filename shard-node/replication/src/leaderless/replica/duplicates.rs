@@ -1,4 +1,14 @@
-//! Removes the second copies that the retries of a write have left. The module `marks` explains how they arise.
+//! Removes the second copies that the retries of a write have left.
+//!
+//! Two replicas can each accept an attempt of one request. The write then has two *copies*, with different ids
+//! (*dots*). A *mark* records that a request was applied or replaced, so that a retry changes nothing. The module
+//! `marks` has the details.
+//!
+//! | the first copy | the second copy |
+//! | --- | --- |
+//! | is an increment | is cancelled, so that reads count only one |
+//! | was replaced or has expired | is removed, so that the value does not return |
+//! | was *collected* as garbage, and has left only its mark | is removed as well |
 //!
 //! Each removal is a write of its own, so that it reaches all replicas.
 
@@ -38,7 +48,7 @@ impl Replica {
         theirs: &Object,
     ) -> Result<Vec<Dot>, Fault> {
         // A full copy stores the marks before the objects, so they prove nothing yet.
-        if !self.state.has_been_ready() {
+        if !self.state.is_ready_or_resuming() {
             return Ok(Vec::new());
         }
 

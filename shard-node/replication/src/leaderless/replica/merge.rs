@@ -1,4 +1,14 @@
 //! Merges the objects of peers into the store. Replication, repair, full copies and reads all take this path.
+//!
+//! [`Object::merge`] decides which versions stay. This file surrounds it with three steps:
+//!
+//! 1. It rejects writes that the group may have given up. The group *seals* and then *retires* old actors, the
+//!    identities under which replicas wrote, and accepts no further writes of them (`core/retirement.rs`).
+//! 2. It *lists* the new writes in the clock and the dot index, so that repair passes them on.
+//! 3. It removes the second copies of retried writes.
+//!
+//! A *dot* is the id of one write. The *floor* is the set of writes that every replica is known to have. The floor is a
+//! part of every object's context, so a merge needs the floors of both sides.
 
 use super::{Replica, StoredObject};
 use crate::leaderless::contract::Fault;
@@ -11,6 +21,7 @@ use fulcrum_types::{Conflicts, DataId, Dot, VersionVector};
 
 /// What a merge needs to know about the sender of objects.
 pub struct Sender<'a> {
+    /// The sender has sealed the actors below this id.
     sealed: DataId,
     floor: &'a VersionVector,
     /// The entries of that floor which the recipient's base does not cover. The others tell the recipient nothing new.
@@ -71,7 +82,9 @@ impl Replica {
         }
 
         // A record that the sender's disk has lost must not count as a delete.
-        if entry.object.is_empty() && sender.floor_ahead.is_empty() && self.cannot_be_deleted(&stored.object) {
+        let has_sender_lost_record =
+            entry.object.is_empty() && sender.floor_ahead.is_empty() && self.must_exist_on_all_peers(&stored.object);
+        if has_sender_lost_record {
             self.list_entry(step, entry)?;
             self.cancel_duplicate_increments(step)?;
             return Ok(Some(MergeOutcome { changed: false, sender_differs: true, record: stored.record }));
@@ -82,12 +95,12 @@ impl Replica {
         let rescued = self.rescue_from_forged_context(&stored.object, &theirs);
         let is_known = |dot| stored.object.context.covers(dot) || self.state.floor.covers(dot);
         let extends_context = !entry.key.is_empty() && entry.dots.iter().any(|write| !is_known(write.dot));
-        let losers_before = self.losers(&stored.object);
+        let losers_before = self.loser_count(&stored.object);
 
         let changed = stored.object.merge(&self.state.floor, &theirs, sender.floor);
         if changed || extends_context {
             stored.object.context.merge(&sender.floor_ahead);
-            self.counts.dropped_writes += self.losers(&stored.object).saturating_sub(losers_before) as u64;
+            self.counts.dropped_writes += self.loser_count(&stored.object).saturating_sub(losers_before) as u64;
             self.save(step, &entry.key, &mut stored);
             self.write_again(step, &entry.key, &mut stored, rescued)?;
         }
@@ -123,15 +136,15 @@ impl Replica {
 
     /// Whether only a write can remove the values of an object, and all replicas have had them. A peer removes a record
     /// only when this replica has the delete too. If the peer lacks the record, its disk has therefore lost it.
-    fn cannot_be_deleted(&self, object: &Object) -> bool {
-        self.state.has_been_ready()
+    fn must_exist_on_all_peers(&self, object: &Object) -> bool {
+        self.state.is_ready_or_resuming()
             && object.first_expiry().is_none()
             && object.dots().any(|dot| self.state.floor.covers(dot))
     }
 
     /// Number of values that have lost against a concurrent write.
-    fn losers(&self, object: &Object) -> usize {
-        if self.options.conflicts == Conflicts::LastWriterWins { object.losers() } else { 0 }
+    fn loser_count(&self, object: &Object) -> usize {
+        if self.options.conflicts == Conflicts::LastWriterWins { object.loser_count() } else { 0 }
     }
 
     /// Handles a peer's object whose context covers future writes of this actor. A forged context has caused that. The

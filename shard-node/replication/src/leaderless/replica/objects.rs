@@ -1,6 +1,10 @@
 //! Reads and stores objects, and keeps the clock, the dot index, the totals and the garbage schedule in step with them.
 //!
 //! To *list* a write means to add its dot to the clock and to the dot index. Repair spreads only listed writes.
+//!
+//! A *dot* is the id of one write. The *clock* is the set of dots that the replica has seen, and the *dot index* maps
+//! them to their keys. The *floor* is the set of writes that every replica is known to have. A *mark* records that a
+//! request was applied or replaced, so that a retry changes nothing.
 
 use super::Replica;
 use crate::leaderless::actor::await_retirement;
@@ -17,6 +21,8 @@ use fulcrum_types::{Conflicts, Dot, codec};
 
 /// Writes that arrive out of order may split the clock into one range per this many bytes of `page_bytes`.
 const PAGE_BYTES_PER_RANGE: usize = 1024;
+/// The time of a task that need not wait.
+const DUE_AT_ONCE: u64 = 0;
 
 /// An object that was read from the store, and may be changed and stored again.
 #[derive(Debug)]
@@ -48,11 +54,13 @@ impl Footprint {
 }
 
 impl Replica {
+    /// Reads the object of a key. It is empty if the key has no record.
     pub fn load(&self, step: &mut Step<'_>, key: &[u8]) -> Result<StoredObject, Fault> {
-        let record = step.record(key)?;
+        let record = step.object_record(key)?;
         let mut object = decode_stored(&record)?;
         let footprint = Footprint::of(key, &object, &record, self.options.conflicts);
-        if let Some(floor) = self.transfers.copied_floor(key) {
+        // A running full copy has already brought this key up to the floor of its source.
+        if let Some(floor) = self.transfers.floor_if_copied(key) {
             object.context.merge(floor);
         }
         Ok(StoredObject { object, record, footprint })
@@ -82,8 +90,9 @@ impl Replica {
 
         match Garbage::of(object, self.options.conflicts, &self.state.floor) {
             Garbage::None => {}
-            Garbage::Now => self.schedule.add(&mut self.state, step, 0, key),
+            Garbage::Now => self.schedule.add(&mut self.state, step, DUE_AT_ONCE, key),
             Garbage::After(dot) => {
+                // The write may never arrive. The floor then covers it only after its actor is retired.
                 if !object.version(dot).is_some_and(Version::is_seen) {
                     await_retirement(&mut self.state, dot.actor, step.now.wall_ms);
                 }
@@ -149,7 +158,7 @@ impl Replica {
         if clock.contains(dot) || self.transfers.copy_floor().is_some_and(|floor| floor.covers(dot)) {
             return Ok(());
         }
-        if clock.is_next(dot) || clock.ranges() < self.options.page_bytes / PAGE_BYTES_PER_RANGE {
+        if clock.is_next(dot) || clock.range_count() < self.options.page_bytes / PAGE_BYTES_PER_RANGE {
             return self.list_write(step, dot, &version.marks, key);
         }
 

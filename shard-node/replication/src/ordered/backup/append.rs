@@ -1,4 +1,11 @@
 //! The normal work of a backup: it appends the primary's entries, follows its commit index, and acknowledges both.
+//!
+//! An append names the `previous` entry. If the log has that entry, it matches the primary's log up to there, and the
+//! backup appends the rest. Otherwise the backup answers with a mismatch, and the primary tries an earlier entry.
+//!
+//! Every append is also a heartbeat. It renews the backup's promise not to take over ([`super::promises`]), and can
+//! prove how fresh its state is ([`super::staleness`]). After a restart, it also shows whether the disk still has
+//! everything that the backup has acknowledged ([`super::reverted`]).
 
 use super::Backup;
 use super::reverted::lacks_acknowledged;
@@ -70,7 +77,7 @@ impl Backup {
         self.close_certificate(local, effects);
 
         self.follow_commit(local, now, effects);
-        self.note_proof(local, now.mono, commit, heartbeat);
+        self.note_staleness_proof(local, now.mono, commit, heartbeat);
         self.acknowledge(local, now, effects);
     }
 
@@ -83,12 +90,12 @@ impl Backup {
         effects: &mut Vec<Effect>,
     ) {
         // A delayed heartbeat would move replicated time backwards.
-        let is_newest = self.promises.heartbeat_ack() <= Some(heartbeat.primary_clock);
+        let is_newest = self.promises.heartbeat_ack().is_none_or(|newest| newest <= heartbeat.primary_clock);
         if is_newest && let Some(time) = heartbeat.time {
             local.time.set(time, now);
         }
 
-        let has_promised = self.promises.take_heartbeat(local, now, heartbeat);
+        let has_promised = self.promises.on_heartbeat(local, now, heartbeat);
         if has_promised {
             self.end_campaign(local);
         }
@@ -109,7 +116,7 @@ impl Backup {
         effects: &mut Vec<Effect>,
     ) -> bool {
         if !local.log().holds(previous) {
-            self.refuse(local, now, from, previous, effects);
+            self.send_mismatch(local, now, from, previous, effects);
             return false;
         }
         let missing = local.log().missing_of(entries);
@@ -123,9 +130,9 @@ impl Backup {
                 local.read_configuration(now, effects);
                 return false;
             }
-            let is_log_usable = self.yield_to(local, first, effects);
+            let is_log_usable = self.remove_conflicting(local, first, effects);
             if !is_log_usable {
-                self.refuse(local, now, from, previous, effects);
+                self.send_mismatch(local, now, from, previous, effects);
                 return false;
             }
         }
@@ -137,19 +144,26 @@ impl Backup {
 
     /// Tells the primary that this log does not contain the position `refused`. The reply suggests the next position to
     /// try in the search for the last common entry.
-    fn refuse(&mut self, local: &LocalState, now: Now, to: NodeId, refused: LogPosition, effects: &mut Vec<Effect>) {
+    fn send_mismatch(
+        &mut self,
+        local: &LocalState,
+        now: Now,
+        to: NodeId,
+        refused: LogPosition,
+        effects: &mut Vec<Effect>,
+    ) {
         let highest = if refused.index <= local.log().last().index { refused.index.prev() } else { refused.index };
         let body = Body::Mismatch {
             refused,
             try_next: local.log().last_within(highest, refused.epoch),
             heartbeat_ack: self.promises.heartbeat_ack().unwrap_or_default(),
-            awaited_snapshot: self.awaited_snapshot(local, now.mono),
+            awaited_snapshot: self.await_former_snapshot(local, now.mono),
         };
         local.envelope(now).send(to, body, effects);
     }
 
     /// Takes a staleness proof from a heartbeat that returns a clock reading of this incarnation.
-    fn note_proof(&mut self, local: &LocalState, now: Mono, commit: Index, heartbeat: HeartbeatClocks) {
+    fn note_staleness_proof(&mut self, local: &LocalState, now: Mono, commit: Index, heartbeat: HeartbeatClocks) {
         let Some(fresh_as_of) = heartbeat.returned_backup_clock else { return };
         let is_own_reading = heartbeat.returned_boot == local.boot() && fresh_as_of <= now;
         let is_state_matched = local.applied() <= self.matched;
@@ -191,7 +205,7 @@ impl Backup {
             round: self.promises.round(),
             own_clock: now.mono,
             leaving: local.is_leaving(),
-            awaited_snapshot: self.awaited_snapshot(local, now.mono),
+            awaited_snapshot: self.await_former_snapshot(local, now.mono),
         };
         local.envelope_after_appends(now).send(leader, body, effects);
     }

@@ -3,6 +3,10 @@
 //!
 //! How a replica wins an epoch depends on the mode: by compare-and-swap ([`super::in_sync`]) or by votes
 //! ([`super::votes`]).
+//!
+//! Candidates campaign in the order of their *ranks*, so that they rarely compete. A *probe* carries the *extent* of
+//! the sender's log: its last entry and its commit index. A candidate probes its peers to learn whether it should lead.
+//! Every replica without a primary also probes them once per `grace`, so that the group notices lost data.
 
 use super::Backup;
 use super::in_sync::Failover;
@@ -29,7 +33,7 @@ pub(super) struct Campaign {
     pub(super) is_triggered_by_peer: bool,
     pub(super) reports: PeerReports,
     /// Earliest time at which this replica reports its log to all peers again.
-    next_search: Mono,
+    next_report: Mono,
 }
 
 /// Why a replica wants to become primary.
@@ -62,7 +66,9 @@ pub(super) struct ProbeRound {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProbeAnswer {
     pub(crate) extent: LogExtent,
+    /// Whether the peer can campaign. In `raft` and `paxos`: whether it would vote for this replica.
     pub(crate) eligible: bool,
+    /// Whether the peer's disk works.
     pub(crate) healthy: bool,
 }
 
@@ -129,7 +135,7 @@ impl Backup {
 
         if primary == local.me().node && !local.is_voting() {
             let led_before_restart = local.hard_state().led == local.epoch() && !local.has_claimed_epoch();
-            let needs_new_epoch = led_before_restart || local.is_doubtful_win();
+            let needs_new_epoch = led_before_restart || local.may_have_led_before_restart();
             return needs_new_epoch.then_some(CampaignReason::Restarted);
         }
         Some(if self.campaign.is_planned() { CampaignReason::Planned } else { CampaignReason::PrimarySilent })
@@ -193,18 +199,18 @@ impl Backup {
     /// Reports this replica's log extent and data id to its peers while there is no primary. From these reports, the
     /// peers detect that the group has lost all its data, or that the configured primary has lost its data and cannot
     /// lead again. A configured primary that lost its data reports without waiting for a timeout.
-    pub(crate) fn search(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+    pub(crate) fn report_without_primary(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let is_primary_silent = now.mono >= self.promises.election_timeout() + local.options().grace;
         let is_lost_primary = local.configuration().primary == Some(local.me().node) && !local.is_member();
 
-        if (is_primary_silent || is_lost_primary) && self.is_search_due(now.mono) {
+        if (is_primary_silent || is_lost_primary) && self.is_report_due(now.mono) {
             local.read_configuration(now, effects);
             self.exchange_extents(local, now, effects);
         }
     }
 
-    pub(super) fn is_search_due(&self, now: Mono) -> bool {
-        now >= self.campaign.next_search
+    pub(super) fn is_report_due(&self, now: Mono) -> bool {
+        now >= self.campaign.next_report
     }
 
     /// Reports the extent of this log to all peers, and asks for theirs.
@@ -214,7 +220,7 @@ impl Backup {
             self.force_start(local, now.mono, effects);
         }
 
-        self.campaign.next_search = now.mono + local.options().grace;
+        self.campaign.next_report = now.mono + local.options().grace;
         let extent = self.extent(local);
         for peer in local.peers() {
             local.envelope(now).send(peer, Body::Probe { extent }, effects);

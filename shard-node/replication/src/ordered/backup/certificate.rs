@@ -101,7 +101,7 @@ impl Backup {
         let epoch = local.configuration().epoch;
         let wins_next_epoch = next.primary == Some(local.me().node) && next.epoch == epoch.next();
         let had_other_primary = local.configuration().primary.is_some_and(|primary| primary != local.me().node);
-        let is_witness = local.is_member() && self.entered == Some(epoch);
+        let is_witness = local.is_member() && self.entered_epoch == Some(epoch);
         let heard_nothing = self.promises.heartbeat_ack().is_none() && local.log().last().epoch < epoch;
 
         if wins_next_epoch && had_other_primary && is_witness && heard_nothing {
@@ -112,12 +112,12 @@ impl Backup {
     /// Records that no entries were lost from the last epoch that this replica led. This is certain once its log
     /// matches the primary's log up to an entry of a newer epoch.
     pub(super) fn close_certificate(&self, local: &mut LocalState, effects: &mut Vec<Effect>) {
-        let led = local.hard_state().led;
-        let must_report = local.may_have_lost(led) || led < local.hard_state().forced;
+        let led_epoch = local.hard_state().led;
+        let must_report = local.may_have_lost(led_epoch) || led_epoch < local.hard_state().forced;
         if !must_report || !has_led_earlier_epoch(local) {
             return;
         }
-        let Some(first_newer) = local.log().end_of(led) else { return };
+        let Some(first_newer) = local.log().first_index_after_epoch(led_epoch) else { return };
         if first_newer > self.matched {
             return;
         }
@@ -131,8 +131,7 @@ impl Backup {
 
 /// Whether this replica has led an earlier epoch, and has not reported its losses.
 pub(super) fn has_led_earlier_epoch(local: &LocalState) -> bool {
-    let led = local.hard_state().led;
-    led > Epoch::ZERO && led < local.epoch()
+    local.last_led_epoch().is_some_and(|epoch| epoch < local.epoch())
 }
 
 /// Records that no entries were lost from the last epoch that this replica led. This is certain because the replica

@@ -1,6 +1,26 @@
 //! Removes entries that the surviving history lacks. If a client may have seen them, the replica first records them
 //! for a [loss certificate](super::certificate).
 //!
+//! For example, the `async` primary of epoch 1 fails before it has replicated entries 3 and 4:
+//!
+//! ```text
+//! index         1  2  3  4
+//! old primary   1  1  1  1    (the epoch of each entry)
+//! new primary   1  1  2       (the surviving history)
+//! ```
+//!
+//! The old primary finds the conflict at index 3, in an append, a snapshot or a `Body::History`. What a replica then
+//! does depends on its first lost entry:
+//!
+//! | first lost entry | records the loss | removes |
+//! | --- | --- | --- |
+//! | certainly not acknowledged | no | the end of the log |
+//! | possibly acknowledged, not committed here | yes | the end of the log |
+//! | committed here | yes | the log and the state machine |
+//!
+//! Only three events lose acknowledged entries: a failover in `async`, a forced start, and an *unverified* election, in
+//! which a restarted replica could not compare its log with enough members.
+//!
 //! # Entries below the commit index
 //! If committed entries are lost, the replica's state machine also contains their effects. The replica then deletes its
 //! state and takes a new data id, so that it no longer counts as the same member (rule "data id").
@@ -24,14 +44,19 @@ use fulcrum_types::{Entry, Epoch, Index, LogPosition, NodeId, Payload};
 impl Backup {
     /// Whether the entries from `from` on must be kept for now, although they conflict with the primary's log.
     pub(super) fn must_keep(&self, local: &LocalState, from: Index) -> bool {
-        let is_outvoted = local.is_voting() && self.leader_commit >= from;
-        let may_be_promoted = (local.is_member() && !is_outvoted) || !local.changes().is_settled();
+        let is_replacement_committed = local.is_voting() && self.leader_commit >= from;
+        let may_be_promoted = (local.is_member() && !is_replacement_committed) || !local.changes().is_settled();
         from <= local.commit() && may_be_promoted
     }
 
     /// Removes the entries from `first` on, because they conflict with the primary's log. Returns whether the log
     /// before `first` remains usable.
-    pub(super) fn yield_to(&mut self, local: &mut LocalState, first: LogPosition, effects: &mut Vec<Effect>) -> bool {
+    pub(super) fn remove_conflicting(
+        &mut self,
+        local: &mut LocalState,
+        first: LogPosition,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
         let is_committed = first.index <= local.commit();
         if is_committed || self.may_have_acknowledged(local, first.index, first.epoch) {
             record_divergence(local, first.index, first.epoch, effects);
@@ -43,6 +68,7 @@ impl Backup {
             return false;
         }
 
+        // Compacted entries cannot be truncated.
         if first.index <= local.log().compacted().index {
             return false;
         }
@@ -53,7 +79,7 @@ impl Backup {
     /// Prepares to replace the log and state with a snapshot. Local entries that are not in the snapshot's history
     /// will be lost. If this replica has committed or may have acknowledged any of them, it records the loss. If it has
     /// committed any of them, it also takes a new data id.
-    pub(super) fn yield_to_snapshot(&self, local: &mut LocalState, meta: &SnapshotMeta, effects: &mut Vec<Effect>) {
+    pub(super) fn prepare_for_snapshot(&self, local: &mut LocalState, meta: &SnapshotMeta, effects: &mut Vec<Effect>) {
         let Some(from) = local.log().first_outside(meta.position, &meta.epoch_starts) else { return };
         let conflicting = match meta.epoch_starts.iter().rfind(|(_, first)| *first <= from) {
             Some((epoch, _)) => *epoch,
@@ -85,9 +111,9 @@ impl Backup {
     ) {
         let is_listed = local.configuration().replicas.contains(&local.me().node) || local.is_member();
         let is_replaced = local.has_current_configuration() && !is_listed;
-        let has_led = has_led_earlier_epoch(local) && local.may_have_lost(local.hard_state().led);
-        let is_unverified = local.hard_state().predates_unverified_epoch();
-        if !is_replaced || !(has_led || is_unverified) {
+        let was_async_primary = has_led_earlier_epoch(local) && local.may_have_lost(local.hard_state().led);
+        let predates_unverified_epoch = local.hard_state().predates_unverified_epoch();
+        if !is_replaced || !(was_async_primary || predates_unverified_epoch) {
             return;
         }
         let is_from_leader = self.accept_leader(local, from);
@@ -96,19 +122,20 @@ impl Backup {
         }
 
         // The history is final for an epoch only if it contains a later one.
-        let old_epoch = if has_led { local.hard_state().led } else { local.log().last().epoch };
+        let old_epoch = if was_async_primary { local.hard_state().led } else { local.log().last().epoch };
         let Some(&(new_epoch, _)) = epoch_starts.iter().find(|(epoch, _)| *epoch > old_epoch) else { return };
 
         if let Some(first_lost) = local.log().first_outside(committed, epoch_starts) {
-            if has_led || first_lost <= local.commit() || self.may_have_acknowledged(local, first_lost, new_epoch) {
+            let is_committed = first_lost <= local.commit();
+            if was_async_primary || is_committed || self.may_have_acknowledged(local, first_lost, new_epoch) {
                 record_divergence(local, first_lost, new_epoch, effects);
             }
-        } else if has_led {
+        } else if was_async_primary {
             record_nothing_lost(local, new_epoch, local.log().last(), effects);
             local.forget_led_epoch(effects);
         }
 
-        if is_unverified {
+        if predates_unverified_epoch {
             self.drop_state(local, effects);
         }
     }
@@ -119,18 +146,20 @@ impl Backup {
     /// These entries conflict with the primary's log, whose entry at `from` has the epoch `conflicting`. They can have
     /// been acknowledged only if an `async` failover, a forced start or an unverified election lost them.
     fn may_have_acknowledged(&self, local: &LocalState, from: Index, conflicting: Epoch) -> bool {
-        let epoch = local.log().epoch_at(from);
-        let forced = local.hard_state().forced;
-        let is_lost_by_force = epoch < Some(forced) && forced <= conflicting;
-        if is_lost_by_force || local.may_have_lost(epoch.unwrap_or_default()) {
+        let entry_epoch = local.log().epoch_at(from);
+        let is_older_than = |later: Epoch| entry_epoch.is_none_or(|epoch| epoch < later);
+
+        let forced_epoch = local.hard_state().forced;
+        let is_lost_by_force = is_older_than(forced_epoch) && forced_epoch <= conflicting;
+        if is_lost_by_force || local.may_have_lost(entry_epoch.unwrap_or_default()) {
             return true;
         }
 
         // An unverified election usually loses nothing, so only the writes of clients count.
-        let unverified = local.configuration().unverified.max(self.unverified);
+        let unverified_epoch = local.configuration().unverified.max(self.unverified);
         let through = acknowledged_through(local, from);
         let is_write = |entry: &Entry| entry.position.index <= through && entry.payload != Payload::Noop;
-        epoch < Some(unverified) && local.log().entries_from(from).any(is_write)
+        is_older_than(unverified_epoch) && local.log().entries_from(from).any(is_write)
     }
 
     /// Deletes all data, so that the primary rebuilds this replica as a learner.
@@ -152,17 +181,23 @@ fn acknowledged_through(local: &LocalState, from: Index) -> Index {
     }
 }
 
+/// The epoch whose losses the entries from `from` on cover completely, if any. Only the primary of an epoch has all of
+/// its entries, and it can list only those that it has not compacted.
+fn fully_covered_epoch(local: &LocalState, from: Index) -> Option<Epoch> {
+    let led_epoch = local.last_led_epoch()?;
+    let log = local.log();
+
+    // Outside `async`, this replica may have led only an earlier epoch than that of the lost entries.
+    let is_responsible = local.may_have_lost(led_epoch) || led_epoch >= log.last().epoch;
+    if is_responsible && from > log.compacted().index { Some(led_epoch) } else { None }
+}
+
 /// Records the entries from `from` on as lost. The record is durable before any of them is removed. `conflicting`
 /// is the epoch of the surviving history's entry at `from`.
 fn record_divergence(local: &mut LocalState, from: Index, conflicting: Epoch, effects: &mut Vec<Effect>) {
     let log = local.log();
-    let led = local.hard_state().led;
-
-    // The record is incomplete if some lost entries were already compacted, because it cannot list them.
-    // Outside `async`, `led` can also be left over from an earlier epoch than that of the lost entries.
-    let is_reporter = led > Epoch::ZERO && (local.may_have_lost(led) || led >= log.last().epoch);
-    let complete = is_reporter && from > log.compacted().index;
-    let old_epoch = if complete { led } else { log.last().epoch };
+    let covered_epoch = fully_covered_epoch(local, from);
+    let old_epoch = covered_epoch.unwrap_or(log.last().epoch);
 
     // The surviving entry's epoch (`conflicting`) can be older than `old_epoch`: a newer primary can hold old
     // entries that this replica never received. In that case, use the current epoch as `new_epoch`. This is valid
@@ -175,13 +210,13 @@ fn record_divergence(local: &mut LocalState, from: Index, conflicting: Epoch, ef
         common: log.position_at(from.prev()).unwrap_or_default(),
         entries: log.entries_from(from).cloned().collect(),
         acknowledged_through: acknowledged_through(local, from),
-        complete,
+        complete: covered_epoch.is_some(),
     };
     local.write(LogChange::Diverged(divergence), effects);
 
-    // Persist the reset of `led` before the entries are removed. After a crash, the shortened log would
+    // Forget the led epoch on disk before the entries are removed. After a crash, the shortened log would
     // otherwise look as if nothing had been lost.
-    if led > Epoch::ZERO {
+    if local.last_led_epoch().is_some() {
         local.forget_led_epoch(effects);
     }
 }

@@ -68,7 +68,7 @@ impl Backup {
         let missing = local.log().missing_of(entries);
         let Some(first) = missing.first().map(|entry| entry.position) else { return false };
         if first.index <= local.log().last().index {
-            let is_log_usable = self.yield_to(local, first, effects);
+            let is_log_usable = self.remove_conflicting(local, first, effects);
             if !is_log_usable {
                 return false;
             }
@@ -118,25 +118,27 @@ impl Backup {
 
     /// Starts or continues the transfer of a snapshot to the winner of this epoch's election.
     fn supply_snapshot(&mut self, local: &LocalState, now: Now, winner: NodeId, effects: &mut Vec<Effect>) {
-        match &mut self.supplied {
+        match &mut self.supplied_snapshot {
             Some(outgoing) => outgoing.resend(now.mono, local.options().heartbeat, local.envelope(now), effects),
             // Ignore a request that arrives after the election has ended.
             None if local.has_current_configuration() => {}
-            None => self.supplied = Some(Outgoing::begin(now.mono, winner, FROM_VOTER, local.applied(), effects)),
+            None => {
+                self.supplied_snapshot = Some(Outgoing::begin(now.mono, winner, FROM_VOTER, local.applied(), effects));
+            }
         }
     }
 
     pub(crate) fn supplied_snapshot(&self) -> Option<&Outgoing> {
-        self.supplied.as_ref()
+        self.supplied_snapshot.as_ref()
     }
 
     pub(crate) fn supplied_snapshot_mut(&mut self) -> Option<&mut Outgoing> {
-        self.supplied.as_mut()
+        self.supplied_snapshot.as_mut()
     }
 
     /// Releases the snapshot that this voter was sending to the election winner, because the election is over.
     pub(crate) fn stop_supplying(&mut self, effects: &mut Vec<Effect>) {
-        if let Some(outgoing) = self.supplied.take() {
+        if let Some(outgoing) = self.supplied_snapshot.take() {
             effects.push(outgoing.release());
         }
     }

@@ -60,17 +60,23 @@ impl Failover {
 
 /// What a candidate does next. `reached` lists the healthy peers that answered the probe, if they were too few.
 enum CampaignStep {
+    /// It is not this replica's turn yet.
     Wait,
+    /// Ask the peers for the extent of their logs.
     Probe,
+    /// Wait for more answers, and ask the silent peers again.
     RepeatProbe,
+    /// Propose this replica as primary. No probe is needed.
     Propose,
+    /// End the probe, and propose this replica as primary.
     ProposeAfterProbe { reached: Option<BTreeSet<NodeId>> },
+    /// End the probe, and let another member campaign first.
     Defer { reached: Option<BTreeSet<NodeId>>, deferrals: u32 },
 }
 
 impl Backup {
     /// Takes the next step of a campaign that a compare-and-swap decides.
-    pub(crate) fn campaign_in_store(
+    pub(crate) fn campaign_by_compare_and_swap(
         &mut self,
         local: &mut LocalState,
         now: Now,
@@ -134,14 +140,28 @@ impl Backup {
         if rivals.is_empty() {
             return CampaignStep::Propose;
         }
-        let Some(probe) = &self.campaign.probe else { return CampaignStep::Probe };
+        match &self.campaign.probe {
+            Some(probe) => self.evaluate_probe(local, now, reason, &rivals, probe),
+            None => CampaignStep::Probe,
+        }
+    }
 
+    /// Decides from the answers so far whether the candidate keeps waiting, defers to a rival, or proposes itself.
+    fn evaluate_probe(
+        &self,
+        local: &LocalState,
+        now: Now,
+        reason: CampaignReason,
+        rivals: &[NodeId],
+        probe: &ProbeRound,
+    ) -> CampaignStep {
         // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
         // reachable, and its proposal keeps all members in the in-sync set.
         let followers = probe.answers.iter().filter(|(_, answer)| answer.healthy).map(|(node, _)| *node);
-        let reaches_enough = has_restarted || 1 + followers.clone().count() >= local.options().enough_members();
-        let is_complete = reaches_enough && rivals.iter().all(|rival| probe.answers.contains_key(rival));
-        if !is_complete && now.mono.since(probe.since) < self.answer_timeout(local) {
+        let is_restarted_primary = reason == CampaignReason::Restarted;
+        let reaches_enough = is_restarted_primary || 1 + followers.clone().count() >= local.options().enough_members();
+        let has_enough_answers = reaches_enough && rivals.iter().all(|rival| probe.answers.contains_key(rival));
+        if !has_enough_answers && now.mono.since(probe.since) < self.answer_timeout(local) {
             return CampaignStep::RepeatProbe;
         }
         let reached = if reaches_enough { None } else { Some(followers.collect()) };

@@ -3,6 +3,14 @@
 //! The primary's lease relies on the promises, so only the primary can end one early. The timeouts only avoid needless
 //! failovers.
 //!
+//! A heartbeat moves three deadlines, which normally pass in this order:
+//!
+//! | deadline | afterwards |
+//! | --- | --- |
+//! | `promise_until` | replacing the primary is safe |
+//! | `trusts_until` | the backup suspects the primary, and may vote for a candidate |
+//! | `election_timeout` | the backup campaigns when it is its turn |
+//!
 //! # Closed connections
 //! The kernel closes the connections of a killed process at once, so a backup need not wait for a timeout. A firewall
 //! or a proxy can also close them while the primary still serves reads. A closed connection therefore shortens only
@@ -20,14 +28,14 @@ pub(crate) struct Promises {
     /// The newest reading of the primary's clock that this replica has received in this epoch.
     heartbeat_ack: Option<Mono>,
     /// Length of the promise for `heartbeat_ack`.
-    promised: Duration,
+    promised_length: Duration,
     /// The newest confirming round that this replica has received in this epoch.
     round: u64,
     /// See [`HeartbeatClocks::round_trip`].
     round_trip: Duration,
     /// A reading of the primary's clock, taken when the primary had no lease. This replica's promise not to take over
     /// no longer applies to heartbeats that were sent up to that reading.
-    released: Option<Mono>,
+    released_through: Option<Mono>,
 
     /// End of the promise not to take over, on this node's clock.
     promise_until: Mono,
@@ -70,7 +78,7 @@ impl Promises {
     pub(super) fn forget_primary(&mut self, election_timeout: Mono) {
         self.heartbeat_ack = None;
         self.round = 0;
-        self.released = None;
+        self.released_through = None;
         self.disconnected_at = None;
         self.election_timeout = election_timeout;
     }
@@ -78,25 +86,32 @@ impl Promises {
     // ---- heartbeats ----
 
     /// Makes a promise for a heartbeat, or ends the promises if it releases them. Returns whether it made a promise.
-    pub(super) fn take_heartbeat(&mut self, local: &LocalState, now: Mono, heartbeat: HeartbeatClocks) -> bool {
+    pub(super) fn on_heartbeat(&mut self, local: &LocalState, now: Mono, heartbeat: HeartbeatClocks) -> bool {
         // A late heartbeat must neither renew a released promise nor release a newer one.
-        let sent = Some(heartbeat.primary_clock);
-        if sent <= self.released || (heartbeat.unleased && sent <= self.heartbeat_ack) {
+        let sent = heartbeat.primary_clock;
+        let is_released = self.released_through.is_some_and(|through| sent <= through);
+        let is_late_release = heartbeat.unleased && self.heartbeat_ack.is_some_and(|newest| sent <= newest);
+        if is_released || is_late_release {
             return false;
         }
         self.round = self.round.max(heartbeat.round);
 
         if heartbeat.unleased {
-            self.heartbeat_ack = sent;
-            self.release_through(now, heartbeat.primary_clock);
+            self.heartbeat_ack = Some(sent);
+            self.release_through(now, sent);
             return false;
         }
 
-        if sent >= self.heartbeat_ack {
+        if self.is_newest(sent) {
             self.round_trip = heartbeat.round_trip;
         }
-        self.promise(now, local.options(), heartbeat.primary_clock, promise_length(local, heartbeat.round_trip));
+        self.promise(now, local.options(), sent, promise_length(local, heartbeat.round_trip));
         true
+    }
+
+    /// Whether no heartbeat has arrived that the primary sent after `sent`.
+    fn is_newest(&self, sent: Mono) -> bool {
+        self.heartbeat_ack.is_none_or(|newest| sent >= newest)
     }
 
     /// Promises not to take over for `length` after a heartbeat was `received`. `sent` is on the primary's clock. An
@@ -107,20 +122,20 @@ impl Promises {
         self.election_timeout = self.election_timeout.max(self.trusts_until);
         self.disconnected_at = None;
 
-        if Some(sent) >= self.heartbeat_ack {
+        if self.is_newest(sent) {
             self.heartbeat_ack = Some(sent);
-            self.promised = length;
+            self.promised_length = length;
         }
     }
 
-    /// Ends the promise not to take over, because the primary had no lease at time `at` on its own clock. The primary
-    /// no longer counts acknowledgements of heartbeats sent up to `at`.
+    /// Ends the promise not to take over, because the primary had no lease at `primary_clock`. The primary
+    /// no longer counts acknowledgements of heartbeats sent up to `primary_clock`.
     ///
     /// This also ends promises to primaries of earlier epochs, whose leases have already ended. The current primary was
     /// in the in-sync sets of those epochs. It took over only after its own promises to those primaries had expired or
     /// been released.
-    pub(super) fn release_through(&mut self, now: Mono, at: Mono) {
-        self.released = Some(at);
+    pub(super) fn release_through(&mut self, now: Mono, primary_clock: Mono) {
+        self.released_through = Some(primary_clock);
         self.promise_until = self.promise_until.min(now);
         if self.trusts_until > now {
             self.trusts_until = now;
@@ -142,12 +157,12 @@ impl Promises {
 
     /// Whether the newest heartbeat has a promise that the primary has not released.
     pub(super) fn is_binding(&self) -> bool {
-        self.heartbeat_ack > self.released
+        self.heartbeat_ack > self.released_through
     }
 
     /// The length of the promise that an acknowledgement states. Zero means no promise.
     pub(super) fn stated_length(&self) -> Duration {
-        if self.is_binding() { self.promised } else { Duration::ZERO }
+        if self.is_binding() { self.promised_length } else { Duration::ZERO }
     }
 
     /// The length of the next promise, if the round-trip time stays the same.

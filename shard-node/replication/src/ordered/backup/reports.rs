@@ -2,6 +2,9 @@
 //!
 //! The reports show whether enough members still have their data to elect a primary. If not, they also show whether a
 //! replica may start the group without an operator ([`super::reverted`]).
+//!
+//! A configuration lists each member with a *data id*. A replica that may have lost acknowledged entries takes a new
+//! id, so a report with another id reveals the loss. A disk has *reverted* if it is an older copy of itself.
 
 use crate::contract::{Header, Options, ProbedReplica};
 use crate::ordered::body::LogExtent;

@@ -69,7 +69,7 @@ pub(crate) fn compare_extent(
         Mode::Async => was_primary && ends_before_commit,
         Mode::Sync => ends_before_commit || (is_from_member && !local.log().holds(theirs.committed)),
         // A voter can lack committed entries even with an intact disk, so the comparison proves nothing.
-        // `may_have_reverted` protects elections instead.
+        // `must_withhold_vote` protects elections instead.
         Mode::Raft | Mode::Paxos | Mode::Leaderless => false,
     };
     if lacks_committed && is_member_by(local, header) {

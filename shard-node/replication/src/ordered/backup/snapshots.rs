@@ -1,4 +1,13 @@
 //! The receiver of a snapshot. It stages the chunks in order, and installs the snapshot with the last one.
+//!
+//! The runner keeps *staged* chunks apart from the state, so an unfinished transfer changes nothing. The receiver drops
+//! a chunk that arrives out of order, and answers with the number that it needs.
+//!
+//! | sender | may |
+//! | --- | --- |
+//! | the primary | begin a transfer, which replaces an older one |
+//! | a former primary | continue its transfer |
+//! | a voter that has elected this replica (`paxos`) | send one snapshot, with the id [`FROM_VOTER`] |
 
 use super::Backup;
 use crate::contract::{Effect, Message, SnapshotChunk, SnapshotMeta, TransferId};
@@ -18,8 +27,9 @@ impl Backup {
         self.incoming.take_if(|incoming| incoming.is_abandoned(now, self.matched, self.leader_commit));
     }
 
-    /// The index that a former primary's snapshot covers, if the new primary should wait for that transfer.
-    pub(super) fn awaited_snapshot(&mut self, local: &LocalState, now: Mono) -> Option<Index> {
+    /// Starts or continues the limited wait for a former primary's next chunk. Returns the index that its snapshot
+    /// covers, while the new primary should wait for that transfer.
+    pub(super) fn await_former_snapshot(&mut self, local: &LocalState, now: Mono) -> Option<Index> {
         self.incoming.as_mut()?.await_former_primary(now, &local.configuration().replicas)
     }
 
@@ -46,18 +56,9 @@ impl Backup {
             if is_obsolete {
                 return;
             }
-
-            // A former primary may continue its transfer, but not begin one.
-            let is_authorized = next > 0 || transfer == FROM_VOTER || self.accept_leader(local, from);
-            if !is_authorized {
+            let is_admitted = self.admit_chunk(local, now, source, &chunk, effects);
+            if !is_admitted {
                 return;
-            }
-
-            // A newer configuration may allow the installation, if it no longer lists this replica.
-            if let Some(meta) = &chunk.last
-                && !self.may_install(local, transfer, meta)
-            {
-                return local.read_configuration(now, effects);
             }
 
             if next == 0 {
@@ -69,6 +70,33 @@ impl Backup {
         local.envelope_after_appends(now).send(from, Body::SnapshotProgress { transfer, next, has_gap }, effects);
     }
 
+    /// Checks the sender of a first chunk, and whether the snapshot of a last chunk may replace the log.
+    fn admit_chunk(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        source: TransferSource,
+        chunk: &SnapshotChunk,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        // A former primary may continue its transfer, but not begin one.
+        if chunk.number == 0 && source.transfer != FROM_VOTER {
+            let is_from_leader = self.accept_leader(local, source.node);
+            if !is_from_leader {
+                return false;
+            }
+        }
+
+        // A newer configuration may allow the installation, if it no longer lists this replica.
+        if let Some(meta) = &chunk.last
+            && !self.may_install(local, source.transfer, meta)
+        {
+            local.read_configuration(now, effects);
+            return false;
+        }
+        true
+    }
+
     /// Whether this replica may give up the entries that the snapshot's history lacks.
     fn may_install(&self, local: &LocalState, transfer: TransferId, meta: &SnapshotMeta) -> bool {
         if local.log().holds(meta.position) {
@@ -77,8 +105,8 @@ impl Backup {
         let Some(first_lost) = local.log().first_outside(meta.position, &meta.epoch_starts) else { return true };
 
         // Only a heartbeat tells whether the replaced entries belong in a loss certificate.
-        let is_informed = transfer == FROM_VOTER || self.promises.heartbeat_ack().is_some();
-        is_informed && !self.must_keep(local, first_lost)
+        let can_record_loss = transfer == FROM_VOTER || self.promises.heartbeat_ack().is_some();
+        can_record_loss && !self.must_keep(local, first_lost)
     }
 
     /// Passes the next chunk to the runner, and installs the snapshot if it is the last one.
@@ -125,7 +153,7 @@ impl Backup {
             self.leader_commit = self.leader_commit.max(position.index);
             self.follow_commit(local, now, effects);
         } else {
-            self.yield_to_snapshot(local, &meta, effects);
+            self.prepare_for_snapshot(local, &meta, effects);
             local.install_snapshot(transfer, meta, effects);
             self.matched = position.index;
         }

@@ -64,12 +64,12 @@ impl Staleness {
     }
 
     /// Permits a read of the applied state, however stale it is.
-    pub(crate) fn read_eventual(&self, local: &LocalState, at: Index) -> ReadAnswer {
+    pub(crate) fn read_eventual(&self, local: &LocalState, read_index: Index) -> ReadAnswer {
         let is_empty_learner = local.applied() == Index::ZERO && !local.is_member();
         if is_empty_learner {
             return ReadAnswer::Rejected(ReadError::NotReady);
         }
-        permit(local.options(), self.fresh_as_of, at)
+        permit(local.options(), self.fresh_as_of, read_index)
     }
 
     /// Permits a read that is at most `limit` stale, if there is a proof for that.
@@ -88,10 +88,10 @@ impl Staleness {
     }
 }
 
-fn permit(options: &Options, fresh_as_of: Option<Mono>, at: Index) -> ReadAnswer {
+fn permit(options: &Options, fresh_as_of: Option<Mono>, read_index: Index) -> ReadAnswer {
     let basis = if fresh_as_of.is_some() { StalenessBasis::HeartbeatAck } else { StalenessBasis::None };
     ReadAnswer::Permit(ReadPermit {
-        at,
+        at: read_index,
         recheck_before: None,
         fresh_as_of,
         drift_ppm: options.drift_ppm,

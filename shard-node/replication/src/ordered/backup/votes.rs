@@ -1,6 +1,9 @@
 //! The work of a candidate in `raft` and `paxos` within one epoch: it asks for pre-votes and votes, and counts them.
 //!
 //! `replica::voting` describes the election, and begins its epochs.
+//!
+//! A *pre-vote* is a round of probes that asks the voters whether they would vote. It begins no epoch, so a voter that
+//! is cut off cannot depose a working primary. The voters take turns by their rank, instead of Raft's random timeouts.
 
 use super::Backup;
 use super::campaign::rank;
@@ -59,14 +62,14 @@ impl Backup {
 
         match &self.campaign.probe {
             None => self.probe_peers(local, now, effects),
-            Some(probe) if now.mono.since(probe.since) >= election_time(local) => {
+            Some(probe) if now.mono.since(probe.since) >= election_duration(local) => {
                 // A peer's probe triggers only one round.
                 self.campaign.is_triggered_by_peer = false;
                 self.probe_peers(local, now, effects);
             }
             Some(_) => {}
         }
-        if local.may_have_reverted(now.mono, local.log().last()) {
+        if local.must_withhold_vote(now.mono, local.log().last()) {
             return None;
         }
 
@@ -77,7 +80,7 @@ impl Backup {
 
     /// Whether this voter has waited long enough for the candidates before it.
     fn is_turn_of_voter(&self, local: &LocalState, now: Now) -> bool {
-        let turn = self.promises.election_timeout() + election_time(local) * rank_of_voter(local);
+        let turn = self.promises.election_timeout() + election_duration(local) * rank_of_voter(local);
 
         // A voter whose wall clock seems wrong waits one extra `grace`, so that other voters campaign first.
         if local.wall_clocks.is_own_suspect(now) {
@@ -119,7 +122,7 @@ impl Backup {
         }
 
         // A restarted voter needs the extents of the other logs before it can vote.
-        if !local.is_log_confirmed() && self.is_search_due(now.mono) {
+        if !local.is_log_confirmed() && self.is_report_due(now.mono) {
             self.exchange_extents(local, now, effects);
         }
     }
@@ -138,7 +141,7 @@ impl Backup {
 
     /// Becomes a candidate in the current epoch.
     pub(crate) fn become_candidate(&mut self, local: &LocalState, now: Mono, given_up_at: Option<Mono>) {
-        self.promises.set_election_timeout(now + election_time(local) * 2);
+        self.promises.set_election_timeout(now + election_duration(local) * 2);
         self.campaign.election =
             Some(Election { epoch: local.epoch(), given_up_at, votes: Vec::new(), next_request: now });
     }
@@ -201,7 +204,7 @@ fn wins_with(local: &LocalState, is_supporter: impl Fn(Member) -> bool) -> bool 
 /// that has begun without a known primary, up to 8 times `retry_after`. Without this backoff, candidates with slow
 /// links or disks would interrupt each other forever. Epochs that `skip_forgotten_epochs` skipped do not double the
 /// timeout.
-fn election_time(local: &LocalState) -> Duration {
+fn election_duration(local: &LocalState) -> Duration {
     let failed_elections = local.epoch().0.saturating_sub(local.configuration().epoch.0) % FORGOTTEN_EPOCHS;
     local.options().retry_after * (1 << failed_elections.min(MAX_DOUBLINGS))
 }

@@ -2,6 +2,12 @@
 //!
 //! An epoch belongs to one incarnation of one primary (rule "new epoch"). A replica first *wins* an epoch, in an
 //! election or by a forced start. It then *claims* the epoch on disk, and leads once the claim is durable.
+//!
+//! A *forced start* makes a replica primary when too few members have their data for an election. It can lose
+//! acknowledged entries, so the hard state remembers its epoch in `forced`.
+//!
+//! The `set_` methods change the hard state only in memory, so that a new epoch, its vote and its configuration can
+//! share one atomic write. Methods with an `effects` parameter emit their write themselves.
 
 use super::LocalState;
 use crate::contract::Effect;
@@ -68,7 +74,7 @@ impl LocalState {
     /// Whether this replica won the current epoch but must not lead it. This applies if its disk may be an older copy
     /// and this incarnation did not see the compare-and-swap succeed. An earlier incarnation may already have led the
     /// epoch, so the replica needs a new one (rule "new epoch").
-    pub(crate) fn is_doubtful_win(&self) -> bool {
+    pub(crate) fn may_have_led_before_restart(&self) -> bool {
         !self.is_log_confirmed() && self.claims.won < self.hard.epoch && !self.has_claimed_epoch()
     }
 
@@ -92,6 +98,11 @@ impl LocalState {
     /// Makes sure that this incarnation does not lead the claimed epoch again.
     pub(crate) fn give_up_claim(&mut self) {
         self.claims.claimed = Epoch::ZERO;
+    }
+
+    /// The last epoch that this replica led. `None` if it never led, or has no more losses to report for that epoch.
+    pub(crate) fn last_led_epoch(&self) -> Option<Epoch> {
+        if self.hard.led == Epoch::ZERO { None } else { Some(self.hard.led) }
     }
 
     /// Records that this replica has no more losses to report for the last epoch that it led.
@@ -144,7 +155,8 @@ impl LocalState {
         }
 
         let is_won = next.primary == Some(self.me.node);
-        if is_won && self.is_voting() && (self.hard.epoch.next()..self.hard.forced).contains(&next.epoch) {
+        let precedes_forced_epoch = (self.hard.epoch.next()..self.hard.forced).contains(&next.epoch);
+        if is_won && self.is_voting() && precedes_forced_epoch {
             // The compare-and-swap of an earlier forced start has succeeded late. Mark its epoch as forced, so that
             // this epoch gets a loss certificate too.
             self.hard.forced = next.epoch;

@@ -9,6 +9,9 @@
 //! that was in force, so a replica can adopt it as if a peer had sent it. The primary copies a configuration only after
 //! it has committed the no-op that follows the change (the barrier). Placement can therefore safely tell removed voters
 //! to delete their data.
+//!
+//! During a change to `sync`, the configuration has `leaving_votes` set and names one revision of the record. A voter
+//! is *frozen* until it sees a later revision: it neither votes nor campaigns (`primary::to_sync`).
 
 use super::LocalState;
 use super::changes::Changes;

@@ -1,19 +1,29 @@
 //! Decides when a restarted replica may take part in an election.
 //!
 //! After a restart, a log can lack entries that the replica has acknowledged. The disk can be an older copy, or the
-//! recovery has dropped an unreadable tail. The replica therefore asks the other members for the ends of their logs. A
-//! candidate's log is **verified** if no member has reported a longer log, and one of these conditions holds:
+//! recovery has dropped the unreadable end of the journal (a **dropped tail**). The replica could then help to elect a
+//! candidate that lacks committed entries. This doubt lasts until a primary or an election **confirms** the log.
+//!
+//! Until then, the replica asks the other members for the ends of their logs. A candidate's log is **verified** if no
+//! member has reported a longer log, and one of these conditions holds:
 //!
 //! - All members have answered.
 //! - Too few members are silent or suspect to have committed an entry without the others. Every member with a dropped
 //!   tail is suspect. If there is none, any one member is assumed to run on an older copy.
 //!
-//! The replica waits for that without a time limit in three cases: it has dropped a tail, the keyspace has the option
-//! `wait_after_restart`, or the runner has not checked the disk version yet. Otherwise it stops waiting after some
-//! seconds, and the election begins an **unverified** epoch ([`fulcrum_types::GroupConfiguration::unverified`]). A
-//! replica that later truncates entries from before that epoch lists them in a loss certificate.
+//! For example, a commit needs 3 of 5 voters. One silent voter and one suspect cannot have committed anything alone, so
+//! the log is verified. With two silent voters, it is not.
 //!
-//! None of this applies once a primary has confirmed the log.
+//! | situation | wait for a verified log |
+//! | --- | --- |
+//! | the replica has dropped a tail | unlimited |
+//! | the keyspace has the option `wait_after_restart` | unlimited |
+//! | the runner has not checked yet whether the disk is an older copy | unlimited |
+//! | otherwise, and always in `async` | a few `grace` periods |
+//!
+//! An election without a verified log begins an **unverified** epoch
+//! ([`fulcrum_types::GroupConfiguration::unverified`]). A replica that later truncates entries from before that epoch
+//! lists them in a loss certificate.
 
 use super::LocalState;
 use crate::contract::{Effect, HardState, Header, Options, RestoredState};
@@ -25,7 +35,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// For this many `grace` periods after a restart, every voter waits for all other voters before it votes.
-const CAUTIOUS_GRACES: u32 = 4;
+const AWAIT_VOTERS_GRACES: u32 = 4;
 
 /// What a restarted replica knows about its disk and the other members, until its log is confirmed.
 #[derive(Clone, Debug)]
@@ -33,20 +43,21 @@ pub(super) struct Restart {
     /// When this incarnation started.
     started: Mono,
     /// Whether the runner has stepped this incarnation.
-    has_begun: bool,
+    has_stepped: bool,
     /// Whether the restored hard state contains the current data id.
     is_data_id_stored: bool,
     /// Whether the log is known to hold every entry that this replica has acknowledged. After a restart, the disk may
     /// be an older copy, so this is false until a primary or an election confirms the log.
-    is_confirmed: bool,
-    /// See [`RestoredState::dropped_tail`].
-    dropped_tail: u64,
-    /// See [`RestoredState::unchecked`].
-    is_unchecked: bool,
+    is_log_confirmed: bool,
+    /// Identifies the last recovery that dropped a tail, or 0. Confirming the log copies it to
+    /// [`HardState::checked_tail`].
+    dropped_tail_id: u64,
+    /// Whether the runner has yet to check if the disk is an older copy.
+    awaits_disk_check: bool,
     /// The last answer of each peer to a probe of this incarnation.
     answers: BTreeMap<NodeId, (Header, LogExtent)>,
-    /// The newest epoch in the first answers of the peers.
-    epoch: Epoch,
+    /// The newest epoch in the first answer of any peer. It bounds the epochs that this replica may have forgotten.
+    newest_peer_epoch: Epoch,
 }
 
 impl Restart {
@@ -54,15 +65,15 @@ impl Restart {
         let stored = restored.hard_state.as_ref();
         Self {
             started: now,
-            has_begun: false,
+            has_stepped: false,
             is_data_id_stored: stored.is_some_and(|hard| hard.data == restored.data),
             // Only an empty disk proves that this replica acknowledged nothing. A stored hard state with epoch 0 is no
             // proof, because the disk may have reverted to an older copy.
-            is_confirmed: stored.is_none(),
-            dropped_tail: restored.dropped_tail,
-            is_unchecked: stored.is_some() && restored.unchecked,
+            is_log_confirmed: stored.is_none(),
+            dropped_tail_id: restored.dropped_tail,
+            awaits_disk_check: stored.is_some() && restored.unchecked,
             answers: BTreeMap::new(),
-            epoch: Epoch::ZERO,
+            newest_peer_epoch: Epoch::ZERO,
         }
     }
 }
@@ -74,7 +85,9 @@ pub(super) fn take_hard_state(options: &Options, restored: &mut RestoredState) -
     };
 
     let is_async = hard.configuration.mode(options.mode) == Mode::Async;
-    if hard.data != restored.data || (is_async && hard.checked_tail != restored.dropped_tail) {
+    let has_new_data_id = hard.data != restored.data;
+    let has_dropped_tail = hard.checked_tail != restored.dropped_tail;
+    if has_new_data_id || (is_async && has_dropped_tail) {
         // The last entries that this replica appended as primary may be missing. The replica must therefore not
         // report that nothing was lost.
         hard.led = Epoch::ZERO;
@@ -103,23 +116,26 @@ fn next_data_id(data: DataId, boot: BootId, epoch: Epoch) -> DataId {
 /// How another member's answer compares with a candidate's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
+    /// The member has not answered, or has answered under a newer configuration.
     Silent,
+    /// The member's log is more advanced than the candidate's.
     Longer,
     /// The member has another data id than the configuration lists.
     DataLost,
     /// The member's log is not longer, but it has dropped a tail.
     TailDropped,
-    Covered,
+    /// The member has its data, and its log is not longer than the candidate's.
+    NotLonger,
 }
 
 impl LocalState {
     /// Runs once, in the first step after a start. Persists a new data id before any message is sent, and applies the
     /// entries that are known to be committed.
     pub(crate) fn begin_once(&mut self, effects: &mut Vec<Effect>) {
-        if self.restart.has_begun {
+        if self.restart.has_stepped {
             return;
         }
-        self.restart.has_begun = true;
+        self.restart.has_stepped = true;
 
         if !self.restart.is_data_id_stored {
             self.persist_hard_state(effects);
@@ -137,25 +153,26 @@ impl LocalState {
     }
 
     pub(crate) fn is_log_confirmed(&self) -> bool {
-        self.restart.is_confirmed
+        self.restart.is_log_confirmed
     }
 
+    /// Whether a recovery has dropped a tail since the log was last confirmed.
     pub(crate) fn has_dropped_tail(&self) -> bool {
-        self.hard.checked_tail != self.restart.dropped_tail
+        self.hard.checked_tail != self.restart.dropped_tail_id
     }
 
     /// Ends the doubt about this replica's log.
     pub(crate) fn confirm_log(&mut self, effects: &mut Vec<Effect>) {
-        self.restart.is_confirmed = true;
+        self.restart.is_log_confirmed = true;
         if self.has_dropped_tail() {
-            self.hard.checked_tail = self.restart.dropped_tail;
+            self.hard.checked_tail = self.restart.dropped_tail_id;
             self.persist_hard_state(effects);
         }
     }
 
     /// Records that the runner has checked the disk version. Returns whether that check was still due.
     pub(crate) fn finish_disk_check(&mut self) -> bool {
-        std::mem::take(&mut self.restart.is_unchecked)
+        std::mem::take(&mut self.restart.awaits_disk_check)
     }
 
     /// Takes a new data id, because this replica has lost entries that it acknowledged. The replica becomes a learner
@@ -177,19 +194,19 @@ impl LocalState {
 
     /// Records a peer's answer to a probe of this incarnation.
     pub(crate) fn note_answer(&mut self, from: NodeId, header: Header, extent: LogExtent) {
-        if self.restart.is_confirmed || extent.asked_by != self.boot {
+        if self.restart.is_log_confirmed || extent.asked_by != self.boot {
             return;
         }
 
         let earlier_answer = self.restart.answers.insert(from, (header, extent));
         if earlier_answer.is_none() {
-            self.restart.epoch = self.restart.epoch.max(header.epoch);
+            self.restart.newest_peer_epoch = self.restart.newest_peer_epoch.max(header.epoch);
         }
     }
 
-    /// The newest epoch in which this replica may have voted without remembering it.
+    /// The newest epoch in which this replica may have voted without remembering it. 0 once the log is confirmed.
     pub(crate) fn forgettable_epoch(&self) -> Epoch {
-        if self.restart.is_confirmed { Epoch::ZERO } else { self.restart.epoch }
+        if self.restart.is_log_confirmed { Epoch::ZERO } else { self.restart.newest_peer_epoch }
     }
 
     /// Compares the answer of each other member with a candidate's log. Yields nothing once the log is confirmed.
@@ -209,12 +226,12 @@ impl LocalState {
             Some((header, _)) if header.data != member.data => Comparison::DataLost,
             Some((_, extent)) if log_order(extent.last) > log_order(candidate) => Comparison::Longer,
             Some((_, extent)) if extent.has_dropped_tail => Comparison::TailDropped,
-            Some(_) => Comparison::Covered,
+            Some(_) => Comparison::NotLonger,
         }
     }
 
     /// The members that have not answered, or have a longer log than the candidate.
-    fn objectors(&self, candidate: LogPosition) -> impl Iterator<Item = NodeId> {
+    fn silent_or_longer_members(&self, candidate: LogPosition) -> impl Iterator<Item = NodeId> {
         self.comparisons(candidate)
             .filter(|(_, comparison)| matches!(comparison, Comparison::Silent | Comparison::Longer))
             .map(|(node, _)| node)
@@ -243,26 +260,27 @@ impl LocalState {
 
     /// Whether this replica must not help to elect the candidate, however long the other members stay silent.
     pub(crate) fn must_wait(&self, candidate: LogPosition) -> bool {
-        let needs_proof = self.options.wait_after_restart || self.restart.is_unchecked || self.has_dropped_tail();
+        let needs_proof = self.options.wait_after_restart || self.restart.awaits_disk_check || self.has_dropped_tail();
         needs_proof && !self.is_async() && self.is_member() && !self.is_verified(candidate)
     }
 
-    fn is_cautious(&self, now: Mono) -> bool {
-        self.uptime(now) < self.options.grace * CAUTIOUS_GRACES
+    fn is_soon_after_start(&self, now: Mono) -> bool {
+        self.uptime(now) < self.options.grace * AWAIT_VOTERS_GRACES
     }
 
     /// Whether this voter must not support the candidate now, because the candidate may lack entries that this voter
     /// once acknowledged.
-    pub(crate) fn may_have_reverted(&self, now: Mono, candidate: LogPosition) -> bool {
-        self.must_wait(candidate) || (self.is_cautious(now) && self.objectors(candidate).next().is_some())
+    pub(crate) fn must_withhold_vote(&self, now: Mono, candidate: LogPosition) -> bool {
+        self.must_wait(candidate)
+            || (self.is_soon_after_start(now) && self.silent_or_longer_members(candidate).next().is_some())
     }
 
     /// See [`crate::Status::waits_for`]. Empty in the first seconds after a start, when such a wait is normal.
     pub(crate) fn waits_for(&self, now: Mono) -> Vec<NodeId> {
         let last = self.log.last();
-        if self.is_cautious(now) || !self.must_wait(last) {
+        if self.is_soon_after_start(now) || !self.must_wait(last) {
             return Vec::new();
         }
-        self.objectors(last).collect()
+        self.silent_or_longer_members(last).collect()
     }
 }

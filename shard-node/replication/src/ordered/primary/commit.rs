@@ -1,4 +1,13 @@
 //! Decides which entries are committed, in each mode and while a group enters or leaves `async`.
+//!
+//! | mode | an entry is committed once it is durable on |
+//! | --- | --- |
+//! | `sync` | all members of the in-sync set |
+//! | `async` | the primary |
+//! | `raft`, `paxos` | a majority of the voters, and the primary |
+//!
+//! Some entries must survive a failover even in `async`, such as the steps of a slot move. The primary *protects* them:
+//! it moves its `barrier` to the end of the log, and commits as in `sync` up to there.
 
 use super::Primary;
 use crate::contract::Effect;
@@ -48,7 +57,7 @@ impl Primary {
 
         // The members must catch up before a change to `sync` (rule "caught-up members").
         let is_sync_requested = local.pending_mode_change().is_some_and(|change| change.to == Mode::Sync);
-        if is_sync_requested && self.are_all_replicas_close(local, now) {
+        if is_sync_requested && self.are_all_almost_caught_up(local, now) {
             return true;
         }
 

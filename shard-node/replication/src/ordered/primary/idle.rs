@@ -1,4 +1,8 @@
 //! Decides whether a primary is idle, and applies the acknowledgements that the runner has received for it.
+//!
+//! A primary is idle if it has a lease, all peers have applied its whole log, and no request or change is pending. The
+//! runner then stops its ticks, and sends one heartbeat per node for all idle groups. Before the next input, it passes
+//! the newest acknowledgement of each peer as a [`Contact`].
 
 use super::Primary;
 use super::progress::PeerProgress;

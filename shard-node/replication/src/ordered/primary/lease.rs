@@ -33,19 +33,19 @@ pub(super) struct LeaseState {
     last_contact: Mono,
     /// When the primary last released the backups from their promises not to take over, on its own clock. Only
     /// heartbeats sent after this time count towards a lease.
-    released: Option<Mono>,
+    released_at: Option<Mono>,
     /// Whether the newest heartbeats asked the backups to promise not to take over.
-    is_asking: bool,
+    is_asking_for_promises: bool,
 }
 
 impl LeaseState {
     pub(super) fn new(now: Mono, options: &Options) -> Self {
-        Self { last_contact: now + options.silent_after, released: None, is_asking: true }
+        Self { last_contact: now + options.silent_after, released_at: None, is_asking_for_promises: true }
     }
 
     /// Whether a promise for the heartbeat that was `sent` at that time is still binding.
     pub(super) fn counts_promise(&self, sent: Mono) -> bool {
-        Some(sent) > self.released
+        self.released_at.is_none_or(|released_at| sent > released_at)
     }
 
     /// Records that the primary had contact at that time.
@@ -131,7 +131,7 @@ impl Primary {
         if self.has_contact(local, now) {
             self.lease.extend_contact(now);
         }
-        if !self.lease.is_asking && self.hand_over.is_none() && self.asks_for_promises(local, now) {
+        if !self.lease.is_asking_for_promises && self.hand_over.is_none() && self.asks_for_promises(local, now) {
             self.resume_asking(now);
         }
     }
@@ -139,8 +139,8 @@ impl Primary {
     /// Gives up the lease and releases the backups' promises not to take over. Only promises for later heartbeats count
     /// towards a new lease.
     pub(super) fn release_promises(&mut self, now: Mono) {
-        self.lease.released = Some(now);
-        self.lease.is_asking = false;
+        self.lease.released_at = Some(now);
+        self.lease.is_asking_for_promises = false;
         for peer in self.peers.values_mut() {
             peer.forget_promise();
         }
@@ -150,7 +150,7 @@ impl Primary {
     /// `retry_after`, even if not all members answer.
     pub(super) fn resume_asking(&mut self, now: Mono) {
         self.lease.extend_contact(now);
-        self.lease.is_asking = true;
+        self.lease.is_asking_for_promises = true;
         self.next_heartbeat = now;
     }
 }

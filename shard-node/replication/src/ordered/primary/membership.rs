@@ -37,7 +37,7 @@ impl Tolerance {
         Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false }
     }
 
-    /// How long members may be silent before the primary removes them, if only `left` members would remain.
+    /// How long members may be silent before the primary removes them, if only `remaining` members would remain.
     ///
     /// Removed members cannot take over. If clients cannot reach this primary either, the group would then be
     /// unavailable until the fault ends. The primary therefore first gives the silent members time to take over:
@@ -47,9 +47,9 @@ impl Tolerance {
     /// - Otherwise, removing them would only restore reads, so the primary waits `silent_after` plus two `grace`
     ///   periods. It does not remove them at all during the pause after a recent failover, because they cannot take
     ///   over during that pause.
-    fn when_short(local: &LocalState, now: Mono, left: usize) -> Self {
+    fn with_few_members(local: &LocalState, now: Mono, remaining: usize) -> Self {
         let options = local.options();
-        let writes_stop = left < options.min_in_sync;
+        let writes_stop = remaining < options.min_in_sync;
         let silence = if !writes_stop {
             options.silent_after + options.grace
         } else if local.failover_backoff.is_pausing(now, options) {
@@ -118,8 +118,8 @@ impl Primary {
                 peer.finish_catch_up();
             }
 
-            let is_welcome = is_learner && !peer.is_leaving && (needs_slow || !peer.pace.is_excluded(now));
-            if may_admit && is_welcome && peer.is_near(local, now) {
+            let is_admissible = is_learner && !peer.is_leaving && (needs_slow || !peer.pace.is_excluded(now));
+            if may_admit && is_admissible && peer.is_almost_caught_up(local, now) {
                 peer.delay_commits(now, local.options());
             }
         }
@@ -139,7 +139,7 @@ impl Primary {
             wanted = self.members_within(local, now, Tolerance { keeps_slow: true, ..usual });
         }
         if wanted.len() < local.options().enough_members() {
-            wanted = self.members_within(local, now, Tolerance::when_short(local, now, wanted.len()));
+            wanted = self.members_within(local, now, Tolerance::with_few_members(local, now, wanted.len()));
         }
         wanted
     }
@@ -188,7 +188,7 @@ impl Primary {
         let has_entries = peer.persisted >= required.max(local.log().compacted().index);
 
         let is_fast_enough = !peer.pace.is_excluded(now) || self.needs_slow_replicas(local, now);
-        has_entries && is_fast_enough && !peer.is_leaving && peer.is_near(local, now)
+        has_entries && is_fast_enough && !peer.is_leaving && peer.is_almost_caught_up(local, now)
     }
 
     /// Whether fewer than `min_in_sync` members are responsive. Writes then need the replicas that were removed for
@@ -199,8 +199,8 @@ impl Primary {
     }
 
     /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.
-    pub(super) fn are_all_replicas_close(&self, local: &LocalState, now: Mono) -> bool {
-        self.is_ready && self.peers.values().all(|peer| peer.is_member(local) && peer.is_near(local, now))
+    pub(super) fn are_all_almost_caught_up(&self, local: &LocalState, now: Mono) -> bool {
+        self.is_ready && self.peers.values().all(|peer| peer.is_member(local) && peer.is_almost_caught_up(local, now))
     }
 
     /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (rule "caught-up members").
@@ -212,7 +212,7 @@ impl Primary {
         // succeed even while replicas are missing.
         let is_cancellation = change.to == local.mode();
         let has_caught_up =
-            self.are_all_replicas_close(local, now.mono) && self.persisted_by_quorum(local) >= local.commit();
+            self.are_all_almost_caught_up(local, now.mono) && self.persisted_by_quorum(local) >= local.commit();
         if !is_cancellation && !has_caught_up {
             return;
         }

@@ -1,4 +1,16 @@
 //! The primary's view of one peer in the current epoch: what the peer holds, whether it answers, and how far it lags.
+//!
+//! A peer starts in [`Flow::Probe`], and changes to [`Flow::Stream`] once the last common entry is found. A mismatch or
+//! a restart of the peer leads back to the probe. If the log no longer has the next entry, [`Flow::Snapshot`] comes
+//! between.
+//!
+//! Decisions need different evidence that a peer is alive:
+//!
+//! | the peer is | evidence |
+//! | --- | --- |
+//! | responsive | a new acknowledgement *arrived* within `silent_after`, however long it took |
+//! | reachable | it has acknowledged a heartbeat that was *sent* within `silent_after` |
+//! | prompt | it has acknowledged one of the last few heartbeats |
 
 use super::in_flight::InFlight;
 use super::round_trip::RoundTrip;
@@ -15,7 +27,7 @@ pub(super) enum Flow {
     /// The primary looks for the last common entry. It sends one message at a time.
     Probe {
         /// When the last message was sent, if it has not been answered.
-        asked: Option<Mono>,
+        sent_at: Option<Mono>,
     },
     /// The primary sends entries without waiting for acknowledgements, up to `in_flight_bytes`.
     Stream,
@@ -118,7 +130,7 @@ impl PeerProgress {
             pace: Pace::default(),
 
             next,
-            flow: Flow::Probe { asked: None },
+            flow: Flow::Probe { sent_at: None },
             in_flight: InFlight::default(),
             append_sent: now,
             announced_commit: Index::ZERO,
@@ -263,7 +275,7 @@ impl PeerProgress {
 
     /// Whether the connection has closed, and the peer has acknowledged no heartbeat that was sent later.
     pub(super) fn is_disconnected(&self) -> bool {
-        self.liveness.disconnected_at >= Some(self.liveness.newest_heartbeat)
+        self.liveness.disconnected_at.is_some_and(|closed_at| closed_at >= self.liveness.newest_heartbeat)
     }
 
     /// Whether the peer is connected and was heard at most `silent_after` ago.
@@ -345,7 +357,7 @@ impl PeerProgress {
     }
 
     /// Whether the peer is reachable, knows the current configuration and has almost caught up.
-    pub(super) fn is_near(&self, local: &LocalState, now: Mono) -> bool {
+    pub(super) fn is_almost_caught_up(&self, local: &LocalState, now: Mono) -> bool {
         let is_alive = self.silence(now) <= local.options().prompt_within() && self.is_reachable(now, local.options());
         is_alive && self.is_following(local) && self.has_small_lag(local)
     }
@@ -387,7 +399,7 @@ impl PeerProgress {
     /// Restarts the search for the last common entry, starting at the entry before `next`.
     pub(super) fn restart_probe(&mut self, next: Index) {
         self.next = next.max(self.persisted.next());
-        self.flow = Flow::Probe { asked: None };
+        self.flow = Flow::Probe { sent_at: None };
         self.in_flight.clear();
     }
 

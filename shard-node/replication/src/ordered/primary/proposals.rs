@@ -1,4 +1,15 @@
 //! The path of a write at the primary: admission, the append to the log, and the answer after its commit.
+//!
+//! A rejected proposal never enters the log. An appended one gets one of these answers:
+//!
+//! | answer | when |
+//! | --- | --- |
+//! | `Acknowledge` | it is committed, the group has `min_in_sync` members, and an `async` primary has its lease |
+//! | `AcknowledgeAlone` | the same with fewer members, if the proposal is a *resolution* |
+//! | `Abandon` (UNKNOWN) | the primary steps down, or has withheld the answer for `acknowledge_within` |
+//!
+//! A resolution ([`Proposal::ends_doubt`]) ends prepared transactions. It releases their locks, so it must not wait for
+//! missing replicas.
 
 use super::Primary;
 use super::time::next_entry;
@@ -73,6 +84,7 @@ struct Admission {
 }
 
 impl Admission {
+    /// Counts a proposal against the limits, or returns the reason to reject it.
     fn admit(&mut self, log: &Log, proposal: &Proposal) -> Result<(), ProposalError> {
         if self.room == 0 {
             return Err(ProposalError::Overloaded);
@@ -159,7 +171,7 @@ impl Primary {
         if !self.is_ready || !local.time.is_anchored() {
             return Err(ProposalError::NotReady);
         }
-        if self.hand_over.is_some() || self.is_fenced(local, now) {
+        if self.hand_over.is_some() || self.lacks_write_lease(local, now) {
             return Err(ProposalError::Fenced);
         }
 
@@ -174,7 +186,7 @@ impl Primary {
     }
 
     /// Whether writes lack a lease. Only `async` needs one, because its commits do not reveal a newer primary.
-    fn is_fenced(&self, local: &LocalState, now: Mono) -> bool {
+    fn lacks_write_lease(&self, local: &LocalState, now: Mono) -> bool {
         local.is_async() && self.lease_until(local, now).is_none()
     }
 
@@ -192,11 +204,12 @@ impl Primary {
         // entries again.
         let holders = self.holders_of(local, commit);
         let need = local.options().min_in_sync;
-        let has_replicas = local.configuration().in_sync.len() >= need && (local.is_async() || holders.len() >= need);
-        let is_fenced = self.is_fenced(local, now.mono);
+        let has_enough_replicas =
+            local.configuration().in_sync.len() >= need && (local.is_async() || holders.len() >= need);
+        let lacks_write_lease = self.lacks_write_lease(local, now.mono);
         let resolutions = self.proposals.take_resolutions(commit);
 
-        if has_replicas && !is_fenced {
+        if has_enough_replicas && !lacks_write_lease {
             let has_waited = holders.len() > 1 && self.commits_wait_for_members(local, now.mono);
             let recheck_before = if local.is_async() { self.lease_until(local, now.mono) } else { None };
             effects.push(Effect::Acknowledge { through: commit, by: holders, has_waited, recheck_before });
@@ -205,15 +218,18 @@ impl Primary {
         }
 
         // Resolutions release locks, so they do not wait for more replicas.
-        if !is_fenced && let Some(&last) = resolutions.last() {
+        if !lacks_write_lease && let Some(&last) = resolutions.last() {
             self.proposals.answered_alone = last;
             effects.push(Effect::AcknowledgeAlone { at: resolutions, by: holders });
         }
 
         let since = *self.proposals.withheld_since.get_or_insert(now.mono);
         if now.mono.since(since) > local.options().acknowledge_within {
-            let reason =
-                if has_replicas { "the primary lost its lease" } else { "fewer replicas in sync than min_in_sync" };
+            let reason = if has_enough_replicas {
+                "the primary lost its lease"
+            } else {
+                "fewer replicas in sync than min_in_sync"
+            };
             effects.push(Effect::Abandon { through: commit, reason });
             self.proposals.mark_answered(commit);
         }

@@ -20,7 +20,7 @@ struct PendingRead {
     arrived: Mono,
     /// The index at which the read is served: the commit index when the read arrived, updated when its confirming round
     /// begins.
-    at: Index,
+    read_index: Index,
     /// The round that confirms the read. None if that round has not begun.
     round: Option<u64>,
 }
@@ -28,7 +28,7 @@ struct PendingRead {
 impl PendingRead {
     fn permit_by_round(&self) -> ReadPermit {
         ReadPermit {
-            at: self.at,
+            at: self.read_index,
             recheck_before: None,
             fresh_as_of: Some(self.arrived),
             drift_ppm: 0,
@@ -67,7 +67,7 @@ impl PendingReads {
         self.is_round_in_flight = true;
         for read in self.queue.iter_mut().filter(|read| read.round.is_none()) {
             read.round = Some(self.round);
-            read.at = commit;
+            read.read_index = commit;
         }
     }
 
@@ -86,7 +86,7 @@ impl Primary {
         } else if self.reads.queue.len() >= local.options().waiting_max {
             effects.push(Effect::AnswerRead { id, answer: ReadAnswer::Rejected(ReadError::Overloaded) });
         } else {
-            self.reads.queue.push_back(PendingRead { id, arrived: now.mono, at: local.commit(), round: None });
+            self.reads.queue.push_back(PendingRead { id, arrived: now.mono, read_index: local.commit(), round: None });
             self.tend_reads(local, now, effects);
         }
     }

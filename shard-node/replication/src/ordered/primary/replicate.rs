@@ -1,4 +1,14 @@
 //! Sends entries and heartbeats to the peers. [`super::responses`] handles their answers.
+//!
+//! Every message is a [`Body::Append`], and also serves as a heartbeat. Its entries depend on the peer's [`Flow`]:
+//!
+//! | flow | entries |
+//! | --- | --- |
+//! | `Probe` | one batch at a time, until the peer has the entry before it |
+//! | `Stream` | all that the peer lacks, up to `in_flight_bytes` |
+//! | `Snapshot` | none; the message follows index 0, which every log matches |
+//!
+//! *Evicted* entries are only on disk. The primary asks the runner for them, and sends them in a later step.
 
 use super::Primary;
 use super::in_flight::Batch;
@@ -72,7 +82,8 @@ impl Primary {
         sender.send_pending(peer, effects);
     }
 
-    /// Computes what the messages to all peers have in common. None if the primary must stay silent.
+    /// Computes what the messages to all peers have in common, and gives up the backups' promises if these messages
+    /// release them. None if the primary must stay silent.
     fn begin_sending<'a>(&mut self, local: &'a LocalState, now: Now) -> Option<Sender<'a>> {
         if !self.may_hold_lease(local, now.mono) {
             return None;
@@ -104,10 +115,13 @@ struct Sender<'a> {
     local: &'a LocalState,
     envelope: Envelope,
     now: Mono,
+    /// The newest confirming round of linearizable reads.
     round: u64,
     has_lease: bool,
     releases_promises: bool,
+    /// Every member has the entries through this index on disk.
     held: Index,
+    /// Learners and absent peers need the entries after this index.
     needed_after: Index,
     round_trip: Duration,
 }
@@ -116,8 +130,8 @@ impl Sender<'_> {
     /// Sends what need not wait for an answer or for the next heartbeat.
     fn send_pending(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
         match peer.flow {
-            Flow::Snapshot(_) | Flow::Probe { asked: Some(_) } => {}
-            Flow::Probe { asked: None } => self.send_probe(peer, effects),
+            Flow::Snapshot(_) | Flow::Probe { sent_at: Some(_) } => {}
+            Flow::Probe { sent_at: None } => self.send_probe(peer, effects),
             Flow::Stream => {
                 self.stream(peer, effects);
                 self.announce_commit(peer, effects);
@@ -147,7 +161,8 @@ impl Sender<'_> {
         let options = self.local.options();
         let log = self.local.log();
         // The delay of a learner that is far behind says nothing about its disk.
-        let measures_pace = self.local.configuration().is_in_sync(peer.node) || peer.is_near(self.local, self.now);
+        let measures_pace =
+            self.local.configuration().is_in_sync(peer.node) || peer.is_almost_caught_up(self.local, self.now);
 
         while peer.next <= log.last().index && peer.in_flight.bytes() < options.in_flight_bytes {
             // Entries that are gone need a snapshot, which starts from a probe.
@@ -179,7 +194,7 @@ impl Sender<'_> {
     fn send_probe(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
         let log = self.local.log();
         peer.next = peer.next.min(log.last().index.next());
-        peer.flow = Flow::Probe { asked: Some(self.now) };
+        peer.flow = Flow::Probe { sent_at: Some(self.now) };
 
         if peer.next <= log.stored_after() {
             // The peer needs a snapshot. Send a heartbeat without entries, so that the peer still renews its promise

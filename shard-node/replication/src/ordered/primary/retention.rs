@@ -1,6 +1,9 @@
 //! Decides which applied entries the peers still need.
 //!
 //! The primary compacts its own log by the result, and sends the result to the backups with each heartbeat.
+//!
+//! The entries that a member of the in-sync set lacks always stay in `sync` and `async`. Those that other peers lack
+//! stay only within limits of size and time, because a snapshot can replace them.
 
 use super::Primary;
 use super::progress::PeerProgress;
@@ -34,12 +37,12 @@ impl Primary {
     }
 
     /// Highest index that no peer needs.
-    pub(crate) fn unneeded(&self, local: &LocalState, now: Mono) -> Index {
+    pub(crate) fn last_unneeded(&self, local: &LocalState, now: Mono) -> Index {
         self.needed_after(local, now, self.held_by_all(local, now))
     }
 
     /// Highest index that may leave the memory.
-    pub(crate) fn evictable(&self, local: &LocalState, now: Mono) -> Index {
+    pub(crate) fn last_evictable(&self, local: &LocalState, now: Mono) -> Index {
         if local.is_voting() { local.commit() } else { self.held_by_all(local, now) }
     }
 }

@@ -1,4 +1,8 @@
 //! Decides when the primary begins and ends a snapshot transfer. [`crate::ordered::snapshot`] describes the transfers.
+//!
+//! A transfer begins when a peer that answers needs entries which the log no longer has. It pauses while the peer is
+//! silent. The primary aborts it if the peer stays away too long, has discarded its chunks, or could not continue from
+//! the log afterwards.
 
 use super::Primary;
 use super::progress::{Flow, PeerProgress};
@@ -15,7 +19,8 @@ impl Primary {
         let stored_after = local.log().stored_after();
         let silent_after = local.options().silent_after;
         let absence_max = local.options().absence_max();
-        // On a full disk, each new transfer doubles the log's limit, so a slow one first runs to its end.
+        // On a full disk, a transfer continues even if the entries after it are gone. Each new transfer doubles the
+        // log's size limit there, so quick restarts would use up the disk.
         let may_restart = local.options().serves_absent_peers();
 
         for peer in self.peers.values_mut() {
@@ -60,7 +65,7 @@ impl Primary {
     ) -> bool {
         let Some(peer) = self.peers.get_mut(&from) else { return true };
         let stall = match &peer.flow {
-            Flow::Snapshot(outgoing) if outgoing.is(from, transfer) => outgoing.stalled_for(now),
+            Flow::Snapshot(outgoing) if outgoing.matches(from, transfer) => outgoing.stalled_for(now),
             _ => return true,
         };
         if peer.boot != Some(header.boot) {

@@ -1,6 +1,9 @@
 //! The primary's duties for replicated time: it sets and corrects the time, and stamps the entries with it.
 //!
 //! [`crate::ordered::replicated_time`] states the rules.
+//!
+//! Values expire by replicated time. It advances with the primary's monotonic clock, and is *anchored* once it has a
+//! starting value. The primary steers it towards the *agreed time*, which the wall clocks of a majority have reached.
 
 use super::Primary;
 use crate::contract::Effect;

@@ -10,6 +10,8 @@
 //! 3. Once the barrier is committed, all voters are frozen and hold all committed entries. The primary proposes the
 //!    `sync` configuration by compare-and-swap on *R*. Epoch, primary and members stay the same.
 //!
+//! The *barrier* is the no-op that follows each new configuration ([`super::voters`]).
+//!
 //! Any other write of the record cancels the change, because the compare-and-swap on *R* can no longer succeed. A
 //! frozen voter that hears no primary makes such a write itself. If it wins, it votes again. If it loses, it reads the
 //! outcome. The next primary starts the change again.
@@ -47,7 +49,7 @@ impl Primary {
     /// Takes the first two steps of a requested change to `sync`. No change of the voters may be due or in progress.
     pub(super) fn begin_change_to_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let Some(change) = local.pending_mode_change() else { return };
-        if !self.are_all_replicas_close(local, now.mono) || now.mono < self.to_sync.next_attempt {
+        if !self.are_all_almost_caught_up(local, now.mono) || now.mono < self.to_sync.next_attempt {
             return;
         }
 

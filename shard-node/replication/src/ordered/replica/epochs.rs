@@ -1,4 +1,14 @@
 //! Changes of the epoch, the configuration and the role. Only this file creates and ends the primary role.
+//!
+//! A backup becomes primary in four steps:
+//!
+//! 1. It campaigns, by votes or by a compare-and-swap on the group's *record* in the metadata store.
+//! 2. It adopts the configuration that names it as primary.
+//! 3. Once its promises to the old primary have ended, it *claims* the epoch on disk. No later incarnation can then
+//!    lead the same epoch.
+//! 4. It leads once the claim is durable.
+//!
+//! A primary steps down if it learns of a newer epoch, loses its majority, or finds that its disk is an older copy.
 
 use super::OrderedReplica;
 use crate::contract::{CasId, CasOutcome, Effect};
@@ -142,7 +152,7 @@ impl OrderedReplica {
         if has_voters {
             self.campaign_for_votes(now, effects);
         } else {
-            self.backup.campaign_in_store(&mut self.local, now, reason, effects);
+            self.backup.campaign_by_compare_and_swap(&mut self.local, now, reason, effects);
         }
     }
 
@@ -150,7 +160,7 @@ impl OrderedReplica {
     /// "lasting promises").
     pub(super) fn try_to_lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let Self { local, backup, primary: None } = self else { return };
-        let has_won = local.is_elected() && local.is_member() && !local.is_doubtful_win();
+        let has_won = local.is_elected() && local.is_member() && !local.may_have_led_before_restart();
         if !has_won || !local.is_healthy(now.mono) || !backup.promises.have_ended(now.mono) {
             return;
         }

@@ -1,5 +1,11 @@
 //! Receives the messages of peers. The replica first fences off older epochs and modes, and then passes each message
 //! to the role that handles it.
+//!
+//! | sender's epoch | usual reaction |
+//! | --- | --- |
+//! | older | ignore the message, and answer with the current configuration ([`Body::Stale`]) |
+//! | the same | handle the message |
+//! | newer | enter that epoch, which deposes a primary, and handle the message |
 
 use super::OrderedReplica;
 use crate::contract::{Effect, Header, Message};
@@ -24,8 +30,9 @@ impl OrderedReplica {
 
         // Voters accept these messages in any epoch, and begin no epoch because of them (rule "pre-vote").
         let is_voting = self.local.is_voting();
-        if is_voting && matches!(message.body, Body::Probe { .. } | Body::ProbeReply { .. } | Body::RequestVote { .. })
-        {
+        let is_campaign_message =
+            matches!(message.body, Body::Probe { .. } | Body::ProbeReply { .. } | Body::RequestVote { .. });
+        if is_voting && is_campaign_message {
             return self.deliver(now, from, message, effects);
         }
 

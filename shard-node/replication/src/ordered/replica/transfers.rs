@@ -1,6 +1,12 @@
 //! Drives the snapshots that this replica sends, as primary, as former primary, or as a voter in `paxos`.
 //!
 //! The roles decide when a transfer begins. [`crate::ordered::snapshot`] describes the transfers.
+//!
+//! A transfer repeats three steps: the runner supplies a chunk, this replica sends it, and the peer confirms it.
+//!
+//! A former primary sends only once the snapshot is known to be committed in the new epoch, because a failover may have
+//! lost its entries. A voter's transfer has the id [`FROM_VOTER`], and serves the winner of an election. An *urgent*
+//! transfer may take bandwidth from clients.
 
 use super::OrderedReplica;
 use crate::contract::{Effect, Message, SnapshotChunk, TransferId};
@@ -48,7 +54,7 @@ impl OrderedReplica {
             Some(primary) => primary.snapshot_to(to),
             None => self.backup.supplied_snapshot_mut(),
         };
-        current.into_iter().chain(self.local.transfers.former_mut()).find(|outgoing| outgoing.is(to, transfer))
+        current.into_iter().chain(self.local.transfers.former_mut()).find(|outgoing| outgoing.matches(to, transfer))
     }
 
     /// Sends the peer a snapshot chunk that the runner has supplied.
@@ -82,7 +88,7 @@ impl OrderedReplica {
         let Body::SnapshotProgress { transfer, next, has_gap } = message.body else { return };
         if next == 0 {
             // The peer has restarted, or has begun another transfer.
-            self.local.transfers.end_where(effects, |outgoing| outgoing.is(from, transfer));
+            self.local.transfers.end_where(effects, |outgoing| outgoing.matches(from, transfer));
         }
         if let Some(primary) = &mut self.primary {
             let is_valid = primary.note_snapshot_progress(now.mono, from, message.header, transfer, next, effects);

@@ -9,6 +9,12 @@
 //!
 //! A voter that acknowledged a heartbeat has promised not to vote for some time. Each majority that could elect a new
 //! primary therefore includes a voter whose promise protects the old primary's lease.
+//!
+//! Three cases go beyond Raft:
+//!
+//! - In a *hand-over*, the primary gives up its lease at `given_up_at`, which releases the voters from their promises.
+//! - A voter is *frozen* while its group changes to `sync`. It neither votes nor campaigns.
+//! - A restarted voter may run on an older copy of its disk. It skips the epochs in which it may have voted.
 
 use super::OrderedReplica;
 use crate::contract::{Effect, Header};
@@ -172,10 +178,10 @@ impl OrderedReplica {
             && given_up_at.is_some_and(|at| backup.promises.are_released_by(at))
             && backup.promises.is_start_grace_over(now);
         let is_leading = primary.as_ref().is_some_and(|primary| primary.has_contact(local, now));
-        let is_free = !is_leading && (backup.promises.may_replace_primary(now) || is_released);
+        let may_replace_primary = !is_leading && (backup.promises.may_replace_primary(now) || is_released);
 
         let is_behind = log_order(last) < log_order(local.log().last()) && !backup.can_supply(local, now, last);
-        is_voter && is_free && !is_behind && !local.may_have_reverted(now, last)
+        is_voter && may_replace_primary && !is_behind && !local.must_withhold_vote(now, last)
     }
 
     /// Before a restarted replica takes part in an election, advances its epoch past those that it may have forgotten.

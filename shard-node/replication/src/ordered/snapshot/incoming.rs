@@ -1,4 +1,7 @@
 //! The progress of one transfer at its receiver, and how long that transfer is worth waiting for.
+//!
+//! A transfer can outlast the epoch of its sender, which is then a *former* primary. The receiver asks the new primary
+//! to wait for it, so that a failover does not restart a large snapshot.
 
 use super::FROM_VOTER;
 use crate::contract::{SnapshotChunk, TransferId};
@@ -23,13 +26,13 @@ pub(crate) struct Incoming {
     /// The snapshot contains at least the entries through this index.
     covers: Index,
     /// Number of the next chunk.
-    next: u64,
+    next_chunk: u64,
     is_complete: bool,
     /// Whether the transfer began in an earlier epoch.
-    is_former: bool,
+    is_from_former_primary: bool,
     /// Whether the connection to the sender has closed since the last chunk.
     is_disconnected: bool,
-    last_chunk: Mono,
+    last_chunk_at: Mono,
     /// Duration of the transfer so far, without stalls.
     time_spent: Duration,
     /// When this replica first asked a new primary to wait for the next chunk.
@@ -41,11 +44,11 @@ impl Incoming {
         Self {
             source,
             covers,
-            next: 0,
+            next_chunk: 0,
             is_complete: false,
-            is_former: false,
+            is_from_former_primary: false,
             is_disconnected: false,
-            last_chunk: now,
+            last_chunk_at: now,
             time_spent: Duration::ZERO,
             awaited_since: None,
         }
@@ -57,13 +60,13 @@ impl Incoming {
 
     /// Number of the chunk that the receiver needs from this source.
     pub(crate) fn next_chunk_from(&self, source: TransferSource) -> u64 {
-        if source == self.source { self.next } else { 0 }
+        if source == self.source { self.next_chunk } else { 0 }
     }
 
     /// Whether another transfer may replace this one. Transfers of an epoch have ascending ids, and a delayed chunk 0
     /// must not restart an earlier transfer.
     pub(crate) fn is_older_than(&self, transfer: TransferId) -> bool {
-        self.is_former || self.source.transfer < transfer
+        self.is_from_former_primary || self.source.transfer < transfer
     }
 
     /// Returns the transfer if it can continue in a new epoch.
@@ -71,7 +74,7 @@ impl Incoming {
         if self.is_complete || self.source.transfer == FROM_VOTER {
             return None;
         }
-        Some(Self { is_former: true, ..self })
+        Some(Self { is_from_former_primary: true, ..self })
     }
 
     /// The sender, if it is a voter and has not finished.
@@ -86,11 +89,11 @@ impl Incoming {
     }
 
     pub(crate) fn note_chunk(&mut self, now: Mono, chunk: &SnapshotChunk, silent_after: Duration) {
-        self.next += 1;
+        self.next_chunk += 1;
         self.is_complete = chunk.last.is_some();
         self.is_disconnected = false;
-        self.time_spent += now.since(self.last_chunk).min(silent_after);
-        self.last_chunk = now;
+        self.time_spent += now.since(self.last_chunk_at).min(silent_after);
+        self.last_chunk_at = now;
         self.awaited_since = None;
     }
 
@@ -99,13 +102,13 @@ impl Incoming {
         // A failover in `async` can lose entries that the snapshot covers, so the log may never reach them.
         let needed = self.covers.min(leader_commit);
         let has_caught_up = needed > Index::ZERO && matched >= needed;
-        !self.is_complete && has_caught_up && now.since(self.last_chunk) > CHUNK_WAIT_MAX
+        !self.is_complete && has_caught_up && now.since(self.last_chunk_at) > CHUNK_WAIT_MAX
     }
 
     /// The index that the snapshot of a former primary covers, while that transfer is worth waiting for. The wait for a
     /// chunk ends when it has cost as much time as starting over would.
     pub(crate) fn await_former_primary(&mut self, now: Mono, replicas: &[NodeId]) -> Option<Index> {
-        if !self.is_former || self.is_complete {
+        if !self.is_from_former_primary || self.is_complete {
             return None;
         }
 

@@ -1,6 +1,13 @@
 //! The chunks of one transfer at its sender: flow control, and retransmission.
 //!
 //! The sender requests one chunk at a time from the runner, and keeps it until the peer has confirmed it.
+//!
+//! ```text
+//! | confirmed and dropped | in flight | waiting        | still at the runner |
+//! 0                       ^ confirmed ^ next_to_send   ^ supplied()
+//! ```
+//!
+//! If the peer reports a gap, the sender repeats all chunks from there on (go-back-N).
 
 use crate::contract::{Effect, SnapshotChunk, TransferId};
 use crate::ordered::body::Body;
@@ -29,7 +36,7 @@ pub(crate) struct Outgoing {
     /// The chunks from number `confirmed` on, whether or not they were sent.
     unconfirmed: VecDeque<SnapshotChunk>,
     /// Number of the next chunk to send.
-    next: u64,
+    next_to_send: u64,
     /// Whether the sender has repeated its chunks since the last progress or timeout. Each chunk after a lost one
     /// reports the same gap.
     has_repeated: bool,
@@ -57,7 +64,7 @@ impl Outgoing {
             confirmed: 0,
             end: None,
             unconfirmed: VecDeque::new(),
-            next: 0,
+            next_to_send: 0,
             has_repeated: false,
             window: TransferWindow::default(),
             last_sent: now,
@@ -65,7 +72,7 @@ impl Outgoing {
         }
     }
 
-    pub(crate) fn is(&self, to: NodeId, transfer: TransferId) -> bool {
+    pub(crate) fn matches(&self, to: NodeId, transfer: TransferId) -> bool {
         self.to == to && self.transfer == transfer
     }
 
@@ -96,13 +103,13 @@ impl Outgoing {
 
     /// Sends the chunks that wait.
     pub(crate) fn send(&mut self, now: Mono, envelope: Envelope, effects: &mut Vec<Effect>) {
-        let in_flight = (self.next - self.confirmed) as usize;
+        let in_flight = (self.next_to_send - self.confirmed) as usize;
         for chunk in self.unconfirmed.iter().skip(in_flight) {
             let body = Body::Snapshot { transfer: self.transfer, chunk: chunk.clone(), covers: self.covers };
             envelope.send(self.to, body, effects);
             self.last_sent = now;
         }
-        self.next = self.supplied();
+        self.next_to_send = self.supplied();
     }
 
     /// Sends the newest chunk again if nothing has happened for `after`, or for up to 4 times as long during a stall.
@@ -112,7 +119,7 @@ impl Outgoing {
         if let Some(newest) = self.unconfirmed.back()
             && now.since(self.last_sent.max(self.last_progress)) > timeout
         {
-            self.next = self.next.min(newest.number);
+            self.next_to_send = self.next_to_send.min(newest.number);
             self.has_repeated = false;
         }
         self.send(now, envelope, effects);
@@ -128,7 +135,7 @@ impl Outgoing {
             self.unconfirmed.drain(..(next - self.confirmed) as usize);
             self.window.confirm(now, next);
             self.confirmed = next;
-            self.next = self.next.max(next);
+            self.next_to_send = self.next_to_send.max(next);
             self.last_progress = now;
             self.has_repeated = false;
         }
@@ -136,7 +143,7 @@ impl Outgoing {
         // The peer stages chunks only in order, so all chunks from the gap on are lost.
         if has_gap && !self.has_repeated {
             self.has_repeated = true;
-            self.next = next;
+            self.next_to_send = next;
         }
     }
 

@@ -1,5 +1,7 @@
 //! The additional steps of a move between leaderless groups.
 //!
+//! A *seal* pauses a batch of slots: the source stops serving them, so that the driver can copy their last changes.
+//!
 //! A leaderless group has no log, so the cluster map holds its seal and its slots. Any change of the move's record ends
 //! that seal. A leaderless group also responds only while all its replicas run, so no step that ends a pause of slots
 //! may wait for it.
@@ -32,9 +34,9 @@ impl Batch {
     /// Goes back to sealing if the seal in the cluster map is old. The slots stay sealed, and the pass continues.
     pub(crate) fn renew_seal(&mut self, now: Mono) {
         let is_in_last_pass = matches!(self.stage, Stage::Sealed(_)) && self.is_within_pass();
-        let is_old = self.sealed_in_map.is_some_and(|at| now.since(at) >= RENEW_SEAL_AFTER);
+        let is_old = self.sealed_in_map_at.is_some_and(|at| now.since(at) >= RENEW_SEAL_AFTER);
         if is_in_last_pass && is_old {
-            self.sealed_in_map = None;
+            self.sealed_in_map_at = None;
             self.stage = Stage::Sealing { since: now };
         }
     }
@@ -49,7 +51,7 @@ impl Driver {
     /// Ends a seal without a response from a leaderless source.
     pub(crate) fn end_pause_without_source(&self) -> Option<Effect> {
         let record = &self.assignment.record;
-        if !self.assignment.is_leaderless || self.is_broken {
+        if !self.assignment.is_leaderless || self.has_lost_progress {
             return None;
         }
 
@@ -58,7 +60,7 @@ impl Driver {
         if record.sealed.is_empty() || is_own {
             return None;
         }
-        Some(self.store(MoveChange::Claim { driver: self.id }))
+        Some(self.change_record(MoveChange::Claim { driver: self.id }))
     }
 
     /// Whether the driver must open the move before its claim. A leaderless destination accepts a move only in round 0.
@@ -69,7 +71,7 @@ impl Driver {
 
     /// Whether the cluster map must seal the batch before the source can confirm the seal.
     pub(crate) fn must_seal_in_map(&self, batch: &Batch) -> bool {
-        let is_sealed = batch.sealed_in_map.is_some() && batch.is_sealed_by(&self.assignment.record, self.id);
+        let is_sealed = batch.sealed_in_map_at.is_some() && batch.is_sealed_by(&self.assignment.record, self.id);
         self.assignment.is_leaderless && !is_sealed
     }
 }

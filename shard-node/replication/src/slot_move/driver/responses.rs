@@ -1,6 +1,14 @@
 //! What a driver learns from the responses of the groups and the metadata store.
 //!
 //! These functions only update what the driver knows. The driver derives its next action afterwards.
+//!
+//! [`super`] explains the steps of a move, its seals and its rounds. A failure has one of three consequences:
+//!
+//! | failure | consequence |
+//! | --- | --- |
+//! | a request fails | the driver repeats it after a pause |
+//! | a request fails while a batch is sealed, before its decision | the driver abandons the batch, and unseals it |
+//! | a group contradicts its earlier reports | the group has lost progress, and the driver cancels the move |
 
 use super::{BatchAdoption, Destination, Driver, SlotPause, Source};
 use crate::slot_move::batch::Stage;
@@ -29,14 +37,14 @@ const STORE_SILENCE_MAX: Duration = Duration::from_secs(1);
 impl Driver {
     /// Continues with the record that the metadata store holds after a change.
     pub(super) fn on_stored(&mut self, now: Mono, assignment: MoveAssignment) {
-        self.store_answered = now;
+        self.store_answered_at = now;
         let is_unchanged = assignment.record.round <= self.assignment.record.round;
         // Without a pause, two drivers would take the move from each other forever.
         let is_contested = assignment.record.driver != self.id && !assignment.record.cancelled;
         if is_unchanged || is_contested {
             self.sleep = RETRY_PAUSE;
         }
-        self.follow(assignment);
+        self.follow_assignment(assignment);
     }
 
     pub(super) fn retry_later(&mut self, reason: String) {
@@ -47,7 +55,7 @@ impl Driver {
     /// Gives up the current batch, so that the source serves its slots again. No other driver can decide a seal of this
     /// round, so this needs no metadata store.
     fn abandon_batch(&mut self, reason: String) {
-        self.spent_round = Some(self.assignment.record.round);
+        self.abandoned_round = Some(self.assignment.record.round);
         self.batch = None;
         self.burst.clear();
         self.progress.waiting = Some(reason);
@@ -67,19 +75,12 @@ impl Driver {
             Err(error) => return self.on_error(group, &error),
         };
 
-        // The growth of a group is sampled once per burst.
-        let begins_burst = matches!(request, MoveRequest::Pull { .. }) && self.burst.is_empty();
-        if begins_burst || matches!(request, MoveRequest::Step(MoveStep::Purge { .. })) {
-            self.growth.observe(group, answer.added);
-        }
-
-        // A jump of the destination's time may have expired imported values.
+        self.sample_growth(group, &request, answer.added);
         let reading = answer.time.map(|time| Reading { time, sent, received: now });
         if let Some(reading) = reading
             && group == self.assignment.record.to
         {
-            let earlier = self.destination_time.replace(reading);
-            self.has_time_jumped |= earlier.is_some_and(|earlier| reading.has_jumped_since(earlier));
+            self.note_destination_time(reading);
         }
 
         match (request, answer.state) {
@@ -94,13 +95,27 @@ impl Driver {
                 if let (MoveStep::Seal { .. }, Some(batch)) = (&step, &mut self.batch) {
                     batch.is_swept = is_swept;
                 }
-                self.is_broken |= self.source.is_some_and(|known| known.begun != begun);
+                self.has_lost_progress |= self.source.is_some_and(|known| known.begun != begun);
                 self.source = Some(Source { begun, owned });
                 self.on_source(now, sent, &step, seal);
             }
             (MoveRequest::Step(step), state @ MoveState::Destination { .. }) => self.on_destination(now, &step, state),
             (request, state) => self.on_inactive(group, &request, &state),
         }
+    }
+
+    /// Records how much clients have added to a group, once per burst.
+    fn sample_growth(&mut self, group: GroupId, request: &MoveRequest, added: u64) {
+        let begins_burst = matches!(request, MoveRequest::Pull { .. }) && self.burst.is_empty();
+        if begins_burst || matches!(request, MoveRequest::Step(MoveStep::Purge { .. })) {
+            self.growth.observe(group, added);
+        }
+    }
+
+    /// Watches for a jump of the destination's time, which may have expired imported values.
+    fn note_destination_time(&mut self, reading: Reading) {
+        let earlier = self.destination_time.replace(reading);
+        self.has_time_jumped |= earlier.is_some_and(|earlier| reading.has_jumped_since(earlier));
     }
 
     fn on_error(&mut self, group: GroupId, error: &RequestError) {
@@ -127,7 +142,7 @@ impl Driver {
             MoveRequest::Step(MoveStep::Purge { .. }) => self.progress.waiting = None,
             MoveRequest::Step(MoveStep::Begin { .. } | MoveStep::Open { .. }) if is_purging => {}
             // The group has ended or lost the move. If the move is not over, it cannot continue.
-            _ => self.is_broken = true,
+            _ => self.has_lost_progress = true,
         }
     }
 
@@ -154,13 +169,13 @@ impl Driver {
 
     fn on_unseal(&mut self, round: u64) {
         self.source_round = self.source_round.max(round);
-        let Some(spent_round) = self.spent_round else { return };
+        let Some(abandoned_round) = self.abandoned_round else { return };
 
         // After a failed attempt, let the slots serve before the next one.
         let stuck_pause = self.progress.waiting_for / STUCK_PAUSE_DIVISOR;
         if stuck_pause > LOCK_WAIT {
             self.sleep = stuck_pause.min(STUCK_PAUSE_MAX);
-        } else if spent_round == self.assignment.record.round {
+        } else if abandoned_round == self.assignment.record.round {
             self.sleep = LOCK_WAIT;
         }
     }
@@ -197,11 +212,11 @@ impl Driver {
     /// Adds a page that the source has read to the burst.
     fn on_page(&mut self, pull: Pull, page: MovePage) {
         // An imported page is never lost by a failover. An older page shows that the source has lost committed entries.
-        self.is_broken |= self.destination.as_ref().is_some_and(|known| page.read_at.index < known.imported);
+        self.has_lost_progress |= self.destination.as_ref().is_some_and(|known| page.read_at.index < known.imported);
 
         // Pages from before and after a failover do not fit together.
-        let has_failed_over = self.epoch != page.read_at.epoch;
-        self.epoch = page.read_at.epoch;
+        let has_failed_over = self.source_epoch != page.read_at.epoch;
+        self.source_epoch = page.read_at.epoch;
         let copy_start = match pull {
             Pull::Copy { .. } if has_failed_over && !self.burst.is_empty() => return self.burst.clear(),
             Pull::Copy { start } => Some(start),
@@ -231,8 +246,8 @@ impl Driver {
         };
 
         // A report that contradicts earlier ones shows that a group has lost a part of the move.
-        self.is_broken |= self.source.is_some_and(|source| source.begun != begun);
-        self.is_broken |= self.destination.as_ref().is_some_and(|known| imported < known.imported);
+        self.has_lost_progress |= self.source.is_some_and(|source| source.begun != begun);
+        self.has_lost_progress |= self.destination.as_ref().is_some_and(|known| imported < known.imported);
         self.destination = Some(Destination { copy_start: copy_start.clone(), imported });
 
         match step {
@@ -252,7 +267,7 @@ impl Driver {
             MoveStep::Adopt { seal, .. } => {
                 self.adoption = adoption.map(|adoption| BatchAdoption { round: seal.round, adoption });
                 if let Some(pause) = self.slot_pause.take_if(|pause| pause.round == seal.round) {
-                    self.pauses.push(now.since(pause.since));
+                    self.ended_pauses.push(now.since(pause.since));
                 }
             }
             _ => {}
@@ -269,12 +284,12 @@ impl Driver {
 
         // The pass is complete, so the batch may enter its next stage.
         match batch.stage {
-            Stage::CatchingUp if !pass.is_close => {}
-            Stage::CatchingUp if !batch.checked_store && now.since(self.store_answered) > STORE_SILENCE_MAX => {
+            Stage::CatchingUp if !pass.should_seal => {}
+            Stage::CatchingUp if !batch.has_checked_store && now.since(self.store_answered_at) > STORE_SILENCE_MAX => {
                 // Starting a new round tests the store. The source holds no seal, so it needs no `Unseal`.
-                batch.checked_store = true;
+                batch.has_checked_store = true;
                 let round = self.assignment.record.round;
-                self.spent_round = Some(round);
+                self.abandoned_round = Some(round);
                 self.source_round = round + 1;
             }
             Stage::CatchingUp => batch.stage = Stage::Sealing { since: now },

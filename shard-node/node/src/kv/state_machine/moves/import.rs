@@ -1,5 +1,11 @@
 //! The records of a page, and how the destination stores them.
 //!
+//! A slot move sends pages from the source group to the destination. It first *copies* all keys of the moving slots,
+//! and then sends the keys that have changed since. Two arguments place a page in this sequence:
+//!
+//! - `copy_start` is the key at which a page of the copy begins. It is `None` for a page of changes.
+//! - `after` is the source's log index up to which the destination must have imported before this page.
+//!
 //! An import overwrites a key without comparing versions. That is safe because the destination accepts pages only in
 //! the order in which the source read them. Imports make no changes for watches.
 
@@ -57,7 +63,8 @@ impl Moves {
             incoming.copy_start = page.next.clone();
         }
 
-        // `Adopt` raises the base exactly. Raise it now too, because a forced start can end a move without `Adopt`.
+        // Later writes here must get higher versions than the imported keys. The step `Adopt` ensures that too, but a
+        // forced start can end a move without it.
         self.ownership.bases.raise_above(moment.index, page.settled, moment.time);
         Some(incoming.moving)
     }
@@ -82,7 +89,7 @@ pub(super) fn import_page(
             // A late duplicate of a page must not overwrite a key that this group has adopted meanwhile.
             MovedRecord::Key(key, _) if !moving.contains(writer.moves.slot_of(&key)) => {}
             MovedRecord::Key(key, encoded) => {
-                // The group has no record of a key that the copy brings.
+                // The copy brings only keys that this group lacks, so there is no record to read.
                 let replaced = if copy_start.is_some() { Summary::default() } else { writer.read_summary(&key)? };
                 import_key(writer, &key, &replaced, encoded, page.shift_ms)?;
             }

@@ -1,5 +1,12 @@
 //! The list of changes to the retry table and to transaction records, while a group is the source of a move.
 //!
+//! The destination needs these records to recognize retries of requests that the source has applied. A list entry only
+//! names a record, and has an empty value. Its key is:
+//!
+//! ```text
+//! 0xffff | log index (8 bytes) | encoded ListedChange
+//! ```
+//!
 //! The list is ordered by log index, so a pass over the changes reads only what is new. It follows the last slot in the
 //! `Touched` index, and the purge deletes both.
 
@@ -12,7 +19,7 @@ use fulcrum_types::{ClientId, Index, Slot, TransactionId};
 use serde::{Deserialize, Serialize};
 
 /// The first bytes of the list's keys. No slot has this number.
-const LIST: [u8; 2] = [u8::MAX; 2];
+const LIST_PREFIX: [u8; 2] = [u8::MAX; 2];
 
 /// The smallest budget of a step that reads or deletes the list. Writes add entries at their own pace, and smaller
 /// steps would not overtake them.
@@ -33,13 +40,13 @@ pub(crate) enum ListedChange {
 
 /// Returns where the changes of the entry at `index` begin in the `Touched` index.
 pub(super) fn list_start(index: Index) -> Vec<u8> {
-    [&LIST[..], &index.0.to_be_bytes()].concat()
+    [&LIST_PREFIX[..], &index.0.to_be_bytes()].concat()
 }
 
 impl ListedChange {
     /// Decodes a key of the list, without the prefix of state keys.
     pub(super) fn from_key(suffix: &[u8]) -> Result<Self, Malformed> {
-        codec::decode(suffix.get(LIST.len() + size_of::<Index>()..).ok_or(Malformed::TooShort)?)
+        codec::decode(suffix.get(LIST_PREFIX.len() + size_of::<Index>()..).ok_or(Malformed::TooShort)?)
     }
 }
 

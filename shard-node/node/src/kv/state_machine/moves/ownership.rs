@@ -1,4 +1,8 @@
 //! The stored record of a group's slots and of its current move. The module `steps` changes it.
+//!
+//! A move copies slots from a source to a destination, and then hands them over in rounds. In each round, the source
+//! *seals* a batch (stops serving it), the destination *adopts* it, and the source *releases* it. After the move, a
+//! *purge* deletes what the group no longer needs.
 
 use crate::kv::state_machine::place::Place;
 use crate::kv::state_machine::{VersionBases, read_decoded};
@@ -18,9 +22,10 @@ pub(crate) struct Ownership {
     /// Position of the group's first adoption.
     pub(super) first_adoption: Option<LogPosition>,
     pub(super) bases: VersionBases,
-    /// The highest `Seal::time` of the slots that the group has adopted.
+    /// The highest replicated time at which a source has sealed slots for this group. Ids that had expired by then stay
+    /// expired here.
     pub(super) adopted_time: ReplicatedTime,
-    /// No expiry is postponed beyond this time.
+    /// A move postpones the removal of expired values in slots that the group does not serve, until this time at most.
     pub(super) postponed_until: ReplicatedTime,
 }
 
@@ -62,7 +67,7 @@ pub(super) struct Incoming {
     pub(super) copy_start: Option<Bytes>,
     /// The source's index at which the newest imported page was read.
     pub(super) imported: Index,
-    /// The highest `MovePage::shift_ms` of the imported pages, and at least 0.
+    /// The most that an import has added to expiry times, to convert them from the source's replicated time.
     pub(super) shift_ms: u64,
     /// The latest adoption of this move.
     pub(super) adoption: Option<Adoption>,

@@ -1,8 +1,16 @@
-//! Reads pages at the source. A read changes nothing, so the source holds no snapshot for a move.
+//! Reads the pages of a slot move at its source. A read changes nothing, so the source holds no snapshot for a move.
 //!
-//! A pass over the changes has several sections. The cursor between two pages is the number of a section, followed by
-//! the next key in that section. The first pass reads the whole retry table and all transaction records. Later passes
-//! read the list of their changes.
+//! The *copy* reads the keys of the moving slots once, while clients keep writing. Each later *pass* reads what has
+//! changed since. A pass consists of sections, in this order:
+//!
+//! | section | reads | in |
+//! | --- | --- | --- |
+//! | `KEYS` | the changed keys, which the `Touched` index lists | every pass |
+//! | `OUTCOMES`, `MARKS` | the retry table: outcomes of writes, and low-water marks of clients | the first pass |
+//! | `OWN_MARKERS`, `IMPORTED_MARKERS` | the records of finished transactions | the first pass |
+//! | `LISTED` | the changes to the retry table and to transaction records | later passes |
+//!
+//! The cursor between two pages is the number of a section, followed by the next key in that section.
 
 use super::import::MovedRecord;
 use super::listed::{LIST_BUDGET_MIN, ListedChange, list_start};
@@ -148,8 +156,9 @@ impl PageSource<'_> {
         Ok(None)
     }
 
-    /// The copy skips the keys that were created during the move, so that it overtakes appends. It must not skip
-    /// overwritten keys: a forced start can lose their entries in the `Touched` index, and restore their old values.
+    /// Whether the copy includes a key. It leaves keys that were created during the move to the passes, so that it ends
+    /// even if clients keep adding keys. It must not skip overwritten keys: a forced start can lose their entries in
+    /// the `Touched` index, and restore their old values.
     fn belongs_in_copy(&self, key: &[u8], stored: &Bytes) -> Result<bool, StorageError> {
         let moves = &self.machine.moves;
         if !self.outgoing.moving.contains(moves.slot_of(key)) {

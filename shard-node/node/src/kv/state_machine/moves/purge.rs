@@ -1,5 +1,9 @@
 //! Deletes what a group no longer needs after a move. Each step deletes a bounded number of records, the same on every
 //! replica.
+//!
+//! The purge has two phases, which `PurgeCursor::in_values` tells apart. It first deletes the `Touched` index, which
+//! listed the changes during the move. It then walks over all values, and deletes those in slots that the group does
+//! not serve.
 
 use super::listed::LIST_BUDGET_MIN;
 use super::ownership::{PurgeCursor, Task};
@@ -48,6 +52,7 @@ impl Moves {
     /// Reads the records that the next step of the purge will examine.
     pub(crate) fn prefetch_purge(&self, store: &Store, budget: usize) {
         if let Task::Purge(cursor) = &self.ownership.task {
+            // The step repeats the read, and reports any error.
             drop(self.next_purge_step(store, cursor, budget));
         }
     }

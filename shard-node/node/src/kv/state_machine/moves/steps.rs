@@ -1,5 +1,19 @@
 //! Applies the steps of a move. Each step responds with the state of the move after the step, so a repeated step needs
 //! no record of its own.
+//!
+//! | step | group | effect |
+//! | --- | --- | --- |
+//! | `Begin` | source | starts to list the changes of the moving slots |
+//! | `Open` | destination | starts to accept pages |
+//! | `Import` | destination | stores a page of records |
+//! | `Seal` | source | stops serving a batch of slots |
+//! | `Unseal` | source | ends the seal of an earlier round |
+//! | `Adopt` | destination | starts serving the sealed batch |
+//! | `Release` | source | gives the batch up |
+//! | `End` | both | sets the final slots |
+//! | `Purge` | both | deletes some of the records that the group no longer needs |
+//!
+//! The move's driver sends these steps. Each batch has a *round* number, so that a late `Seal` has no effect.
 
 use super::Moves;
 use super::import::import_page;
@@ -37,7 +51,9 @@ pub(crate) fn apply(
         MoveRequest::Step(MoveStep::Purge { budget }) => {
             writer.moves.purge(writer.store, writer.values, *budget as usize)?
         }
-        MoveRequest::Step(step) => writer.moves.step(writer.moment, &mut writer.annotation, transactions, id, step),
+        MoveRequest::Step(step) => {
+            writer.moves.apply_ownership_step(writer.moment, &mut writer.annotation, transactions, id, step)
+        }
         MoveRequest::Pull { .. } => {}
     }
     writer.moves.ownership.stage(writer.store, writer.moves.place);
@@ -51,7 +67,7 @@ pub(crate) fn apply(
 
 impl Moves {
     /// Applies a step that changes no keys.
-    fn step(
+    fn apply_ownership_step(
         &mut self,
         moment: Moment,
         annotation: &mut EntryAnnotation,

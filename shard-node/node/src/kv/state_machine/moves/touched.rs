@@ -1,6 +1,13 @@
 //! The `Touched` index: the keys that have changed at the source since a move began, by slot and version.
 //!
 //! The copy of a move reads the values while clients keep writing. Later passes read this index to catch up.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | slot, version of the change, key | [`CREATED`] if the change created the key, otherwise empty |
+//! | [`RENEWED`], key | the version under which the key's last renewal is listed |
+//!
+//! A renewal extends the expiry of a value and keeps its version, so it needs the second kind of entry.
 
 use super::Moves;
 use super::ownership::Task;

@@ -120,7 +120,7 @@ impl RetryTable {
             self.put_outcomes(writer, id, &mut client, sequence, outcomes, recording);
         }
 
-        self.keep_client(writer, id, client);
+        self.save_client(writer, id, client);
         Ok(())
     }
 }

@@ -1,8 +1,11 @@
 //! Reads the records of the retry table that an entry will need, so that the entry does not wait for the disk.
 //!
+//! The table keeps the *recent* outcomes of a client in the client's record. Other outcomes are *stored* in records of
+//! their own. An entry reads those to recognize a retry, and to delete the ones below the client's low-water mark.
+//!
 //! These reads ignore errors, because the entry meets them again.
 
-use super::{Client, RetryTable, TRIM_EVERY, TRIM_MAX, may_be_recent};
+use super::{Client, RetryTable, TRIM_EVERY, TRIM_MAX, may_use_client_record};
 use crate::kv::state_machine::key_numbers;
 use crate::kv::state_machine::moves::Moves;
 use fulcrum_storage::{Reader, Space, Store};
@@ -16,9 +19,10 @@ impl RetryTable {
         let mut are_all_recent = true;
         for request in requests {
             let Some(key) = &request.idempotency else { continue };
-            let client = self.open_client(store, key.client);
-            let fits = client.is_some_and(|client| client.stored.is_empty() && client.recent.room() >= requests.len());
-            are_all_recent &= fits && may_be_recent(moves, key, request.ops.len());
+            let client = self.load_client(store, key.client);
+            let has_room =
+                client.is_some_and(|client| client.stored.is_empty() && client.recent.room() >= requests.len());
+            are_all_recent &= has_room && may_use_client_record(moves, key, request.ops.len());
         }
 
         if !are_all_recent {
@@ -27,12 +31,12 @@ impl RetryTable {
     }
 
     /// Keeps a client's record in memory until the table is staged. Returns `None` if it is missing or unreadable.
-    fn open_client(&mut self, store: &Store, id: ClientId) -> Option<&Client> {
-        if !self.open.contains_key(&id) {
+    fn load_client(&mut self, store: &Store, id: ClientId) -> Option<&Client> {
+        if !self.unstaged_clients.contains_key(&id) {
             let client = self.stored_client(store, id).ok()??;
-            self.open.insert(id, client);
+            self.unstaged_clients.insert(id, client);
         }
-        self.open.get(&id)
+        self.unstaged_clients.get(&id)
     }
 
     fn prefetch_stored_outcomes(&self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
@@ -50,7 +54,7 @@ impl RetryTable {
         }
 
         for (id, client) in &clients {
-            let is_visit_due = (1..=self.clock(now)).contains(&client.due_ms);
+            let is_visit_due = client.has_scheduled_visit() && client.due_ms <= self.clock(now);
             if client.since_trim >= TRIM_EVERY || is_visit_due {
                 self.prefetch_outcomes(store, *id, client, client.low_water, TRIM_MAX);
             }
@@ -58,9 +62,9 @@ impl RetryTable {
     }
 
     /// Reads the records that [`RetryTable::sweep`] needs.
-    pub(crate) fn prefetch_sweep(&self, store: &Store, now: ReplicatedTime, most: usize) {
-        let mut budget = most;
-        for visit in self.visits.prefetch(store, self.clock(now), most) {
+    pub(crate) fn prefetch_sweep(&self, store: &Store, now: ReplicatedTime, limit: usize) {
+        let mut budget = limit;
+        for visit in self.visits.prefetch(store, self.clock(now), limit) {
             let Ok([id]) = key_numbers(&visit.subject) else { continue };
             let Ok(Some(client)) = self.client(store, ClientId(id)) else { continue };
             budget -= self.prefetch_outcomes(store, ClientId(id), &client, client.next_low_water.unwrap_or(0), budget);
@@ -69,7 +73,7 @@ impl RetryTable {
 
     /// Reads the outcomes that [`RetryTable::trim`] deletes once the mark has reached `low_water`. Returns their
     /// number.
-    fn prefetch_outcomes(&self, store: &Store, id: ClientId, client: &Client, low_water: u64, most: usize) -> usize {
+    fn prefetch_outcomes(&self, store: &Store, id: ClientId, client: &Client, low_water: u64, limit: usize) -> usize {
         let end = client.low_water.max(low_water).min(client.stored.end);
         if client.stored.start >= end {
             return 0;
@@ -77,6 +81,6 @@ impl RetryTable {
 
         let first = self.place.outcome(id, client.stored.start);
         let last = self.place.outcome(id, end);
-        store.range(Space::State, &first, &last).take(most).map_while(Result::ok).count()
+        store.range(Space::State, &first, &last).take(limit).map_while(Result::ok).count()
     }
 }

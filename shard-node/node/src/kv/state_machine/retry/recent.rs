@@ -53,10 +53,10 @@ impl RecentOutcomes {
     }
 
     pub(super) fn get(&self, sequence: u64) -> Result<Option<RequestOutcomes>, Malformed> {
-        let Ok(at) = self.search(sequence) else {
+        let Ok(position) = self.search(sequence) else {
             return Ok(None);
         };
-        let mut padded = Bytes::copy_from_slice(&self.items()[at][SEQUENCE_BYTES..]);
+        let mut padded = Bytes::copy_from_slice(&self.items()[position][SEQUENCE_BYTES..]);
         Ok(Some(vec![codec::take(&mut padded)?]))
     }
 
@@ -67,21 +67,21 @@ impl RecentOutcomes {
         codec::put(&mut &mut item[SEQUENCE_BYTES..], &(slot, outcome));
 
         // Append the item, and rotate it into its position.
-        let (Ok(at) | Err(at)) = self.search(sequence);
+        let (Ok(position) | Err(position)) = self.search(sequence);
         self.0.extend_from_slice(&item);
-        self.0[at * ITEM_BYTES..].rotate_right(ITEM_BYTES);
+        self.0[position * ITEM_BYTES..].rotate_right(ITEM_BYTES);
     }
 
     pub(super) fn remove(&mut self, sequence: u64) {
-        if let Ok(at) = self.search(sequence) {
-            self.0.copy_within(..at * ITEM_BYTES, ITEM_BYTES);
+        if let Ok(position) = self.search(sequence) {
+            self.0.copy_within(..position * ITEM_BYTES, ITEM_BYTES);
             self.0.advance(ITEM_BYTES);
         }
     }
 
     pub(super) fn remove_below(&mut self, low_water: u64) {
-        let (Ok(at) | Err(at)) = self.search(low_water);
-        self.0.advance(at * ITEM_BYTES);
+        let (Ok(position) | Err(position)) = self.search(low_water);
+        self.0.advance(position * ITEM_BYTES);
     }
 }
 

@@ -1,9 +1,15 @@
 //! The records of the retry table.
+//!
+//! The table remembers the outcomes of writes, so that a retry is not applied twice. A periodic *sweep* visits each
+//! client, deletes its old outcomes, and finally its record.
 
 use super::recent::RecentOutcomes;
 use fulcrum_types::{Index, Slot, WriteOutcome};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+
+/// The [`Client::due_ms`] of a client without a scheduled visit.
+pub(super) const NO_VISIT: u64 = 0;
 
 /// The outcomes of a request's writes, in order, each with the slot of its key.
 pub(crate) type RequestOutcomes = Vec<(Slot, WriteOutcome)>;
@@ -23,7 +29,7 @@ pub(crate) struct Client {
     pub(super) since_trim: u64,
     /// The sweep raises the mark to this number at `due_ms`. `None` if the client has no outcomes.
     pub(super) next_low_water: Option<u64>,
-    /// When the sweep next visits the client. 0 if no visit is scheduled.
+    /// When the sweep next visits the client, or [`NO_VISIT`].
     pub(super) due_ms: u64,
     /// When the sweep may delete this record.
     pub(super) forget_ms: u64,
@@ -36,6 +42,10 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    pub(super) fn has_scheduled_visit(&self) -> bool {
+        self.due_ms != NO_VISIT
+    }
+
     /// Returns a sequence number above those of all outcomes. `None` if the client has no outcomes.
     pub(super) fn outcomes_end(&self) -> Option<u64> {
         let last_recent = self.recent.sequences().next_back();

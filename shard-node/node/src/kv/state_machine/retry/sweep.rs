@@ -3,8 +3,12 @@
 //! The sweep visits a client with outcomes once per retention period. Each visit raises the mark above the sequence
 //! numbers that the previous visit saw. An outcome therefore stays for one to two periods, and needs no index entry of
 //! its own.
+//!
+//! The *mark* is the client's low-water mark: the group rejects lower sequence numbers, so it needs no outcomes for
+//! them. For example, a visit finds outcomes up to number 9, and sets `next_low_water` to 10. The next visit raises the
+//! mark to 10, and deletes these outcomes.
 
-use super::record::Client;
+use super::record::{Client, NO_VISIT};
 use super::{RetryTable, raise_mark};
 use crate::kv::state_machine::due::NEVER;
 use crate::kv::state_machine::moves::ListedChange;
@@ -13,37 +17,46 @@ use crate::kv::state_machine::{damaged, key_numbers};
 use fulcrum_storage::{Reader, STATE_PREFIX, Space, StorageError, Store};
 use fulcrum_types::{ClientId, Index, codec};
 
+/// How the visit of a client has ended.
+#[derive(PartialEq, Eq)]
+enum Visit {
+    Finished,
+    /// The next log entry must continue the visit.
+    OutOfBudget,
+}
+
 impl RetryTable {
-    /// Keeps a changed client record, and schedules a visit if the client needs an earlier one.
-    pub(super) fn keep_client(&mut self, writer: &mut EntryWriter<'_>, id: ClientId, mut client: Client) {
+    /// Keeps a changed client record until the table is staged. Schedules a visit if the client lacks one: after the
+    /// retention if it has outcomes, and otherwise when its record may be deleted.
+    pub(super) fn save_client(&mut self, writer: &mut EntryWriter<'_>, id: ClientId, mut client: Client) {
         if client.next_low_water.is_none() {
             client.next_low_water = client.outcomes_end();
             if client.next_low_water.is_some() {
                 let retained_until = self.clock(writer.moment.time).saturating_add(self.limits.retry_window_ms());
                 client.due_ms = self.schedule_visit(writer.store, id, retained_until);
-            } else if client.due_ms == 0 {
+            } else if !client.has_scheduled_visit() {
                 client.due_ms = self.schedule_visit(writer.store, id, client.forget_ms);
             }
         }
-        self.open.insert(id, client);
+        self.unstaged_clients.insert(id, client);
     }
 
-    /// Schedules a visit, and returns its time. That is never 0 or [`NEVER`], which both mean "no visit".
+    /// Schedules a visit, and returns its time. That is never [`NO_VISIT`] or [`NEVER`], which both mean "no visit".
     fn schedule_visit(&mut self, store: &mut Store, id: ClientId, at_ms: u64) -> u64 {
         let due_ms = at_ms.clamp(1, NEVER - 1);
         self.visits.schedule(store, due_ms, &id.0.to_be_bytes());
         due_ms
     }
 
-    /// Visits the clients that are due. Each visit and each deleted outcome counts towards `most`.
-    pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, most: usize) -> Result<(), StorageError> {
+    /// Visits the clients that are due. Each visit and each deleted outcome counts towards `limit`.
+    pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, limit: usize) -> Result<(), StorageError> {
         let now_ms = self.clock(writer.moment.time);
-        let mut budget = most;
+        let mut budget = limit;
 
-        for entry in self.visits.take(writer.store, now_ms, most)? {
+        for entry in self.visits.take(writer.store, now_ms, limit)? {
             let [id] = key_numbers(&entry.subject).map_err(|e| damaged("client expiry index", e))?;
-            let is_complete = self.visit(writer, ClientId(id), entry.at_ms, &mut budget)?;
-            if !is_complete {
+            let visit = self.visit(writer, ClientId(id), entry.at_ms, &mut budget)?;
+            if visit == Visit::OutOfBudget {
                 self.visits.rewind_to(&entry);
                 break;
             }
@@ -52,22 +65,22 @@ impl RetryTable {
         Ok(())
     }
 
-    /// Handles the index entry of a client. Returns false if the next log entry must continue the visit.
+    /// Deletes the old outcomes of a client whose visit is due, and subtracts the work from `budget`.
     fn visit(
         &mut self,
         writer: &mut EntryWriter<'_>,
         id: ClientId,
         due_ms: u64,
         budget: &mut usize,
-    ) -> Result<bool, StorageError> {
+    ) -> Result<Visit, StorageError> {
         if *budget == 0 {
-            return Ok(false);
+            return Ok(Visit::OutOfBudget);
         }
         *budget -= 1;
         let mut client = match self.client(writer.store, id)? {
             Some(client) if client.due_ms == due_ms => client.into_owned(),
             // An idle client that writes again leaves an obsolete index entry.
-            _ => return Ok(true),
+            _ => return Ok(Visit::Finished),
         };
 
         // The outcomes that the previous visit saw are now older than the retention.
@@ -76,30 +89,30 @@ impl RetryTable {
         *budget -= self.trim(writer, id, &mut client, *budget)?;
         let has_old_outcomes = !client.stored.is_empty() && client.stored.start < low_water;
         if has_old_outcomes {
-            self.open.insert(id, client);
-            return Ok(false);
+            self.unstaged_clients.insert(id, client);
+            return Ok(Visit::OutOfBudget);
         }
 
         // Forget an idle client. Any other needs its next visit.
         if client.outcomes_end().is_none() && client.forget_ms <= self.clock(writer.moment.time) {
             writer.moves.unlist(writer.store, client.raised_at, ListedChange::Mark(id));
-            self.open.remove(&id);
+            self.unstaged_clients.remove(&id);
             writer.store.delete(Space::State, self.place.client(id));
         } else {
             client.next_low_water = None;
-            client.due_ms = 0;
-            self.keep_client(writer, id, client);
+            client.due_ms = NO_VISIT;
+            self.save_client(writer, id, client);
         }
-        Ok(true)
+        Ok(Visit::Finished)
     }
 
-    /// Deletes up to `most` outcomes below the client's mark. Returns their number.
+    /// Deletes up to `limit` outcomes below the client's mark. Returns their number.
     pub(super) fn trim(
         &self,
         writer: &mut EntryWriter<'_>,
         id: ClientId,
         client: &mut Client,
-        most: usize,
+        limit: usize,
     ) -> Result<usize, StorageError> {
         let end = client.low_water.min(client.stored.end);
         if client.stored.start >= end {
@@ -108,7 +121,7 @@ impl RetryTable {
 
         let first = self.place.outcome(id, client.stored.start);
         let last = self.place.outcome(id, end);
-        let records: Vec<_> = writer.store.range(Space::State, &first, &last).take(most).collect::<Result<_, _>>()?;
+        let records: Vec<_> = writer.store.range(Space::State, &first, &last).take(limit).collect::<Result<_, _>>()?;
         let deleted = records.len();
         for (key, mut value) in records {
             let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(|e| damaged("outcome", e))?;
@@ -119,7 +132,7 @@ impl RetryTable {
         }
 
         // If the scan has ended early, the rest of the range has no records.
-        if deleted < most {
+        if deleted < limit {
             client.stored.start = end;
         }
         Ok(deleted)

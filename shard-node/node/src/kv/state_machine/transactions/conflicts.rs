@@ -2,6 +2,10 @@
 //!
 //! Prepares follow wait-die: a prepare waits for younger holders, and aborts if a holder is older. Plain writes and
 //! one-group transactions hold no locks, so they always wait.
+//!
+//! *Read locks* are a special case. A transaction that aborts repeatedly can lock keys before it reads them. These
+//! locks are stored as a prepared transaction that never commits (`only_locks`). The reads are still validated, so an
+//! older transaction may safely break the locks.
 
 use super::Transactions;
 use super::locks::LockMode;
@@ -62,12 +66,12 @@ impl LockKeys {
     }
 }
 
-/// Whether a prepare also waits for older transactions, instead of following wait-die. Such a wait cannot close a
-/// cycle:
+/// Whether a prepare also waits for older transactions, instead of following wait-die. Two kinds of prepare can do so
+/// without a deadlock:
 ///
-/// - A transaction in two groups holds no locks before the prepare outside its home group. The wait pays only for
-///   increments, because the holder would invalidate a read.
-/// - A transaction that holds locks never waits for read locks. It breaks them or is aborted.
+/// - A request for read locks. A transaction that holds locks never waits for read locks: it breaks them or is aborted.
+/// - The first prepare of a transaction in two groups, which holds no locks yet. It waits only if it increments a
+///   counter and has read nothing here. The holder's commit would invalidate a read, so that wait would be in vain.
 #[must_use]
 pub fn waits_for_any_holder(request: &PrepareRequest) -> bool {
     let Part { reads, ranges, writes, .. } = &request.part;

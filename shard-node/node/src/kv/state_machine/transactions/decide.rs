@@ -3,6 +3,9 @@
 //! The home group's own prepare comes last and records the commit. A coordinator or participant that gives up before
 //! this prepare asks the home group to record an abort. Other groups record no decision, because only the home group
 //! decides their prepared transactions.
+//!
+//! A request can name the home group by a slot (`home_slot`), which may have moved since. Its *fingerprint* tells apart
+//! different transactions that use the same id.
 
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions};
@@ -22,9 +25,9 @@ impl Transactions {
         let id = request.id;
         if let Some(record) = self.record_as_home(writer.store, writer.moves, id)? {
             return Ok(match record {
-                TransactionRecord::Committed(commit) => recorded(commit.decision()),
+                TransactionRecord::Committed(commit) => decision_outcome(commit.decision()),
                 TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause) => {
-                    recorded(Decision::Aborted(cause))
+                    decision_outcome(Decision::Aborted(cause))
                 }
                 TransactionRecord::Prepared(PreparedTransaction { home, fingerprint, .. })
                 | TransactionRecord::Resolved { home, fingerprint, .. } => {
@@ -41,7 +44,7 @@ impl Transactions {
         let is_too_old = self.is_too_old(writer.moves, id, writer.moment.time);
         let cause = if is_too_old { AbortCause::Expired } else { request.cause };
         self.record_abort(writer, id, cause);
-        Ok(recorded(Decision::Aborted(cause)))
+        Ok(decision_outcome(Decision::Aborted(cause)))
     }
 
     /// Answers a request for a decision if this group's record names another group as `home`.
@@ -52,7 +55,7 @@ impl Transactions {
         home: Participant,
         fingerprint: Fingerprint,
     ) -> ApplyOutcome {
-        let not_prepared = recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.place.group }));
+        let not_prepared = decision_outcome(Decision::Aborted(AbortCause::NotPrepared { group: self.place.group }));
 
         // In this group, the id belongs to another transaction. The requested one can never be prepared here.
         if request.fingerprint.is_some_and(|requested| requested != fingerprint) {
@@ -111,6 +114,6 @@ impl Transactions {
     }
 }
 
-fn recorded(decision: Decision) -> ApplyOutcome {
+fn decision_outcome(decision: Decision) -> ApplyOutcome {
     ApplyOutcome::Transaction(TransactionAnswer::Decision(decision))
 }

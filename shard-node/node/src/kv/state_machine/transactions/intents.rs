@@ -83,8 +83,8 @@ impl Transactions {
 
             if ending == Ending::Commit {
                 writer.commit_intent(key, record)?;
-            } else if writer.read_summary(key)?.expired(now).is_some() {
-                // The sweep skips an expired counter that has an intent.
+            } else if writer.read_summary(key)?.expired_version(now).is_some() {
+                // The sweep has skipped this key if it is a counter, because of the intent. Schedule its expiry again.
                 writer.values.schedule(writer.store, now.0, key);
             }
         }
@@ -100,6 +100,7 @@ impl Transactions {
         id: TransactionId,
         now: ReplicatedTime,
     ) {
+        // The step repeats these reads, and reports any error.
         drop(self.record_as_home(store, moves, id));
         self.prefetch_overdue(store, moves, id, now);
 

@@ -1,5 +1,7 @@
 //! Transaction markers in slot moves.
 //!
+//! A *marker* is the record that a group keeps of a finished transaction, to answer late commands.
+//!
 //! A repeated commit or a lookup goes to the current owner of the transaction's keys. That group must know how the
 //! transaction ended at the previous owner, or the transaction could run twice. Records do not name their slots, so a
 //! move copies all markers and decisions of the source. The destination keeps them apart from its own records, because

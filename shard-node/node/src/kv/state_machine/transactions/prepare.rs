@@ -4,6 +4,13 @@
 //!
 //! The checks run in the order of the table in `docs/design/transactions.md`. The first one that fails determines
 //! the answer.
+//!
+//! | check | result if it fails | recorded |
+//! | --- | --- | --- |
+//! | the transaction has no record here | the answer follows from that record | - |
+//! | no pause for a backup, valid age, slots served | rejected | no |
+//! | no conflicting lock | blocked, or a prepare is refused by wait-die | only a refusal |
+//! | reads, conditions and increments are valid | aborted or refused | yes |
 
 use super::conflicts::{LockConflict, LockKeys};
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
@@ -30,7 +37,7 @@ impl Transactions {
         request: &Transact,
     ) -> Result<ApplyOutcome, StorageError> {
         let id = request.id;
-        // A commit clears this flag.
+        // Watches must ignore the writes in this command, unless `commit` applies them.
         writer.annotation.has_no_effect = true;
         if let Some(record) = self.record_as_home(writer.store, writer.moves, id)? {
             return Ok(repeated_transact(record, request, writer.moves));
@@ -74,7 +81,7 @@ impl Transactions {
     ) -> Result<ApplyOutcome, StorageError> {
         let id = request.id;
         let record = if request.decides() {
-            // A commit clears this flag.
+            // Watches must ignore the writes in this command, unless `commit` applies them.
             writer.annotation.has_no_effect = true;
             self.record_as_home(writer.store, writer.moves, id)?
         } else {
@@ -152,7 +159,7 @@ impl Transactions {
         let group = self.place.group;
         let now = writer.moment.time;
 
-        // The numbers of the ranges follow those of the reads.
+        // An abort names the failed read by its number. Keys are numbered first, then ranges.
         for (read, check) in (0..).zip(&part.reads) {
             if !writer.values.is_unchanged(writer.store, check, now)? {
                 return Ok(Some(AbortCause::ReadInvalidated { group, read }));
@@ -166,7 +173,7 @@ impl Transactions {
         for (condition, test) in (0..).zip(&part.conditions) {
             let found = writer.read_summary(&test.key)?;
             if !writer.values.holds(writer.store, &test.key, &found, &test.condition, now)? {
-                return Ok(Some(AbortCause::ConditionFailed { group, condition, current: found.current(now) }));
+                return Ok(Some(AbortCause::ConditionFailed { group, condition, current: found.live_version(now) }));
             }
         }
         self.validate_increments(writer, part)

@@ -1,5 +1,8 @@
 //! Range reads in transactions, and their checks.
 //!
+//! A read of a range returns a [`RangeCheck`] with a digest of its keys and versions. To check the read later, the
+//! group *walks* over the range again, and compares the digests. This detects changed, deleted and new keys.
+//!
 //! **Guarantees.** A prepare or a one-group transaction passes only if each of its ranges has the same keys and
 //! versions as at the read. That is enough, because all its reads are valid together at the commit. A validation takes
 //! no locks, so it must also prove that no key was inserted and removed in between. Such a key leaves a tombstone or an
@@ -90,10 +93,11 @@ impl Tally {
     }
 }
 
-/// Limits the work that a read spends on removed keys.
+/// Limits the work that a read spends on removed keys. A read that exceeds the limit is attempted again.
 ///
-/// The store records the runs of removed keys that a read passes, so each attempt gets further than the last one. The
-/// store leaves out the first 4,096 of work and runs below 4. Both together stay below [`WORK_MAX`] for 1,024 rows.
+/// Each attempt gets further, because the store remembers the runs of removed keys that a read has passed, and jumps
+/// over them. It does not remember the first 4,096 units of work, or runs of less than 4 units. For 1,024 rows, this
+/// repeated work stays below [`WORK_MAX`].
 #[derive(Default)]
 struct SkipBudget {
     spent: usize,
@@ -143,14 +147,14 @@ impl EntryRanges {
 }
 
 impl StateMachine {
-    /// Walks over a range. Values count as removed if they have expired at `at`, which must not precede the applied
+    /// Walks over a range. Values count as removed if they have expired at `now`, which must not precede the applied
     /// time.
     fn range_records<'a>(
         &self,
         store: &'a Store,
         range: &KeyRange,
         direction: Direction,
-        at: ReplicatedTime,
+        now: ReplicatedTime,
     ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
         self.values.walk(store, range, direction, self.time).map(move |record| {
             let record = record?;
@@ -162,7 +166,7 @@ impl StateMachine {
 
             let summary = Summary::decode(stored.clone())?;
             let version = summary.version.unwrap_or_default();
-            let stored = if summary.current(at).is_some() { Some(stored) } else { None };
+            let stored = if summary.live_version(now).is_some() { Some(stored) } else { None };
             Ok(RangeRecord { key, stored, version, work })
         })
     }
@@ -257,11 +261,11 @@ impl StateMachine {
         &self,
         store: &Store,
         ranges: &mut EntryRanges,
-        at: ReplicatedTime,
+        now: ReplicatedTime,
     ) -> Result<bool, StorageError> {
         let mut work = 0;
         while let Some(RangeWalk { tally, rest }) = ranges.walks.get_mut(ranges.finished) {
-            for record in self.range_records(store, rest, Direction::Forward, at) {
+            for record in self.range_records(store, rest, Direction::Forward, now) {
                 let record = record?;
                 tally.add(&record);
                 rest.start = Direction::Forward.after(&record.key);

@@ -98,8 +98,8 @@ impl StateMachine {
     }
 }
 
-fn observed(record: Option<ValueRecord>, at: ReplicatedTime) -> Observed {
+fn observed(record: Option<ValueRecord>, now: ReplicatedTime) -> Observed {
     let version = record.as_ref().map(|record| record.version).unwrap_or_default();
-    let value: Option<VersionedValue> = record.and_then(|record| record.visible(at));
+    let value: Option<VersionedValue> = record.and_then(|record| record.visible(now));
     Observed { version, value }
 }

@@ -1,5 +1,13 @@
 //! Applies `Resolve` commands, which carry a transaction's decision to a participant. The participant keeps a marker of
 //! each transaction, so that it rejects a late prepare.
+//!
+//! | result | meaning |
+//! | --- | --- |
+//! | `Resolved::Now` | this command has ended the prepared transaction, and released its locks |
+//! | `Resolved::Before` | the transaction had already ended here |
+//! | `Resolved::Nothing` | the transaction is not prepared here |
+//!
+//! A client can reuse an id by mistake. The *fingerprint* of a transaction tells such transactions apart.
 
 use super::record::{CommitRecord, TransactionRecord};
 use super::{TransactionEvent, Transactions};

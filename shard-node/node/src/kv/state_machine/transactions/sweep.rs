@@ -1,5 +1,9 @@
 //! Removes old transaction records. Their age is measured in the group's replicated time. Each log entry removes a
 //! bounded number of records.
+//!
+//! A record must stay while a late command for its transaction could still be accepted: until the maximum transaction
+//! age. A commit also stays for the retention of outcomes. The same index schedules *imported markers*, the records
+//! that a slot move has copied from another group.
 
 use super::Transactions;
 use super::keys::{ID_BYTES, id_from_key, id_key};
@@ -42,9 +46,9 @@ impl Transactions {
         self.too_old_at(id).max(retained_until)
     }
 
-    /// Removes up to `most` expired records.
-    pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, most: usize) -> Result<(), StorageError> {
-        for entry in self.expiries.take(writer.store, writer.moment.time.0, most)? {
+    /// Removes up to `limit` expired records.
+    pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, limit: usize) -> Result<(), StorageError> {
+        for entry in self.expiries.take(writer.store, writer.moment.time.0, limit)? {
             let id = transaction_of(&entry)?;
             writer.store.delete(Space::State, entry.index_key);
 
@@ -73,8 +77,8 @@ impl Transactions {
     }
 
     /// Reads the records that [`Transactions::sweep`] needs.
-    pub(crate) fn prefetch_sweep(&self, store: &Store, moves: &Moves, now: ReplicatedTime, most: usize) {
-        self.prefetch_records(store, moves, &self.expiries.prefetch(store, now.0, most));
+    pub(crate) fn prefetch_sweep(&self, store: &Store, moves: &Moves, now: ReplicatedTime, limit: usize) {
+        self.prefetch_records(store, moves, &self.expiries.prefetch(store, now.0, limit));
     }
 
     /// Reads the records that the sweep needs if an entry schedules an old transaction, which is due at once.
@@ -85,6 +89,7 @@ impl Transactions {
     fn prefetch_records(&self, store: &Store, moves: &Moves, entries: &[DueEntry]) {
         for entry in entries {
             let Ok(id) = transaction_of(entry) else { continue };
+            // The sweep repeats these reads, and reports any error.
             drop(self.own_record(store, id));
             drop(self.imported_record(store, moves, id));
         }
