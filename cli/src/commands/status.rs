@@ -424,7 +424,7 @@ users  1  1,200  3.0 MiB
 
 group  keyspace  mode  slots  keys  data  epoch  primary  in sync  commit  worst lag             state
 ──────────────────────────────────────────────────────────────────────────────────────────────────
-g1     users     sync   1024      1,200  3.0 MiB  2  n1       n1 n2        40  n2: 3 entries, 30ms  n3 unreachable
+g1     users     sync   1024      1,200  3.0 MiB  2  n1       n1 n2        40  n2: 3 entries, 30.0ms  n3 unreachable
 
 under-replicated: g1
 g1 is being rebuilt on n4

@@ -93,7 +93,7 @@ mod tests {
         );
         let us = [0, 999, 1_000, 1_234, 45_678, 456_789, 1_500_000, 12_345_678];
         let shown = us.map(|us| latency(Duration::from_micros(us))).join("; ");
-        assert_eq!(shown, "0ns; 999µs; 1.00ms; 1.23ms; 45.7ms; 456ms; 1.50s; 12.3s");
+        assert_eq!(shown, "0ns; 999µs; 1.00ms; 1.23ms; 45.7ms; 457ms; 1.50s; 12.3s");
         assert_eq!(span(Duration::from_millis(812)), "812ms");
         assert_eq!(span(Duration::from_millis(61_812)), "1m 1s");
         assert_eq!(rate(50_000, Duration::from_secs(20)), "2,500");

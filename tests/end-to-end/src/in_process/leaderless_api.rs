@@ -142,12 +142,14 @@ async fn every_read_returns_siblings_and_a_context_that_replaces_them() {
 
     let keys = ["none", "one", "two"];
     let expected = [(vec![], vec![]), (vec!["c"], vec![]), (vec![], vec!["a", "b"])];
-    for kv in [&mut *kv, &mut node] {
-        let answers = pipelined(kv, &keys.map(|key| Some(Op::Get(get(key))))).await;
-        for (answer, expected) in answers.values().zip(&expected) {
-            let Answer::Get(got) = answer else { panic!("{answer:?}") };
-            assert_eq!(&(texts(&got.value), texts(&got.siblings)), expected);
-        }
+    let answers = pipelined(kv, &keys.map(|key| Some(Op::Get(get(key))))).await;
+    for (answer, expected) in answers.values().zip(&expected) {
+        let Answer::Get(got) = answer else { panic!("{answer:?}") };
+        assert_eq!(&(texts(&got.value), texts(&got.siblings)), expected);
+    }
+    for (key, expected) in keys.into_iter().zip(&expected) {
+        let got = ok(node.get(timed(get(key))).await);
+        assert_eq!(&(texts(&got.value), texts(&got.siblings)), expected);
     }
     let many = v1::BatchGetRequest { keyspace: NAME.into(), keys: keys.map(Bytes::from).into(), options: None };
     let items = ok(kv.batch_get(timed(many)).await).items;

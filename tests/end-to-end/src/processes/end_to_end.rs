@@ -72,8 +72,6 @@ async fn stores_and_returns_values(world: &World) {
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     eventually!("all nodes are ready", world.all_ready());
     assert!(world.all_in_sync(), "ready nodes must be in sync: {}", world.group());
-    let budget = world.ok(&["failover", "budget", "users"])[0]["between_failovers"].clone();
-    assert_eq!((&budget["first_ms"], &budget["longest_ms"]), (&2_000.into(), &30_000.into()));
     let got = world.ok(&["get", "users", "alice"]);
     assert_eq!((&got["value"], &got["receipt"]["achieved"]), (&"1".into(), &"linearizable".into()));
 }

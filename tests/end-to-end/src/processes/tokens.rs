@@ -171,7 +171,7 @@ async fn tokens_stay_valid_while_etcd_is_down(tokens: &mut Tokens, app: &Path) {
 
 async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &Path) {
     let token = Token::from_file(app).unwrap();
-    let at_node = Config::new(tokens.world.node_address(0)).token(token).deadline(TIMEOUT);
+    let at_node = Config::new(tokens.world.node_address(1)).token(token).deadline(TIMEOUT);
     assert!(Client::connect(at_node.clone()).await.is_ok());
     eventually!(
         "the token is revoked after etcd has restarted",
