@@ -134,7 +134,8 @@ impl EventLoop {
             self.tick(now);
         }
 
-        self.end_iteration().or(exit).or(fatal)
+        // A failure takes precedence over a requested stop, so that the exit code reports it.
+        self.end_iteration().or(fatal).or(exit)
     }
 
     /// Passes all requests to the node. One iteration can evaluate hundreds of reads, so it sends finished responses
