@@ -2,10 +2,10 @@
 
 use crate::args::{SecretKind, TokenCommand, TokenCreateArgs};
 use crate::context::{CommandResult, Context, note};
-use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Table, span, visible, words};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
-use fulcrum_client::{Error, Grant, TokenInfo};
+use fulcrum_client::{Error, Grant, RequestError, TokenInfo};
 use fulcrum_os::{Clock, SystemClock};
 use serde_json::json;
 use std::time::Duration;
@@ -67,14 +67,30 @@ async fn change(context: &Context, token: &str, rights: &[Grant]) -> CommandResu
     let changed = admin
         .set_token_rights(token, rights)
         .await
-        .or_fail_change(format!("cannot change the rights of token '{token}'"), LIST)?;
+        .map_err(|error| change_error(&format!("change the rights of token '{token}'"), &error))?;
     context.show(&changed, format!("token '{}' now has these rights: {}\n", changed.name, words(&changed.rights)))
 }
 
 async fn revoke(context: &Context, token: &str) -> CommandResult {
     let admin = context.admin().await?;
-    let id = admin.revoke_token(token).await.or_fail_change(format!("cannot revoke token '{token}'"), LIST)?;
+    let id =
+        admin.revoke_token(token).await.map_err(|error| change_error(&format!("revoke token '{token}'"), &error))?;
     context.show(json!({"id": id, "revoked": true}), format!("revoked token {id}\n"))
+}
+
+/// Builds the error for a failed revocation or change of rights. The list of tokens does not show whether enough nodes
+/// have stored the change, but a repeated command does.
+fn change_error(action: &str, error: &Error) -> CliError {
+    if matches!(error, Error::Request(RequestError::Unfinished { .. })) {
+        let remedy = "start the missing nodes (see `fulcrum status`), then repeat the command to check";
+        return CliError::client(format!("cannot durably {action}"), error).remedy(remedy);
+    }
+
+    let failure = CliError::client(format!("cannot {action}"), error);
+    match failure.exit {
+        Exit::Unknown => failure.remedy("repeat the command"),
+        _ => failure,
+    }
 }
 
 fn generate(context: &Context, what: SecretKind) -> CommandResult {
@@ -106,7 +122,6 @@ fn expiry(token: &TokenInfo, now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_client::RequestError;
 
     #[test]
     fn a_token_with_a_lost_secret_must_be_revoked() {

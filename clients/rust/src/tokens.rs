@@ -78,7 +78,8 @@ impl Admin {
     /// the token.
     ///
     /// # Errors
-    /// The token does not exist.
+    /// The token does not exist. After `UNFINISHED`, the token is revoked, but no majority of the shard-nodes has stored
+    /// that yet.
     pub async fn revoke_token(&self, token: &str) -> Result<String, Error> {
         let token = token.to_owned();
         Ok(self.call(v1::RevokeTokenRequest { token }).await?.id)

@@ -10,16 +10,20 @@
 //!   The processes therefore agree on one map even if none of them reaches the store.
 //!
 //! A copy from a disk can contain revoked tokens and dropped keyspaces. A process therefore starts from its copy only
-//! after the copy is **confirmed**: by the store, by a node with a confirmed copy, or by a majority of the nodes.
+//! after the copy is **confirmed**: by the store, or by a majority of the nodes. A revocation waits until a majority has
+//! saved it (`saved_tokens`), so one node is in both majorities. A single running node proves nothing, because it may
+//! have been cut off.
 //!
 //! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it.
 
 mod relay;
+mod saved_tokens;
 mod service;
 #[cfg(test)]
 mod tests;
 
 pub(super) use relay::Relay;
+pub use saved_tokens::UnsavedTokens;
 pub use service::MetadataPeerService;
 
 use super::GuardedMetadata;
@@ -86,6 +90,7 @@ impl GuardedMetadata {
     /// Runs the relay and the exchange of copies forever. Calls `on_addresses` whenever the addresses of the other
     /// shard-nodes in the cluster map have changed.
     pub async fn follow_peers(self, peers: Peers, on_addresses: impl Fn(&[String]) + Send + Sync) {
+        self.relay().peers.get_or_init(|| peers.clone());
         tokio::join!(self.relay().probe(), self.exchange_copies(peers, on_addresses));
     }
 
@@ -99,6 +104,11 @@ impl GuardedMetadata {
         self.relay().is_confirmed.load(Ordering::Relaxed)
     }
 
+    /// Whether this process cannot start until a majority of the nodes confirms its copy.
+    fn needs_majority(&self) -> bool {
+        !self.is_confirmed() && self.relay().reaches_store() == Some(false)
+    }
+
     /// Describes the problem if this process has no connection of its own to the store.
     #[must_use]
     pub fn connection_problem(&self) -> Option<String> {
@@ -109,10 +119,10 @@ impl GuardedMetadata {
         }
     }
 
-    /// Runs one round of the exchange every 500 ms, each with the next few nodes.
+    /// Runs one round of the exchange every 500 ms, each with the next few nodes. A process that needs a majority asks
+    /// all nodes, because the answer of an earlier round may predate a revocation.
     async fn exchange_copies(&self, peers: Peers, on_addresses: impl Fn(&[String])) {
         let mut connections: BTreeMap<String, Peer> = BTreeMap::new();
-        let mut confirmers = BTreeMap::new();
         let mut known = Vec::new();
         let mut rotation = usize::from(random_u64() as u16);
         loop {
@@ -129,7 +139,8 @@ impl GuardedMetadata {
 
             // The current relay comes first, so it stays selected while it works. The other nodes take turns.
             let mut round = Vec::from_iter(self.relay().route().into_peer());
-            for _ in 0..addresses.len().min(NODES_PER_ROUND) {
+            let count = if self.needs_majority() { addresses.len() } else { addresses.len().min(NODES_PER_ROUND) };
+            for _ in 0..count {
                 rotation += 1;
                 let address = addresses[rotation % addresses.len()];
                 let Some(peer) = connections.get(address).cloned().or_else(|| peers.connect(address)) else { continue };
@@ -139,7 +150,7 @@ impl GuardedMetadata {
                 }
             }
 
-            tokio::join!(self.run_round(&peers, round, &mut confirmers), sleep(ROUND_EVERY));
+            tokio::join!(self.run_round(&peers, round), sleep(ROUND_EVERY));
         }
     }
 
@@ -147,31 +158,28 @@ impl GuardedMetadata {
     /// count only while it does not answer and the copy is unconfirmed.
     fn addresses_to_ask<'a>(&self, in_map: &'a [String], seeds: &'a [String]) -> Vec<&'a String> {
         let mut addresses: BTreeSet<&String> = in_map.iter().collect();
-        if !self.is_confirmed() && self.relay().reaches_store() == Some(false) {
+        if self.needs_majority() {
             addresses.extend(seeds);
         }
         Vec::from_iter(addresses)
     }
 
     /// Exchanges copies with the nodes. Then selects the first of them that reaches the store as the relay.
-    ///
-    /// `confirmers` collects the addresses of the nodes that had no newer copy, and whether their copy was confirmed.
-    async fn run_round(&self, peers: &Peers, round: Vec<Peer>, confirmers: &mut BTreeMap<String, bool>) {
-        let results = join_all(round.iter().map(|peer| self.exchange(peer.clone()))).await;
+    async fn run_round(&self, peers: &Peers, round: Vec<Peer>) {
+        let results = join_all(round.iter().map(|peer| self.exchange(peers, peer.clone()))).await;
         let mut relay = None;
+        let mut confirmers = BTreeSet::new();
         for (peer, theirs) in round.into_iter().zip(results) {
             let Some(theirs) = theirs else { continue };
-            let stamp = Stamp::of(&theirs);
-            let has_copy_of_cluster = theirs.instance == self.instance() && stamp != Stamp::default();
-            if has_copy_of_cluster && !stamp.is_ahead_of(self.stamp()) {
-                confirmers.insert(peer.address.clone(), theirs.is_confirmed);
+            if self.is_confirmed_in(&theirs) {
+                confirmers.insert(peer.address.clone());
             }
             if relay.is_none() && theirs.reaches_store {
                 relay = Some(peer);
             }
         }
 
-        if !self.is_confirmed() && self.may_confirm(peers, confirmers).await {
+        if !self.is_confirmed() && self.may_confirm(peers, &confirmers).await {
             self.relay().is_confirmed.store(true, Ordering::Relaxed);
         }
         let has_lost_last_route = self.relay().fall_back(relay);
@@ -180,18 +188,46 @@ impl GuardedMetadata {
         }
     }
 
-    /// Whether the store or enough nodes have shown that this process's copy is recent.
-    async fn may_confirm(&self, peers: &Peers, confirmers: &BTreeMap<String, bool>) -> bool {
+    /// Whether the node has a copy of this cluster's metadata that is not newer than this process's copy.
+    fn is_confirmed_in(&self, theirs: &DescribeResponse) -> bool {
+        let stamp = Stamp::of(theirs);
+        let has_copy_of_cluster = theirs.instance == self.instance() && stamp != Stamp::default();
+        has_copy_of_cluster && !stamp.is_ahead_of(self.stamp())
+    }
+
+    /// Whether the nodes at these addresses are a majority, together with this process if it is a node.
+    fn is_majority(&self, confirmers: &BTreeSet<String>) -> bool {
         let (own, others) = self.node_addresses();
-        let votes = others.iter().filter(|other| confirmers.contains_key(*other));
-        let is_majority = 2 * votes.chain(&own).count() > others.iter().chain(&own).count();
-        let has_confirmed_peer = confirmers.values().any(|is_confirmed| *is_confirmed);
-        if !(self.has_read_store() || is_majority || has_confirmed_peer) {
+        let votes = others.iter().filter(|other| confirmers.contains(*other));
+        2 * votes.chain(&own).count() > others.iter().chain(&own).count()
+    }
+
+    /// Whether this process's copy may replace one that a node has lost. That node may have saved a revocation, and it
+    /// will confirm the copies of others. The store or a majority without it must therefore vouch for this copy now.
+    async fn may_replace_lost_copy(&self, peers: &Peers) -> bool {
+        if self.has_read_store() && self.relay().reaches_store() == Some(true) {
+            return true;
+        }
+
+        let (_, others) = self.node_addresses();
+        let answers = others.into_iter().map(|address| async move {
+            let theirs = self.describe(&mut peers.connect(&address)?).await?;
+            self.is_confirmed_in(&theirs).then_some(address)
+        });
+        let confirmers = join_all(answers).await.into_iter().flatten().collect();
+        self.is_majority(&confirmers)
+    }
+
+    /// Whether the store or enough nodes have shown that this process's copy is recent. `confirmers` has the addresses
+    /// of the nodes without a newer copy.
+    async fn may_confirm(&self, peers: &Peers, confirmers: &BTreeSet<String>) -> bool {
+        if !(self.has_read_store() || self.is_majority(confirmers)) {
             return false;
         }
 
         // Do not confirm if another process answers at this node's address. A second process with the same node id
         // would make the peers close their links to the first one.
+        let (own, _) = self.node_addresses();
         let Some(mut own) = own.and_then(|own| peers.connect(&own)) else {
             return true;
         };
@@ -201,7 +237,7 @@ impl GuardedMetadata {
 
     /// Takes the node's copy or passes this process's copy, whichever is newer. Returns what the node said before
     /// that, or `None` if it does not answer.
-    async fn exchange(&self, mut peer: Peer) -> Option<DescribeResponse> {
+    async fn exchange(&self, peers: &Peers, mut peer: Peer) -> Option<DescribeResponse> {
         let described = self.describe(&mut peer).await?;
         let theirs = Stamp::of(&described);
         if theirs.is_ahead_of(self.stamp()) {
@@ -215,7 +251,10 @@ impl GuardedMetadata {
         } else if described.is_offline && described.instance == self.instance() && self.stamp().is_ahead_of(theirs) {
             // The node cannot ask a router for this copy. If it has lost its own copy, it knows no address at all. The
             // next round repeats an offer that fails.
-            let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
+            let has_copy = theirs != Stamp::default();
+            if has_copy || self.may_replace_lost_copy(peers).await {
+                let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
+            }
         }
         Some(described)
     }

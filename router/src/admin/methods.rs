@@ -328,14 +328,16 @@ impl v1::admin_server::Admin for AdminService {
         &self,
         request: Request<v1::SetTokenRightsRequest>,
     ) -> Result<Response<v1::Token>, Status> {
-        self.audited(&request, Verb::SetTokenRights, None, self.replace_rights(request.get_ref())).await
+        let until = deadline_of(&request, self.default_deadline) - REPLY_MARGIN;
+        self.audited(&request, Verb::SetTokenRights, None, self.replace_rights(request.get_ref(), until)).await
     }
 
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
-        self.audited(&request, Verb::RevokeToken, None, self.revoke(&request.get_ref().token)).await
+        let until = deadline_of(&request, self.default_deadline) - REPLY_MARGIN;
+        self.audited(&request, Verb::RevokeToken, None, self.revoke(&request.get_ref().token, until)).await
     }
 }
 

@@ -1,13 +1,16 @@
 //! Creates, lists, changes and revokes access tokens. This router applies a change immediately. Other processes learn
 //! of it by watching the metadata store.
+//!
+//! A change that can take rights away succeeds only when a majority of the shard-nodes has stored it.
 
 use crate::admin::{AdminService, invalid, store_error};
 use fulcrum_api::secret::{Secret, TokenId};
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::rights::Grant;
-use fulcrum_metadata::TokenRecord;
+use fulcrum_metadata::{NotAToken, StoreError, TokenRecord, TokenTable};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_types::RequestError;
+use tokio::time::Instant;
 use tonic::Status;
 
 impl AdminService {
@@ -41,22 +44,50 @@ impl AdminService {
         Ok(v1::ListTokensResponse { tokens: tokens.collect() })
     }
 
-    pub(crate) async fn replace_rights(&self, request: &v1::SetTokenRightsRequest) -> Result<v1::Token, Status> {
+    pub(crate) async fn replace_rights(
+        &self,
+        request: &v1::SetTokenRightsRequest,
+        until: Instant,
+    ) -> Result<v1::Token, Status> {
         let grants = grants(&request.rights)?;
         let changed = self.store.set_token_rights(&request.token, &grants).await;
         let (id, table) = changed.map_err(store_error)?;
-        self.guard.learn(&table);
+        self.enforce(&table, until).await?;
 
         let record = table.tokens.get(&id);
         let record = record.ok_or_else(|| invalid("another client revoked the token during this request"))?;
         Ok(token_to_wire(id, record))
     }
 
-    pub(crate) async fn revoke(&self, token: &str) -> Result<v1::RevokeTokenResponse, Status> {
-        let (id, table) = self.store.revoke_token(token).await.map_err(store_error)?;
-        self.guard.learn(&table);
-        Ok(v1::RevokeTokenResponse { id: id.to_string() })
+    pub(crate) async fn revoke(&self, token: &str, until: Instant) -> Result<v1::RevokeTokenResponse, Status> {
+        match self.store.revoke_token(token).await {
+            Ok((id, table)) => {
+                self.enforce(&table, until).await?;
+                Ok(v1::RevokeTokenResponse { id: id.to_string() })
+            }
+            // The request may repeat an unfinished revocation. "No token" must mean that the token cannot return.
+            Err(error @ StoreError::Token(NotAToken::Unknown(_))) => {
+                let table = self.store.tokens().await.map_err(store_error)?;
+                let saved = self.store.wait_for_saved_tokens(table.revision, until).await;
+                saved.map_err(|unsaved| unfinished(format!("no token '{token}'; if it was revoked, {unsaved}")))?;
+                Err(store_error(error))
+            }
+            Err(error) => Err(store_error(error)),
+        }
     }
+
+    /// Applies a changed table at this router, and waits until a start without the metadata store cannot undo it.
+    async fn enforce(&self, table: &TokenTable, until: Instant) -> Result<(), Status> {
+        self.guard.learn(table);
+        let saved = self.store.wait_for_saved_tokens(table.revision, until).await;
+        saved.map_err(|unsaved| unfinished(format!("the request has taken effect, but {unsaved}")))
+    }
+}
+
+/// Returns the error for a change that too few nodes have stored.
+fn unfinished(state: String) -> Status {
+    let reason = format!("{state}; the others could undo it by starting without etcd");
+    status::error_to_status(&RequestError::Unfinished { reason })
 }
 
 fn grants(rights: &[v1::TokenRight]) -> Result<Vec<Grant>, Status> {

@@ -8,7 +8,7 @@
 //! | `Through` | the last probe has failed, and a shard-node reaches the store |
 //! | `Lost` | the last probe has failed, and none of the nodes just asked reaches the store |
 
-use super::Peer;
+use super::{Peer, Peers};
 use crate::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
     WatchStream,
@@ -20,8 +20,8 @@ use fulcrum_types::codec;
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -59,6 +59,8 @@ pub(crate) struct Relay {
     pub(super) process: u64,
     /// Whether this process may serve from its copy of the metadata while no route works.
     pub(super) is_confirmed: AtomicBool,
+    /// How this process reaches the shard-nodes. It is set when the exchange of copies starts.
+    pub(super) peers: OnceLock<Peers>,
     /// The result of the latest probe.
     last_probe: watch::Sender<Option<Result<(), String>>>,
     /// Every notification ends the open watches, because a watch on a failed route can stay silent for 15 s.
@@ -72,6 +74,7 @@ impl Relay {
             root,
             process: random_u64(),
             is_confirmed: AtomicBool::new(false),
+            peers: OnceLock::new(),
             last_probe: watch::Sender::new(None),
             route: watch::Sender::new(Route::Direct),
         }

@@ -130,7 +130,7 @@ impl MetadataPeer for MetadataPeerService {
             stamp: Some(self.metadata.stamp().into()),
             reaches_store: relay.reaches_store() == Some(true),
             is_offline: relay.is_offline(),
-            is_confirmed: self.metadata.is_confirmed(),
+            saved_tokens: self.metadata.saved_tokens().0,
             instance: self.metadata.instance(),
             process: relay.process,
         }))

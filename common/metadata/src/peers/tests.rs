@@ -178,7 +178,7 @@ impl Process {
     async fn is_confirmed_by(&self, nodes: &[&Process]) -> bool {
         let peers = peers_of(Vec::new());
         let round = nodes.iter().filter_map(|node| peers.connect(&node.address)).collect();
-        self.guarded.run_round(&peers, round, &mut BTreeMap::new()).await;
+        self.guarded.run_round(&peers, round).await;
         self.guarded.is_confirmed()
     }
 
@@ -309,6 +309,42 @@ async fn processes_start_from_a_copy_only_after_a_majority_has_confirmed_it() {
 }
 
 #[tokio::test]
+async fn one_running_node_of_three_does_not_confirm_a_copy() {
+    let ([stored], machines) = (folders(), machines());
+    let store = stopped_cluster(&stored, "a", &machines).await;
+    let node = Process::start(&store, Some((3, &machines[2])), false).await;
+    assert!(node.is_confirmed_by(&[]).await);
+    node.cut();
+    let router = Process::start(&store, None, true).await;
+    assert!(!router.is_confirmed_by(&[&node]).await);
+}
+
+#[tokio::test]
+async fn a_change_of_tokens_counts_only_on_the_disks_of_a_majority() {
+    let ([stored], machines) = (folders(), machines());
+    let store = stopped_cluster(&stored, "a", &machines).await;
+    // n3 may have stopped before its witness stated all three nodes.
+    store.txn(Vec::new(), vec![Op::put("/fulcrum/test/witnesses/3", "99 3")]).await.unwrap();
+    // A directory in the place of its file keeps n2 from saving its copy.
+    std::fs::remove_file(copy_file(&machines[1])).unwrap();
+    std::fs::create_dir(copy_file(&machines[1])).unwrap();
+    let healthy = Process::start(&store, Some((1, &machines[0])), false).await;
+    let failing = Process::start(&store, Some((2, &machines[1])), false).await;
+    let mut router = Process::start(&store, None, false).await;
+    router.follow_peers(&[]);
+
+    let change = async || router.store.restore_tokens(&[], 0).await.unwrap().revision;
+    let (first, second) = (change().await, change().await);
+    until(|| healthy.guarded.saved_tokens() == second && failing.guarded.known_tokens() == second).await;
+    let wait = |revision, time| router.store.wait_for_saved_tokens(revision, tokio::time::Instant::now() + time);
+    assert_eq!(wait(second, ROUND_EVERY).await.unwrap_err().nodes, 3);
+
+    std::fs::remove_dir(copy_file(&machines[1])).unwrap();
+    assert_eq!(wait(second, LONG).await, Ok(()));
+    assert_eq!(wait(first, LONG).await, Ok(()));
+}
+
+#[tokio::test]
 async fn a_second_process_of_a_running_node_does_not_start_from_its_copy() {
     let ([stored], [twin], machines) = (folders(), machines(), machines());
     let store = stopped_cluster(&stored, "a", &machines).await;
@@ -321,24 +357,49 @@ async fn a_second_process_of_a_running_node_does_not_start_from_its_copy() {
 }
 
 #[tokio::test]
-async fn a_node_with_a_damaged_or_foreign_copy_takes_that_of_a_peer() {
-    let ([stored, other], foreign, machines) = (folders(), machines(), machines());
-    let store = stopped_cluster(&stored, "a", &machines).await;
+async fn a_node_with_a_damaged_or_foreign_copy_takes_only_that_of_a_majority() {
+    let ([other], foreign) = (folders(), machines());
     stopped_cluster(&other, "b", &foreign).await;
-    std::fs::write(copy_file(&machines[1]), "damaged").unwrap();
-    std::fs::copy(copy_file(&foreign[0]), copy_file(&machines[2])).unwrap();
-    let mut nodes = Vec::new();
-    for node in (1..).zip(&machines) {
-        let mut node = Process::start(&store, Some(node), true).await;
+    for content in [b"damaged".to_vec(), std::fs::read(copy_file(&foreign[0])).unwrap()] {
+        let ([stored], machines) = (folders(), machines());
+        let store = stopped_cluster(&stored, "a", &machines).await;
+        std::fs::write(copy_file(&machines[1]), content).unwrap();
+        let mut node = Process::start(&store, Some((2, &machines[1])), true).await;
         node.guarded.bind_to_instance("a");
         node.follow_peers(&[]);
-        nodes.push(node);
-    }
-    for (node, machine) in nodes.iter().zip(&machines) {
+        until(|| node.guarded.relay().is_offline()).await;
+
+        let mut outdated = Process::start(&store, Some((3, &machines[2])), true).await;
+        assert!(!outdated.is_confirmed_by(&[&node]).await);
+        assert_eq!(node.guarded.stamp(), Stamp::default());
+
+        let _current = Process::start(&store, Some((1, &machines[0])), true).await;
+        outdated.follow_peers(&[]);
         until(|| node.guarded.serves_from_copy()).await;
-        let address = machine.listener.local_addr().unwrap().to_string();
-        assert_eq!(node.guarded.node_addresses().0, Some(address));
+        assert_eq!(node.guarded.node_addresses().0.as_ref(), Some(&node.address));
+        node.sees("new").await;
     }
+}
+
+#[tokio::test]
+async fn a_change_of_tokens_waits_for_nodes_that_are_a_majority_in_their_old_copies() {
+    let ([stored], machines) = (folders(), machines::<3>());
+    let store = new_store(stored.path(), "a").await;
+    let mut router = Process::start(&store, None, false).await;
+    let first = Process::start(&store, Some((1, &machines[0])), false).await;
+    let witnesses = || router.guarded.copy_of("/fulcrum/test/witnesses/");
+    until(|| witnesses().iter().any(|witness| witness.value.ends_with(b" 1"))).await;
+    first.cut();
+    let second = Process::start(&store, Some((2, &machines[1])), false).await;
+    let third = Process::start(&store, Some((3, &machines[2])), false).await;
+    router.follow_peers(&[]);
+
+    let change = router.store.restore_tokens(&[], 0).await.unwrap().revision;
+    until(|| [&second, &third].iter().all(|node| node.guarded.saved_tokens() == change)).await;
+    let wait = |time| router.store.wait_for_saved_tokens(change, tokio::time::Instant::now() + time);
+    assert!(wait(ROUND_EVERY).await.is_err());
+    assert!(second.passes_copy_to(&first).await);
+    assert_eq!(wait(LONG).await, Ok(()));
 }
 
 #[tokio::test]

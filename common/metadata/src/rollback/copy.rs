@@ -6,8 +6,10 @@
 
 use super::{Keys, find, parse_counter, revision_of};
 use crate::snapshot::MetadataSnapshot;
-use crate::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
+use crate::stored_map::{MapKeys, MapReader};
+use crate::{Compare, KeyValue, LeaseId, Listing, Revision, StoreError, WatchEvent};
 use bytes::Bytes;
+use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use std::collections::BTreeMap;
 
 /// Orders copies by age. The revision alone is not enough: after a forced repair, the store's revision can be lower
@@ -69,6 +71,26 @@ impl StoreCopy {
 
     pub(super) fn version(&self, keys: &Keys) -> CopyVersion {
         CopyVersion { repairs: parse_counter(self.get(&keys.repairs())), revision: self.revision }
+    }
+
+    /// Returns the revision of the token table, or [`Revision::ABSENT`] if there is none.
+    pub(super) fn tokens_revision(&self, keys: &Keys) -> Revision {
+        revision_of(self.get(&format!("{}tokens", keys.root)))
+    }
+
+    /// Returns the cluster map without its keyspaces. `None` if the copy has no map.
+    pub(super) fn map_head(&self, keys: &Keys) -> Option<Result<ClusterMap, StoreError>> {
+        let map_keys = MapKeys::new(&keys.root);
+        let head = self.get(map_keys.head())?;
+        let mut reader = MapReader::new(map_keys, ClusterId::new(keys.cluster()).ok()?);
+        reader.put(head);
+        Some(reader.map())
+    }
+
+    /// Returns the number of nodes in the cluster map. `None` if the copy names none.
+    pub(super) fn cluster_size(&self, keys: &Keys) -> Option<usize> {
+        let size = self.map_head(keys)?.ok()?.nodes().len();
+        (size > 0).then_some(size)
     }
 
     /// Merges two copies. The newer copy decides which keys exist.

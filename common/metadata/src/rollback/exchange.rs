@@ -11,13 +11,12 @@
 
 use super::copy::{CopyVersion, StoreCopy};
 use super::guard::{GuardedMetadata, KnownState};
-use super::keeper::save_copy;
+use super::keeper::{save_copy, witnessed_cluster_size};
 use crate::peers::Relay;
-use crate::stored_map::{MapKeys, MapReader};
 use crate::{KeyValue, Listing, Revision, StoreError};
 use bytes::Bytes;
 use fulcrum_api::wire::internal::{CopyStamp, DescribeResponse, MetadataCopy};
-use fulcrum_cluster::map::{ClusterId, ClusterMap};
+use fulcrum_cluster::map::ClusterMap;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use tokio::sync::watch;
@@ -91,6 +90,16 @@ impl GuardedMetadata {
         Stamp { repairs, revision, sum }
     }
 
+    /// Returns the revision of the token table in this process's copy.
+    pub(crate) fn known_tokens(&self) -> Revision {
+        self.shared.memory.lock().copy.tokens_revision(&self.shared.keys)
+    }
+
+    /// Returns the revision of the token table on this node's disk.
+    pub(crate) fn saved_tokens(&self) -> Revision {
+        self.shared.memory.lock().saved_tokens
+    }
+
     /// Returns the addresses of the shard-nodes in this process's copy: its own, and all others.
     #[must_use]
     pub fn node_addresses(&self) -> (Option<String>, Vec<String>) {
@@ -100,6 +109,21 @@ impl GuardedMetadata {
         let mut addresses: BTreeMap<_, _> = nodes.map(|(id, info)| (id, info.address.clone())).collect();
         let own = own.and_then(|own| addresses.remove(own));
         (own, addresses.into_values().collect())
+    }
+
+    /// Returns the address of each shard-node, and the number of nodes in the copy on its disk. The number is at most
+    /// the current one.
+    pub(crate) fn saved_cluster_sizes(&self) -> Vec<(String, usize)> {
+        let Some(Ok(map)) = self.map_head() else { return Vec::new() };
+        let current = map.nodes().len();
+
+        let memory = self.shared.memory.lock();
+        let mut sizes = Vec::new();
+        for (node, info) in map.nodes() {
+            let witnessed = memory.copy.get(&self.shared.keys.witness(*node)).and_then(witnessed_cluster_size);
+            sizes.push((info.address.clone(), witnessed.unwrap_or(current).min(current)));
+        }
+        sizes
     }
 
     /// Fails if this process's copy needs a newer release. A version that is too old proves nothing, because the copy
@@ -113,11 +137,7 @@ impl GuardedMetadata {
 
     /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
     fn map_head(&self) -> Option<Result<ClusterMap, StoreError>> {
-        let keys = MapKeys::new(&self.shared.keys.root);
-        let head = self.shared.memory.lock().copy.get(keys.head())?.clone();
-        let mut reader = MapReader::new(keys, ClusterId::new(self.shared.keys.cluster()).ok()?);
-        reader.put(&head);
-        Some(reader.map())
+        self.shared.memory.lock().copy.map_head(&self.shared.keys)
     }
 
     /// Returns this process's copy, which can be outdated. From now on the process counts as running, so it takes an

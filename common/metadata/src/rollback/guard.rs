@@ -86,6 +86,10 @@ pub(super) struct KnownState {
     pub(super) witness: u64,
     /// Whether the copy in memory is newer than the one on disk.
     pub(super) is_unsaved: bool,
+    /// The revision of the token table in the copy on disk.
+    pub(super) saved_tokens: Revision,
+    /// The number of nodes in the copy on disk.
+    pub(super) saved_cluster_size: Option<usize>,
     /// See [`GuardedMetadata::bind_to_instance`].
     pub(super) bound_instance: Bytes,
 }
@@ -117,7 +121,12 @@ impl GuardedMetadata {
     #[must_use]
     pub fn of_node(store: Arc<dyn Metadata>, cluster: &ClusterId, node: NodeId, data_dir: &Path) -> Self {
         let memory = match file::read(data_dir) {
-            Ok(Some((witness, copy))) => KnownState { copy, witness, ..KnownState::default() },
+            Ok(Some((witness, copy))) => {
+                let keys = Keys::of(cluster);
+                let saved_tokens = copy.tokens_revision(&keys);
+                let saved_cluster_size = copy.cluster_size(&keys);
+                KnownState { copy, witness, saved_tokens, saved_cluster_size, ..KnownState::default() }
+            }
             Ok(None) => KnownState::default(),
             Err(error) => {
                 let path = data_dir.display();

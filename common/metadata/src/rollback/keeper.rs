@@ -3,19 +3,25 @@
 //! Both let the node detect that the store was restored from an older snapshot. For example, the node sees a new
 //! keyspace, raises its **witness** from 7 to 8, and writes 8 to its disk. A snapshot from before the keyspace has at
 //! most 7. That reveals the restore even after other writes have raised the store's revision again.
+//!
+//! The witness also states the number of nodes in the copy on disk, as in `8 3`. While the node is down, that tells a
+//! revocation how many peers the node needs for a start without the store.
 
+use super::copy::StoreCopy;
 use super::guard::GuardState;
 use super::saved::mark_revision;
 use super::{file, parse_counter, revision_of};
-use crate::{Compare, Metadata, MetadataError, Op, Revision, TxnOutcome};
+use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use fulcrum_os::entropy::random_u64;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Minimum pause between two writes of the copy. After a slow write, the pause is five times as long as that write.
 const SAVE_PAUSE: Duration = Duration::from_millis(50);
+/// Pause before a failed write of the copy is repeated.
+const SAVE_RETRY: Duration = Duration::from_secs(3);
 /// Time from a change to the increment of the witness. After a slow increment, it is ten times as long as that took.
 const WITNESS_PAUSE: Duration = Duration::from_millis(200);
 /// A node does not increment its witness for a change that this many others have witnessed. Each increment stays in
@@ -58,7 +64,12 @@ impl Drop for Keeper {
 /// Writes the copy as soon as it has changed. After a power cut, the node may have to start from it.
 async fn run_save_loop(shared: &Arc<GuardState>) {
     loop {
-        shared.save_due.notified().await;
+        // The timeout repeats a write that has failed.
+        let _ = timeout(SAVE_RETRY, shared.save_due.notified()).await;
+        if !shared.memory.lock().is_unsaved {
+            continue;
+        }
+
         let started = Instant::now();
         save_copy(shared).await;
         sleep(SAVE_PAUSE.max(started.elapsed() * 5)).await;
@@ -75,7 +86,7 @@ async fn run_witness_loop(shared: &GuardState) {
         sleep(pause + random_delay(shared)).await;
 
         let is_recent = incremented_at.is_some_and(|time| time.elapsed() < WITNESS_AGE_MAX);
-        if is_recent && witnesses_after(shared, seen) >= WITNESSES_PER_CHANGE {
+        if is_recent && is_cluster_size_witnessed(shared) && witnesses_after(shared, seen) >= WITNESSES_PER_CHANGE {
             // The copy on disk must contain these witnesses. A store that lacks the change has older ones.
             shared.memory.lock().is_unsaved = true;
             shared.save_due.notify_one();
@@ -92,6 +103,19 @@ async fn run_witness_loop(shared: &GuardState) {
         }
         pause = WITNESS_PAUSE.max(started.elapsed() * 10);
     }
+}
+
+/// Returns the number of nodes that a witness states.
+pub(super) fn witnessed_cluster_size(witness: &KeyValue) -> Option<usize> {
+    let (_counter, size) = std::str::from_utf8(&witness.value).ok()?.split_once(' ')?;
+    size.parse().ok()
+}
+
+/// Whether this node's witness states the number of nodes in the copy on its disk.
+fn is_cluster_size_witnessed(shared: &GuardState) -> bool {
+    let Some((node, _)) = &shared.node else { return true };
+    let memory = shared.memory.lock();
+    memory.copy.get(&shared.keys.witness(*node)).and_then(witnessed_cluster_size) == memory.saved_cluster_size
 }
 
 /// Number of witnesses that were incremented after this revision.
@@ -121,7 +145,11 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
     };
 
     let unchanged = Compare::new(key.clone(), revision_of(stored.as_ref()));
-    let put = Op::put(key, next.to_string());
+    let value = match shared.memory.lock().saved_cluster_size {
+        Some(size) => format!("{next} {size}"),
+        None => next.to_string(),
+    };
+    let put = Op::put(key, value);
     if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.mark_is_absent(), unchanged], vec![put]).await? {
         let mut memory = shared.memory.lock();
         memory.witness = next;
@@ -164,5 +192,18 @@ fn save_copy_blocking(shared: &GuardState) {
             %error,
             "cannot write the local copy of the metadata; a rollback of the store may go undetected"
         );
+        return;
+    }
+    record_saved(shared, &memory.copy);
+}
+
+/// Records what the disk holds now. A new number of nodes needs a new witness.
+fn record_saved(shared: &GuardState, saved: &StoreCopy) {
+    let cluster_size = saved.cluster_size(&shared.keys);
+    let mut memory = shared.memory.lock();
+    memory.saved_tokens = saved.tokens_revision(&shared.keys);
+    if memory.saved_cluster_size != cluster_size {
+        memory.saved_cluster_size = cluster_size;
+        shared.witness_due.notify_one();
     }
 }

@@ -47,7 +47,7 @@ impl Tokens {
     }
 
     /// Returns the error code of a command that must fail.
-    fn refused(&self, token: Option<&Path>, arguments: &[&str]) -> String {
+    pub fn refused(&self, token: Option<&Path>, arguments: &[&str]) -> String {
         let output = self.fulcrum(token, arguments);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {output:?}");
         let error: Value = serde_json::from_slice(&output.stderr).unwrap();
@@ -175,7 +175,7 @@ async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &
     assert!(Client::connect(at_node.clone()).await.is_ok());
     eventually!(
         "the token is revoked after etcd has restarted",
-        tokens.fulcrum(Some(root), &["token", "revoke", "app"]).status.success()
+        tokens.fulcrum(Some(root), &["--deadline", "20s", "token", "revoke", "app"]).status.success()
     );
     assert_eq!(tokens.refused(Some(app), &["get", "orders", "k"]), "UNAUTHENTICATED");
     // The node must also reject the token, once its watch on the metadata store delivers the revocation.

@@ -28,6 +28,22 @@ async fn processes_serve_and_start_without_etcd() {
         (0..3).all(|at| nodes[at]["leased"] == true && nodes[at]["metadata_problem"].is_null())
     });
     tokens.ok(&app, &["--deadline", "20s", "put", "sync", "k", "2"]);
+    taking_rights_away_needs_a_majority(&mut tokens, &root, &app);
+}
+
+fn taking_rights_away_needs_a_majority(tokens: &mut Tokens, root: &Path, app: &Path) {
+    tokens.world.kill_node(2);
+    tokens.world.kill_node(3);
+    let revoke = &["revoke", "app"][..];
+    for change in [&["rights", "app", "--right", "*:read"][..], revoke, revoke] {
+        let command = [&["--deadline", "2s", "token"][..], change].concat();
+        let output = tokens.fulcrum(Some(root), &command);
+        assert!(String::from_utf8_lossy(&output.stderr).contains("UNFINISHED"), "{change:?}: {output:?}");
+    }
+    assert_eq!(tokens.refused(Some(app), &["get", "raft", "k"]), "UNAUTHENTICATED");
+
+    tokens.world.restart_node(2);
+    assert_eq!(tokens.refused(Some(root), &["--deadline", "20s", "token", "revoke", "app"]), "INVALID");
 }
 
 /// The node is the first replica of a leaderless source, so it drives a move.
