@@ -5,7 +5,7 @@
 
 mod internal;
 
-pub use internal::{Internal, InternalSecret};
+pub use internal::Internal;
 
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};

@@ -19,7 +19,7 @@
 //! Token records arrive through the same watch as the cluster map, and stay valid while the metadata store is
 //! unavailable. If a record changes or expires, the check ends the token's streams in both directions.
 //!
-//! Services authenticate each other with a secret of the cluster (`InternalSecret`). Internal services do not accept
+//! Services authenticate each other with the internal secret of the cluster. Internal services do not accept
 //! clients' tokens.
 //!
 //! # Limitations

@@ -1,19 +1,17 @@
 //! The secret that the services of a cluster send with every internal call and stream.
 
-use crate::secret::{INTERNAL, Secret, SecretHash};
+use crate::secret::{INTERNAL, Secret};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// The internal secret in two forms: the header to send, and the hash to check incoming calls against.
-#[derive(Clone, Debug)]
-pub struct InternalSecret {
-    interceptor: Internal,
-    hash: SecretHash,
-}
+/// An interceptor that adds the internal secret to each call to another service. Does nothing if the cluster has no
+/// secret. `Debug` does not reveal the secret.
+#[derive(Clone, Default)]
+pub struct Internal(Option<MetadataValue<Ascii>>);
 
-impl InternalSecret {
-    /// Creates the header and the hash from a secret.
+impl Internal {
+    /// Creates the interceptor that sends this secret.
     #[must_use]
     pub fn new(secret: &Secret) -> Self {
         let text = format!("Bearer {}", secret.to_text(INTERNAL));
@@ -21,26 +19,9 @@ impl InternalSecret {
         if let Some(header) = &mut header {
             header.set_sensitive(true);
         }
-        Self { interceptor: Internal(header), hash: secret.hash() }
-    }
-
-    /// Returns the interceptor that adds the secret to this service's outgoing calls.
-    #[must_use]
-    pub fn to_show(&self) -> Internal {
-        self.interceptor.clone()
-    }
-
-    /// Whether `secret` is the internal secret.
-    #[must_use]
-    pub fn is(&self, secret: &Secret) -> bool {
-        self.hash.is_of(secret)
+        Self(header)
     }
 }
-
-/// An interceptor that adds the internal secret to each call to another service. Does nothing if the cluster has no
-/// secret. `Debug` does not reveal the secret.
-#[derive(Clone, Default)]
-pub struct Internal(Option<MetadataValue<Ascii>>);
 
 impl std::fmt::Debug for Internal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

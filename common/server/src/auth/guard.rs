@@ -11,11 +11,12 @@
 
 use super::caller::{ActiveToken, Caller, EndReason};
 use super::config::AuthConfig;
+use super::files;
 use super::rejection_log::{Reason, RejectionLog};
 use crate::metrics::Metrics;
+use fulcrum_api::secret::Internal;
 use fulcrum_api::secret::TokenId;
 use fulcrum_api::secret::{self, INTERNAL, ROOT, Secret, SecretHash};
-use fulcrum_api::secret::{Internal, InternalSecret};
 use fulcrum_metadata::TokenTable;
 use fulcrum_metadata::error::StartError;
 use fulcrum_metadata::{Revision, StoreError};
@@ -38,8 +39,12 @@ const SCHEME: &str = "Bearer ";
 /// Authenticates the callers of one service.
 pub struct Guard {
     required: bool,
-    root: Option<SecretHash>,
-    internal: Option<InternalSecret>,
+    /// The accepted root tokens.
+    root: Vec<SecretHash>,
+    /// The accepted internal secrets.
+    internal: Vec<SecretHash>,
+    /// The first internal secret, which this service sends.
+    outgoing: Internal,
     known: RwLock<KnownTokens>,
     clock: Arc<dyn Clock>,
     rejections: Arc<RejectionLog>,
@@ -104,17 +109,22 @@ impl Guard {
         use fulcrum_api::config::Validate;
         config.validate()?;
 
-        let root = config.root_token_file.as_deref();
-        let root = root.map(|path| super::files::hash_in_file("auth.root_token_file", path, ROOT));
-        let internal = config.internal_secret_file.as_deref();
-        let internal = internal.map(|path| super::files::secret_in_file("auth.internal_secret_file", path, INTERNAL));
+        let root = match &config.root_token_file {
+            Some(path) => files::root_hashes(path)?,
+            None => Vec::new(),
+        };
+        let internal = match &config.internal_secret_file {
+            Some(path) => files::internal_secrets(path)?,
+            None => Vec::new(),
+        };
 
         let rejections = RejectionLog::new(metrics, clock.clone());
         let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens.";
         Ok(Arc::new(Self {
             required: config.required,
-            root: root.transpose()?,
-            internal: internal.transpose()?.as_ref().map(InternalSecret::new),
+            root,
+            internal: internal.iter().map(Secret::hash).collect(),
+            outgoing: internal.first().map(Internal::new).unwrap_or_default(),
             known: RwLock::default(),
             clock,
             rejections: Arc::new(rejections),
@@ -125,7 +135,7 @@ impl Guard {
     /// The secret that this service sends with its calls to other services.
     #[must_use]
     pub fn to_show(&self) -> Internal {
-        self.internal.as_ref().map(InternalSecret::to_show).unwrap_or_default()
+        self.outgoing.clone()
     }
 
     /// Logs a warning if other machines can connect and tokens are not required.
@@ -264,10 +274,9 @@ impl Guard {
         if !self.required {
             return Ok(());
         }
-        let Some(internal) = &self.internal else { return Ok(()) };
 
         let (id, secret) = self.parse_header(credentials)?;
-        if internal.is(&secret) && id == INTERNAL {
+        if is_among(&self.internal, &secret) && id == INTERNAL {
             Ok(())
         } else {
             Err(self.reject(Reason::NotInternal, Some(id), credentials))
@@ -283,17 +292,14 @@ impl Guard {
             .ok_or_else(|| self.reject(Reason::Malformed, None, credentials))
     }
 
-    /// Authenticates a token. Always computes one hash, so that the response time does not reveal whether the token
+    /// Authenticates a token. Always computes a hash, so that the response time does not reveal whether the token
     /// exists.
     fn verify_token(&self, id: &str, secret: &Secret) -> Result<Caller, Reason> {
         if id == ROOT {
-            let hash = self.root.unwrap_or(SecretHash::PLACEHOLDER);
-            let is_correct = hash.is_of(secret);
-            return match self.root {
-                None => Err(Reason::Unknown),
-                Some(_) if !is_correct => Err(Reason::WrongSecret),
-                Some(_) => Ok(Caller::root()),
-            };
+            if is_among(&self.root, secret) {
+                return Ok(Caller::root());
+            }
+            return Err(if self.root.is_empty() { Reason::Unknown } else { Reason::WrongSecret });
         }
 
         let known = self.known.read();
@@ -320,6 +326,14 @@ impl Guard {
             _ => RequestError::Unauthenticated,
         }
     }
+}
+
+/// Whether one of the hashes belongs to the secret. An empty list takes as long as a list of one.
+fn is_among(hashes: &[SecretHash], secret: &Secret) -> bool {
+    if hashes.is_empty() {
+        return SecretHash::PLACEHOLDER.is_of(secret);
+    }
+    hashes.iter().any(|hash| hash.is_of(secret))
 }
 
 fn log_unreadable(known: &KnownTokens) {

@@ -211,6 +211,36 @@ async fn tokens_are_ignored_if_they_are_not_required() {
     }
 }
 
+#[test]
+fn secrets_can_be_replaced_one_service_at_a_time() {
+    let folder = tempfile::tempdir().unwrap();
+    let [old, new] = [(); 2].map(|()| Secret::random().unwrap());
+    let steps = [vec![&old], vec![&old, &new], vec![&new, &old], vec![&new]].map(|secrets| {
+        let write = |id: &str| {
+            let lines: Vec<String> = secrets.iter().map(|secret| secret.to_text(id)).collect();
+            Some(file(folder.path(), id, &lines.join("\n")))
+        };
+        let config = AuthConfig { required: true, root_token_file: write(ROOT), internal_secret_file: write(INTERNAL) };
+        Guard::open(&config, Arc::new(ManualClock::default()), &Metrics::new()).unwrap()
+    });
+
+    let may_call = |from: usize, to: usize| {
+        let request = tonic::service::Interceptor::call(&mut steps[from].to_show(), tonic::Request::new(())).unwrap();
+        let authorization = Some(request.metadata().get("authorization").unwrap().as_bytes());
+        steps[to].service(&guard::Credentials { authorization, peer: None, path: "/" }).is_ok()
+    };
+    for step in 0..3 {
+        assert!(may_call(step, step + 1) && may_call(step + 1, step), "step {step}");
+    }
+    assert!(!may_call(0, 3) && !may_call(3, 0));
+
+    for (root, expected) in [(&old, [true, true, true, false]), (&new, [false, true, true, true])] {
+        let header = format!("Bearer {}", root.to_text(ROOT));
+        let shown = guard::Credentials { authorization: Some(header.as_bytes()), peer: None, path: "/" };
+        assert_eq!(steps.each_ref().map(|step| step.client(&shown).is_ok()), expected);
+    }
+}
+
 #[tokio::test]
 async fn internal_services_accept_only_the_secret_of_the_cluster() {
     let world = World::new(true);
