@@ -6,9 +6,9 @@ mod own_cluster;
 use crate::command_line::{ShardNodeArguments, ShardNodeSettings};
 use crate::own_cluster::OwnCluster;
 use clap::Parser;
-use fulcrum_metadata::GuardedMetadata;
-use fulcrum_metadata::Metadata;
-use fulcrum_metadata::etcd::EtcdMetadata;
+use fulcrum_cluster::ClusterId;
+use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
+use fulcrum_metadata::{GuardedMetadata, Metadata, StoreError, cluster_name};
 use fulcrum_os::SystemClock;
 use fulcrum_server::config::load;
 use fulcrum_server::process::{ExitReason, Signals, announce, run};
@@ -16,6 +16,10 @@ use fulcrum_server::telemetry::TelemetryConfig;
 use fulcrum_shard_node::ShardNode;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a new node waits for etcd before it opens its data directory and its ports.
+const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests are allocated on one thread and freed on another. The system allocator is slow at that.
 #[global_allocator]
@@ -38,16 +42,30 @@ fn telemetry(settings: &ShardNodeSettings) -> TelemetryConfig {
     telemetry
 }
 
+/// Rejects a misspelt cluster name before the data directory records it. If etcd does not answer, [`OwnCluster`] rejects
+/// the name later.
+async fn check_name(etcd: &EtcdConfig, cluster: &ClusterId) -> Result<(), ExitReason> {
+    // The node does not reuse this connection, because a connection belongs to the runtime of its first call.
+    let store = EtcdMetadata::new(etcd.clone())?;
+    match tokio::time::timeout(NAME_CHECK_TIMEOUT, cluster_name::check(&store, cluster)).await {
+        Ok(Err(error @ StoreError::OtherCluster { .. })) => Err(ExitReason::Service(error.to_string())),
+        _ => Ok(()),
+    }
+}
+
 /// Serves until a signal stops the process or the node cannot continue. While etcd is down, a node starts from its last
 /// copy of the metadata. Without a copy, it opens its port and reports that it is not ready.
 async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), ExitReason> {
     let shard_node = settings.shard_node()?;
     let etcd = settings.etcd;
     tracing::info!(cluster = %shard_node.cluster_id, etcd = %etcd.shown(), "using etcd as the metadata store");
+    let cluster = shard_node.cluster()?;
+    if !OwnCluster::has_joined(&shard_node.data_dir) {
+        check_name(&etcd, &cluster).await?;
+    }
     let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
 
     // Two layers protect the node: from a store that was restored, and from the store of another cluster.
-    let cluster = shard_node.cluster()?;
     let node = shard_node.node();
     let data_dir = &shard_node.data_dir;
     let guarded = Arc::new(GuardedMetadata::of_node(etcd, &cluster, node, data_dir));

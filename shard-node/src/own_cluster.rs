@@ -23,8 +23,8 @@ use async_trait::async_trait;
 use claim::{Claim, ClaimOutcome, Location};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
-    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace,
-    TxnOutcome, WatchStream,
+    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError,
+    StoreSpace, TxnOutcome, WatchStream, cluster_name,
 };
 use fulcrum_os::durable_file;
 use fulcrum_os::entropy::random_u64;
@@ -105,6 +105,11 @@ impl OwnCluster {
             instance_id: OnceLock::new(),
             stop_reason: watch::Sender::new(None),
         }
+    }
+
+    /// Whether a node with this data directory has ever joined a cluster.
+    pub fn has_joined(data_dir: &Path) -> bool {
+        data_dir.join(INSTANCE_FILE).exists()
     }
 
     /// Waits until the node must stop, and returns the reason.
@@ -224,10 +229,23 @@ impl OwnCluster {
         }
     }
 
+    /// Stops the node if the store has a cluster of another name.
+    async fn reserve_name(&self) -> Result<(), MetadataError> {
+        cluster_name::reserve(&*self.metadata, &self.cluster).await.map_err(|error| match error {
+            StoreError::OtherCluster { .. } => self.request_stop(format!(
+                "{error}; another name needs an empty data directory, because {} has recorded this one",
+                self.data_dir.display()
+            )),
+            StoreError::Unavailable(reason) => MetadataError::Unavailable(reason),
+            other => MetadataError::Unavailable(other.to_string()),
+        })
+    }
+
     /// Returns the id of the cluster instance. Creates one if it is missing, but only for a new data directory.
     async fn fetch_or_create_instance_id(&self, is_new_directory: bool) -> Result<ClusterInstanceId, MetadataError> {
         let key = format!("/fulcrum/{}/founding", self.cluster);
         if is_new_directory {
+            self.reserve_name().await?;
             let absent = Compare::new(key.clone(), Revision::ABSENT);
             // Read the key after any outcome, because another process may have created it first.
             match self.metadata.txn(vec![absent], vec![Op::put(key.clone(), random_id())]).await {
@@ -392,6 +410,17 @@ mod tests {
             numbered(&other, 3, third.path()).get("/").await.unwrap();
         }
         node(&metadata, first.path()).get("/").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_new_node_with_a_misspelt_cluster_name_stops() {
+        let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let before = node(&metadata, first.path()).list("/").await.unwrap();
+        let misspelt =
+            OwnCluster::new(metadata.clone(), ClusterId::new("tset").unwrap(), NodeId(2), second.path(), LEASE);
+        assert!(misspelt.get("/").await.is_err());
+        assert!(misspelt.stop_reason().await.contains("'test', not 'tset'"));
+        assert_eq!(metadata.list("/").await.unwrap(), before);
     }
 
     const LEASE: Duration = Duration::from_secs(10);

@@ -20,7 +20,7 @@ use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use crate::{StoreSpace, TokenTable};
+use crate::{StoreSpace, TokenTable, cluster_name};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use fulcrum_types::{
@@ -118,9 +118,10 @@ impl ClusterStore {
 
     /// Opens the metadata of a cluster. A new cluster gets an empty map, in the newest version of this release.
     pub async fn open(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Result<Self, StoreError> {
-        // While the store is unreachable, only the copy can tell this process that it must stop.
         if let Some(guarded) = metadata.guarded() {
+            // While the store is unreachable, only the copy can tell this process that it must stop.
             guarded.check_version_of_copy()?;
+            cluster_name::reserve(&*metadata, &cluster_id).await?;
         }
 
         let store = Self::new(metadata, cluster_id);

@@ -24,6 +24,7 @@
 mod altering;
 mod backups;
 mod checked_file;
+pub mod cluster_name;
 mod cluster_store;
 #[cfg(test)]
 mod conformance;

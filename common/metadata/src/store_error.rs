@@ -26,6 +26,17 @@ pub enum StoreError {
     /// This release cannot run in the cluster.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedVersion),
+    /// The cluster does not exist, and the store has another one.
+    #[error(
+        "etcd holds the cluster '{found}', not '{expected}'; no cluster was created; correct --cluster-id, or give a \
+         second cluster its own `etcd.prefix`"
+    )]
+    OtherCluster {
+        /// The name of the cluster in the store.
+        found: String,
+        /// The name in this process's settings.
+        expected: String,
+    },
     /// A newer release wrote the value.
     #[error(
         "metadata key {key} has format {found}, and this release reads up to {supported}; use the release that wrote \

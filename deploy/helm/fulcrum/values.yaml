@@ -277,7 +277,7 @@ etcd:
 externalEtcd:
   # -- Endpoints of an existing etcd
   endpoints: []
-  # -- Prefix of all keys
+  # -- Prefix of all keys. Each cluster in one etcd needs its own
   prefix: ""
   auth:
     # -- Secret with the keys `user` and `password`. Empty: no authentication

@@ -18,7 +18,7 @@ pub struct EtcdConfig {
     #[serde(deserialize_with = "list")]
     pub endpoints: Vec<String>,
     /// Prefix of every key, for an etcd that is shared with other applications. The keys of a cluster are
-    /// `PREFIX/fulcrum/CLUSTER/...`, so several clusters can use the same prefix.
+    /// `PREFIX/fulcrum/CLUSTER/...`. Each cluster needs its own prefix.
     pub prefix: String,
     /// User name, if etcd requires authentication. The user needs read and write access to the prefix.
     pub user: Option<String>,

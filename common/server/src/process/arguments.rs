@@ -36,7 +36,7 @@ pub struct CommonArgs {
     /// Check the settings and exit, without reading certificates or data and without connecting
     #[arg(long)]
     pub check: bool,
-    /// Name of the cluster; the first process that uses a name creates the cluster [default: fulcrum]
+    /// Name of the cluster; the first process creates it, unless etcd holds another one [default: fulcrum]
     #[arg(long, value_name = "NAME")]
     pub cluster_id: Option<String>,
     /// Endpoints of etcd, separated by commas [default: http://127.0.0.1:2379]
