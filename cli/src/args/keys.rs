@@ -244,7 +244,7 @@ pub struct LockArgs {
     /// Key of the lock
     #[command(flatten)]
     pub key: KeyArgs,
-    /// Time to live, at least 5s: how long the lock outlives a crash of this process
+    /// Time to live, from 5s to 10m: how long the lock outlives a crash of this process
     #[arg(long, default_value = "10s", value_parser = positive, value_name = "TIME")]
     pub ttl: Duration,
     /// Value of the key. In an election, it names the leader for `fulcrum get` and `fulcrum watch`

@@ -32,7 +32,7 @@ fn a_command_runs_only_while_its_lock_is_held() {
     assert_eq!(dev.exit(&["lock", "k", "job", "--", "/no/such/program"]), Some(127));
     assert_eq!(dev.exit(&["get", "k", "job"]), Some(3), "each run has released the lock");
     let short = dev.run(&["lock", "k", "job", "--ttl", "1s", "--", "true"]);
-    assert!(text(&short.stderr).contains("at least 5s"), "{short:?}");
+    assert!(text(&short.stderr).contains("5s to 10m"), "{short:?}");
 
     let (mut holder, orphan) = hold(&dev, &log);
     assert_eq!(dev.ok(&["get", "k", "job"]), "alice\n");

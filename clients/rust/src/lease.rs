@@ -1,6 +1,6 @@
 //! Leases: keys with a time to live that a background task renews.
 //!
-//! The servers know no leases, only keys that expire. Each renewal and delete has the condition that the key still has
+//! The servers expire each key of a lease separately. Each renewal and delete has the condition that the key still has
 //! the version which this lease wrote. All times count from the moment before a put or renewal was sent:
 //!
 //! | Time since `sent_at` | Event |
@@ -16,13 +16,16 @@ use crate::error::Error;
 use crate::into_bytes::IntoBytes;
 use crate::keyspace::Keyspace;
 use bytes::Bytes;
-use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use fulcrum_cluster::limits::{LEASE_TTL, MAX_BATCH_OPS};
 use fulcrum_types::{Condition, Feature, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
+
+/// A condition that always holds. Groups protect a put against steps of wall clocks only if it has a condition.
+const ALWAYS: Condition = Condition::UnchangedSince(Version(u64::MAX));
 
 /// A set of keys that exist while this process renews them. [`Keyspace::lease`] creates it.
 ///
@@ -64,10 +67,10 @@ struct LeasedKey {
 }
 
 impl Keyspace {
-    /// Creates a [`Lease`] without keys. `ttl` is the time to live of its keys, at least 5 s.
+    /// Creates a [`Lease`] without keys. `ttl` is the time to live of its keys, from 5 s to 10 minutes.
     ///
     /// # Errors
-    /// [`Error::Config`] if `ttl` is too short. [`RequestError::NotInMode`] in `async` and `leaderless` keyspaces.
+    /// [`Error::Config`] if `ttl` is out of range. [`RequestError::NotInMode`] in `async` and `leaderless` keyspaces.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let lease = Lease::start(self.clone(), ttl)?;
         self.check_leases().await?;
@@ -87,13 +90,13 @@ impl Lease {
     /// The default time to live.
     pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
     /// The shortest time to live. A shorter lease would not survive a failover.
-    pub const MIN_TTL: Duration = Duration::from_secs(5);
+    pub const MIN_TTL: Duration = *LEASE_TTL.start();
 
     pub(crate) fn check_ttl(ttl: Duration) -> Result<(), Error> {
-        if ttl >= Self::MIN_TTL {
+        if LEASE_TTL.contains(&ttl) {
             return Ok(());
         }
-        let reason = format!("a time to live of {ttl:?} is too short; nothing was written; use at least 5s");
+        let reason = format!("a time to live of {ttl:?} is out of range; nothing was written; use 5s to 10m");
         Err(Error::Config { reason })
     }
 
@@ -113,7 +116,7 @@ impl Lease {
     /// As for [`Write::send`](crate::Write::send). The lease no longer renews the key after an error, or if this call
     /// is cancelled. [`Error::Config`] if the lease is lost or full.
     pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteResult, Error> {
-        self.add(key.into_bytes(), value.into_bytes(), Condition::None).await
+        self.add(key.into_bytes(), value.into_bytes(), ALWAYS).await
     }
 
     /// Like [`Lease::put`], if the key has no value. [`WriteResult::applied`] tells whether the key was added.
@@ -309,7 +312,7 @@ impl LeaseState {
         if keys.len() >= MAX_BATCH_OPS && !keys.contains_key(key) {
             return reject("the lease has 1,024 keys; the key was not written; create another lease");
         }
-        if *condition == Condition::None {
+        if *condition == ALWAYS {
             keys.remove(key);
         }
         Ok(())

@@ -99,7 +99,7 @@ pub struct LockRequest<'a> {
 type Turn = Streaming<v1::AwaitLockResponse>;
 
 impl LockRequest<'_> {
-    /// Sets the time to live: how long the lock outlives a holder that has crashed. Default: 10 s. Minimum: 5 s.
+    /// Sets the time to live: how long the lock outlives a holder that has crashed. Default: 10 s. Range: 5 to 600 s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -129,7 +129,7 @@ impl LockRequest<'_> {
     /// Waits for the lock. Same as awaiting the request, but without boxing the future.
     ///
     /// # Errors
-    /// [`Error::Config`] if the time to live is too short. [`Error::Request`] if the keyspace does not exist, if its
+    /// [`Error::Config`] if the time to live is invalid. [`Error::Request`] if the keyspace does not exist, if its
     /// mode is `async` or `leaderless`, or if a right is missing.
     pub async fn send(self) -> Result<Lock, Error> {
         Lease::check_ttl(self.ttl)?;

@@ -10,6 +10,7 @@ import { type Bytes, type Condition, conditionToWire, invalid, toBuffer, type v1
 const DEFAULT_TTL_MS = 10_000;
 /** A shorter lease would not outlast a failover. */
 const MIN_TTL_MS = 5000;
+const MAX_TTL_MS = 600_000;
 const PAUSE_AFTER_FAILURE_MS = 100;
 
 // Shares of the time to live. The rest after `LOST_AFTER` allows for clock drift.
@@ -20,8 +21,11 @@ const LOST_AFTER = 0.9;
 /** One batch renews all keys. */
 const MAX_KEYS = 1024;
 
+/** A condition that always holds. Groups protect a put against steps of wall clocks only if it has a condition. */
+const ALWAYS: v1.ICondition = { unchangedSince: wire.toLong(2n ** 63n - 1n) };
+
 export interface LeaseOptions {
-  /** Time to live in milliseconds, at least 5,000. Default: 10,000. The client renews after a third of it. */
+  /** Time to live in milliseconds, 5,000 to 600,000. Default: 10,000. The client renews after a third of it. */
   ttlMs?: number;
 }
 
@@ -56,6 +60,7 @@ export class Lease implements AsyncDisposable {
   /** @internal */
   constructor(requests: Requests, { ttlMs = DEFAULT_TTL_MS }: LeaseOptions) {
     if (!(ttlMs >= MIN_TTL_MS)) throw invalid(`ttlMs of a lease is ${ttlMs}; use at least ${MIN_TTL_MS}`);
+    if (ttlMs > MAX_TTL_MS) throw invalid(`ttlMs of a lease is ${ttlMs}; use at most ${MAX_TTL_MS}`);
     this.requests = requests;
     this.ttlMs = wire.toUnsigned(ttlMs);
   }
@@ -75,7 +80,7 @@ export class Lease implements AsyncDisposable {
 
       const sentAt = now();
       const write = {
-        condition: options.if && conditionToWire(options.if),
+        condition: options.if ? conditionToWire(options.if) : ALWAYS,
         key: toBuffer(key),
         put: { value: wire.toBytes(value), ttlMs: this.ttlMs },
       };

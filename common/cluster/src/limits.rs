@@ -1,5 +1,6 @@
 //! Limits for clients. Every error about a limit states its value.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Maximum size of a key.
@@ -38,6 +39,9 @@ pub const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(30);
 /// in a wrong unit. Large differences are legitimate: if a group accepted writes while the wall clocks were wrong, its
 /// replicated time can stay ahead after the clocks are corrected.
 pub const MAX_GROUP_TIME_SPREAD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// The time to live of a lease or lock. A shorter one would not survive a failover. The upper limit bounds how long a
+/// jump of time can delay the expiry of other values.
+pub const LEASE_TTL: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(600);
 /// Maximum number of rows that one scan of one group returns.
 pub const MAX_SCAN_ROWS: u32 = 10_000;
 /// Default row limit for a scan that specifies none.

@@ -158,7 +158,8 @@ impl KeyValueService {
         self.tick_transactions(node, now);
         self.repair_slots(node, now.mono);
         self.tick_upgrade(node, now.mono);
-        if expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {
+        // On a node with many groups, turns are so far apart that they would look like jumps, and prolong leases.
+        if self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {
             self.tick_expiry(node, now)?;
         }
 

@@ -20,6 +20,11 @@ pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
 use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};
+use std::time::Duration;
+
+/// The smallest jump of replicated time after a primary has set it. A smaller lag is corrected gradually. The state
+/// machine relies on this to keep jumps from shortening the leases of clients.
+pub const TIME_JUMP_MIN: Duration = Duration::from_secs(5);
 
 /// One replica of one group, under any replication protocol.
 pub trait Replica {

@@ -77,11 +77,13 @@ pub enum StateKind {
     LargeValue = 22,
     /// The cluster version of the group. Absent until its first upgrade.
     ClusterVersion = 23,
+    /// When the last lease runs out, and the jumps of time that must not shorten it. Absent until the first lease.
+    Leases = 24,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 16] = [
+    pub const ALL: [StateKind; 17] = [
         StateKind::Applied,
         StateKind::Value,
         StateKind::Due,
@@ -98,6 +100,7 @@ impl StateKind {
         StateKind::OpenTransaction,
         StateKind::LargeValue,
         StateKind::ClusterVersion,
+        StateKind::Leases,
     ];
 
     /// Returns the kind of an ordered group with this tag.

@@ -180,7 +180,7 @@ class Keyspace:
         return Watch(self._core, request, resume_token)
 
     def lease(self, ttl: float = DEFAULT_TTL) -> Lease:
-        """Returns a lease: keys that the client renews, and that expire `ttl` (at least 5 s) after it stops."""
+        """Returns a lease: keys that the client renews, and that expire `ttl` (5 to 600 s) after it stops."""
         return Lease(self._access, ttl)
 
     def lock(self, key: Data, *, value: Data = b"", ttl: float = DEFAULT_TTL, timeout: Seconds = None) -> Opening[Lock]:

@@ -17,6 +17,8 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 DEFAULT_TTL = 10.0
 TTL_MIN = 5.0
+TTL_MAX = 600.0
+VERSION_MAX = 2**64 - 1
 PAUSE_AFTER_FAILURE = 0.1
 
 # Shares of the time to live.
@@ -33,6 +35,8 @@ class Lease:
     def __init__(self, access: Access, ttl: float) -> None:
         if ttl < TTL_MIN:
             raise InvalidError(f"a lease of {ttl:g} s would not outlast a failover; use at least {TTL_MIN:g} s")
+        if ttl > TTL_MAX:
+            raise InvalidError(f"a lease of {ttl:g} s is too long; use at most {TTL_MAX:g} s")
 
         self.keyspace = access.name
         self._access = access
@@ -67,6 +71,8 @@ class Lease:
         key = to_bytes(key)
         value = to_bytes(value)
         request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
+        # Groups protect a put against steps of wall clocks only if it has a condition. This default always holds.
+        request.condition.unchanged_since = VERSION_MAX
 
         async with self._turn:
             await self._check_can_add(key)

@@ -10,6 +10,9 @@
 //! bounded number of values. If expired values remain, the next no-op follows immediately. One tick checks at most
 //! [`GROUPS_PER_TICK`] groups, so that many simultaneous expiries cannot delay lease renewals.
 //!
+//! A group with leases also needs an entry every second, so that its expiry clock can recognize jumps. It is
+//! checked in addition to that limit.
+//!
 //! **Out of scope.** Expired outcomes and transaction records alone do not cause a no-op. They are not visible to
 //! clients, and the next entry removes them.
 

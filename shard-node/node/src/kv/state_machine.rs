@@ -21,6 +21,7 @@
 //! | part | holds |
 //! | --- | --- |
 //! | `Values` | the keys with their values, tombstones and expiry times |
+//! | `ExpiryClock` | the time by which values expire |
 //! | `Moves` | the slots that the group owns, and its part in the current slot move |
 //! | `RetryTable` | the outcomes of past writes |
 //! | `Transactions` | locks, intents and decisions |
@@ -35,6 +36,7 @@ mod changes;
 mod coalesced;
 mod cut;
 mod due;
+mod expiry_clock;
 mod limits;
 mod moves;
 mod outcome;
@@ -70,6 +72,7 @@ pub(crate) use transactions::{Rank, Transactions};
 pub use versions::VersionBases;
 
 use cut::LastCut;
+use expiry_clock::ExpiryClock;
 use fulcrum_storage::{Fetch, Generation, Reader, Space, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{ClusterVersion, Entry, GroupId, LogPosition, Payload, ReplicatedTime};
@@ -108,6 +111,7 @@ pub struct StateMachine {
     position: LogPosition,
     /// Replicated time of the last applied entry.
     time: ReplicatedTime,
+    expiry_clock: ExpiryClock,
     values: Values,
     moves: Moves,
     retries: RetryTable,
@@ -133,6 +137,7 @@ impl StateMachine {
             cluster_version,
             position: applied.position,
             time: applied.time,
+            expiry_clock: ExpiryClock::load(store, place, applied.time)?,
             retries: RetryTable::load(store, place, &limits)?,
             values: Values::load(store, place, &limits, applied.size, cache_bytes)?,
             transactions: Transactions::load(store, place, &limits)?,
@@ -236,7 +241,7 @@ impl StateMachine {
     ) -> Result<bool, StorageError> {
         let Some(fetch) = fetch else { return self.walk_ranges(store, entry, command) };
         let attempt = fetch.attempt(|| {
-            self.prefetch_entry(store, command, entry.time);
+            self.prefetch_entry(store, command, entry);
             self.walk_ranges(store, entry, command)
         });
         // An attempt has no result if it has missed a block.
@@ -250,8 +255,10 @@ impl StateMachine {
         entry: &Entry,
         command: Option<&Command>,
     ) -> Result<ApplyOutcome, StorageError> {
-        let Self { values, moves, retries, transactions, last_cut, .. } = self;
-        let writer = &mut EntryWriter::new(store, values, moves, entry);
+        let Self { expiry_clock, values, moves, retries, transactions, last_cut, .. } = self;
+        let swept_at = expiry_clock.now();
+        expiry_clock.advance(store, entry.position.epoch, entry.time);
+        let writer = &mut EntryWriter::new(store, values, moves, expiry_clock, entry);
         retries.advance_clock(self.time, entry.time);
 
         let outcome = match command {
@@ -265,7 +272,7 @@ impl StateMachine {
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
             Some(Command::Forget(ids)) => transactions.forget(writer, ids),
             Some(Command::Cut(step)) => last_cut.apply(writer.store, writer.moment, *step),
-            Some(Command::Move(operation)) => moves::apply(writer, retries, transactions, operation, self.time)?,
+            Some(Command::Move(operation)) => moves::apply(writer, retries, transactions, operation, swept_at)?,
             Some(Command::Upgrade(version)) => {
                 self.cluster_version = upgrade::raise(writer.store, self.place, self.cluster_version, *version)?;
                 ApplyOutcome::Noop

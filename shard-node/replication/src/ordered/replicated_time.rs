@@ -14,17 +14,15 @@
 //!   the primary uses the lowest known wall clock. A time that is too low is corrected as soon as a majority has sent
 //!   readings. A time that is too high is corrected only slowly.
 //! - *Correction.* Replicated time runs 5 % faster or slower until it has reached the agreed time ([`SLEW`]), which
-//!   exceeds the drift of any clock. It never goes back. It jumps forward only if it is more than [`JUMP_ABOVE`]
+//!   exceeds the drift of any clock. It never goes back. It jumps forward only if it is more than [`TIME_JUMP_MIN`]
 //!   behind, and if a second clock confirms that.
 
+use crate::contract::TIME_JUMP_MIN;
 use fulcrum_types::{Mono, ReplicatedTime};
 use std::time::Duration;
 
 /// Divisor for gradual corrections: replicated time runs faster or slower by 1/20, which is 5 %.
 const SLEW: u32 = 20;
-/// A smaller lag is corrected gradually. A primary lags by the delay of the message from which it took its time. A jump
-/// would shorten every lease by that delay, and clients allow only for 10 % of the time to live.
-const JUMP_ABOVE: Duration = Duration::from_secs(5);
 
 /// How replicated time may catch up with the agreed time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +75,7 @@ impl GroupTime {
         let uncorrected = anchor.time.saturating_add(elapsed);
         let target = agreed.unwrap_or(uncorrected);
 
-        let is_far_behind = target > uncorrected.saturating_add(JUMP_ABOVE);
+        let is_far_behind = target > uncorrected.saturating_add(TIME_JUMP_MIN);
         let time = if is_far_behind && correction == Correction::MayJump {
             target
         } else {

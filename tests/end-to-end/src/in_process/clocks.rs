@@ -4,6 +4,7 @@ use fulcrum_client::{Client, Config, Error, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_router::{Router, RouterConfig};
+use fulcrum_test_support::eventually;
 use fulcrum_types::{NodeId, Now};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -130,5 +131,43 @@ async fn a_router_with_a_wrong_clock_accepts_writes() {
         let wrong = client(router.address()).await;
         write(&wrong, &["k"]).await.unwrap();
         tokio::task::spawn_blocking(move || router.shutdown()).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_survive_steps_of_all_clocks_also_during_a_restart() {
+    let clock = ShiftedClock::by(0);
+    let mut cluster = LocalCluster::start_with_clock(LocalClusterOptions::default(), clock.clone()).await.unwrap();
+    let client = client(cluster.router_address()).await;
+    for name in ["locks", "leases"] {
+        let spec = KeyspaceSpec { groups: Some(1), ..KeyspaceSpec::default() };
+        client.admin().create_keyspace(name, spec).await.unwrap();
+    }
+    let (locks, leases) = (client.keyspace("locks"), client.keyspace("leases"));
+    let ttl = Duration::from_secs(600);
+    assert!(matches!(leases.lease(2 * ttl).await, Err(Error::Config { .. })));
+    let _lock = locks.lock("plain").ttl(ttl).await.unwrap();
+    let lease = leases.lease(ttl).await.unwrap();
+    lease.put("plain", "holder").await.unwrap();
+
+    for (ahead_ms, restarts) in [(TWO_HOURS_MS, false), (2 * TWO_HOURS_MS, true)] {
+        let restarted = if restarts { vec![NodeId(1), NodeId(2), NodeId(3)] } else { Vec::new() };
+        for node in &restarted {
+            assert!(cluster.crash_node(*node).await);
+        }
+        clock.set(ahead_ms);
+        for node in restarted {
+            cluster.restart_node(node).await.unwrap();
+        }
+
+        for keyspace in [&locks, &leases] {
+            // The expiry of the probe reveals the group's time.
+            eventually!("the group's time has jumped", {
+                drop(keyspace.put("probe", "").expires_in(ttl).await);
+                let probe = keyspace.get("probe").await.unwrap().value;
+                probe.is_some_and(|probe| probe.expires_at_ms > clock.now().wall_ms)
+            });
+            assert!(keyspace.get("plain").await.unwrap().value.is_some(), "restarts: {restarts}");
+        }
     }
 }

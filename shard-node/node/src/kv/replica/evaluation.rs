@@ -55,7 +55,8 @@ impl LocalReplica {
             ReadKind::Query(Query::Changes(query)) => search::answer_poll(self, node, query)?,
             ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(store, key, *slot)?)),
             ReadKind::Pull { id, pull, budget } => {
-                Ok(self.move_answer(read.arrived, self.machine.pull(store, *id, pull, *budget)?))
+                let time = self.log.replicated_time(read.arrived).unwrap_or(self.machine.time());
+                Ok(self.move_answer(read.arrived, self.machine.pull(store, *id, pull, *budget, time)?))
             }
             ReadKind::Transactional(wanted) => match wanted.evaluate(self, store, tasks, read.arrived) {
                 Ok(answer) => Ok(Answer::Transaction(answer)),

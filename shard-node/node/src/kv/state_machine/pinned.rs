@@ -7,6 +7,7 @@
 //! group. The backup reader combines the two.
 
 use super::damaged;
+use super::expiry_clock::ExpiryClock;
 use super::limits::Limits;
 use super::moves::Ownership;
 use super::place::Place;
@@ -47,6 +48,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
         let mut values = self.cursor(StateKind::Value, start);
         let mut intents = self.cursor(StateKind::Intent, start);
         let owned = Ownership::load(self.reader, self.place)?.owned();
+        let now = ExpiryClock::load(self.reader, self.place, self.time)?.now();
         let mut page = CutPage { slots: owned.map(Box::new), ..CutPage::default() };
         let mut bytes = 0;
 
@@ -59,14 +61,14 @@ impl<'a, R: Reader> PinnedState<'a, R> {
             bytes += key.len();
 
             if let Some(stored) = values.take(&key)?
-                && let Some(row) = self.row(&key, stored, owned.as_ref())?
+                && let Some(row) = self.row(&key, stored, owned.as_ref(), now)?
             {
                 bytes += row.value.len();
                 page.rows.push((key.clone(), row));
             }
             if let Some(stored) = intents.take(&key)? {
                 bytes += stored.len();
-                page.intents.push(self.intent(key, stored)?);
+                page.intents.push(self.intent(key, stored, now)?);
             }
         }
         Ok(page)
@@ -78,25 +80,31 @@ impl<'a, R: Reader> PinnedState<'a, R> {
     }
 
     /// Returns the value of a key if it belongs in a backup. Slots of other groups and the queues of locks do not.
-    fn row(&self, key: &Bytes, stored: Bytes, owned: Option<&SlotSet>) -> Result<Option<VersionedValue>, StorageError> {
+    fn row(
+        &self,
+        key: &Bytes,
+        stored: Bytes,
+        owned: Option<&SlotSet>,
+        now: ReplicatedTime,
+    ) -> Result<Option<VersionedValue>, StorageError> {
         let is_owned = owned.is_none_or(|owned| owned.contains(slot_of(key, self.limits.partitioning)));
         if !is_owned || lock_queue::is_entry(key) {
             return Ok(None);
         }
 
         // The summary saves the read of a large value that has expired.
-        if Summary::decode(stored.clone())?.live_version(self.time).is_none() {
+        if Summary::decode(stored.clone())?.live_version(now).is_none() {
             return Ok(None);
         }
-        Ok(self.place.record(self.reader, key, stored)?.visible(self.time))
+        Ok(self.place.record(self.reader, key, stored)?.visible(now))
     }
 
-    fn intent(&self, key: Bytes, stored: Bytes) -> Result<CutIntent, StorageError> {
+    fn intent(&self, key: Bytes, stored: Bytes, now: ReplicatedTime) -> Result<CutIntent, StorageError> {
         let (id, record) = decode_intent(stored)?;
         let Some(TransactionRecord::Prepared(prepared)) = TransactionRecord::read(self.reader, self.place, id)? else {
             return Err(damaged("intent", "its transaction is not prepared"));
         };
-        let becomes = record.visible(self.time);
+        let becomes = record.visible(now);
         Ok(CutIntent { key, id, fingerprint: prepared.fingerprint, home: prepared.home, becomes })
     }
 

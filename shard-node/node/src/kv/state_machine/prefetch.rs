@@ -10,12 +10,14 @@ use super::value::NO_EXPIRY;
 use super::{Command, StateMachine, SweepLimits};
 use fulcrum_storage::Store;
 use fulcrum_types::{
-    Condition, MoveRequest, MoveStep, Mutation, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest, codec,
+    Condition, Entry, MoveRequest, MoveStep, Mutation, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest,
+    codec,
 };
 
 impl StateMachine {
-    /// Reads the records for an entry with this command and replicated time.
-    pub(super) fn prefetch_entry(&mut self, store: &Store, command: Option<&Command>, now: ReplicatedTime) {
+    /// Reads the records for an entry with this command.
+    pub(super) fn prefetch_entry(&mut self, store: &Store, command: Option<&Command>, entry: &Entry) {
+        let now = entry.time;
         let mut writes = 0;
         match command {
             Some(Command::Write(requests)) => writes = self.prefetch_writes(store, requests, now),
@@ -38,8 +40,9 @@ impl StateMachine {
 
         // Every entry also sweeps due records.
         let sweep_limits = SweepLimits::for_writes(writes);
-        for entry in self.values.due().prefetch(store, now.0, sweep_limits.values) {
-            self.values.prefetch(store, &entry.subject, &Condition::None);
+        let expiry_time = self.expiry_clock.read_at(entry.position.epoch, now).time;
+        for due in self.values.due().prefetch(store, expiry_time.0, sweep_limits.values) {
+            self.values.prefetch(store, &due.subject, &Condition::None);
         }
         self.transactions.prefetch_sweep(store, &self.moves, now, sweep_limits.transactions);
         self.retries.prefetch_sweep(store, now, sweep_limits.retries);
@@ -98,6 +101,7 @@ impl StateMachine {
                         MovedRecord::Key(key, _) => self.values.prefetch(store, &key, &Condition::None),
                         MovedRecord::Client(client) => self.retries.prefetch_import(store, &client),
                         MovedRecord::Marker(marker) => self.transactions.prefetch_marker(store, &self.moves, &marker),
+                        MovedRecord::Leases(_) => {}
                     }
                 }
             }

@@ -34,19 +34,24 @@ pub struct Rows {
 }
 
 impl StateMachine {
-    /// Returns the replicated time of the last applied entry. Reads use it to check whether a value has expired.
+    /// Returns the replicated time of the last applied entry.
     #[must_use]
     pub fn time(&self) -> ReplicatedTime {
         self.time
     }
 
-    /// Returns the time at which the next value or tombstone is due, if there is one.
+    /// Returns the replicated time at which the group needs an entry: for a due record, or for its expiry clock.
     #[must_use]
     pub fn next_due(&self) -> Option<ReplicatedTime> {
-        match self.values.due().next_ms() {
+        match self.expiry_clock.next_entry_ms(self.values.due().next_ms()) {
             NEVER => None,
             at_ms => Some(ReplicatedTime(at_ms)),
         }
+    }
+
+    /// Whether the lease of a client can still be running.
+    pub(crate) fn has_leases(&self) -> bool {
+        self.expiry_clock.has_leases()
     }
 
     /// The slots that the group owns and has not sealed. `None` if the group has never taken part in a move.
@@ -81,7 +86,7 @@ impl StateMachine {
 
     /// Returns the value of a key.
     pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<VersionedValue>, StorageError> {
-        let now = self.time();
+        let now = self.expiry_clock.now();
         Ok(self.values.read_record(store, key)?.and_then(|record| record.visible(now)))
     }
 
@@ -91,7 +96,7 @@ impl StateMachine {
     /// records.
     pub fn scan(&self, store: &Store, scan: &ScanQuery, slots: Option<&SlotSet>) -> Result<Rows, StorageError> {
         let direction = scan.direction;
-        let mut records = self.values.walk(store, &scan.range, direction, self.time);
+        let mut records = self.values.walk(store, &scan.range, direction, self.expiry_clock.now());
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut skipped_work = 0;
@@ -113,7 +118,12 @@ impl StateMachine {
                     if foreign_keys >= SEEK_AFTER
                         && let Some(next) = self.after_partition(&key, direction)
                     {
-                        records = self.values.walk(store, &scan.range.rest(direction, next), direction, self.time);
+                        records = self.values.walk(
+                            store,
+                            &scan.range.rest(direction, next),
+                            direction,
+                            self.expiry_clock.now(),
+                        );
                         skipped_work += SEEK_WORK;
                         foreign_keys = 0;
                     }
@@ -157,14 +167,14 @@ impl StateMachine {
         summary: &Summary,
     ) -> Result<Option<VersionedValue>, StorageError> {
         if scan.keys_only {
-            let version = summary.live_version(self.time);
+            let version = summary.live_version(self.expiry_clock.now());
             return Ok(version.map(|version| VersionedValue {
                 value: Bytes::new(),
                 version,
                 expires_at_ms: summary.due_ms,
             }));
         }
-        Ok(self.place.record(store, key, stored.clone())?.visible(self.time))
+        Ok(self.place.record(store, key, stored.clone())?.visible(self.expiry_clock.now()))
     }
 
     /// Returns the boundary after all keys that begin like `key`, up to the end of its partition key. All these keys

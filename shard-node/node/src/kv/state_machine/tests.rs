@@ -6,6 +6,7 @@ mod data_directory;
 mod encodings;
 mod increments;
 mod large_values;
+mod leases;
 mod moves;
 mod renewals;
 mod retries;
@@ -70,7 +71,7 @@ impl Bench {
             Payload::Noop => None,
         };
         self.store.take_accesses();
-        self.machine.prefetch_entry(&self.store, command.as_ref(), entry.time);
+        self.machine.prefetch_entry(&self.store, command.as_ref(), entry);
         while !self.machine.walk_ranges(&self.store, entry, command.as_ref())? {}
         let mut in_memory =
             std::collections::BTreeSet::from_iter(self.store.take_accesses().into_iter().map(|(key, _)| key));

@@ -5,6 +5,7 @@
 
 use super::annotation::{CommittedWrite, EntryAnnotation};
 use super::due::DueEntry;
+use super::expiry_clock::{ExpiryClock, lease_ms};
 use super::moves::Moves;
 use super::value::{Content, Summary, ValueRecord};
 use super::values::Values;
@@ -24,6 +25,8 @@ pub(crate) struct Moment {
     pub(super) epoch: Epoch,
     pub(super) index: Index,
     pub(super) time: ReplicatedTime,
+    /// The time of the expiry clock. It decides what has expired.
+    pub(super) expiry_time: ReplicatedTime,
     /// The version of the entry's writes.
     pub(super) version: Version,
 }
@@ -39,15 +42,23 @@ pub(crate) struct EntryWriter<'a> {
     pub(super) store: &'a mut Store,
     pub(super) values: &'a mut Values,
     pub(super) moves: &'a mut Moves,
+    pub(super) expiry_clock: &'a mut ExpiryClock,
     pub(super) moment: Moment,
     pub(super) annotation: EntryAnnotation,
 }
 
 impl<'a> EntryWriter<'a> {
-    pub(super) fn new(store: &'a mut Store, values: &'a mut Values, moves: &'a mut Moves, entry: &Entry) -> Self {
+    pub(super) fn new(
+        store: &'a mut Store,
+        values: &'a mut Values,
+        moves: &'a mut Moves,
+        expiry_clock: &'a mut ExpiryClock,
+        entry: &Entry,
+    ) -> Self {
         let LogPosition { epoch, index } = entry.position;
-        let moment = Moment { epoch, index, time: entry.time, version: moves.version_bases().version_at(index) };
-        Self { store, values, moves, moment, annotation: EntryAnnotation::default() }
+        let version = moves.version_bases().version_at(index);
+        let moment = Moment { epoch, index, time: entry.time, expiry_time: expiry_clock.now(), version };
+        Self { store, values, moves, expiry_clock, moment, annotation: EntryAnnotation::default() }
     }
 
     /// Stores the annotation, if the entry needs one. Call it after the last change.
@@ -61,9 +72,14 @@ impl<'a> EntryWriter<'a> {
         self.values.read_summary(self.store, key)
     }
 
+    /// Protects the next `ttl_ms` against jumps of replicated time.
+    pub(super) fn note_lease(&mut self, ttl_ms: u64) {
+        self.expiry_clock.note_lease(self.store, self.moment.epoch, ttl_ms);
+    }
+
     /// Applies a write. `number` is its index within the entry. The caller has checked its slot and the locks.
     pub(super) fn write(&mut self, number: u32, op: &WriteOp) -> Result<WriteOutcome, StorageError> {
-        let Moment { version, time: now, .. } = self.moment;
+        let Moment { version, expiry_time: now, .. } = self.moment;
         // The writes of a restore name a version that all later versions must exceed.
         if let Some(floor) = WriteOp::restore_floor(&op.context) {
             self.moves.raise_versions_for_restore(self.store, self.moment, floor);
@@ -76,10 +92,13 @@ impl<'a> EntryWriter<'a> {
             self.annotation.unchanged.push(number);
             return Ok(WriteOutcome::ConditionFailed { current });
         }
+        if let Some(ttl_ms) = lease_ms(op) {
+            self.note_lease(ttl_ms);
+        }
         if op.is_renewal() {
             return self.renew(op, found);
         }
-        let (content, outcome) = match effect_of(&op.mutation, &found, self.moment) {
+        let (content, outcome) = match effect_of(&op.mutation, &found, self.moment, self.expiry_clock) {
             Ok(effect) => effect,
             Err(outcome) => {
                 self.annotation.unchanged.push(number);
@@ -105,11 +124,11 @@ impl<'a> EntryWriter<'a> {
 
     /// Extends the expiry of the value `found`.
     fn renew(&mut self, op: &WriteOp, found: Summary) -> Result<WriteOutcome, StorageError> {
-        let Some(version) = found.live_version(self.moment.time) else {
+        let Some(version) = found.live_version(self.moment.expiry_time) else {
             return Ok(WriteOutcome::ConditionFailed { current: None });
         };
 
-        let due_ms = op.mutation.expires_at_ms(self.moment.time.0, Some(found.due_ms));
+        let due_ms = self.expiry_clock.expiry_after(&op.mutation, Some(found.due_ms));
         if due_ms != found.due_ms {
             self.moves.touch_renewed(self.store, &op.key, self.moment.version)?;
             self.values.renew(self.store, &op.key, found, due_ms);
@@ -119,7 +138,7 @@ impl<'a> EntryWriter<'a> {
 
     /// Makes the intent of a committed transaction the record of its key.
     pub(super) fn commit_intent(&mut self, key: &Bytes, record: ValueRecord) -> Result<(), StorageError> {
-        let now = self.moment.time;
+        let now = self.moment.expiry_time;
         let replaced = self.read_summary(key)?;
         self.replace(key, &replaced, &record);
 
@@ -137,10 +156,10 @@ impl<'a> EntryWriter<'a> {
     }
 
     fn replace(&mut self, key: &[u8], replaced: &Summary, record: &ValueRecord) {
-        let now = self.moment.time;
+        let Moment { time: now, expiry_time, .. } = self.moment;
         self.moves.touch(self.store, key, replaced.version, record.version);
         match record.content {
-            Content::Value { .. } => self.values.put(self.store, key, replaced, record, now),
+            Content::Value { .. } => self.values.put(self.store, key, replaced, record, expiry_time),
             Content::Tombstone { .. } => self.values.put_tombstone(self.store, key, replaced, record.version, now),
         }
     }
@@ -151,7 +170,7 @@ impl<'a> EntryWriter<'a> {
         limit: usize,
         has_intent: impl Fn(&[u8]) -> bool,
     ) -> Result<(), StorageError> {
-        let now = self.moment.time;
+        let now = self.moment.expiry_time;
         for DueEntry { index_key, subject: key, .. } in self.values.take_due(self.store, now, limit)? {
             self.store.delete(Space::State, index_key);
 
@@ -187,7 +206,7 @@ impl<'a> EntryWriter<'a> {
             return;
         }
 
-        let now = self.moment.time;
+        let now = self.moment.expiry_time;
         let delay_ms = (now.0 - expired.due_ms).clamp(POSTPONE_MIN_MS, POSTPONE_MAX_MS);
         let until = ReplicatedTime(now.0.saturating_add(delay_ms));
         self.values.schedule(self.store, until.0, key);
@@ -203,10 +222,11 @@ pub(super) fn effect_of(
     mutation: &Mutation,
     found: &Summary,
     moment: Moment,
+    expiry_clock: &ExpiryClock,
 ) -> Result<(Content, WriteOutcome), WriteOutcome> {
     let version = moment.version;
-    let current = found.live_version(moment.time);
-    let expires_at_ms = mutation.expires_at_ms(moment.time.0, current.map(|_| found.due_ms));
+    let current = found.live_version(moment.expiry_time);
+    let expires_at_ms = expiry_clock.expiry_after(mutation, current.map(|_| found.due_ms));
 
     let Mutation::Increment { by, at_least, .. } = *mutation else {
         let content = match mutation.value() {

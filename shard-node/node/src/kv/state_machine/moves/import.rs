@@ -12,9 +12,10 @@
 use super::Moves;
 use super::ownership::Task;
 use crate::kv::state_machine::damaged;
+use crate::kv::state_machine::expiry_clock::ExpiryReading;
 use crate::kv::state_machine::retry::{MovedClient, RetryTable};
 use crate::kv::state_machine::transactions::{Marker, Transactions};
-use crate::kv::state_machine::value::{Summary, ValueRecord};
+use crate::kv::state_machine::value::{Content, Summary, ValueRecord};
 use crate::kv::state_machine::writer::{EntryWriter, Moment};
 use bytes::Bytes;
 use fulcrum_storage::StorageError;
@@ -29,6 +30,8 @@ pub(crate) enum MovedRecord {
     Key(Bytes, Option<Bytes>),
     Client(MovedClient),
     Marker(Marker),
+    /// The first record of each page while the source has leases.
+    Leases(ExpiryReading),
 }
 
 /// Checks the records of a page before it enters the log. A malformed page would stop every replica.
@@ -68,6 +71,13 @@ impl Moves {
         self.ownership.bases.raise_above(moment.index, page.settled, moment.time);
         Some(incoming.moving)
     }
+
+    /// Records that an import has added `shift_ms` to an expiry time.
+    fn note_shift(&mut self, shift_ms: u64) {
+        if let Task::Destination(incoming) = &mut self.ownership.task {
+            incoming.shift_ms = incoming.shift_ms.max(shift_ms);
+        }
+    }
 }
 
 /// Stores a page unless it is out of order. Returns whether it was stored.
@@ -83,6 +93,7 @@ pub(super) fn import_page(
         return Ok(false);
     };
 
+    let mut source_clock = None;
     let mut rest = page.records.clone();
     while !rest.is_empty() {
         match codec::take(&mut rest).map_err(|e| damaged("imported page", e))? {
@@ -91,10 +102,14 @@ pub(super) fn import_page(
             MovedRecord::Key(key, encoded) => {
                 // The copy brings only keys that this group lacks, so there is no record to read.
                 let replaced = if copy_start.is_some() { Summary::default() } else { writer.read_summary(&key)? };
-                import_key(writer, &key, &replaced, encoded, page.shift_ms)?;
+                import_key(writer, &key, &replaced, encoded, page.shift_ms, source_clock)?;
             }
             MovedRecord::Client(client) => retries.import(writer, client, &moving)?,
             MovedRecord::Marker(marker) => transactions.import_marker(writer, marker)?,
+            MovedRecord::Leases(reading) => {
+                writer.note_lease(reading.leases_ms);
+                source_clock = Some(reading);
+            }
         }
     }
     Ok(true)
@@ -107,6 +122,7 @@ fn import_key(
     replaced: &Summary,
     encoded: Option<Bytes>,
     shift_ms: i64,
+    source_clock: Option<ExpiryReading>,
 ) -> Result<(), StorageError> {
     let Some(encoded) = encoded else {
         writer.values.delete_record(writer.store, key, replaced);
@@ -114,7 +130,18 @@ fn import_key(
     };
 
     let mut record = ValueRecord::decode(encoded).map_err(|e| damaged("imported page", e))?;
+    let source_due_ms = record.due_ms();
     record.shift_due_time(shift_ms);
+
+    // The shift ignores small differences and the lag of the source's expiry clock. Neither may shorten a lease.
+    let promised_ms = source_clock.map_or(0, |clock| clock.promised_ms(source_due_ms));
+    if promised_ms > 0
+        && let Content::Value { expires_at_ms, .. } = &mut record.content
+    {
+        *expires_at_ms = writer.moment.time.0.saturating_add(promised_ms).max(*expires_at_ms);
+        writer.moves.note_shift(expires_at_ms.saturating_sub(source_due_ms));
+    }
+
     writer.values.import(writer.store, key, replaced, record, writer.moment.time);
     Ok(())
 }

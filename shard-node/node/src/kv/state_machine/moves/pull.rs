@@ -23,7 +23,7 @@ use crate::kv::state_machine::{StateMachine, damaged, key_numbers};
 use bytes::{Bytes, BytesMut};
 use fulcrum_storage::{BYTES_PER_WORK, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
+use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, ReplicatedTime, SlotSet, Version};
 
 /// Sections of a pass over the changes, in order.
 mod section {
@@ -39,14 +39,29 @@ mod section {
 
 impl StateMachine {
     /// Reads one page of move `id`. If this group is not its source, returns the state of the move instead.
-    pub fn pull(&self, store: &Store, id: MoveId, pull: &Pull, budget: u32) -> Result<MoveState, StorageError> {
+    /// `now` is the current replicated time.
+    pub fn pull(
+        &self,
+        store: &Store,
+        id: MoveId,
+        pull: &Pull,
+        budget: u32,
+        now: ReplicatedTime,
+    ) -> Result<MoveState, StorageError> {
         let outgoing = match &self.moves.ownership.task {
             Task::Source(outgoing) if id == self.moves.ownership.latest => outgoing,
-            _ => return Ok(self.moves.state_of(id, &self.values, self.time, self.time)),
+            _ => return Ok(self.moves.state_of(id, &self.values, self.expiry_clock.now(), self.expiry_clock.now())),
         };
 
         let source = PageSource { store, machine: self, outgoing };
         let mut page = PageBuilder { budget: budget as usize, ..PageBuilder::default() };
+        let reading = self.expiry_clock.read_at(self.position.epoch, now);
+        if reading.leases_ms > 0 {
+            // This record must not use up the budget, or a small page would make no progress.
+            page.push(&MovedRecord::Leases(reading));
+            page.budget += page.cost();
+        }
+
         let next = match pull {
             Pull::Copy { start } => source.read_values(&mut page, start)?,
             Pull::Changes { slots, keys_after, keys_through, markers_after, resume } => {

@@ -34,7 +34,7 @@ use fulcrum_types::{
 /// How long a seal that found locks prevents new locks, in milliseconds. The limit matters if the driver has stopped.
 const NO_NEW_LOCKS_MS: u64 = 1_000;
 
-/// Applies a step of a move. `applied_time` is the replicated time of the previous entry.
+/// Applies a step of a move. `applied_time` is the time of the expiry clock at the previous entry.
 pub(crate) fn apply(
     writer: &mut EntryWriter<'_>,
     retries: &mut RetryTable,
@@ -58,7 +58,7 @@ pub(crate) fn apply(
     }
     writer.moves.ownership.stage(writer.store, writer.moves.place);
 
-    let mut state = writer.moves.state_of(id, writer.values, applied_time, writer.moment.time);
+    let mut state = writer.moves.state_of(id, writer.values, applied_time, writer.moment.expiry_time);
     if let MoveState::Destination { stored, .. } = &mut state {
         *stored = has_stored_page;
     }
@@ -102,7 +102,8 @@ impl Moves {
         }
     }
 
-    /// The state of move `id` in this group at `now`. The last sweep of expired values ran at `applied_time`.
+    /// The state of move `id` in this group at `now`. The last sweep of expired values ran at `applied_time`. Both are
+    /// times of the expiry clock.
     pub(super) fn state_of(
         &self,
         id: MoveId,

@@ -2,6 +2,7 @@
 
 use crate::kv::state_machine::annotation::EntryAnnotation;
 use crate::kv::state_machine::cut::Pause;
+use crate::kv::state_machine::expiry_clock::Leases;
 use crate::kv::state_machine::moves::{ListedChange, MovedRecord, Ownership};
 use crate::kv::state_machine::retry::{Client, RequestOutcomes};
 use crate::kv::state_machine::transactions::TransactionRecord;
@@ -34,6 +35,7 @@ fn encodings_match_the_golden_file() {
         .with::<RequestOutcomes>("RequestOutcomes")
         .with::<TransactionRecord>("TransactionRecord")
         .with::<MovedRecord>("MovedRecord")
+        .with::<Leases>("Leases")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 

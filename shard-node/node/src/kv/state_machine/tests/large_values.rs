@@ -67,6 +67,8 @@ fn writes_and_expiries_do_not_read_the_values_that_they_replace() {
 fn renewals_do_not_read_their_values() {
     let mut bench = filled();
     apply_cheaply(&mut bench, 2, (1..KEYS).map(|number| renew(key(number), 1, 6_000)).collect());
+    // A gap of 5 s between entries would prolong the leases.
+    bench.apply(3_000, Payload::Noop).unwrap();
     apply_cheaply(&mut bench, 6_001, vec![delete("other")]);
     assert!(bench.get("000").is_none() && bench.get("001") == Some((large(7), 1)));
     apply_cheaply(&mut bench, 6_002, vec![delete("other")]);

@@ -1,5 +1,6 @@
 //! Slot moves between two state machines.
 
+use super::leases::{HOUR, acquire};
 use super::*;
 use fulcrum_cluster::slot_of;
 use fulcrum_types::{
@@ -69,7 +70,7 @@ impl Move {
 
     fn pull(&mut self, pull: &Pull) -> MovePage {
         self.source.restart();
-        match self.source.machine.pull(&self.source.store, MOVE, pull, 1).unwrap() {
+        match self.source.machine.pull(&self.source.store, MOVE, pull, 1, ReplicatedTime(NOW)).unwrap() {
             MoveState::Page(page) => page,
             other => panic!("{other:?}"),
         }
@@ -600,8 +601,28 @@ fn a_large_budget_skips_more_keys_but_copies_no_more_than_fits_in_an_entry() {
     let (owned, moving) = (SlotSet::ALL, moving());
     source.step(MoveStep::Begin { owned, moving });
     let copy = Pull::Copy { start: Bytes::new() };
-    let Ok(MoveState::Page(page)) = source.machine.pull(&source.store, MOVE, &copy, u32::MAX) else {
+    let Ok(MoveState::Page(page)) = source.machine.pull(&source.store, MOVE, &copy, u32::MAX, ReplicatedTime(NOW))
+    else {
         panic!("no page");
     };
     assert_eq!((page.examined, page.keys), (44, 4));
+}
+
+#[test]
+fn a_lease_keeps_its_remaining_time_if_either_group_jumps_during_its_move() {
+    for (source_jump, destination_lead, destination_jump) in [(HOUR, HOUR, 0), (0, 900, 0), (0, 0, HOUR)] {
+        let mut run = Move::begin(Bench::new(Limits::default()));
+        run.source.write(NOW, None, acquire("a", 5_000));
+        run.source.apply(NOW + 2_000, Payload::Noop).unwrap();
+        run.source.apply(NOW + 2_000 + source_jump, Payload::Noop).unwrap();
+        run.destination.apply(NOW + 2_000 + destination_lead, Payload::Noop).unwrap();
+        run.catch_up();
+        run.destination.apply(NOW + 2_000 + destination_lead + destination_jump, Payload::Noop).unwrap();
+
+        // The driver needs this time to keep a value that has expired at the source from reappearing.
+        let state = run.destination.step(MoveStep::Unseal { round: 0 });
+        assert!(matches!(state, MoveState::Destination { time, .. } if time.0 == NOW + 2_000), "{state:?}");
+        run.switch();
+        assert_eq!(run.destination.time_until_expiry("a"), 3_000);
+    }
 }

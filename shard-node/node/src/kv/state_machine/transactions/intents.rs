@@ -53,7 +53,7 @@ impl Transactions {
             Mutation::Increment { .. } => writer.read_summary(&write.key)?,
             _ => Summary::default(),
         };
-        let effect = effect_of(&write.mutation, &found, moment);
+        let effect = effect_of(&write.mutation, &found, moment, writer.expiry_clock);
         let (content, _) = effect.map_err(|_| damaged("counter", "it changed during a prepare"))?;
 
         // `put_new` is safe, because the exclusive lock guarantees that the key has no other intent. With `put_new`,
@@ -72,7 +72,7 @@ impl Transactions {
         prepared: &PreparedTransaction,
         ending: Ending,
     ) -> Result<(), StorageError> {
-        let now = writer.moment.time;
+        let now = writer.moment.expiry_time;
         for key in &prepared.exclusive {
             let intent_key = self.intent_key(key);
             let intent = writer.store.get(Space::State, &intent_key)?.map(decode_intent).transpose()?;

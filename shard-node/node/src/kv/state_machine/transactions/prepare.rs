@@ -157,7 +157,7 @@ impl Transactions {
     /// Checks the reads, conditions and increments of a part. Returns the abort cause for the first one that fails.
     fn validate(&self, writer: &mut EntryWriter<'_>, part: &Part) -> Result<Option<AbortCause>, StorageError> {
         let group = self.place.group;
-        let now = writer.moment.time;
+        let now = writer.moment.expiry_time;
 
         // An abort names the failed read by its number. Keys are numbered first, then ranges.
         for (read, check) in (0..).zip(&part.reads) {
@@ -188,7 +188,7 @@ impl Transactions {
         // Each lower bound counts as one more condition.
         let mut condition = part.conditions.len() as u32;
         for write in part.writes.iter().filter(|write| matches!(write.mutation, Mutation::Increment { .. })) {
-            match effect_of(&write.mutation, &writer.read_summary(&write.key)?, writer.moment) {
+            match effect_of(&write.mutation, &writer.read_summary(&write.key)?, writer.moment, writer.expiry_clock) {
                 Ok(_) if write.mutation.at_least().is_some() => condition += 1,
                 Ok(_) => {}
                 Err(WriteOutcome::ConditionFailed { current }) => {

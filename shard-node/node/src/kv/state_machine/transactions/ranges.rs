@@ -147,8 +147,8 @@ impl EntryRanges {
 }
 
 impl StateMachine {
-    /// Walks over a range. Values count as removed if they have expired at `now`, which must not precede the applied
-    /// time.
+    /// Walks over a range. Values count as removed if they have expired at `now`, which must not precede the expiry
+    /// clock.
     fn range_records<'a>(
         &self,
         store: &'a Store,
@@ -156,7 +156,7 @@ impl StateMachine {
         direction: Direction,
         now: ReplicatedTime,
     ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
-        self.values.walk(store, range, direction, self.time).map(move |record| {
+        self.values.walk(store, range, direction, self.expiry_clock.now()).map(move |record| {
             let record = record?;
             let key = record.key.slice(STATE_PREFIX..);
             let work = record.work();
@@ -185,7 +185,7 @@ impl StateMachine {
         let mut rows = Vec::new();
         let mut next = None;
 
-        for record in self.range_records(store, range, *direction, self.time()) {
+        for record in self.range_records(store, range, *direction, self.expiry_clock.now()) {
             let record = record?;
             budget.spend(&record)?;
             tally.add(&record);
@@ -194,7 +194,7 @@ impl StateMachine {
                 return Err(LimitError::TooManyRows.into());
             }
 
-            let row = self.place.record(store, &key, stored)?.visible(self.time());
+            let row = self.place.record(store, &key, stored)?.visible(self.expiry_clock.now());
             *bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
             if *bytes > MAX_TRANSACTION_BYTES {
                 return Err(LimitError::ReadTooLarge.into());
@@ -222,7 +222,7 @@ impl StateMachine {
     pub fn is_range_untouched(&self, store: &Store, check: &RangeCheck) -> Result<bool, TransactionReadError> {
         let mut tally = Tally::default();
         let mut budget = SkipBudget::default();
-        for record in self.range_records(store, &check.range, Direction::Forward, self.time()) {
+        for record in self.range_records(store, &check.range, Direction::Forward, self.expiry_clock.now()) {
             let record = record?;
             budget.spend(&record)?;
             tally.add(&record);
@@ -251,7 +251,8 @@ impl StateMachine {
         if ranges.entry != entry.position {
             ranges = EntryRanges::new(entry.position, checks);
         }
-        let is_complete = self.continue_walks(store, &mut ranges, entry.time);
+        let expiry_time = self.expiry_clock.read_at(entry.position.epoch, entry.time).time;
+        let is_complete = self.continue_walks(store, &mut ranges, expiry_time);
         self.transactions.entry_ranges = ranges;
         is_complete
     }

@@ -62,7 +62,7 @@ impl StateMachine {
         let Some(prepared) = self.transactions.find_prepared(id) else {
             return Err(damaged("intent", "its transaction is not prepared"));
         };
-        let becomes = observed(Some(record), self.time);
+        let becomes = observed(Some(record), self.expiry_clock.now());
         Ok(Some(Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes }))
     }
 
@@ -89,12 +89,12 @@ impl StateMachine {
     /// Returns a key's value and version, as a transaction reads them. For a deleted key, the version is that of the
     /// delete.
     pub fn observe(&mut self, store: &Store, key: &Bytes) -> Result<Observed, StorageError> {
-        Ok(observed(self.values.read_record(store, key)?, self.time))
+        Ok(observed(self.values.read_record(store, key)?, self.expiry_clock.now()))
     }
 
     /// Whether a key is still as a transaction has read it.
     pub fn is_unchanged(&mut self, store: &Store, read: &ReadCheck) -> Result<bool, StorageError> {
-        self.values.is_unchanged(store, read, self.time)
+        self.values.is_unchanged(store, read, self.expiry_clock.now())
     }
 }
 
