@@ -8,6 +8,7 @@ pub mod completions;
 pub mod demo;
 pub mod dev;
 pub mod failover;
+mod failover_risks;
 mod hot_slots;
 pub mod keyspace;
 pub mod lab;

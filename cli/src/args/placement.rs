@@ -21,8 +21,8 @@ pub enum NodeCommand {
         #[arg(long, default_value = "10m", value_parser = positive, value_name = "TIME")]
         within: Duration,
     },
-    /// Check that the cluster can spare a node: all other replicas of its groups respond and are in sync. Exits with 4
-    /// if they are not
+    /// Check that the cluster can spare a node: all other replicas of its groups are in sync, and the groups can fail
+    /// over. Exits with 4 otherwise
     #[command(after_help = "Example:\n  fulcrum node can-stop n2")]
     CanStop {
         /// The node, for example n2 [default: each node, one at a time]

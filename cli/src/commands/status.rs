@@ -1,8 +1,9 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
 //!
-//! The text has these sections, in order: problems of the metadata store, nodes, machines, keyspaces, groups, hot
+//! The text has these sections, in order: problems of metadata and failovers, nodes, machines, keyspaces, groups, hot
 //! slots, placement, running scales, and releases. Red marks what needs an operator, and yellow what is degraded.
 
+use super::failover_risks::{self, Risk};
 use super::{hot_slots, node, scale, upgrade};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
@@ -47,6 +48,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
         text.push_str("\n\n");
     }
 
+    text.push_str(&failover_section(status, paint));
     text.push_str(&node_table(status, paint));
     text.push_str(&machine_table(status, paint));
     if status.groups.is_empty() {
@@ -75,6 +77,38 @@ fn metadata_space_warning(status: &ClusterStatus) -> Option<String> {
         bytes(space.size_bytes - space.free_bytes),
         bytes(space.size_bytes)
     ))
+}
+
+/// Lists the silent members of etcd, and the groups that may not survive the loss of their primary.
+fn failover_section(status: &ClusterStatus, paint: Paint) -> String {
+    let mut lines = Vec::new();
+    for member in status.metadata_members.iter().filter(|member| member.reachable == Some(false)) {
+        lines.push(paint.yellow(&format!("etcd member {} ({}) is not responding", member.name, member.peer_url)));
+    }
+
+    let mut groups_at_risk: BTreeMap<Risk, Vec<u64>> = BTreeMap::new();
+    for group in &status.groups {
+        if let Some(risk) = failover_risk(status, group) {
+            groups_at_risk.entry(risk).or_default().push(group.id);
+        }
+    }
+    for (risk, groups) in groups_at_risk {
+        lines.push(paint.red(&format!(
+            "{} may not fail over, because {risk}; {}",
+            group_names(&groups),
+            risk.remedy()
+        )));
+    }
+
+    if lines.is_empty() { String::new() } else { format!("{}\n\n", lines.join("\n")) }
+}
+
+/// Returns what could prevent the replacement of a serving primary.
+fn failover_risk(status: &ClusterStatus, group: &GroupStatus) -> Option<Risk> {
+    if !group.ready {
+        return None;
+    }
+    failover_risks::without_nodes(status, group, &[group.primary?])
 }
 
 fn node_table(status: &ClusterStatus, paint: Paint) -> String {
@@ -171,6 +205,9 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String
     if node.draining {
         remarks.push("draining".to_owned());
     }
+    if node.disk_healthy == Some(false) {
+        remarks.push("disk stalled or failing".to_owned());
+    }
     remarks.extend(node.metadata_problem.clone());
     if node.leased == Some(false) {
         remarks.push("no lease in the metadata store".to_owned());
@@ -249,7 +286,7 @@ fn group_table(status: &ClusterStatus, paint: Paint) -> String {
             names('n', &group.in_sync),
             if_ordered(commit.unwrap_or(0).to_string()),
             worst_lag(group),
-            group_state(group, paint),
+            group_state(group, status, paint),
         ]);
     }
     table.render(paint)
@@ -269,7 +306,7 @@ fn worst_lag(group: &GroupStatus) -> String {
     }
 }
 
-fn group_state(group: &GroupStatus, paint: Paint) -> String {
+fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> String {
     if group.retired && group.ready {
         return "retired".to_owned();
     }
@@ -302,7 +339,10 @@ fn group_state(group: &GroupStatus, paint: Paint) -> String {
     if !group.ready {
         return paint.red(format!("no quorum: {}", missing.join(", ")).trim_end_matches([':', ' ']));
     }
-    if missing.is_empty() { paint.green("ok") } else { paint.yellow(&missing.join(", ")) }
+    if !missing.is_empty() {
+        return paint.yellow(&missing.join(", "));
+    }
+    if failover_risk(status, group).is_some() { paint.yellow("may not fail over") } else { paint.green("ok") }
 }
 
 fn replica_problem(replica: &ReplicaStatus) -> &'static str {
@@ -321,6 +361,7 @@ fn as_json(status: &ClusterStatus) -> Value {
     }
     for (index, group) in status.groups.iter().enumerate() {
         document["groups"][index]["data"] = json!(group.data());
+        document["groups"][index]["failover_risk"] = json!(failover_risk(status, group).map(|risk| risk.to_string()));
         document["groups"][index]["traffic"] = json!(v1::Traffic::from(&group.traffic()));
     }
 
@@ -481,6 +522,15 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
             let status = ClusterStatus { metadata_space: Some(DiskSpace { free_bytes, size_bytes: 100 }), ..sample() };
             assert_eq!(render(&status, Paint::plain()).contains("compact and defragment"), warns);
         }
+    }
+
+    #[test]
+    fn a_sync_group_without_the_metadata_store_is_not_ok() {
+        let mut status = ClusterStatus { placement: None, ..sample() };
+        status.groups[0].replicas.pop();
+        let shown = render(&status, Paint::plain());
+        assert!(shown.contains("g1 may not fail over, because the metadata store is not responding"), "{shown}");
+        assert_eq!(group_state(&status.groups[0], &status, Paint::plain()), "may not fail over");
     }
 
     #[test]

@@ -20,7 +20,7 @@ use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use crate::{StoreSpace, TokenTable, cluster_name};
+use crate::{StoreMember, StoreSpace, TokenTable, cluster_name};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use fulcrum_types::{
@@ -370,6 +370,11 @@ impl ClusterStore {
     /// durable on the node's disk.
     pub async fn record_disk_version(&self, node: NodeId, version: u64) -> Result<(), StoreError> {
         Ok(self.metadata.raise_counter(&self.disk_key(node), version).await?)
+    }
+
+    /// See [`Metadata::voters`].
+    pub async fn voters(&self) -> Vec<StoreMember> {
+        self.metadata.voters().await
     }
 
     /// Returns how full the store is. `None` if it has no quota.

@@ -292,6 +292,17 @@ pub enum WatchError {
 /// error.
 pub type WatchStream = BoxStream<'static, Result<WatchEvent, WatchError>>;
 
+/// A voting member of a replicated store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreMember {
+    /// The name in the member's settings.
+    pub name: String,
+    /// Where the other members reach it.
+    pub peer_url: String,
+    /// Whether it answers. `None` if this process has too few endpoints to ask each member.
+    pub reachable: Option<bool>,
+}
+
 /// The size of a store, including its history, and the size at which it rejects writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSpace {
@@ -353,6 +364,11 @@ pub trait Metadata: Send + Sync + 'static {
             TxnOutcome::Succeeded { .. } => Ok(()),
             TxnOutcome::Failed { .. } => Err(MetadataError::Unavailable(format!("{name} has just changed; retry"))),
         }
+    }
+
+    /// Returns the voting members of the store. Empty if it is not replicated, or if no member answers this process.
+    async fn voters(&self) -> Vec<StoreMember> {
+        Vec::new()
     }
 
     /// Returns how full the store is. `None` if it has no quota.

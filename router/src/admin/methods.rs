@@ -170,11 +170,16 @@ impl v1::admin_server::Admin for AdminService {
         let mut response = status_response(&view, only.as_deref(), &answers);
 
         // The metadata store knows the rest.
-        let (placement, processes, metadata_space) =
-            tokio::join!(self.placement_status(&mut response.nodes), self.processes(), self.metadata_space());
+        let (placement, processes, metadata_space, metadata_members) = tokio::join!(
+            self.placement_status(&mut response.nodes),
+            self.processes(),
+            self.metadata_space(),
+            self.metadata_members()
+        );
         response.placement = placement;
         response.processes = processes;
         response.metadata_space = metadata_space;
+        response.metadata_members = metadata_members;
         response.metadata_rollback = self.store.rollback();
 
         visible::filter_status(&caller, &view.map, &mut response);

@@ -6,7 +6,7 @@
 use crate::admin::{AdminService, invalid, store_error};
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
-use fulcrum_api::wire::v1::status_response::{Node, Placement, Process, placement};
+use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_types::NodeId;
 use std::time::Duration;
@@ -48,6 +48,14 @@ impl AdminService {
             free_bytes: space.quota_bytes.saturating_sub(space.used_bytes),
             size_bytes: space.quota_bytes,
         })
+    }
+
+    /// Returns the voting members of the metadata store.
+    pub(crate) async fn metadata_members(&self) -> Vec<MetadataMember> {
+        let voters = self.store.voters().await.into_iter();
+        voters
+            .map(|voter| MetadataMember { name: voter.name, peer_url: voter.peer_url, reachable: voter.reachable })
+            .collect()
     }
 
     /// Starts or cancels the drain of a node.

@@ -1,4 +1,5 @@
 //! `fulcrum node can-stop`: checks that stopping a node or a machine leaves no group with two missing replicas.
+//! The groups must also have [everything else that a failover needs](failover_risks).
 //!
 //! The check reserves nothing. The caller must stop one node or machine at a time.
 //!
@@ -7,6 +8,7 @@
 //!
 //! Below, `stopping` lists the ids of the nodes to stop together. An empty list asks whether any one node can stop.
 
+use crate::commands::failover_risks::{self, Risk};
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{names, number_of};
@@ -43,9 +45,13 @@ pub(super) async fn run(context: &Context, node: Option<NodeId>, machine: Option
         return Err(failure.remedy("run `fulcrum status` to list the nodes"));
     }
 
+    let subject = name.as_deref().unwrap_or("another node");
     let obstacles = find_obstacles(&status, &keyspaces, &stopping);
     if obstacles.groups > 0 {
-        return Err(refusal(name.as_deref().unwrap_or("another node"), &obstacles, &stopping));
+        return Err(refusal(subject, &obstacles, &stopping));
+    }
+    if let Some(risk) = find_risk(&status, &stopping, machine) {
+        return Err(node_needed(subject, format!("its groups may not fail over, because {risk}"), risk.remedy()));
     }
 
     warn_of_outages(&status, &keyspaces, &stopping);
@@ -75,10 +81,27 @@ fn refusal(subject: &str, obstacles: &Obstacles, stopping: &[u64]) -> CliError {
         ("are down or behind", "start these nodes, or wait until their replicas have caught up")
     };
 
-    let what = format!("the cluster cannot spare {subject}");
     let why =
         format!("replicas on {} {state} in {}", names('n', &obstacles.nodes), number_of(obstacles.groups, "group"));
+    node_needed(subject, why, remedy)
+}
+
+fn node_needed(subject: &str, why: String, remedy: &str) -> CliError {
+    let what = format!("the cluster cannot spare {subject}");
     CliError::new(Exit::ConditionFailed, "NODE_NEEDED", what, why).remedy(format!("{remedy} (see `fulcrum status`)"))
+}
+
+/// Returns the first reason, other than a missing replica, why a group may not survive the stop.
+fn find_risk(status: &ClusterStatus, stopping: &[u64], machine: Option<&str>) -> Option<Risk> {
+    status.groups.iter().find_map(|group| {
+        if machine.is_some() {
+            failover_risks::without_machine(status, group, stopping)
+        } else if stopping.is_empty() {
+            group.in_sync.iter().find_map(|node| failover_risks::without_nodes(status, group, &[*node]))
+        } else {
+            failover_risks::without_nodes(status, group, stopping)
+        }
+    })
 }
 
 fn warn_of_outages(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) {

@@ -8,9 +8,10 @@
 use crate::etcd::config::EtcdConfig;
 use crate::etcd::errors::{ErrorClass, classify, explained, for_read, for_write, is_stale_token};
 use crate::etcd::tls;
-use crate::{LeaseId, MetadataError};
-use etcd_client::{Client, ConnectOptions, Error};
+use crate::{LeaseId, MetadataError, StoreMember};
+use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
+use futures::future::join_all;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,6 +21,8 @@ use tokio::sync::Mutex;
 /// Interval between keep-alive pings. etcd closes connections of clients that ping more often than every 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PONG_WITHIN: Duration = Duration::from_secs(5);
+/// A member that does not list its peers within this time counts as unreachable.
+const LIST_WITHIN: Duration = Duration::from_secs(2);
 
 /// The connections to all configured etcd members.
 pub(crate) struct Members {
@@ -176,6 +179,33 @@ impl Members {
         // Dropping the cursor selects the first endpoint of the next request.
         cursor.has_succeeded = !answer.is_member_failure();
         answer
+    }
+
+    /// Asks all endpoints for the voting members. Each response also names the member that has sent it.
+    pub(crate) async fn voters(&self) -> Vec<StoreMember> {
+        let endpoints = self.connections.len();
+        let answers = join_all((0..endpoints).map(|endpoint| self.list_members(endpoint))).await;
+        let lists: Vec<MemberListResponse> = answers.into_iter().flatten().collect();
+        let senders: Vec<u64> = lists.iter().filter_map(|list| Some(list.header()?.member_id())).collect();
+        let Some(list) = lists.first() else { return Vec::new() };
+
+        let members: Vec<_> = list.members().iter().filter(|member| !member.is_learner()).collect();
+        let has_asked_all = endpoints >= members.len();
+        let mut voters = Vec::new();
+        for member in members {
+            let has_answered = senders.contains(&member.id());
+            voters.push(StoreMember {
+                name: member.name().to_owned(),
+                peer_url: member.peer_urls().first().cloned().unwrap_or_default(),
+                reachable: if has_answered || has_asked_all { Some(has_answered) } else { None },
+            });
+        }
+        voters
+    }
+
+    async fn list_members(&self, endpoint: usize) -> Option<MemberListResponse> {
+        let list = |client: Client| async move { client.cluster_client().member_list().await };
+        tokio::time::timeout(LIST_WITHIN, self.ask_one(endpoint, &list)).await.ok()?.ok()
     }
 
     async fn ask_one<T, F>(&self, endpoint: usize, request: &impl Fn(Client) -> F) -> Result<T, MemberError>

@@ -10,8 +10,8 @@ use crate::etcd::members::{Answer, Members};
 use crate::etcd::watch;
 use crate::secret_files::warn_if_open;
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, MAX_TXN_COMPARISONS, Metadata, MetadataError, Op, Revision, StoreSpace,
-    TxnOutcome, WatchStream, check_txn,
+    Compare, KeyValue, LeaseId, Listing, MAX_TXN_COMPARISONS, Metadata, MetadataError, Op, Revision, StoreMember,
+    StoreSpace, TxnOutcome, WatchStream, check_txn,
 };
 use async_trait::async_trait;
 use etcd_client::{Client, Error, GetOptions, ResponseHeader, Txn, TxnOp, WatchOptions};
@@ -177,6 +177,10 @@ impl Metadata for EtcdMetadata {
 
     async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
         Counter::new(&self.members, &self.prefixed(name)).raise(value).await
+    }
+
+    async fn voters(&self) -> Vec<StoreMember> {
+        self.members.voters().await
     }
 
     async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {

@@ -10,8 +10,8 @@
 
 use super::{Peer, Peers};
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
-    WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
+    WatchError, WatchStream,
 };
 use async_trait::async_trait;
 use fulcrum_api::wire::internal::{RelayWatchRequest, Relayed};
@@ -230,6 +230,10 @@ impl Metadata for Relay {
             return self.direct.raise_counter(name, value).await;
         };
         peer.call(Call::RaiseCounter(name.to_owned(), value)).await
+    }
+
+    async fn voters(&self) -> Vec<StoreMember> {
+        if matches!(self.route(), Route::Direct) { self.direct.voters().await } else { Vec::new() }
     }
 
     async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {

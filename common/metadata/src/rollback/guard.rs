@@ -25,8 +25,8 @@ use super::saved::mark_revision;
 use super::{Keys, file, find, revision_of};
 use crate::peers::Relay;
 use crate::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreSpace, TxnOutcome, WatchError,
-    WatchEvent, WatchStream,
+    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
+    WatchError, WatchEvent, WatchStream,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -383,6 +383,10 @@ impl Metadata for GuardedMetadata {
 
     async fn raise_counter(&self, name: &str, value: u64) -> Result<(), MetadataError> {
         self.shared.own_store().await?.raise_counter(name, value).await
+    }
+
+    async fn voters(&self) -> Vec<StoreMember> {
+        self.shared.store.voters().await
     }
 
     async fn space(&self) -> Result<Option<StoreSpace>, MetadataError> {

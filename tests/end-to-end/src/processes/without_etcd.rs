@@ -84,3 +84,21 @@ async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) 
     }
     tokens.ok(app, &["txn", "run", "-e", "put raft m 3", "-e", "put paxos m 3"]);
 }
+
+#[tokio::test]
+async fn no_node_of_a_sync_group_can_stop_without_etcd() {
+    let Some(world) = World::new() else { return };
+    let mut tokens = started(world).await;
+    let root = tokens.file("root", &tokens.root);
+    eventually!("all nodes are ready", tokens.world.all_ready());
+    tokens.ok(&root, &["keyspace", "create", "sync", "--groups", "1"]);
+    tokens.ok(&root, &["--deadline", "20s", "put", "sync", "k", "1"]);
+    let can_stop = ["node", "can-stop", "n1"];
+    eventually!("the node can stop", tokens.fulcrum(Some(&root), &can_stop).status.success());
+    eventually!("etcd answers", tokens.ok(&root, &["status"])["metadata_members"][0]["reachable"] == true);
+
+    tokens.world.etcd.stop();
+    assert_eq!(tokens.fulcrum(Some(&root), &can_stop).status.code(), Some(4));
+    let status = tokens.ok(&root, &["status", "sync"]);
+    assert_eq!(status["groups"][0]["failover_risk"], "the metadata store is not responding");
+}
