@@ -96,6 +96,7 @@ fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
         store: context.store.clone(),
         audit: context.audit.clone(),
         clock: context.clock.clone(),
+        last_restricted_cut: Default::default(),
     }
 }
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Tests backups with real processes and a real S3 server, SeaweedFS. Exits with 3 if a tool cannot be installed.
+# Tests backups with real processes and real S3 servers. Exits with 3 if a tool cannot be installed.
 #
-#   tests/backup/run.sh target/debug           loses a cluster, and restores it by the runbook
+#   tests/backup/run.sh target/debug           loses a cluster, and restores it by the runbook; tries other servers
 #   tests/backup/run.sh target/debug Faults    kills processes during backups, and damages objects
 #   tests/backup/run.sh target/release Rates   measures backup and restore; SCALE=10 uses ten times the data
 #
@@ -11,7 +11,7 @@ PROGRAMS=$(cd "${1:?name the folder with the programs}" && pwd)
 shift
 cd "$(dirname "${BASH_SOURCE[0]}")"
 target=$(cd ../.. && pwd)/target
-export PROGRAMS PATH="$PATH:$target/seaweedfs/bin:$target/etcd/usr/bin"
+export PROGRAMS PATH="$PATH:$target/s3-servers/bin:$target/etcd/usr/bin"
 
 skip() {
   echo "skipped: the tests of backups in object storage need $1"
@@ -19,8 +19,10 @@ skip() {
 }
 
 command -v python3 >/dev/null || skip "Python"
+command -v curl >/dev/null || skip "curl"
 command -v "${FULCRUM_ETCD:-etcd}" >/dev/null || skip "etcd"
-command -v weed >/dev/null ||
-  micromamba create --yes --quiet --prefix "$target/seaweedfs" --channel conda-forge seaweedfs=4 ||
-  skip "SeaweedFS: put \`weed\` or \`micromamba\` on the PATH"
-exec python3 -B test_backup.py --verbose "${@:-Recovery}"
+hash weed minio rclone 2>/dev/null ||
+  micromamba create --yes --quiet --prefix "$target/s3-servers" --channel conda-forge seaweedfs=4 minio-server rclone ||
+  skip "SeaweedFS, MinIO and rclone: put them or \`micromamba\` on the PATH"
+[ $# -gt 0 ] || set -- Recovery OtherServers
+exec python3 -B test_backup.py --verbose "$@"

@@ -1,10 +1,13 @@
 """Backups in object storage, with real processes. `run.sh` starts these tests."""
 
 import base64
+import hashlib
+import json
 import os
 import random
 import re
 import signal
+import subprocess
 import tempfile
 import time
 import unittest
@@ -266,7 +269,7 @@ class Faults(WithCluster):
 
     def test_wrong_settings_are_explained(self):
         plain = f"http://127.0.0.1:{self.storage.ports['s3.port']}"
-        for env, words in [({"AWS_SECRET_ACCESS_KEY": "wrong"}, "403"),
+        for env, words in [({"AWS_SECRET_ACCESS_KEY": "wrong"}, "AWS_SECRET_ACCESS_KEY"),
                            ({"SSL_CERT_FILE": str(self.storage.folder / "client.pem")}, "SSL_CERT_FILE"),
                            ({"AWS_ENDPOINT": plain}, "AWS_ALLOW_HTTP")]:
             began = time.monotonic()
@@ -277,8 +280,83 @@ class Faults(WithCluster):
         without_scheme = self.cluster.run(f"backup list {self.series}", 2, AWS_ENDPOINT="localhost:1")
         self.assertIn("AWS_ENDPOINT", without_scheme.stderr)
         self.assertIn("slash", self.cluster.run(f"backup create {self.series}name --keep 1", 2).stderr)
-        self.assertIn("NoSuchBucket", self.cluster.run("backup list s3://missing/", 1).stderr)
+        self.assertIn("does not exist", self.cluster.run("backup list s3://missing/", 1).stderr)
         self.cluster.run(f"backup create {self.series}", AWS_ENDPOINT=plain, AWS_ALLOW_HTTP="true", **no_authorities)
+
+
+class OtherServers(unittest.TestCase):
+    """Backs up to MinIO and rclone, with tokens that can only read."""
+
+    KEY = "test-key"
+    SECRET = "test-secret"
+
+    @classmethod
+    def setUpClass(cls):
+        cls.cluster = Cluster(Path(cls.enterClassContext(tempfile.TemporaryDirectory())) / "cluster")
+        cls.addClassCleanup(cls.cluster.destroy)
+        cls.cluster.launch({"AWS_ALLOW_HTTP": "true", "MINIO_ROOT_USER": cls.KEY, "MINIO_ROOT_PASSWORD": cls.SECRET,
+                            "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"})
+        cls.cluster.load("orders", "--groups 2", noise(100, 100))
+        for name, right in (("all", "*:read"), ("orders", "orders:read")):
+            (cls.cluster.folder / name).write_text(cls.cluster.json(f"token create {name} --right {right}")["text"])
+
+    def serve(self, command):
+        """Starts a server. `command` ends with the flag for its address."""
+        address = f"127.0.0.1:{self.cluster.port()}"
+        self.cluster.start("s3", f"{command} {address}")
+        self.addCleanup(self.cluster.kill, "s3")
+        self.env = {"AWS_ENDPOINT": f"http://{address}", "AWS_ACCESS_KEY_ID": self.KEY,
+                    "AWS_SECRET_ACCESS_KEY": self.SECRET}
+
+    def put(self, path, header, body=b""):
+        """Sends a signed request, and returns whether it succeeded."""
+        command = ["curl", "--fail", "--noproxy", "*", "-X", "PUT", "--data-binary", body, "-H", header,
+                   "-H", f"x-amz-content-sha256: {hashlib.sha256(body).hexdigest()}",
+                   "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{self.KEY}:{self.SECRET}",
+                   f"{self.env['AWS_ENDPOINT']}/{path}"]
+        return subprocess.run(command, capture_output=True).returncode == 0
+
+    def assert_one_sentence(self, words, command, env):
+        began = time.monotonic()
+        errors = self.cluster.run(command, 1, **env).stderr
+        self.assertLess(time.monotonic() - began, 30, "a wrong setting must not be retried")
+        self.assertIn(words, errors.splitlines()[0])
+        self.assertNotIn("<", errors)
+
+    def assert_all_commands_work(self):
+        series = f"s3://{BUCKET}/shop/"
+        for _ in range(2):
+            self.cluster.run(f"backup create {series} --verify --keep 1 --token-file all", **self.env)
+        listed = self.cluster.run(f"backup list {series} -o json", **self.env).stdout
+        self.assertEqual([backup["state"] for backup in json.loads(listed)], ["complete"])
+
+        self.cluster.run(f"backup create {series}one --keyspace orders --verify --token-file orders", **self.env)
+        self.cluster.run(f"backup restore {series}one --as orders=copy", **self.env)
+        self.assertEqual(self.cluster.records("copy"), self.cluster.records("orders"))
+        self.cluster.run("keyspace drop copy --yes")
+
+        for command in ("create", "list", "verify", "restore"):
+            self.assert_one_sentence("'missing' does not exist", f"backup {command} s3://missing/shop", self.env)
+        for variable in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+            self.assert_one_sentence(variable, f"backup create {series}", self.env | {variable: "incorrect"})
+
+    def test_minio_with_object_lock(self):
+        self.serve("minio server minio --certs-dir minio-certs --address")
+        until("the bucket exists", lambda: self.put(BUCKET, "x-amz-bucket-object-lock-enabled: true"))
+        rule = (b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>"
+                b"<Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>")
+        self.assertTrue(self.put(f"{BUCKET}?object-lock=", "content-type: application/xml", rule))
+        self.assert_all_commands_work()
+
+    def test_rclone(self):
+        (self.cluster.folder / "rclone" / BUCKET).mkdir(parents=True)
+        self.serve(f"rclone serve s3 rclone --config rclone.conf --auth-key {self.KEY},{self.SECRET} --addr")
+        self.assert_all_commands_work()
+
+    def test_missing_credentials(self):
+        closed = f"http://127.0.0.1:{self.cluster.port()}"
+        env = {"AWS_ENDPOINT": closed, "AWS_METADATA_ENDPOINT": closed}
+        self.assert_one_sentence("set AWS_ACCESS_KEY_ID", f"backup create s3://{BUCKET}/shop/", env)
 
 
 class Rates(WithCluster):

@@ -3,14 +3,19 @@
 use super::storage::{Directory, Entry, Listing, Storage, already_exists};
 use bytes::Bytes;
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// End of the name of a directory that holds an unfinished backup.
 pub const PARTIAL: &str = ".partial";
+
+// A backup has all data without encryption, so only its owner can read it.
+const FILE_MODE: u32 = 0o600;
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// A directory on a disk.
 #[derive(Debug)]
@@ -103,7 +108,8 @@ impl Storage for LocalDirectory {
 
     fn write(&self, name: &str, content: Bytes) -> io::Result<()> {
         let path = self.path.join(name);
-        let mut file = File::create_new(&path).map_err(with_path(&path))?;
+        let mut file =
+            File::options().write(true).create_new(true).mode(FILE_MODE).open(&path).map_err(with_path(&path))?;
         file.write_all(&content).map_err(with_path(&path))?;
         file.sync_all().map_err(with_path(&path))
     }
@@ -138,7 +144,7 @@ impl Storage for LocalDirectory {
         }
 
         // Of two concurrent commands, only one can create the directory.
-        fs::create_dir(&partial).map_err(with_path(&partial))?;
+        DirBuilder::new().mode(DIRECTORY_MODE).create(&partial).map_err(with_path(&partial))?;
         Ok(Self::at(&partial))
     }
 
@@ -161,5 +167,22 @@ impl Storage for LocalDirectory {
             );
             io::Error::new(error.kind(), reason)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn only_the_owner_can_read_a_backup() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("monday");
+        let backup = LocalDirectory::at(&path);
+        backup.reserve().unwrap().write("file", Bytes::new()).unwrap();
+        backup.publish().unwrap();
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o700);
+        assert_eq!(path.join("file").metadata().unwrap().mode() & 0o777, 0o600);
     }
 }

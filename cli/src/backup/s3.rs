@@ -12,13 +12,13 @@ use super::storage::{CLAIM, Directory, Entry, Listing, Storage, already_exists};
 use bytes::Bytes;
 use fulcrum_os::entropy::random_u64;
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
 use retries::{ReclassifyingConnector, is_certificate_problem, root_cause};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, future, thread};
 use tokio::runtime::{Builder, Handle};
@@ -28,6 +28,8 @@ use tokio::runtime::{Builder, Handle};
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// Shortest and longest pause between two attempts.
 const PAUSES: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(4);
+/// Time limit for the first credentials. Outside a cloud, the service that provides them never answers.
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent deletes.
 const CONCURRENT_DELETES: usize = 16;
 
@@ -38,6 +40,8 @@ struct Prefix {
     runtime: Handle,
     bucket: String,
     path: Path,
+    /// The result of the search for credentials, which precedes the first request.
+    credentials_check: Arc<OnceLock<Result<(), String>>>,
 }
 
 /// Returns the directory for `BUCKET/PREFIX`. The `AWS_*` variables configure the client.
@@ -50,7 +54,7 @@ pub(super) fn open(location: &str) -> Result<Directory, String> {
 
     let store = build_client(bucket)?;
     let runtime = start_runtime().map_err(|error| format!("cannot start the S3 client: {error}"))?;
-    Ok(Arc::new(Prefix { store, runtime, bucket: bucket.to_owned(), path }))
+    Ok(Arc::new(Prefix { store, runtime, bucket: bucket.to_owned(), path, credentials_check: Arc::default() }))
 }
 
 /// Creates a client that trusts the certificate authorities of the system, or those in `SSL_CERT_FILE`.
@@ -63,6 +67,8 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
     let builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
         .with_retry(retry)
+        // A bucket with Object Lock rejects uploads without a checksum.
+        .with_checksum_algorithm(Checksum::SHA256)
         .with_http_connector(ReclassifyingConnector);
     let is_plain_http = match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
         None => false,
@@ -95,6 +101,40 @@ fn describe(error: &object_store::Error) -> String {
     text
 }
 
+/// Returns one sentence for a response which shows that the bucket or the credentials are wrong.
+fn explain_wrong_setting(bucket: &str, error: &object_store::Error) -> Option<String> {
+    // The library provides the server's XML only as part of its message.
+    let message = describe(error);
+    let (_, rest) = message.split_once("<Code>")?;
+    let (code, _) = rest.split_once("</Code>")?;
+
+    let explanation = match code {
+        "NoSuchBucket" => format!("the bucket '{bucket}' does not exist; create it, or correct its name"),
+        "InvalidAccessKeyId" => "the server does not know the access key; check AWS_ACCESS_KEY_ID".to_owned(),
+        "SignatureDoesNotMatch" => "the server rejects the secret key; check AWS_SECRET_ACCESS_KEY".to_owned(),
+        "ExpiredToken" | "InvalidToken" => "the server rejects the session token; renew AWS_SESSION_TOKEN".to_owned(),
+        _ => return None,
+    };
+    Some(explanation)
+}
+
+/// Checks that the variables, the pod or the machine provide credentials.
+async fn check_credentials(store: &AmazonS3) -> Result<(), String> {
+    let skip_signature = AmazonS3Builder::from_env().get_config_value(&AmazonS3ConfigKey::SkipSignature);
+    if skip_signature.as_deref() == Some("true") {
+        return Ok(());
+    }
+
+    let reason = match tokio::time::timeout(CREDENTIALS_TIMEOUT, store.credentials().get_credential()).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => root_cause(&error).split_whitespace().collect::<Vec<_>>().join(" "),
+        Err(_) => format!("no response within {} s", CREDENTIALS_TIMEOUT.as_secs()),
+    };
+    Err(format!(
+        "the pod or machine provides no credentials for S3 ({reason}); set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+    ))
+}
+
 /// Starts a runtime that runs until the process ends. A request can outlive the runtime of an interrupted command.
 fn start_runtime() -> io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -110,7 +150,13 @@ impl Prefix {
 
     /// Waits for requests. An error names this prefix and the object `name`.
     fn wait<T>(&self, name: &str, requests: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        let check = self.credentials_check.get_or_init(|| self.runtime.block_on(check_credentials(&self.store)));
+        check.clone().map_err(io::Error::other)?;
+
         self.runtime.block_on(requests).map_err(|error| {
+            if let Some(explanation) = explain_wrong_setting(&self.bucket, &error) {
+                return io::Error::other(explanation);
+            }
             let is_missing = matches!(error, object_store::Error::NotFound { .. });
             let kind = if is_missing { ErrorKind::NotFound } else { ErrorKind::Other };
             io::Error::new(kind, format!("{self}/{name}: {}", describe(&error)))

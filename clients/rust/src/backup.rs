@@ -112,10 +112,11 @@ impl Client {
 }
 
 impl Admin {
-    /// Returns the metadata that a backup saves beside its keyspaces. It includes the hashes of all tokens.
+    /// Returns the metadata that a backup saves beside its keyspaces. With the right `read` in all keyspaces, it
+    /// includes the placement timeouts and the hashes of all tokens.
     ///
     /// # Errors
-    /// The caller lacks the right `admin` in all keyspaces, or the metadata store is unavailable.
+    /// The caller can read no keyspace, or the metadata store is unavailable.
     pub async fn backup_metadata(&self) -> Result<v1::BackupMetadata, Error> {
         self.call(v1::GetBackupMetadataRequest {}).await
     }

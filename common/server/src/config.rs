@@ -260,7 +260,9 @@ mod tests {
             assert_eq!(duration::parse(&duration::format(time)), Ok(time));
         }
         assert_eq!(duration::format(Duration::from_secs(7 * 86_400)), "7days");
-        for bad in ["", "5", "s", "-1s", "1m30", "5M", "500us", "1.5ms", "18446744073709551615s", "18446744073709551615h"] {
+        for bad in
+            ["", "5", "s", "-1s", "1m30", "5M", "500us", "1.5ms", "18446744073709551615s", "18446744073709551615h"]
+        {
             assert!(duration::parse(bad).is_err(), "{bad}");
         }
     }

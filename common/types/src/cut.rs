@@ -28,6 +28,26 @@ pub const PAUSE_FOREVER: Duration = Duration::from_millis(u64::MAX);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CutId(pub u64);
 
+impl CutId {
+    /// The id of the pause that closes the groups of a dropped keyspace. No client can use it.
+    pub const OF_DROP: Self = Self(0);
+    /// The bits that are set in a restricted id.
+    const RESTRICTED_BITS: u64 = 0xffff << 48;
+
+    /// Returns the id that replaces this one if the client cannot read all keyspaces. Its cut also pins snapshots of
+    /// other keyspaces, so replicas limit such cuts.
+    #[must_use]
+    pub const fn restricted(self) -> Self {
+        Self(self.0 | Self::RESTRICTED_BITS)
+    }
+
+    /// Whether this is a result of [`CutId::restricted`].
+    #[must_use]
+    pub fn is_restricted(self) -> bool {
+        self == self.restricted()
+    }
+}
+
 impl fmt::Display for CutId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cut-{:016x}", self.0)

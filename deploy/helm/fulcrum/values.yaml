@@ -336,7 +336,7 @@ backup:
   # -- Further arguments of `fulcrum backup create`, such as `--rate=50000000`
   extraArgs: []
   auth:
-    # -- Secret with `token`, which needs the right `*:admin`. Empty: that of `helm test`
+    # -- Secret with `token`, which needs the right `*:read`. Empty: that of `helm test`
     existingSecret: ""
   # -- Resource requests and limits
   resources:

@@ -1,7 +1,7 @@
 //! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
 //!
 //! A *cut* is a moment at which all groups are paused. Each replica keeps a snapshot of its state at that moment. A
-//! client makes a backup with four calls, which need the right `admin` in all keyspaces and go to the audit log:
+//! client makes a backup with four calls, which need the right `read` and go to the audit log:
 //!
 //! | call | effect |
 //! | --- | --- |
@@ -17,6 +17,9 @@
 //!
 //! Intents and the decisions of their transactions are stored in different groups. [`reader`] combines them, so that
 //! clients see only keys and values.
+//!
+//! A cut affects other keyspaces than the saved ones. The cut of a caller that cannot read all keyspaces is therefore
+//! *restricted*: routers make few such cuts per second, and replicas pin few of them.
 //!
 //! Slot moves continue during a cut. If the snapshots do not hold every slot exactly once, the router cuts again.
 //!
@@ -34,15 +37,17 @@ use fulcrum_api::wire::backup::cut_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
+use fulcrum_cluster::rights::Scope;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_os::Clock;
 use fulcrum_server::audit::{Audit, AuditedCall};
-use fulcrum_server::auth::Verb;
+use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
 use fulcrum_two_phase::cut::CutRequests;
 use fulcrum_types::{
-    Answer, Cut, CutAnswer, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,
+    Answer, Cut, CutAnswer, CutId, CutOperation, CutPoint, CutStep, GroupId, MapVersion, Operation, Participant,
+    RequestError, Right,
 };
 use futures::future::join_all;
 use reader::CutReader;
@@ -50,7 +55,8 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -69,6 +75,8 @@ pub(crate) struct BackupService {
     pub(crate) store: ClusterStore,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
+    /// When this router began its last restricted cut.
+    pub(crate) last_restricted_cut: Arc<Mutex<Option<Instant>>>,
 }
 
 type CutPageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
@@ -156,7 +164,24 @@ fn decode_cut(wire: Option<&v1::Cut>) -> Result<Cut, Status> {
             "the cut has more than {MAX_CLUSTER_GROUPS} groups; nothing was done; send the cut that `Begin` returned"
         )));
     }
+    if CutId(wire.id) == CutId::OF_DROP {
+        return Err(malformed(Malformed::missing("cut.id")));
+    }
     cut_from_wire(wire).map_err(malformed)
+}
+
+/// Whether the caller can read all keyspaces. Otherwise, its cuts are restricted.
+fn reads_all_keyspaces<T>(request: &Request<T>) -> bool {
+    Caller::of(request).is_ok_and(|caller| caller.sees(Scope::ALL))
+}
+
+/// Decodes a cut to keep or to end. A caller with restricted cuts cannot name any other cut.
+fn decode_own_cut<T>(request: &Request<T>, wire: Option<&v1::Cut>) -> Result<Cut, Status> {
+    let mut cut = decode_cut(wire)?;
+    if !reads_all_keyspaces(request) {
+        cut.id = cut.id.restricted();
+    }
+    Ok(cut)
 }
 
 #[tonic::async_trait]
@@ -164,8 +189,17 @@ impl v1::backup_server::Backup for BackupService {
     async fn begin(&self, request: Request<v1::BeginCutRequest>) -> Result<Response<v1::Cut>, Status> {
         let arguments = json!({"keyspaces": request.get_ref().keyspaces});
         let call = AuditedCall::by(&request, Verb::BeginBackup, arguments)?;
-        let permitted = call.permitted(None);
-        let work = self.begin_cut(request.into_inner());
+        let permitted = match request.get_ref().keyspaces.as_slice() {
+            [] => call.permitted(None),
+            names => names.iter().try_for_each(|name| call.permitted(Some(name))),
+        };
+        let work = async {
+            if reads_all_keyspaces(&request) {
+                self.begin_cut(request.into_inner()).await
+            } else {
+                self.begin_restricted_cut(request.into_inner()).await
+            }
+        };
         self.audit.perform(call, permitted, work).await
     }
 
@@ -175,7 +209,7 @@ impl v1::backup_server::Backup for BackupService {
         let wanted = request.get_ref();
         let arguments = json!({"cut": wanted.cut.as_ref().map(|cut| cut.id), "group": wanted.group});
         let call = AuditedCall::by(&request, Verb::ReadBackup, arguments)?;
-        let permitted = call.permitted(None);
+        let permitted = self.check_may_read(&call, wanted).await;
         let work = async { self.stream_pages(request.into_inner()) };
         self.audit.perform(call, permitted, work).await
     }
@@ -183,7 +217,7 @@ impl v1::backup_server::Backup for BackupService {
     async fn keep(&self, request: Request<v1::KeepCutRequest>) -> Result<Response<v1::KeepCutResponse>, Status> {
         let wire = request.get_ref().cut.as_ref();
         let work = async {
-            self.extend_cut(&decode_cut(wire)?).await?;
+            self.extend_cut(&decode_own_cut(&request, wire)?).await?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
         self.audit.verb(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
@@ -192,7 +226,7 @@ impl v1::backup_server::Backup for BackupService {
     async fn end(&self, request: Request<v1::EndCutRequest>) -> Result<Response<v1::EndCutResponse>, Status> {
         let wire = request.get_ref().cut.as_ref();
         let work = async {
-            let mut cut = decode_cut(wire)?;
+            let mut cut = decode_own_cut(&request, wire)?;
             if cut.points.is_empty() {
                 // The client knows only the id of the cut, so end it in all groups.
                 let groups = self.all_ordered_groups().await?;
@@ -210,7 +244,9 @@ impl v1::backup_server::Backup for BackupService {
         &self,
         request: Request<v1::GetBackupMetadataRequest>,
     ) -> Result<Response<v1::BackupMetadata>, Status> {
-        self.audit.verb(&request, Verb::ReadBackupMetadata, json!({}), None, self.metadata()).await.map(Response::new)
+        let work =
+            async { if reads_all_keyspaces(&request) { self.metadata().await } else { self.instance_only().await } };
+        self.audit.verb(&request, Verb::ReadBackupMetadata, json!({}), None, work).await.map(Response::new)
     }
 
     async fn restore_tokens(
@@ -238,6 +274,21 @@ impl v1::backup_server::Backup for BackupService {
 }
 
 impl BackupService {
+    /// Checks that the caller may read a group. The keyspace comes from the map, because a client can forge its cut.
+    /// The error reveals neither that keyspace nor whether the group exists.
+    async fn check_may_read(&self, call: &AuditedCall, request: &v1::ReadCutRequest) -> Result<(), RequestError> {
+        if let Some(cut) = &request.cut {
+            // Another router may have made the cut with a newer map. After a timeout, the older map decides.
+            let _ = self.table.catch_up(MapVersion(cut.map_version), Instant::now() + STEP_TIMEOUT).await;
+        }
+
+        let group = GroupId(request.group);
+        let view = self.table.view();
+        let keyspace = view.map.keyspace_of(group).map(|keyspace| keyspace.name.as_str());
+        call.permitted(keyspace)
+            .map_err(|_| RequestError::Denied { scope: format!("group {group}"), right: Right::Read })
+    }
+
     /// Loads the cluster map from the metadata store. The map that the router uses for routing may be older and lack a
     /// keyspace.
     async fn newest_map(&self) -> Result<Arc<ClusterMap>, Status> {

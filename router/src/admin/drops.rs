@@ -124,8 +124,7 @@ impl KeyspaceDrops {
     /// Pauses a group forever, so that it prepares and commits nothing more.
     async fn close(&self, group: Participant) -> Result<(), DropError> {
         // Use the same cut id for every attempt, so that a retry finds the group already closed.
-        let id = CutId(group.keyspace.0);
-        let step = CutStep::Pause { id, pause: PAUSE_FOREVER };
+        let step = CutStep::Pause { id: CutId::OF_DROP, pause: PAUSE_FOREVER };
         match self.ask(group, Operation::Cut(CutOperation::Step(step))).await? {
             Answer::Cut(CutAnswer::Paused(_)) => Ok(()),
             _ => Err(DropError::Silent(group.group, RequestError::PausedForBackup)),

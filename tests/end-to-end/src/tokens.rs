@@ -1,6 +1,7 @@
 //! Tokens in a complete cluster: errors for unauthenticated callers, the effect of each right at every service, and the
 //! termination of open streams.
 
+mod backups;
 mod streams;
 mod world;
 
@@ -351,17 +352,7 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(calls.admin.placement(v1::PlacementRequest::default()).await), None);
     let resolve = v1::ResolveRequest { id: Some(attempt().into()), home_group: group.0, commit: false };
     assert_eq!(needs(calls.transactions.resolve(resolve).await).unwrap(), "*:admin");
-    let begin = v1::BeginCutRequest::default();
-    assert_eq!(needs(calls.backup.begin(begin).await).unwrap(), "*:admin");
-    let read = v1::ReadCutRequest::default();
-    assert_eq!(needs(calls.backup.read(read).await).unwrap(), "*:admin");
-    let keep = v1::KeepCutRequest::default();
-    assert_eq!(needs(calls.backup.keep(keep).await).unwrap(), "*:admin");
-    let end = v1::EndCutRequest::default();
-    assert_eq!(needs(calls.backup.end(end).await).unwrap(), "*:admin");
-    assert_eq!(needs(calls.backup.get_metadata(v1::GetBackupMetadataRequest {}).await).unwrap(), "*:admin");
     assert_eq!(needs(calls.backup.restore_tokens(v1::RestoreTokensRequest::default()).await).unwrap(), "*:admin");
-    assert_eq!(needs(calls.backup.record_verified(v1::RecordVerifiedRequest::default()).await).unwrap(), "*:admin");
     let make = v1::CreateTokenRequest { name: name(), ..v1::CreateTokenRequest::default() };
     assert_eq!(needs(calls.admin.create_token(make).await).unwrap(), "*:admin");
     assert_eq!(needs(calls.admin.list_tokens(v1::ListTokensRequest {}).await).unwrap(), "*:admin");
@@ -377,7 +368,8 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(of_a.admin.drop_keyspace(drop).await).unwrap(), "b:admin");
 
     let lines: Vec<Value> = world.audit().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    for verb in fulcrum_server::auth::Verb::ALL {
+    // The module `backups` tests the other actions.
+    for verb in fulcrum_server::auth::Verb::ALL.into_iter().filter(|verb| !verb.name().starts_with("backup.")) {
         let refused = lines.iter().find(|line| line["verb"] == verb.name() && line["phase"] == "refused");
         let refused = refused.unwrap_or_else(|| panic!("the rejected command {} is not in the audit log", verb.name()));
         assert_eq!((&refused["name"], &refused["outcome"]), (&"data".into(), &"PERMISSION_DENIED".into()));

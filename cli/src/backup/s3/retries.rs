@@ -8,11 +8,15 @@
 //! | timeout or reset | retry reads and puts, but no deletes | always retry |
 //!
 //! Every request is safe to repeat: a put has the same content again, and deleting a missing object succeeds.
+//!
+//! The library also rejects a valid response to a range request. [`mark_as_range`] prevents that failure.
 
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
+use reqwest::StatusCode;
+use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderValue, RANGE};
 use std::error::Error;
 
 /// A kind of error that `object_store` never retries.
@@ -37,8 +41,28 @@ struct ReclassifyingClient(HttpClient);
 #[async_trait::async_trait]
 impl HttpService for ReclassifyingClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        self.0.execute(request).await.map_err(reclassify)
+        let wants_range = request.headers().contains_key(RANGE);
+        let mut response = self.0.execute(request).await.map_err(reclassify)?;
+        if wants_range && response.status() == StatusCode::OK {
+            mark_as_range(&mut response);
+        }
+        Ok(response)
     }
+}
+
+/// Gives status 206 to the response to a range request. Some servers, such as rclone, answer with status 200. The
+/// library still checks that the response has the requested range.
+fn mark_as_range(response: &mut HttpResponse) {
+    let Some(whole) = whole_range(response) else { return };
+    response.headers_mut().entry(CONTENT_RANGE).or_insert(whole);
+    *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+}
+
+/// Returns the `Content-Range` which says that the body of a response is the whole object.
+fn whole_range(response: &HttpResponse) -> Option<HeaderValue> {
+    let size: u64 = response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
+    let last = size.checked_sub(1)?;
+    HeaderValue::from_str(&format!("bytes 0-{last}/{size}")).ok()
 }
 
 fn reclassify(error: HttpError) -> HttpError {

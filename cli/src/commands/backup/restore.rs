@@ -203,7 +203,8 @@ async fn check_metadata_access(admin: &Admin, manifest: &Manifest) -> Result<(),
     if !manifest.all_keyspaces {
         return Err(CliError::usage(what, "a backup with --keyspace has no tokens").remedy("omit --metadata"));
     }
-    admin.backup_metadata().await.map(drop).or_fail(what)
+    // Listing tokens needs the same right as restoring them.
+    admin.list_tokens().await.map(drop).or_fail(what)
 }
 
 async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v1::RestoreTokensResponse, CliError> {

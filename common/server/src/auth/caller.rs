@@ -6,7 +6,7 @@
 //! All calls with one token share an [`ActiveToken`]. Ending it cancels them, for example after a revocation.
 
 use super::rejection_log::RejectionLog;
-use super::verbs::Verb;
+use super::verbs::{Requirement, Verb};
 use fulcrum_api::secret::TokenId;
 use fulcrum_cluster::rights::{Grant, Scope, allows, authorize};
 use fulcrum_metadata::TokenRecord;
@@ -108,11 +108,11 @@ impl Caller {
     /// # Errors
     /// If the right is missing.
     pub fn may_use(&self, verb: Verb, keyspace: Option<&str>) -> Result<(), RequestError> {
-        let scope = match keyspace {
-            Some(keyspace) if verb.is_of_one_keyspace() => keyspace,
-            _ => Scope::ALL,
-        };
-        self.may(Right::Admin, scope)
+        match verb.requirement() {
+            Requirement::InKeyspace(right) => self.may(right, keyspace.unwrap_or(Scope::ALL)),
+            Requirement::InAll(right) => self.may(right, Scope::ALL),
+            Requirement::AnyReader => self.may_look(),
+        }
     }
 
     /// Checks that the caller may read at least one keyspace. This is required to list the nodes and the caller's

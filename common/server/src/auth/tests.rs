@@ -1,6 +1,7 @@
 //! Tests of the authentication check: which calls it accepts, which errors rejected calls get, and when it ends running
 //! calls.
 
+use super::verbs::Requirement;
 use super::*;
 use crate::metrics::Metrics;
 use bytes::Bytes;
@@ -194,8 +195,9 @@ fn admin_in_one_keyspace_does_not_allow_cluster_actions() {
     let app = world.bearer();
     let shown = guard::Credentials { authorization: Some(app.as_bytes()), peer: None, path: "/" };
     let caller = world.guard.client(&shown).unwrap();
-    for verb in Verb::ALL {
-        assert_eq!(caller.may_use(verb, Some("orders")).is_ok(), verb.is_of_one_keyspace(), "{verb:?}");
+    for verb in Verb::ALL.into_iter().filter(|verb| verb.requirement() != Requirement::AnyReader) {
+        let is_of_one_keyspace = matches!(verb.requirement(), Requirement::InKeyspace(_));
+        assert_eq!(caller.may_use(verb, Some("orders")).is_ok(), is_of_one_keyspace, "{verb:?}");
         assert!(caller.may_use(verb, Some("users")).is_err(), "{verb:?}");
         assert!(caller.may_use(verb, None).is_err(), "{verb:?}");
     }
@@ -349,10 +351,14 @@ async fn a_token_is_valid_again_after_the_wall_clock_is_corrected() {
 fn every_operator_action_is_documented() {
     let page = include_str!("../../../../docs/reference/security.md");
     for verb in Verb::ALL {
-        let needs = if verb.is_of_one_keyspace() { "`admin` in the keyspace" } else { "`admin` in `*`" };
+        let needs = match verb.requirement() {
+            Requirement::InKeyspace(right) => format!("`{right}` in the keyspace"),
+            Requirement::InAll(right) => format!("`{right}` in `*`"),
+            Requirement::AnyReader => "`read` in any keyspace".to_owned(),
+        };
         let mut rows = page.lines().filter(|line| line.starts_with("| "));
         let row = rows.find(|line| line.contains(&format!("`{}`", verb.name())));
         let row = row.unwrap_or_else(|| panic!("{} is not in docs/reference/security.md", verb.name()));
-        assert!(row.contains(needs), "{}: {row}", verb.name());
+        assert!(row.contains(&needs), "{}: {row}", verb.name());
     }
 }

@@ -1,4 +1,17 @@
-//! Operator actions. Each needs the right `admin` and is recorded in the audit log.
+//! Operator actions. Each is recorded in the audit log. Those of a backup need the right `read`, all others `admin`.
+
+use fulcrum_types::Right;
+
+/// The right that an operator action needs, and where the caller must have it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Requirement {
+    /// In the keyspace that the action affects.
+    InKeyspace(Right),
+    /// In `*`.
+    InAll(Right),
+    /// `read` in at least one keyspace.
+    AnyReader,
+}
 
 /// An operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -113,11 +126,8 @@ impl Verb {
         }
     }
 
-    /// Whether the `admin` right in the affected keyspace is sufficient for this action. All other actions need `admin`
-    /// in all keyspaces. Transactions and nodes can involve several keyspaces, and a backup covers every keyspace that
-    /// supports transactions. A new token can carry any right, so its creator must have all rights.
-    #[must_use]
-    pub const fn is_of_one_keyspace(self) -> bool {
+    /// Returns what a caller needs for this action.
+    pub(super) const fn requirement(self) -> Requirement {
         match self {
             Verb::CreateKeyspace
             | Verb::AlterKeyspace
@@ -125,24 +135,26 @@ impl Verb {
             | Verb::DropKeyspace
             | Verb::Promote
             | Verb::ForceStart
-            | Verb::CloseLosses => true,
+            | Verb::CloseLosses => Requirement::InKeyspace(Right::Admin),
+            // Transactions and nodes can involve several keyspaces. A new token can carry any right.
             Verb::DrainNode
             | Verb::RemoveNode
             | Verb::SetPlacement
             | Verb::RepairMetadata
             | Verb::FinalizeUpgrade
             | Verb::ResolveTransaction
-            | Verb::BeginBackup
-            | Verb::ReadBackup
-            | Verb::KeepBackup
-            | Verb::EndBackup
-            | Verb::ReadBackupMetadata
-            | Verb::RecordBackup
             | Verb::RestoreTokens
             | Verb::CreateToken
             | Verb::ListTokens
             | Verb::SetTokenRights
-            | Verb::RevokeToken => false,
+            | Verb::RevokeToken => Requirement::InAll(Right::Admin),
+
+            Verb::BeginBackup | Verb::ReadBackup => Requirement::InKeyspace(Right::Read),
+            Verb::RecordBackup => Requirement::InAll(Right::Read),
+            // A cut includes groups of other keyspaces. Only the client that began the cut knows its random id.
+            Verb::KeepBackup | Verb::EndBackup => Requirement::AnyReader,
+            // The router omits the tokens and settings unless the caller can read all keyspaces.
+            Verb::ReadBackupMetadata => Requirement::AnyReader,
         }
     }
 }

@@ -35,8 +35,26 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const RECUT_TIMEOUT: Duration = Duration::from_secs(3);
 /// First pause before such a cut is repeated. Each further pause is 10 ms longer.
 const RECUT_PAUSE: Duration = Duration::from_millis(10);
+/// Shortest time between two restricted cuts of a router. Each cut pauses the transactions of all keyspaces.
+const RESTRICTED_CUT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl BackupService {
+    /// Serves `Backup.Begin` for a caller that cannot read all keyspaces. Such callers take turns.
+    pub(super) async fn begin_restricted_cut(
+        &self,
+        mut request: v1::BeginCutRequest,
+    ) -> Result<Response<v1::Cut>, Status> {
+        let mut last_cut = self.last_restricted_cut.lock().await;
+        if let Some(began) = *last_cut {
+            tokio::time::sleep_until(began + RESTRICTED_CUT_INTERVAL).await;
+        }
+        *last_cut = Some(Instant::now());
+        drop(last_cut);
+
+        request.id = first_id(&request).restricted().0;
+        self.begin_cut(request).await
+    }
+
     /// Serves `Backup.Begin`.
     pub(super) async fn begin_cut(&self, request: v1::BeginCutRequest) -> Result<Response<v1::Cut>, Status> {
         let (sender, result) = oneshot::channel();
@@ -68,7 +86,7 @@ impl BackupService {
         request: v1::BeginCutRequest,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<(Cut, v1::Cut), Status> {
-        let mut id = CutId(if request.id == 0 { random_u64() } else { request.id });
+        let mut id = first_id(&request);
         let until = Instant::now() + RECUT_TIMEOUT;
         let mut pause = RECUT_PAUSE;
 
@@ -84,7 +102,8 @@ impl BackupService {
                     "a slot move has not completed its current step (see `fulcrum move list`)",
                 ));
             }
-            id = CutId(random_u64());
+            let next_id = CutId(random_u64());
+            id = if id.is_restricted() { next_id.restricted() } else { next_id };
             pause += RECUT_PAUSE;
         }
     }
@@ -238,6 +257,11 @@ impl BackupService {
         let owners = snapshots.into_iter().filter(|(_, slots)| !slots.is_empty());
         Ok(Some(owners.map(|(group, _)| group).collect()))
     }
+}
+
+/// Returns the id that the client has chosen, or else a random one.
+fn first_id(request: &v1::BeginCutRequest) -> CutId {
+    CutId(if request.id == 0 { random_u64() } else { request.id })
 }
 
 /// Makes a consistent cut. Sends the steps of the core until the cut is complete or has failed.

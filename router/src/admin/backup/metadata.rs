@@ -1,7 +1,7 @@
 //! The metadata in a backup, and the metric of the last verified backup.
 //!
-//! A backup contains the hash of each token, never its secret. Only `admin` in all keyspaces can read or restore these
-//! hashes. That right can create any token anyway.
+//! A backup contains the hash of each token, never its secret. A secret has 256 random bits, so its hash gives no
+//! access. Reading the hashes needs `read` in all keyspaces, and restoring them needs `admin`.
 
 use super::BackupService;
 use crate::admin::placement::settings_to_wire;
@@ -29,6 +29,12 @@ impl BackupService {
             placement: Some(settings_to_wire(&placement)),
             tokens: table.tokens.iter().map(|(id, record)| token_to_wire(*id, record)).collect(),
         })
+    }
+
+    /// Returns the metadata for a backup of single keyspaces, which only identifies the cluster.
+    pub(super) async fn instance_only(&self) -> Result<v1::BackupMetadata, Status> {
+        let instance = self.store.cluster_instance().await.map_err(store_error)?;
+        Ok(v1::BackupMetadata { instance: instance.unwrap_or_default(), ..Default::default() })
     }
 
     /// Restores saved tokens. The response names those that are valid afterwards, and those that were skipped.

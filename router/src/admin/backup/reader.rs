@@ -105,7 +105,8 @@ impl CutReader {
         if let SettleError::Outside { id, home } = why {
             let map = &self.table.view().map;
             let saved = describe_group(map, self.participant);
-            let home = describe_group(map, *home);
+            // The caller may have no right in the keyspace of the home group.
+            let home = home.group;
             let reason = format!(
                 "the outcome of transaction {id} in {saved} is unknown: its home group, {home}, had no primary \
                  when the backup began or is in a keyspace being dropped; no backup was made; see `fulcrum \

@@ -132,6 +132,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         store,
         audit: Audit::open(&AuditConfig::default(), Arc::new(SystemClock)).unwrap(),
         clock: Arc::new(SystemClock),
+        last_restricted_cut: Default::default(),
     };
     (service, groups)
 }
@@ -163,7 +164,7 @@ async fn a_backup_fails_if_a_keyspace_is_created_while_it_begins() {
 #[test]
 fn a_cut_has_no_more_groups_than_a_cluster() {
     let group = v1::cut::Group { at: Some(v1::LogPosition::default()), ..Default::default() };
-    let cut = |groups| v1::Cut { groups: vec![group; groups], ..Default::default() };
+    let cut = |groups| v1::Cut { id: 1, groups: vec![group; groups], ..Default::default() };
     assert!(decode_cut(Some(&cut(MAX_CLUSTER_GROUPS))).is_ok());
     assert!(decode_cut(Some(&cut(MAX_CLUSTER_GROUPS + 1))).is_err());
 }
@@ -217,7 +218,7 @@ async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_bac
     let read = v1::ReadCutRequest { cut: Some(cut), group: 1, ..v1::ReadCutRequest::default() };
     let mut pages = service.stream_pages(read).unwrap().into_inner();
     let refused = pages.next().await.unwrap().unwrap_err();
-    assert!(refused.message().contains("its home group, group g3 of keyspace 'stock', had no primary"), "{refused:?}");
+    assert!(refused.message().contains("its home group, g3, had no primary"), "{refused:?}");
 }
 
 /// Returns the ids of the cuts that the groups were asked to end.

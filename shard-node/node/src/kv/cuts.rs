@@ -21,7 +21,7 @@
 use super::replica::{LocalReplica, check_ids, invalid};
 use super::state_machine::{Command, PinnedState};
 use crate::log::ReplicatedLog;
-use fulcrum_storage::{Generation, PinId, StorageError, Store, StoreSnapshot};
+use fulcrum_storage::{Fullness, Generation, PinId, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
     CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, GroupId, LogPosition, Mono, PAUSE_FOREVER, Payload,
     RequestError, codec,
@@ -32,6 +32,8 @@ use std::time::Duration;
 pub(crate) const SNAPSHOT_LEASE: Duration = Duration::from_secs(60);
 /// Maximum number of snapshots that one replica pins.
 pub(crate) const SNAPSHOTS_MAX: usize = 4;
+/// Maximum number of those snapshots with a restricted id. The others remain for backups of the whole cluster.
+const RESTRICTED_SNAPSHOTS_MAX: usize = 2;
 /// Maximum duration of a group's pause. Transactions wait until the pause ends.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The largest page that a backup can read, in bytes.
@@ -114,9 +116,10 @@ impl Cuts {
         self.expire(store, now);
         if let Some(id) = new_cut
             && replica.log.is_primary()
-            && self.has_no_room_for(id)
+            && self.snapshots.iter().all(|snapshot| snapshot.id != id)
+            && let Some(limit) = self.reached_limit(id)
         {
-            return Err(RequestError::TooManyBackups { group: replica.id, most: SNAPSHOTS_MAX as u32 });
+            return Err(RequestError::TooManyBackups { group: replica.id, most: limit as u32 });
         }
         Ok(())
     }
@@ -151,7 +154,7 @@ impl Cuts {
     fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, id: CutId, point: CutPoint) {
         self.expire(store, now);
         // A restart can replay the pause of a recovered snapshot.
-        if self.len() >= SNAPSHOTS_MAX || self.find(id, point.position).is_some() {
+        if self.reached_limit(id).is_some() || self.find(id, point.position).is_some() {
             return;
         }
 
@@ -192,18 +195,25 @@ impl Cuts {
         Ok(Ok(read))
     }
 
-    /// Whether the snapshot limit is reached and none of the pinned snapshots belongs to cut `id`.
-    fn has_no_room_for(&self, id: CutId) -> bool {
-        self.snapshots.len() >= SNAPSHOTS_MAX && self.snapshots.iter().all(|snapshot| snapshot.id != id)
+    /// Returns the limit that leaves no room for a snapshot of cut `id`, if there is one.
+    fn reached_limit(&self, id: CutId) -> Option<usize> {
+        let restricted = self.snapshots.iter().filter(|snapshot| snapshot.id.is_restricted()).count();
+        if id.is_restricted() && restricted >= RESTRICTED_SNAPSHOTS_MAX {
+            return Some(RESTRICTED_SNAPSHOTS_MAX);
+        }
+        if self.len() >= SNAPSHOTS_MAX { Some(SNAPSHOTS_MAX) } else { None }
     }
 
     fn find(&self, id: CutId, at: LogPosition) -> Option<&PinnedSnapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.id == id && snapshot.point.position == at)
     }
 
-    /// Releases the snapshots that have expired.
+    /// Releases the snapshots that have expired. On a full disk, those of restricted cuts expire at once.
     pub(super) fn expire(&mut self, store: &mut Store, now: Mono) {
         self.release(store, |snapshot| snapshot.expires_at <= now);
+        if store.fullness() != Fullness::Normal {
+            self.release(store, |snapshot| snapshot.id.is_restricted());
+        }
     }
 
     fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedSnapshot) -> bool) {

@@ -129,6 +129,25 @@ fn a_pinned_snapshot_expires_unless_it_is_renewed() {
 }
 
 #[test]
+fn a_full_disk_releases_only_restricted_cuts() {
+    let mut world = world();
+    world.put("a", "1");
+    let restricted = CutId(2).restricted().0;
+    let points = [1, restricted].map(|id| {
+        let point = world.pause(id);
+        world.resume(id);
+        point
+    });
+    let primary = world.primary();
+    assert_eq!(world.pinned(primary, restricted, points[1]), rows(&[("a", "1")]));
+
+    world.disks[&primary].set_fullness(fulcrum_storage::Fullness::Full);
+    world.pass(500);
+    assert_eq!(world.pinned(primary, 1, points[0]), rows(&[("a", "1")]));
+    assert_eq!(world.pinned(primary, restricted, points[1]), GONE);
+}
+
+#[test]
 fn a_replica_pins_a_limited_number_of_snapshots() {
     let mut world = world();
     world.put("a", "1");

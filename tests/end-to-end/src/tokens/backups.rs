@@ -1,0 +1,95 @@
+//! The rights of backups.
+
+use super::needs;
+use super::world::World;
+use fulcrum_api::wire::status::error_from_status;
+use fulcrum_api::wire::v1;
+use fulcrum_server::auth::Verb;
+use fulcrum_test_support::eventually;
+use fulcrum_types::RequestError;
+use serde_json::Value;
+use std::time::Duration;
+use tokio::time::Instant;
+
+fn begin(keyspaces: &[&str]) -> v1::BeginCutRequest {
+    v1::BeginCutRequest { keyspaces: keyspaces.iter().map(ToString::to_string).collect(), id: 0 }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_backs_up_only_what_it_can_read() {
+    let world = World::new().await;
+    let mut backup = world.calls(world.router(), &world.token("of-a", &["a:read"]).await).backup;
+    assert_eq!(needs(backup.begin(begin(&[])).await).unwrap(), "*:read");
+    assert_eq!(needs(backup.begin(begin(&["a", "b"])).await).unwrap(), "b:read");
+    assert_eq!(needs(backup.record_verified(v1::RecordVerifiedRequest::default()).await).unwrap(), "*:read");
+    let metadata = backup.get_metadata(v1::GetBackupMetadataRequest {}).await.unwrap().into_inner();
+    assert!(metadata.tokens.is_empty() && metadata.placement.is_none());
+
+    // The cut also has snapshots of `b`. A forged cut claims that they belong to `a`.
+    let cut = eventually!("the cut is made", backup.clone().begin(begin(&["a"])).await.ok()).into_inner();
+    let readable = cut.keyspaces[0].id;
+    let mut forged = cut.clone();
+    for group in &mut forged.groups {
+        group.keyspace = readable;
+    }
+    assert_ne!(forged, cut);
+    for group in &cut.groups {
+        let request = v1::ReadCutRequest { cut: Some(forged.clone()), group: group.id, ..Default::default() };
+        let response = backup.read(request).await;
+        if group.keyspace == readable {
+            assert!(response.unwrap().into_inner().message().await.unwrap().is_some());
+        } else {
+            assert_eq!(needs(response).unwrap(), format!("group g{}:read", group.id));
+        }
+    }
+    backup.keep(v1::KeepCutRequest { cut: Some(cut.clone()) }).await.unwrap();
+    backup.end(v1::EndCutRequest { cut: Some(cut) }).await.unwrap();
+
+    let mut backup = world.calls(world.router(), &world.token("of-all", &["*:read"]).await).backup;
+    eventually!("the cut is made", backup.clone().begin(begin(&[])).await.is_ok());
+    assert_eq!(backup.get_metadata(v1::GetBackupMetadataRequest {}).await.unwrap().get_ref().tokens.len(), 2);
+    backup.record_verified(v1::RecordVerifiedRequest::default()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_read_every_call_is_rejected_and_audited() {
+    let world = World::new().await;
+    let mut backup = world.calls(world.router(), &world.token("writer", &["*:write"]).await).backup;
+    assert!(needs(backup.begin(begin(&["a"])).await).is_some());
+    assert!(needs(backup.read(v1::ReadCutRequest::default()).await).is_some());
+    assert!(needs(backup.keep(v1::KeepCutRequest::default()).await).is_some());
+    assert!(needs(backup.end(v1::EndCutRequest::default()).await).is_some());
+    assert!(needs(backup.get_metadata(v1::GetBackupMetadataRequest {}).await).is_some());
+    assert!(needs(backup.record_verified(v1::RecordVerifiedRequest::default()).await).is_some());
+
+    for verb in Verb::ALL.into_iter().filter(|verb| verb.name().starts_with("backup.")) {
+        let is_rejection = |line: Value| line["verb"] == verb.name() && line["phase"] == "refused";
+        eventually!(verb.name(), world.audit().lines().flat_map(serde_json::from_str::<Value>).any(is_rejection));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
+    let world = World::new().await;
+    let of_a = world.calls(world.router(), &world.token("of-a", &["a:read"]).await).backup;
+    let began = Instant::now();
+    let limit = eventually!("the limit is reached", {
+        let status = of_a.clone().begin(begin(&["a"])).await.err()?;
+        let RequestError::TooManyBackups { most, .. } = error_from_status(&status) else { return None };
+        Some(most)
+    });
+    assert_eq!(limit, 2);
+    assert!(began.elapsed() >= Duration::from_secs(2), "a router begins one such cut per second");
+
+    let of_all = world.calls(world.router(), &world.root).backup;
+    eventually!("the cut is made", of_all.clone().begin(begin(&[])).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_cannot_use_the_pause_of_a_drop() {
+    let world = World::new().await;
+    let mut backup = world.calls(world.router(), &world.token("of-all", &["*:read"]).await).backup;
+    let cut = v1::Cut { id: fulcrum_types::CutId::OF_DROP.0, ..Default::default() };
+    let status = backup.end(v1::EndCutRequest { cut: Some(cut) }).await.unwrap_err();
+    assert!(status.message().contains("cut.id"), "{status}");
+}
