@@ -13,6 +13,7 @@ mod lab;
 mod placement;
 mod processes;
 mod scenarios;
+mod setup;
 mod token;
 mod txn;
 
@@ -25,6 +26,7 @@ pub use lab::*;
 pub use placement::*;
 pub use processes::*;
 pub use scenarios::*;
+pub use setup::*;
 pub use token::*;
 pub use txn::*;
 
@@ -316,6 +318,9 @@ pub enum Command {
     /// Create, list, change and revoke authentication tokens
     #[command(subcommand, after_help = "Example:\n  fulcrum token create app --right users:write")]
     Token(TokenCommand),
+    /// Write the certificates, secrets and settings of a secure cluster, in one folder for each machine
+    #[command(subcommand, after_help = "Example:\n  fulcrum setup create cluster db1=a db2=b db3=c")]
+    Setup(SetupCommand),
     /// Create certificates for development and tests
     #[command(subcommand, after_help = "Example:\n  fulcrum cert dev --dir ./certs")]
     Cert(CertCommand),

@@ -17,6 +17,7 @@ pub mod node;
 pub mod placement;
 pub mod replay;
 pub mod scale;
+pub mod setup;
 pub mod status;
 pub mod token;
 pub mod tradeoff;

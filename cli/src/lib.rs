@@ -17,6 +17,7 @@
 //! Exit codes keep their meaning between releases.
 
 pub mod args;
+mod certificates;
 mod command_span;
 pub mod context;
 pub mod exit;
@@ -134,6 +135,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
 
         Command::Bench(args) => commands::bench::run(&context, &args).await,
         Command::Outcome(args) => commands::outcome::run(&context, &args).await,
+        Command::Setup(command) => commands::setup::run(&context, &command),
         Command::Cert(command) => commands::cert::run(&context, &command),
         Command::Completions { shell } => commands::completions::run(shell),
     }

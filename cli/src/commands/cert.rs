@@ -4,32 +4,21 @@
 //! owner can read the key files. Existing files are overwritten only with `--force`.
 
 use crate::args::{CertCommand, CertDevArgs};
+use crate::certificates::{Authority, Identity, LOCAL_NAMES};
 use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, OrFail};
 use crate::output_file;
 use fulcrum_api::tls::check_server_name;
-use fulcrum_os::{Clock, SystemClock};
 use fulcrum_server::tls::TlsConfig;
-use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
-};
 use serde_json::json;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::time::Duration;
 
 // Permissions of certificates, of private keys, and of their directory.
 const OPEN_TO_ALL: u32 = 0o644;
 const OWNER_ONLY: u32 = 0o600;
 const FOLDER_OF_OWNER: u32 = 0o700;
-
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Certificates are backdated by one hour, because the clocks of other machines can be behind.
-const BACKDATING: Duration = Duration::from_secs(60 * 60);
-/// Names and addresses of processes on this machine.
-const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Creates the certificates.
 pub fn run(context: &Context, command: &CertCommand) -> CommandResult {
@@ -42,9 +31,7 @@ pub fn run(context: &Context, command: &CertCommand) -> CommandResult {
     let mut names = vec![TlsConfig::default().service_name];
     names.extend(LOCAL_NAMES.map(str::to_owned));
     names.extend(args.host.iter().cloned());
-    let signed =
-        sign_all(&names, args.days).map_err(|error| CliError::usage("cannot create the certificates", error))?;
-    write(args, signed)?;
+    write(args, sign_all(&names, args.days)?)?;
 
     let ca = path_text(&args.dir, "ca.pem");
     let service = path_text(&args.dir, "service.pem");
@@ -93,10 +80,10 @@ struct PemFile {
     permissions: u32,
 }
 
-fn pem_files(name: &str, certificate: &Certificate, key: &KeyPair) -> [PemFile; 2] {
+fn pem_files(name: &str, identity: Identity) -> [PemFile; 2] {
     [
-        PemFile { name: format!("{name}.pem"), text: certificate.pem(), permissions: OPEN_TO_ALL },
-        PemFile { name: format!("{name}.key"), text: key.serialize_pem(), permissions: OWNER_ONLY },
+        PemFile { name: format!("{name}.pem"), text: identity.certificate, permissions: OPEN_TO_ALL },
+        PemFile { name: format!("{name}.key"), text: identity.key, permissions: OWNER_ONLY },
     ]
 }
 
@@ -127,36 +114,12 @@ fn write(args: &CertDevArgs, files: Vec<PemFile>) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns certificate parameters with this common name and these alternative names, valid for `days` days.
-fn base_params(name: &str, names: &[String], days: u64) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::new(names.to_vec())?;
-    let now = date_time_ymd(1970, 1, 1) + Duration::from_millis(SystemClock.now().wall_ms);
-    params.not_before = now - BACKDATING;
-    params.not_after = now + DAY * u32::try_from(days).unwrap_or(u32::MAX);
-    params.distinguished_name.push(DnType::CommonName, name);
-    Ok(params)
-}
-
 /// Creates the certificates of the authority, of the processes and of the clients.
-fn sign_all(names: &[String], days: u64) -> Result<Vec<PemFile>, rcgen::Error> {
-    let mut authority = base_params("Fulcrum development authority", &[], days)?;
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
-    let mut files = Vec::from(pem_files("ca", &authority.self_signed(&key)?, &key));
-    let issuer = Issuer::new(authority, key);
+fn sign_all(names: &[String], days: u64) -> Result<Vec<PemFile>, CliError> {
+    let authority = Authority::generate("Fulcrum development authority", days)?;
+    let service = authority.sign_process(names, days)?;
+    let client = authority.sign_client(days)?;
 
-    // Processes also connect to each other, so they are servers and clients.
-    let mut service = base_params("Fulcrum process", names, days)?;
-    service.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let mut client = base_params("Fulcrum client", &["fulcrum-client".to_owned()], days)?;
-    client.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-
-    for (name, mut params) in [("service", service), ("client", client)] {
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let key = KeyPair::generate()?;
-        files.extend(pem_files(name, &params.signed_by(&key, &issuer)?, &key));
-    }
-    Ok(files)
+    let files = [pem_files("ca", authority.identity), pem_files("service", service), pem_files("client", client)];
+    Ok(files.into_iter().flatten().collect())
 }

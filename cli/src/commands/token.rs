@@ -98,17 +98,26 @@ fn generate(context: &Context, what: SecretKind) -> CommandResult {
         SecretKind::Root => ROOT,
         SecretKind::Internal => INTERNAL,
     };
-    let secret = Secret::random().ok_or_else(|| {
-        let why = "the operating system returned no random numbers";
-        CliError::new(Exit::Failed, "RANDOM", "cannot generate a secret", why)
-    })?;
+    let secret = random_secret()?;
 
     let text = secret.to_text(id);
-    let hash = format!("sha256:{}", secret.hash().to_hex());
+    let hash = hash_text(&secret);
     if what == SecretKind::Root && !context.json() {
         note(format!("services need only the hash of this token: {hash}"));
     }
     context.show(json!({"text": text, "hash": hash}), format!("{text}\n"))
+}
+
+pub(super) fn random_secret() -> Result<Secret, CliError> {
+    Secret::random().ok_or_else(|| {
+        let why = "the operating system returned no random numbers";
+        CliError::new(Exit::Failed, "RANDOM", "cannot generate a secret", why)
+    })
+}
+
+/// Returns the hash of a secret in the form that `auth.root_token_file` accepts.
+pub(super) fn hash_text(secret: &Secret) -> String {
+    format!("sha256:{}", secret.hash().to_hex())
 }
 
 fn expiry(token: &TokenInfo, now_ms: u64) -> String {

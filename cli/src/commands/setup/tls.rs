@@ -1,0 +1,72 @@
+//! The certificates that `fulcrum setup` writes.
+//!
+//! etcd has an authority of its own, because it gives full access to every certificate that its authority has signed.
+//! With a common authority, any client could write to etcd, and create a token there.
+
+use super::folder::Folder;
+use super::inventory::Machine;
+use crate::certificates::{Authority, Identity, LOCAL_NAMES};
+use crate::exit::CliError;
+use fulcrum_server::tls::TlsConfig;
+
+/// Validity of the authorities.
+const AUTHORITY_DAYS: u64 = 20 * 365;
+
+// Common names of the authorities. If they change, existing clusters reject their renewed certificates.
+const FULCRUM_NAME: &str = "Fulcrum authority";
+const ETCD_NAME: &str = "Fulcrum etcd authority";
+
+/// The two certificate authorities of a cluster.
+pub(super) struct Authorities {
+    fulcrum: Authority,
+    etcd: Authority,
+}
+
+impl Authorities {
+    /// Generates the authorities, and stores them in `folder`.
+    pub(super) fn create(folder: &Folder) -> Result<Self, CliError> {
+        let fulcrum = Authority::generate(FULCRUM_NAME, AUTHORITY_DAYS)?;
+        let etcd = Authority::generate(ETCD_NAME, AUTHORITY_DAYS)?;
+        write_identity(folder, "ca", &fulcrum.identity)?;
+        write_identity(folder, "etcd-ca", &etcd.identity)?;
+        Ok(Self { fulcrum, etcd })
+    }
+
+    pub(super) fn load(folder: &Folder) -> Result<Self, CliError> {
+        Ok(Self {
+            fulcrum: Authority { name: FULCRUM_NAME, identity: read_identity(folder, "ca")? },
+            etcd: Authority { name: ETCD_NAME, identity: read_identity(folder, "etcd-ca")? },
+        })
+    }
+
+    /// Writes a new certificate of each authority to the folder of a machine.
+    pub(super) fn issue_to_machine(&self, folder: &Folder, machine: &Machine, days: u64) -> Result<(), CliError> {
+        let folder = folder.child("tls");
+        let mut names = vec![machine.host.clone()];
+        names.extend(LOCAL_NAMES.map(str::to_owned));
+
+        folder.write("etcd-ca.pem", &self.etcd.identity.certificate)?;
+        write_identity(&folder, "etcd", &self.etcd.sign_process(&names, days)?)?;
+
+        // This name distinguishes the cluster's own processes from clients.
+        names.push(TlsConfig::default().service_name);
+        folder.write("ca.pem", &self.fulcrum.identity.certificate)?;
+        write_identity(&folder, "service", &self.fulcrum.sign_process(&names, days)?)
+    }
+
+    /// Writes a new certificate to the folder of the client.
+    pub(super) fn issue_to_client(&self, folder: &Folder, days: u64) -> Result<(), CliError> {
+        let folder = folder.child("tls");
+        folder.write("ca.pem", &self.fulcrum.identity.certificate)?;
+        write_identity(&folder, "client", &self.fulcrum.sign_client(days)?)
+    }
+}
+
+fn write_identity(folder: &Folder, name: &str, identity: &Identity) -> Result<(), CliError> {
+    folder.write(&format!("{name}.key"), &identity.key)?;
+    folder.write(&format!("{name}.pem"), &identity.certificate)
+}
+
+fn read_identity(folder: &Folder, name: &str) -> Result<Identity, CliError> {
+    Ok(Identity { certificate: folder.read(&format!("{name}.pem"))?, key: folder.read(&format!("{name}.key"))? })
+}

@@ -1,0 +1,206 @@
+#!/usr/bin/env python3
+"""Follows docs/guides/setup.md with real processes. Usage: tests/setup/run.py target/debug
+
+Each machine is a folder and a loopback address. `commands.sh` replaces SSH, apt and systemd.
+Exits with 3 if the test cannot run here.
+"""
+
+import json
+import os
+import random
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+PROJECT = Path(__file__).resolve().parents[2]
+PAGE = (PROJECT / "docs/guides/setup.md").read_text()
+PACKAGED_UNIT = (PROJECT / "deploy/packages/fulcrum.service").read_text()
+PROGRAMS = Path(sys.argv.pop(1)).resolve()
+ETCD = shutil.which(os.environ.get("FULCRUM_ETCD", "etcd"), path=f"{os.environ['PATH']}:{PROJECT}/target/etcd/usr/bin")
+# The ports are fixed, so concurrent runs need different addresses.
+NETWORK = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
+TIMEOUT = 60
+
+
+def commands_of(heading):
+    """Returns the commands in a section of the page."""
+    section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    blocks = re.findall(r"```console\n(.*?)```", section, re.DOTALL)
+    return [command.strip() for block in blocks for command in re.split(r"(?m)^ *\$ ", block)[1:]]
+
+
+class Page(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.machines = self.folder / "machines"
+        self.services = {}
+        self.addCleanup(self.kill_services)
+        # What the page has loaded into the shell.
+        self.prelude = ""
+
+        tools = self.folder / "bin"
+        tools.mkdir()
+        for name in ("scp", "ssh", "systemctl", "apt-get"):
+            (tools / name).symlink_to(PROJECT / "tests/setup/commands.sh")
+        (tools / "etcd").symlink_to(Path(ETCD).resolve())
+        (self.folder / "fulcrum.deb").touch()
+        self.env = {"PATH": f"{tools}:{PROGRAMS}:{os.environ['PATH']}", "MACHINES": str(self.machines)}
+
+    def shell(self, command):
+        script = self.prelude + re.sub(r"\bdb(\d)", rf"{NETWORK}.\1", command)
+        return subprocess.run(["bash", "-ec", script], cwd=self.folder, env=self.env, capture_output=True, text=True,
+                              timeout=TIMEOUT)
+
+    def logs(self):
+        return "\n".join(f"{log}:\n{log.read_text(errors='replace')[-1000:]}" for log in self.services)
+
+    def succeeds(self, command):
+        result = self.shell(command)
+        self.assertEqual(result.returncode, 0, f"{command}\n{result.stderr}\n{self.logs()}")
+        return result.stdout
+
+    def fails(self, command, words):
+        result = self.shell(command)
+        self.assertNotEqual(result.returncode, 0, command)
+        self.assertIn(words, result.stderr)
+
+    def until(self, what, condition):
+        end = time.monotonic() + TIMEOUT
+        while not condition():
+            if time.monotonic() > end or any(process.poll() is not None for process in self.services.values()):
+                self.fail(f"gave up waiting until {what}\n{self.logs()}")
+            time.sleep(0.3)
+
+    def start_services(self):
+        """Runs the `ExecStart` of each unit that `install.sh` has started, unless it runs already."""
+        for units in self.machines.glob("*/units"):
+            root = units.parent
+            for unit in units.read_text().split():
+                log = root / f"{unit}.log"
+                if log not in self.services:
+                    command = re.search(r"ExecStart=(.*)", self.unit_text(root, unit))[1].split()
+                    with log.open("a") as file:
+                        self.services[log] = subprocess.Popen(command, cwd=root, env=self.env, stdout=file, stderr=file)
+
+    def unit_text(self, root, unit):
+        installed = root / f"etc/systemd/system/{unit}.service"
+        if installed.exists():
+            return installed.read_text()
+        service, _, index = unit.removeprefix("fulcrum-").partition("@")
+        text = PACKAGED_UNIT.replace("@SERVICE@", service).replace("@ARGUMENTS@", f" --index {index}" if index else "")
+        return text.replace("/etc/", f"{root}/etc/")
+
+    def kill_services(self):
+        while self.services:
+            _, process = self.services.popitem()
+            process.kill()
+            process.wait()
+
+    def reachable_nodes(self):
+        status = json.loads(self.shell("fulcrum status -o json").stdout or "{}")
+        return sum(node["reachable"] for node in status.get("nodes", []))
+
+    def follow(self, heading, nodes=None):
+        """Runs the commands of a section. `fulcrum status` must come to show this number of nodes."""
+        for command in commands_of(heading):
+            if command == "fulcrum status":
+                self.until(f"{nodes} nodes are up", lambda: self.reachable_nodes() == nodes)
+            # The long deadline allows for a busy machine.
+            self.succeeds(re.sub(r"^(fulcrum .*)", r"\1 --deadline 30s", command))
+            if command.startswith(". "):
+                self.prelude += command + "\n"
+            self.start_services()
+
+    def connect(self, host, port, authority, identity):
+        """Opens a TLS connection with files of the directory `cluster`."""
+        cluster = self.folder / "cluster"
+        context = ssl.create_default_context(cafile=cluster / f"authority/{authority}.pem")
+        if identity:
+            context.load_cert_chain(cluster / f"{identity}.pem", cluster / f"{identity}.key")
+        return context.wrap_socket(socket.create_connection((host, port), TIMEOUT), server_hostname=host)
+
+    def etcd_accepts(self, port, identity):
+        try:
+            with self.connect(f"{NETWORK}.1", port, "etcd-ca", identity) as connection:
+                connection.sendall(b"GET /version HTTP/1.0\r\n\r\n")
+                return b"200 OK" in connection.recv(100)
+        except OSError:
+            return False
+
+    def current_certificates(self):
+        """Returns for each port of a machine whether it serves the certificate in the directory `cluster`."""
+        host = f"{NETWORK}.1"
+        for port, authority, name in [(2379, "etcd-ca", "etcd"), (2380, "etcd-ca", "etcd"),
+                                      (7400, "ca", "service"), (7402, "ca", "service")]:
+            expected = ssl.PEM_cert_to_DER_cert((self.folder / f"cluster/{host}/tls/{name}.pem").read_text())
+            with self.connect(host, port, authority, f"{host}/tls/{name}") as connection:
+                yield connection.getpeercert(binary_form=True) == expected
+
+    def assert_is_secure(self):
+        self.fails("unset FULCRUM_TOKEN_FILE; fulcrum get orders order/1001", "token")
+        self.assertNotEqual(self.shell("unset FULCRUM_TLS_CERT FULCRUM_TLS_KEY; fulcrum status").returncode, 0)
+        for port in (2379, 2380):
+            self.assertTrue(self.etcd_accepts(port, f"{NETWORK}.2/tls/etcd"))
+            self.assertFalse(self.etcd_accepts(port, "client/tls/client"))
+            self.assertFalse(self.etcd_accepts(port, None))
+
+        self.assertEqual(self.succeeds("find cluster shop-token -perm /077"), "")
+        self.assertEqual(self.succeeds("find machines/*/etc/fulcrum -perm /027 ! -name machine"), "")
+        self.assertEqual(self.succeeds("find machines -name '*ca.key' -o -name root-token"), "")
+
+    def assert_mistakes_are_rejected(self):
+        self.fails("fulcrum setup create cluster db1=a db2=b db3=c", "already exists")
+        self.fails("fulcrum setup add cluster db4=b", "already has")
+        self.fails("scp -r cluster/db1 root@db2: && ssh root@db2 'sh db1/install.sh'", "not for")
+        self.succeeds("fulcrum setup create other db1=a db2=b db3=c")
+        self.fails("scp -r other/db1 root@db1: && ssh root@db1 'sh db1/install.sh'", "another cluster")
+
+    def test_a_put_takes_at_most_12_steps_even_without_loops(self):
+        steps = [3 if command.startswith("for ") else 1 for command in commands_of("From nothing to a put")]
+        self.assertLessEqual(sum(steps), 12)
+
+    def test_the_commands_of_the_page_work(self):
+        self.follow("From nothing to a put", nodes=6)
+        self.follow("Connect an application")
+        self.assert_is_secure()
+        self.follow("Add a machine", nodes=8)
+
+        # A renewal needs no restart, and keeps the settings of the machines.
+        self.succeeds("cp -r cluster before; echo '# edited' >> machines/db1/etc/fulcrum/router.toml")
+        self.follow("Renew the certificates")
+        changed = self.shell("diff -rq before cluster").stdout.splitlines()
+        self.assertEqual(len(changed), 2 * (4 * 2 + 1), "2 certificates per machine and the client's, with their keys")
+        self.until("the new certificates are served", lambda: all(self.current_certificates()))
+        self.succeeds("grep edited machines/db1/etc/fulcrum/router.toml")
+        self.assert_mistakes_are_rejected()
+
+        for command in commands_of("Replace the authorities"):
+            self.succeeds(command)
+            self.follow("Renew the certificates")
+        self.fails("scp -r before/db1 root@db1: && ssh root@db1 'sh db1/install.sh'", "replaced authority")
+
+        # After a restart, every connection uses the new certificates.
+        self.kill_services()
+        self.start_services()
+        self.until("the key is readable", lambda: self.shell("fulcrum get orders order/1001").stdout.strip() == "paid")
+        self.until("etcd accepts writes", lambda: self.shell("fulcrum placement set --rebuilds 3").returncode == 0)
+        self.assertFalse(self.etcd_accepts(2379, f"../before/{NETWORK}.2/tls/etcd"))
+
+    def test_a_replaced_secret_reaches_all_folders(self):
+        self.succeeds("fulcrum setup create cluster db1=a db2=b db3=c; echo new > cluster/authority/root-hash")
+        self.succeeds("fulcrum setup renew cluster; fulcrum setup add cluster db4=a")
+        self.assertEqual(self.succeeds("cat cluster/*/root-hash"), "new\n" * 5)
+
+
+if __name__ == "__main__":
+    if sys.platform != "linux" or not ETCD:
+        print("skipped: the test of the setup needs Linux and etcd")
+        sys.exit(3)
+    unittest.main()
