@@ -17,6 +17,7 @@ use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
+use fulcrum_server::routing::NodeContact;
 use fulcrum_server::server::ServerContext;
 use fulcrum_types::{
     CommitRequest, Locking, OutcomeRequest, RequestError, ResolveRequest, Right, TraceContext, TransactionRead,
@@ -45,6 +46,7 @@ pub struct TransactionsService {
     audit: Audit,
     default_deadline: Duration,
     lifecycle: Lifecycle,
+    contact: Arc<NodeContact>,
 }
 
 impl TransactionsService {
@@ -67,6 +69,7 @@ impl TransactionsService {
             audit: context.audit.clone(),
             default_deadline,
             lifecycle: context.lifecycle.clone(),
+            contact: context.backends.contact().clone(),
         }
     }
 
@@ -97,6 +100,7 @@ impl TransactionsService {
 
         let measurement = Measurement::of_read(&self.coordinator.map(), &read);
         let values = match read.locking {
+            _ if self.contact.is_cut_off() => Err(cut_off_error()),
             Locking::None => self.coordinator.read(read, until, trace).await,
             _ => {
                 let may_write = |keyspace: &str| caller.has(Right::Write, keyspace);
@@ -127,10 +131,20 @@ impl TransactionsService {
         let commit = CommitRequest::try_from(request)?;
 
         let measurement = Measurement::of_commit(&self.coordinator.map(), &commit);
-        let committed = self.coordinator.commit(commit, until, trace).await;
+        let committed = if self.contact.is_cut_off() {
+            Err(cut_off_error())
+        } else {
+            self.coordinator.commit(commit, until, trace).await
+        };
         measurement.end(&self.requests, committed.as_ref().err());
         Ok(committed?.into())
     }
+}
+
+/// Rejects a call that the coordinator would retry until its deadline. The client then has time for another router.
+fn cut_off_error() -> RequestError {
+    let reason = "no shard-node responds; this attempt was not applied; see `fulcrum status`".to_owned();
+    RequestError::Unreachable { reason }
 }
 
 #[tonic::async_trait]

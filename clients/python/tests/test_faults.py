@@ -104,6 +104,42 @@ async def test_a_dead_or_silent_router_is_left(
     assert await done(keyspace.increment(prefix)) == 2
 
 
+@pytest.mark.parametrize("code", ["UNREACHABLE", "DEADLINE_EXCEEDED", "NO_MAJORITY"])
+async def test_the_error_of_an_item_changes_the_router(
+    connect: Any, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any, code: str
+) -> None:
+    keyspace = (await connect(f"{proxy.address},{fulcrum_router}")).keyspace(shared.name)
+    call = _pipeline.Router.call
+
+    async def fail_batches(router: Any, method: Any, request: Any, deadline: float) -> Any:
+        if not isinstance(request, kv_pb2.BatchWriteRequest):
+            return await call(router, method, request, deadline)
+        response = kv_pb2.BatchWriteResponse()
+        response.items.add(error={"code": code, "action": types_pb2.ERROR_ACTION_RETRY})
+        return response
+
+    monkeypatch.setattr(_pipeline.Router, "call", fail_batches)
+    await done(keyspace.put_many({prefix: "repeated singly"}))
+    assert shared.get(prefix) and b"repeated singly" not in proxy.requests
+
+
+async def test_a_retry_without_time_does_not_lead_back_to_the_faulty_router(
+    connect: Any, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+) -> None:
+    keyspace = (await connect(f"{proxy.address},{fulcrum_router}")).keyspace(shared.name)
+
+    async def fail(router: Any, method: Any, request: Any, deadline: float) -> Any:
+        if router.address != proxy.address:
+            await asyncio.sleep(0.2)
+        raise fulcrum.UnavailableError("no response")
+
+    with monkeypatch.context() as patch, pytest.raises(fulcrum.UnavailableError):
+        patch.setattr(_pipeline.Router, "call", fail)
+        await done(keyspace.get(prefix, timeout=0.2))
+    await done(keyspace.put(prefix, "the next call"))
+    assert b"the next call" not in proxy.requests
+
+
 async def test_scans_and_range_deletes_resume(
     connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
 ) -> None:

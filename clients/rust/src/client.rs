@@ -19,8 +19,8 @@ use crate::keyspace::Keyspace;
 use crate::pipeline::Pipeline;
 use crate::repeats::WriteKinds;
 use crate::retry::{FinalError, Retries, RetryDecision};
-use crate::routers::{ChosenRouter, Routers};
-use crate::rpc::Unary;
+use crate::routers::{ChosenRouter, Routers, TRIAL_TIME, may_be_router_fault};
+use crate::rpc::{ItemErrors, Unary};
 use fulcrum_api::error::AttemptError;
 use fulcrum_api::trace::{self, Span, SpanError, SpanSide};
 use fulcrum_api::wire::v1;
@@ -249,13 +249,34 @@ impl ActiveCall {
     }
 
     async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
+        let mut other_routers = client.routers.count() - 1;
         while Instant::now() < self.until {
             let router = client.routers.choose();
             let link = client.routers.link(router);
-            let failure = match request.clone().attempt(link, self.until, self.span.context()).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
+            let mut answer = match request.clone().attempt(link, self.until, self.span.context()).await {
+                Ok(answer) => answer,
+                Err(failure) => {
+                    self.prepare_retry(client, router, failure, request.writes()).await?;
+                    continue;
+                }
             };
+
+            // The response to a batch reports its failures per item.
+            let ItemErrors { errors, items } = Q::item_errors(&answer);
+            Q::mark_in_doubt(&mut answer, &self.retries);
+            let is_unreachable = |error: &RequestError| matches!(error, RequestError::Unreachable { .. });
+            let has_reached_no_group = errors.len() == items && errors.iter().all(is_unreachable);
+            let Some(failure) = errors.into_iter().map(AttemptError::Rejected).find(may_be_router_fault) else {
+                return Ok(answer);
+            };
+            client.routers.observe_failure(router, &failure, self.until);
+
+            // Each other router gets one attempt of a batch that had no effect.
+            let has_time = Instant::now() + TRIAL_TIME < self.until;
+            if !has_reached_no_group || other_routers == 0 || !has_time {
+                return Ok(answer);
+            }
+            other_routers -= 1;
             self.prepare_retry(client, router, failure, request.writes()).await?;
         }
         Err(self.retries.last_error())
@@ -271,10 +292,9 @@ impl ActiveCall {
     ) -> Result<(), FinalError> {
         let failed_at = Instant::now();
         self.span.event(|| format!("attempt failed: {failure:?}").into());
-        match self.retries.record_failure(failure) {
-            RetryDecision::Fail(error) => return Err(error),
-            RetryDecision::Again { elsewhere: true } => client.routers.switch_from(router),
-            RetryDecision::Again { elsewhere: false } => {}
+        client.routers.observe_failure(router, &failure, self.until);
+        if let RetryDecision::Fail(error) = self.retries.record_failure(failure) {
+            return Err(error);
         }
 
         let pause = backoff::pause_after(self.retries.failures());

@@ -9,6 +9,7 @@ use crate::calls::unexpected_response;
 use crate::client::ClientInner;
 use crate::error::Error;
 use crate::retry::{FinalError, Retries, RetryDecision};
+use crate::routers::ChosenRouter;
 use crate::rpc;
 use crate::transport::Transport;
 use fulcrum_api::error::AttemptError;
@@ -26,13 +27,15 @@ pub(crate) struct Pages<T> {
     retries: Retries,
     /// `None` before the first page and after a failure.
     stream: Option<Streaming<T>>,
+    /// The router of the last attempt.
+    router: Option<ChosenRouter>,
     span: Span,
 }
 
 impl<T> Pages<T> {
     /// Creates a reader that has no stream yet. `until` is the deadline for the first page.
     pub(crate) fn new(until: Instant) -> Self {
-        Self { until, retries: Retries::for_read(), stream: None, span: Span::none() }
+        Self { until, retries: Retries::for_read(), stream: None, router: None, span: Span::none() }
     }
 
     /// Like [`Self::new`], for pages that report writes.
@@ -79,7 +82,7 @@ impl<T> Pages<T> {
         loop {
             match self.read(inner, &open).await {
                 Ok(page) => return Ok(page),
-                Err(failure) => self.recover(failure).await?,
+                Err(failure) => self.recover(inner, failure).await?,
             }
         }
     }
@@ -92,9 +95,13 @@ impl<T> Pages<T> {
         let out_of_time = |_| AttemptError::Lost("no page before the deadline".into());
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => tokio::time::timeout_at(self.until, open_stream(inner, self.until, open))
-                .await
-                .map_err(out_of_time)??,
+            None => {
+                let router = inner.routers.choose();
+                self.router = Some(router);
+                let opening = open(inner.routers.transport(router), self.until);
+                let opened = tokio::time::timeout_at(self.until, opening).await.map_err(out_of_time)?;
+                opened.map_err(|status| rpc::call_failure(&status))?.into_inner()
+            }
         };
 
         let message = tokio::time::timeout_at(self.until, stream.message()).await.map_err(out_of_time)?;
@@ -104,8 +111,12 @@ impl<T> Pages<T> {
     }
 
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
-    async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
+    async fn recover(&mut self, inner: &ClientInner, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
+        if let Some(router) = self.router {
+            inner.routers.observe_failure(router, &failure, self.until);
+        }
+
         self.span.event(|| format!("attempt failed: {failure:?}").into());
         if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {
             return Err(self.fail(final_error));
@@ -145,28 +156,8 @@ impl Pages<v1::ScanPage> {
             Err(failure) => failure,
         };
 
-        inner.routers.switch_if_silent(router, &failure);
-        self.recover(failure).await?;
+        self.router = Some(router);
+        self.recover(inner, failure).await?;
         Ok(None)
-    }
-}
-
-/// Opens a stream at a router. Marks the router as failed if it could not be reached or did not answer.
-async fn open_stream<T, F>(
-    inner: &ClientInner,
-    until: Instant,
-    open: impl Fn(Transport, Instant) -> F,
-) -> Result<Streaming<T>, AttemptError>
-where
-    F: Future<Output = Result<Response<Streaming<T>>, Status>>,
-{
-    let router = inner.routers.choose();
-    match open(inner.routers.transport(router), until).await {
-        Ok(response) => Ok(response.into_inner()),
-        Err(status) => {
-            let failure = rpc::call_failure(&status);
-            inner.routers.switch_if_silent(router, &failure);
-            Err(failure)
-        }
     }
 }

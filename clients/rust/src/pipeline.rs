@@ -12,7 +12,7 @@ use crate::client::{ActiveCall, ClientInner};
 use crate::error::Error;
 use crate::repeats::WriteKinds;
 use crate::retry::{FinalError, Retries};
-use crate::routers::ChosenRouter;
+use crate::routers::{ChosenRouter, may_be_router_fault};
 use crate::write::ContextPlan;
 use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::batch::{BatchBuilder, payload_bytes};
@@ -32,7 +32,8 @@ const BYTES_PER_CALL: usize = 64 * 1024 * 1024 / UNANSWERED_MAX;
 /// A stream for many requests. Clones share it. It ends when the last clone is dropped and all requests are answered.
 ///
 /// The pipeline sends requests in the order of their submission, and resends those of a broken stream in that order.
-/// It keeps its router until its own stream fails. Later requests can overtake one that is rejected and retried.
+/// It keeps its router until its own stream fails, or until the router has rejected all unanswered requests.
+/// Later requests can overtake one that is rejected and retried.
 /// At most 4,096 requests, or 64 MiB of keys and values, are unanswered at a time.
 ///
 /// ```no_run
@@ -64,6 +65,8 @@ struct PipelineInner {
     /// Limits the unanswered requests, including those that wait for a retry.
     capacity: Capacity,
     order: Arc<SendOrder>,
+    /// Each request that others must not overtake holds a clone.
+    order_token: Arc<()>,
 }
 
 /// The stream that a pipeline uses.
@@ -76,7 +79,7 @@ struct CurrentStream {
 
 impl PipelineInner {
     /// Chooses the router for an attempt. The pipeline changes to the client's router only after its own stream has
-    /// failed, because requests on a second stream could overtake those on the first.
+    /// failed or was left, because requests on a second stream could overtake those on the first.
     fn choose_router(&self) -> ChosenRouter {
         let mut current = self.current.lock();
         if let Some(CurrentStream { router, failures }) = *current
@@ -88,6 +91,14 @@ impl PipelineInner {
         let router = self.client.routers.choose();
         *current = Some(CurrentStream { router, failures: self.stream(router).failures() });
         router
+    }
+
+    /// Stops using a router that fails requests although its stream works, unless that could reorder requests.
+    fn leave(&self, router: ChosenRouter) {
+        let mut current = self.current.lock();
+        if Arc::strong_count(&self.order_token) == 1 {
+            current.take_if(|current| current.router == router);
+        }
     }
 
     fn stream(&self, router: ChosenRouter) -> &CallStream<KeyCalls> {
@@ -105,6 +116,7 @@ impl Pipeline {
                 current: Mutex::new(None),
                 capacity: Capacity::default(),
                 order: Arc::default(),
+                order_token: Arc::default(),
             }),
         }
     }
@@ -138,6 +150,7 @@ impl Pipeline {
             position,
             context_plan,
             call: ActiveCall::new(until, retries, span),
+            order_token: Some(self.inner.order_token.clone()),
             router: self.inner.choose_router(),
             // The send fails if the caller has dropped its `PendingResponse`.
             respond: move |result| drop(caller.send(convert(result))),
@@ -165,6 +178,8 @@ struct SubmittedRequest<F> {
     call: ActiveCall,
     /// The router of the current attempt.
     router: ChosenRouter,
+    /// Keeps the pipeline at its router. `None` after a rejection.
+    order_token: Option<Arc<()>>,
     /// Passes the final result to the caller.
     respond: F,
     _permit: OwnedSemaphorePermit,
@@ -176,7 +191,17 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F>
         let pipeline = self.pipeline.clone();
         let writes = self.wire.op.as_ref().and_then(WriteKinds::of_op);
 
-        match self.call.prepare_retry(&pipeline.client, self.router, failure, writes).await {
+        let is_router_suspected = may_be_router_fault(&failure);
+        let prepared = self.call.prepare_retry(&pipeline.client, self.router, failure, writes).await;
+
+        if prepared.is_err() {
+            self.order_token = None;
+        }
+        if is_router_suspected {
+            pipeline.leave(self.router);
+        }
+
+        match prepared {
             Ok(()) => {
                 if let Some(turn) = &turn {
                     turn.wait(self.call.until()).await;
@@ -223,11 +248,12 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls
         message.push(&self.wire);
     }
 
-    fn complete(self: Box<Self>, result: CallResult<KeyCalls>) {
+    fn complete(mut self: Box<Self>, result: CallResult<KeyCalls>) {
         match result {
             Ok(answer) => self.answer_caller(Ok(answer)),
             // A rejection may concern only one group, so it must not hold back other requests.
             Err(failure @ AttemptError::Rejected(_)) => {
+                self.order_token = None;
                 tokio::spawn(self.retry(failure, None));
             }
             Err(failure) => {

@@ -8,13 +8,14 @@
 //! response or an abort of the transaction settles the outcome. Before the client repeats such a write, it consults
 //! [`crate::repeats`].
 //!
-//! | Failure | Next attempt | A write is then in doubt |
+//! | Failure | Another attempt | A write is then in doubt |
 //! | --- | --- | --- |
-//! | not sent | at the next router | no |
-//! | response lost | at the next router | yes |
-//! | rejected with `Stopped` | at the next router | no |
-//! | rejected for another temporary reason | at the same router | no |
-//! | rejected otherwise | none | no |
+//! | not sent | yes | no |
+//! | response lost | yes | yes |
+//! | rejected for a temporary reason | yes | no |
+//! | rejected otherwise | no | no |
+//!
+//! [`crate::routers`] chooses the router of each attempt.
 
 use fulcrum_api::error::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
@@ -23,10 +24,7 @@ use fulcrum_types::{ErrorAction, RequestError};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
     /// Try again after a pause.
-    Again {
-        /// Whether to switch to another router, because this one did not answer or is shutting down.
-        elsewhere: bool,
-    },
+    Again,
     /// Stop and return this result.
     Fail(FinalError),
 }
@@ -99,19 +97,16 @@ impl Retries {
         let decision = match &failure {
             AttemptError::NotSent(reason) => {
                 self.not_sent = Some(reason.clone());
-                RetryDecision::Again { elsewhere: true }
+                RetryDecision::Again
             }
             AttemptError::Lost(reason) if self.is_single_use => {
                 RetryDecision::Fail(FinalError::Unknown(reason.clone()))
             }
             AttemptError::Lost(_) => {
                 self.in_doubt |= self.is_write;
-                RetryDecision::Again { elsewhere: true }
+                RetryDecision::Again
             }
-            AttemptError::Rejected(error) if !self.is_single_use && is_worth_repeating(error) => {
-                let elsewhere = matches!(error, RequestError::Stopped { .. });
-                RetryDecision::Again { elsewhere }
-            }
+            AttemptError::Rejected(error) if !self.is_single_use && is_worth_repeating(error) => RetryDecision::Again,
             AttemptError::Rejected(error) => RetryDecision::Fail(self.final_rejection(error)),
         };
 
@@ -137,7 +132,7 @@ impl Retries {
     }
 
     /// Converts a rejection that ends the request. It must not claim "not applied" for a write that is in doubt.
-    fn final_rejection(&self, error: &RequestError) -> FinalError {
+    pub(crate) fn final_rejection(&self, error: &RequestError) -> FinalError {
         // These errors are stored outcomes, so they also hold for earlier attempts whose responses were lost.
         let is_outcome = matches!(error, RequestError::Aborted { .. } | RequestError::NotIncremented { .. });
         if self.in_doubt && !is_outcome {
@@ -165,8 +160,7 @@ mod tests {
     use super::*;
     use fulcrum_types::{AbortCause, GroupId, TransactionId};
 
-    const AGAIN: RetryDecision = RetryDecision::Again { elsewhere: false };
-    const ELSEWHERE: RetryDecision = RetryDecision::Again { elsewhere: true };
+    const AGAIN: RetryDecision = RetryDecision::Again;
 
     fn lost() -> AttemptError {
         AttemptError::Lost("reset".into())
@@ -175,7 +169,7 @@ mod tests {
     #[test]
     fn a_single_use_request_is_not_retried_after_it_was_sent() {
         let mut cut = Retries::once();
-        assert_eq!(cut.record_failure(AttemptError::NotSent("no route".into())), ELSEWHERE);
+        assert_eq!(cut.record_failure(AttemptError::NotSent("no route".into())), AGAIN);
         let unknown = FinalError::Unknown("reset".into());
         assert_eq!(cut.record_failure(lost()), RetryDecision::Fail(unknown));
         let mut cut = Retries::once();
@@ -186,7 +180,7 @@ mod tests {
     #[test]
     fn a_read_with_a_lost_response_is_not_in_doubt() {
         let mut read = Retries::for_read();
-        assert_eq!(read.record_failure(lost()), ELSEWHERE);
+        assert_eq!(read.record_failure(lost()), AGAIN);
         let error = RequestError::UnknownKeyspace { keyspace: "x".into() };
         assert_eq!(
             read.record_failure(AttemptError::Rejected(error.clone())),
@@ -197,9 +191,9 @@ mod tests {
     #[test]
     fn a_write_with_a_lost_response_stays_in_doubt_after_later_errors() {
         let mut write = Retries::for_write();
-        assert_eq!(write.record_failure(AttemptError::NotSent("connection refused".into())), ELSEWHERE);
+        assert_eq!(write.record_failure(AttemptError::NotSent("connection refused".into())), AGAIN);
         assert!(!write.in_doubt);
-        assert_eq!(write.record_failure(lost()), ELSEWHERE);
+        assert_eq!(write.record_failure(lost()), AGAIN);
         assert_eq!(write.record_failure(AttemptError::Rejected(RequestError::Overloaded)), AGAIN);
         assert!(matches!(write.last_error(), FinalError::Unknown(_)));
         let decision = write.record_failure(AttemptError::Rejected(RequestError::OutcomeExpired));
@@ -220,8 +214,8 @@ mod tests {
         let after = |error| Retries::for_write().record_failure(AttemptError::Rejected(error));
         assert_eq!(after(RequestError::NotReady), AGAIN);
         assert_eq!(after(RequestError::DeadlineExceeded), AGAIN);
-        assert_eq!(after(RequestError::Stopped { reason: "r".into() }), ELSEWHERE);
-        assert_eq!(after(RequestError::Unknown { reason: "r".into() }), ELSEWHERE);
+        assert_eq!(after(RequestError::Stopped { reason: "r".into() }), AGAIN);
+        assert_eq!(after(RequestError::Unknown { reason: "r".into() }), AGAIN);
         for permanent in [
             RequestError::NotEnoughReplicas { have: 1, need: 2 },
             RequestError::NoMajority { group: GroupId(4), have: 1, need: 2 },
@@ -235,7 +229,7 @@ mod tests {
     #[test]
     fn a_single_use_request_is_retried_only_if_it_was_not_sent() {
         let mut cut = Retries::once();
-        assert_eq!(cut.record_failure(AttemptError::NotSent("no route".into())), ELSEWHERE);
+        assert_eq!(cut.record_failure(AttemptError::NotSent("no route".into())), AGAIN);
         let error = RequestError::Unreachable { reason: "group 1 was not paused".into() };
         let reported = RetryDecision::Fail(FinalError::Rejected(error.clone()));
         assert_eq!(cut.record_failure(AttemptError::Rejected(error)), reported);

@@ -1,12 +1,27 @@
 //! The choice of a router. The client uses one router until it fails, then switches to the next.
+//!
+//! A router that still answers can be cut off from the shard-nodes, or reach only a minority of them. Its errors then
+//! resemble those of an unavailable group, so these errors cause a switch too.
 
 use crate::config::Config;
 use crate::error::Error;
 use crate::link::Link;
 use crate::transport::Transport;
 use fulcrum_api::error::AttemptError;
+use fulcrum_types::RequestError;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A timeout counts against a router only if its deadline was at least this long after the last switch. A retry in the
+/// last moments of a call would otherwise lead back to the faulty router.
+pub(crate) const TRIAL_TIME: Duration = Duration::from_millis(250);
+/// A failure this close to the deadline is a timeout. Routers reserve that time for their response.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
+/// For this long after a router has failed, the errors of an unavailable group do not lead to it.
+const AVOID_TIME: Duration = Duration::from_secs(30);
 
 /// All configured routers. They are interchangeable because routers keep no state.
 #[derive(Debug)]
@@ -15,10 +30,18 @@ pub(crate) struct Routers {
     links: Vec<Arc<Link>>,
     /// How often the client has switched. It determines the router in use.
     switches: AtomicUsize,
+    history: Mutex<SwitchHistory>,
+}
+
+#[derive(Debug)]
+struct SwitchHistory {
+    switched_at: Option<Instant>,
+    /// When each router has last failed.
+    failed_at: Vec<Option<Instant>>,
 }
 
 /// The router of one attempt. Pass it to [`Routers::switch_from`] if it fails.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChosenRouter {
     index: usize,
     /// The number of switches at the time of the choice.
@@ -43,7 +66,12 @@ impl Routers {
         for address in config.routers() {
             links.push(Link::shared(config.transport(address)?));
         }
-        Ok(Self { links, switches: AtomicUsize::new(0) })
+        let history = SwitchHistory { switched_at: None, failed_at: vec![None; links.len()] };
+        Ok(Self { links, switches: AtomicUsize::new(0), history: Mutex::new(history) })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.links.len()
     }
 
     /// Returns the router in use.
@@ -67,15 +95,91 @@ impl Routers {
 
     /// Switches to the next router, unless another task has already done so.
     pub(crate) fn switch_from(&self, failed: ChosenRouter) {
-        let next = failed.switches.wrapping_add(1);
-        // The exchange fails if the client has switched since it chose `failed`.
-        let _ = self.switches.compare_exchange(failed.switches, next, Ordering::Relaxed, Ordering::Relaxed);
+        let mut history = self.history.lock();
+        history.failed_at[failed.index] = Some(Instant::now());
+        self.advance(&mut history, failed, 1);
     }
 
-    /// Switches to the next router if this one could not be reached or did not answer.
-    pub(crate) fn switch_if_silent(&self, router: ChosenRouter, failure: &AttemptError) {
-        if !matches!(failure, AttemptError::Rejected(_)) {
-            self.switch_from(router);
+    /// Switches routers if this one may have caused the failure of an attempt with the deadline `until`.
+    pub(crate) fn observe_failure(&self, router: ChosenRouter, failure: &AttemptError, until: Instant) {
+        let is_timeout = Instant::now() + TIMEOUT_MARGIN >= until;
+        let had_time = self.history.lock().switched_at.is_none_or(|switched_at| until >= switched_at + TRIAL_TIME);
+        if is_timeout && !had_time {
+            return;
         }
+
+        if is_router_failure(failure) {
+            self.switch_from(router);
+        } else if is_group_unavailable(failure) {
+            self.switch_to_healthy(router);
+        }
+    }
+
+    /// Switches to the next router that has not failed recently, if there is one.
+    fn switch_to_healthy(&self, from: ChosenRouter) {
+        let mut history = self.history.lock();
+        for steps in 1..self.count() {
+            let failed_at = history.failed_at[(from.index + steps) % self.count()];
+            if failed_at.is_none_or(|failed_at| failed_at.elapsed() >= AVOID_TIME) {
+                return self.advance(&mut history, from, steps);
+            }
+        }
+    }
+
+    fn advance(&self, history: &mut SwitchHistory, from: ChosenRouter, steps: usize) {
+        if self.choose() == from {
+            self.switches.fetch_add(steps, Ordering::Relaxed);
+            history.switched_at = Some(Instant::now());
+        }
+    }
+}
+
+/// Whether another router may be able to serve a request that has failed in this way.
+pub(crate) fn may_be_router_fault(failure: &AttemptError) -> bool {
+    is_router_failure(failure) || is_group_unavailable(failure)
+}
+
+/// Whether the router is silent, is stopping, or gets no response from the nodes.
+fn is_router_failure(failure: &AttemptError) -> bool {
+    let AttemptError::Rejected(error) = failure else { return true };
+    matches!(error, RequestError::Unknown { .. } | RequestError::Unreachable { .. } | RequestError::Stopped { .. })
+}
+
+/// Whether the group is unavailable, at least on this router's side of a partition.
+fn is_group_unavailable(failure: &AttemptError) -> bool {
+    let AttemptError::Rejected(error) = failure else { return false };
+    matches!(
+        error,
+        RequestError::DeadlineExceeded
+            | RequestError::WrongGroup { .. }
+            | RequestError::NotPrimary { .. }
+            | RequestError::CannotServe { .. }
+            | RequestError::NotReady
+            | RequestError::Fenced
+            | RequestError::NotEnoughReplicas { .. }
+            | RequestError::NoMajority { .. }
+            | RequestError::NoQuorum { .. }
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_router_that_had_time_and_may_be_at_fault_is_left() {
+        let routers = Routers::new(&Config::new("127.0.0.1:1").or("127.0.0.1:2")).unwrap();
+        let router_after = |error, until| {
+            routers.observe_failure(routers.choose(), &AttemptError::Rejected(error), until);
+            routers.choose().index()
+        };
+        let soon = Instant::now() + Duration::from_millis(50);
+        let late = soon + Duration::from_secs(60);
+
+        assert_eq!(router_after(RequestError::Overloaded, late), 0);
+        assert_eq!(router_after(RequestError::DeadlineExceeded, soon), 1);
+        assert_eq!(router_after(RequestError::DeadlineExceeded, soon), 1);
+        assert_eq!(router_after(RequestError::Stopped { reason: "r".into() }, late), 0);
+        assert_eq!(router_after(RequestError::NotReady, late), 0, "the other router has just failed");
     }
 }

@@ -39,6 +39,14 @@ pub(crate) enum Effect {
     Write,
 }
 
+/// The errors within the response to a batch.
+#[derive(Default)]
+pub(crate) struct ItemErrors {
+    pub(crate) errors: Vec<RequestError>,
+    /// Number of all items, including the successful ones.
+    pub(crate) items: usize,
+}
+
 /// A request type and its method.
 pub(crate) trait Unary: Clone + Send + Sync {
     type Answer: Send;
@@ -62,6 +70,14 @@ pub(crate) trait Unary: Clone + Send + Sync {
     ) -> impl Future<Output = Result<Self::Answer, AttemptError>> + Send {
         attempt_own_call(self, link, until, trace)
     }
+
+    /// The errors of single items. Only batches have them.
+    fn item_errors(_answer: &Self::Answer) -> ItemErrors {
+        ItemErrors::default()
+    }
+
+    /// Corrects the errors of items that an earlier attempt may have applied. Only batches of writes have them.
+    fn mark_in_doubt(_answer: &mut Self::Answer, _retries: &Retries) {}
 
     /// The retry rules that apply to this request.
     fn retries(&self) -> Retries {

@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::into_bytes::IntoBytes;
 use crate::keyspace::Keyspace;
 use crate::retry::{FinalError, Retries, RetryDecision};
+use crate::routers::{ChosenRouter, may_be_router_fault};
 use crate::rpc;
 use crate::scan::Row;
 use fulcrum_api::error::AttemptError;
@@ -148,6 +149,7 @@ impl Watch {
             is_loading: self.include_current || self.from.as_ref().is_some_and(WatchToken::is_loading),
             watch: self,
             stream: None,
+            router: None,
             retries: Retries::for_read(),
             ready: VecDeque::new(),
         };
@@ -205,6 +207,8 @@ struct ActiveWatch {
     watch: Watch,
     token: Arc<Mutex<Option<WatchToken>>>,
     stream: Option<Streaming<v1::WatchResponse>>,
+    /// The router of the last stream.
+    router: Option<ChosenRouter>,
     retries: Retries,
     /// When the last message arrived from a server.
     last_contact: Instant,
@@ -256,7 +260,7 @@ impl ActiveWatch {
     }
 
     /// Opens a stream at the position of the token.
-    async fn open(&self) -> Result<Streaming<v1::WatchResponse>, AttemptError> {
+    async fn open(&mut self) -> Result<Streaming<v1::WatchResponse>, AttemptError> {
         let inner = &self.watch.keyspace.client.inner;
         // The trace span covers only the request that opens the watch, because a watch can last indefinitely.
         let mut span = inner.start_span("fulcrum.v1.Kv/Watch");
@@ -264,6 +268,7 @@ impl ActiveWatch {
         into_metadata(span.context(), request.metadata_mut());
 
         let router = inner.routers.choose();
+        self.router = Some(router);
         let mut client = rpc::kv(inner.routers.transport(router));
         let deadline = inner.config.default_deadline();
         let failure = match tokio::time::timeout(deadline, client.watch(request)).await {
@@ -281,7 +286,6 @@ impl ActiveWatch {
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => FinalError::Unreachable(reason.clone()),
         };
         final_error.end_span(span);
-        inner.routers.switch_if_silent(router, &failure);
         Err(failure)
     }
 
@@ -312,6 +316,12 @@ impl ActiveWatch {
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
+        if let Some(router) = self.router
+            && may_be_router_fault(&failure)
+        {
+            self.watch.keyspace.client.inner.routers.switch_from(router);
+        }
+
         if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {
             return Err(final_error.into());
         }

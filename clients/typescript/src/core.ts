@@ -1,16 +1,39 @@
 // The state that all calls of a client share: routers, retries and the client id.
 
 import { Connection } from './connection.js';
-import { backoffMs, Deadline } from './deadline.js';
+import { backoffMs, Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
 import { Pipeline } from './pipeline.js';
 import { ClientId, type Session } from './session.js';
-import { hasCode, type Method, notSent, numberOf, type Receipt, rpc } from './wire.js';
+import { hasCode, type Method, notSent, numberOf, type Receipt, rpc, type v1 } from './wire.js';
 
 /** The routers have already waited for replicas before they return these errors. */
 const FINAL_CODES = ['NOT_ENOUGH_REPLICAS', 'NO_MAJORITY', 'NO_QUORUM'];
 /** Groups store these errors as the outcome of a request, so they also settle its earlier attempts. */
 const OUTCOME_CODES = ['ABORTED', 'NOT_INCREMENTED'];
+/** The router is silent, is stopping, or gets no response from the nodes. */
+const ROUTER_FAILURE_CODES = ['UNKNOWN', 'UNREACHABLE', 'STOPPED'];
+/** The group is unavailable, at least on this router's side of a partition. */
+const GROUP_UNAVAILABLE_CODES = [
+  'DEADLINE_EXCEEDED',
+  'WRONG_GROUP',
+  'NOT_PRIMARY',
+  'CANNOT_SERVE',
+  'NOT_READY',
+  'FENCED',
+  'NOT_ENOUGH_REPLICAS',
+  'NO_MAJORITY',
+  'NO_QUORUM',
+];
+/**
+ * A timeout counts against a router only if its deadline was at least this long after the last switch. A retry in the
+ * last moments of a call would otherwise lead back to the faulty router.
+ */
+const TRIAL_MS = 250;
+/** An error this close to the deadline is a timeout. Routers reserve that time for their response. */
+const TIMEOUT_MARGIN_MS = 50;
+/** For this long after a router has failed, the errors of an unavailable group do not lead to it. */
+const AVOID_MS = 30_000;
 
 /** Options of every call. */
 export interface CallOptions {
@@ -26,6 +49,7 @@ export interface CallOptions {
 export class Router extends Connection {
   readonly keys = new Pipeline(this, rpc.keyPipeline);
   readonly transactions = new Pipeline(this, rpc.transactionPipeline);
+  failedAt = -Infinity;
 }
 
 /** The failed attempts of one request. After an attempt that may have been applied, later errors prove nothing. */
@@ -86,6 +110,7 @@ export class Core {
   private id?: ClientId;
   private readonly renewId = this.shared((deadline) => this.takeClientId(deadline));
   private isClosed = false;
+  private switchedAt = -Infinity;
 
   /** The client uses the first router until it fails. */
   constructor(
@@ -132,12 +157,46 @@ export class Core {
     }
   }
 
+  /** Like `call`, for an operation of `Kv.Pipeline`. The response to a batch reports its failures per item. */
+  callKeys(request: v1.IPipelineOp, retries: Retries): Promise<v1.PipelineAnswer> {
+    const { deadline } = retries;
+    if (!request.batchGet && !request.batchWrite) {
+      return this.call((router) => router.keys.send(request, deadline), retries);
+    }
+
+    return this.call(async (router) => {
+      const answer = await router.keys.send(request, deadline);
+      for (const { error } of (answer.batchGet ?? answer.batchWrite)!.items) {
+        if (error) this.switchIfAtFault(router, error.code, deadline);
+      }
+      return answer;
+    }, retries);
+  }
+
+  private switchIfAtFault(router: Router, code: string, deadline: Deadline): void {
+    const lackedTime = deadline.leftMs <= TIMEOUT_MARGIN_MS && deadline.at < this.switchedAt + TRIAL_MS;
+    // A concurrent call may have switched already.
+    if (lackedTime || deadline.signal?.aborted || this.routers[0] !== router) return;
+
+    if (ROUTER_FAILURE_CODES.includes(code)) {
+      router.failedAt = now();
+      this.advance(1);
+    } else if (GROUP_UNAVAILABLE_CODES.includes(code)) {
+      const steps = this.routers.findIndex((other) => other !== router && now() >= other.failedAt + AVOID_MS);
+      if (steps > 0) this.advance(steps);
+    }
+  }
+
+  private advance(steps: number): void {
+    this.routers.push(...this.routers.splice(0, steps));
+    this.switchedAt = now();
+  }
+
   /** Stops using the router, the session position or the client id that caused an error. */
   private observeError(error: unknown, router: Router, deadline: Deadline): void {
-    if (hasCode(error, 'UNKNOWN', 'UNREACHABLE', 'STOPPED') && !deadline.signal?.aborted) {
-      // A concurrent call may have changed the router already.
-      if (this.routers[0] === router) this.routers.push(this.routers.shift()!);
-    } else if (hasCode(error, 'HISTORY_LOST')) {
+    if (error instanceof errors.FulcrumError) this.switchIfAtFault(router, error.code, deadline);
+
+    if (hasCode(error, 'HISTORY_LOST')) {
       for (const session of this.sessions.values()) session.forget(numberOf(error.details!.group));
     } else if (hasCode(error, 'OUTCOME_EXPIRED')) {
       this.id = undefined;

@@ -62,7 +62,7 @@ export class Requests {
 
   async get(key: Bytes, deadline: Deadline, options: ReadOptions) {
     const get = { keyspace: this.keyspace, key: toBytes(key), options: this.readOptions(options) };
-    const answer = await this.core.call((router) => router.keys.send({ get }, deadline), new Retries(deadline));
+    const answer = await this.core.callKeys({ get }, new Retries(deadline));
     const { value, siblings, context } = answer.get!;
     const receipt = this.observeRead(answer.get!.receipt, options);
 
@@ -78,7 +78,7 @@ export class Requests {
     if (keys.length === 0) return [];
 
     const batchGet = { keyspace: this.keyspace, keys: keys.map(toBytes), options: this.readOptions(options) };
-    const answer = await this.core.call((router) => router.keys.send({ batchGet }, deadline), new Retries(deadline));
+    const answer = await this.core.callKeys({ batchGet }, new Retries(deadline));
     for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
 
     const values = answer.batchGet!.items.map(({ value, siblings, error }, index) => {
@@ -221,7 +221,7 @@ export class Requests {
       });
 
       try {
-        const answer = await this.core.call((router) => router.keys.send(request, deadline), retries);
+        const answer = await this.core.callKeys(request, retries);
         return { answer, retries };
       } catch (error) {
         // The cluster's time has jumped. No attempt is in doubt, so the request can start again under a new id.

@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { AbortError, connect, LeaseLostError, UnknownOutcomeError } from 'fulcrum-client';
+import { Core, Retries, type Router } from '#dist/core.js';
 import { ClientId } from '#dist/session.js';
 import { cluster, db, PATIENT, plain, proxied, Proxy, range, skipTime, until } from './support.js';
 
@@ -103,6 +104,44 @@ describe('a broken connection', { concurrency: true }, () => {
     assert.deepEqual(watched.sort(), keys);
     await keyspace.deletePrefix(prefix, { onProgress: () => proxy.cut() });
     assert.equal(await plain.count({ prefix }), 0);
+  });
+});
+
+describe('a router that is cut off', () => {
+  /** Returns a function that sends a batch, and the routers that were asked. Every item fails with `code`. */
+  function failingBatches(code: string) {
+    const asked: number[] = [];
+    const routers = range(2).map((number) => {
+      const send = async () => {
+        asked.push(number);
+        return { batchWrite: { items: [{ error: { code } }] } };
+      };
+      return { keys: { send }, failedAt: -Infinity } as unknown as Router;
+    });
+    const core = new Core(routers, 30_000);
+    return {
+      asked,
+      core,
+      send: (deadline = core.deadline()) => core.callKeys({ batchWrite: {} }, new Retries(deadline)),
+    };
+  }
+
+  it('is left after the error of an item', async () => {
+    for (const [code, next] of Object.entries({ UNREACHABLE: 1, DEADLINE_EXCEEDED: 1, NO_MAJORITY: 1, INVALID: 0 })) {
+      const { asked, send } = failingBatches(code);
+      await send();
+      await send();
+      assert.deepEqual(asked, [0, next], code);
+    }
+  });
+
+  it('is not used again because a retry had no time', async () => {
+    const { asked, core, send } = failingBatches('DEADLINE_EXCEEDED');
+    const short = Object.defineProperty(core.deadline({ timeoutMs: 10 }), 'isOver', { value: false });
+    await send(short);
+    await send(short);
+    await send();
+    assert.deepEqual(asked, [0, 1, 1]);
   });
 });
 

@@ -3,8 +3,8 @@
 //! The readiness probe reports whether the service is starting, serving or stopping, for example during a rolling
 //! restart. Long-lived streams end by themselves when the service stops.
 //!
-//! Readiness depends only on the lifecycle stage. The service starts to listen only after it has loaded the cluster
-//! map. It then serves from that map even if the metadata store is down.
+//! The service starts to listen only after it has loaded the cluster map. It then serves from that map even if the
+//! metadata store is down.
 //!
 //! [`Lifecycle`] holds the stage. [`ServiceThread`] runs a service on its own thread, and reports how it has ended.
 

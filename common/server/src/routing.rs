@@ -16,6 +16,7 @@
 //!   until an attempt fails.
 //! - [`GroupClient`] calls a group without knowing its primary. [`StreamedGroupClient`] implements it.
 //! - [`follow()`] updates the routing view from the metadata store.
+//! - [`NodeContact`] shows whether the process reaches any node. It reaches the others through a [`Relay`].
 //! - [`ClusterClock`] shows the groups' replicated time. Use it for timestamps that groups will check.
 
 mod attempts;
@@ -27,7 +28,10 @@ mod group_client;
 mod in_flight;
 pub mod levels;
 mod moved;
+mod reachability;
 mod read_options;
+mod relay;
+mod relay_choice;
 mod request;
 mod request_kind;
 mod streamed;
@@ -35,14 +39,17 @@ mod view;
 mod view_wire;
 
 pub use attempts::{Attempts, Next, requires_split};
-pub use backends::{AttemptEnded, Backends, NodeClient, RequestTap};
+pub use backends::{AttemptEnded, Backends, CallHeaders, NodeClient, RequestTap};
 pub use cluster_clock::ClusterClock;
 pub use follow::follow;
 pub use fulcrum_api::error::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
 pub use in_flight::{InFlightRequest, RequestOwner};
 pub use moved::{has_moved, home_slot};
+pub use reachability::NodeContact;
+pub(crate) use reachability::probe_nodes;
 pub use read_options::{Fallback, ReadConsistency};
+pub use relay::{Relay, RelayService};
 pub use request::{RoutedRequestRef, into_answer};
 pub use request_kind::RequestKind;
 pub use streamed::StreamedGroupClient;

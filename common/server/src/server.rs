@@ -13,8 +13,8 @@ use crate::lifecycle::{Lifecycle, ServiceThread};
 use crate::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
 use crate::memory;
 use crate::metrics::{Metrics, RequestMetrics, register_metadata, register_release};
-use crate::metrics_server::MetricsServer;
-use crate::routing::{Backends, ClusterClock, RequestTap, RoutingTable, StreamedGroupClient, follow};
+use crate::metrics_server::{MetricsServer, Readiness};
+use crate::routing::{Backends, ClusterClock, RequestTap, RoutingTable, StreamedGroupClient, follow, probe_nodes};
 use crate::threads::ServingThreads;
 use crate::tls::{Dialer, Port, Tls};
 use fulcrum_api::sockets::ReservedPort;
@@ -119,7 +119,7 @@ impl<T: Send + 'static> Server<T> {
         let lifecycle = context.lifecycle.clone();
         let tls = context.tls.as_ref();
         let metrics_server =
-            MetricsServer::start_if(config.metrics_listen, tls, registry.clone(), lifecycle.readiness()).await?;
+            MetricsServer::start_if(config.metrics_listen, tls, registry.clone(), context.readiness(name)).await?;
         let acceptor = tls.map(|tls| tls.acceptor(port));
 
         // The rest runs on the server's thread, because sockets and tasks belong to the runtime that creates them.
@@ -219,7 +219,21 @@ impl<T> Drop for Server<T> {
 }
 
 impl ServerContext {
+    /// A server is ready while it serves and reaches a shard-node.
+    fn readiness(&self, name: &'static str) -> Readiness {
+        let check_stage = self.lifecycle.readiness();
+        let contact = self.backends.contact().clone();
+        Arc::new(move || {
+            check_stage()?;
+            if !contact.is_ready() {
+                return Err(format!("the {name} reaches no shard-node; check the nodes and the network"));
+            }
+            Ok(())
+        })
+    }
+
     fn spawn_background_tasks(&self) {
+        tokio::spawn(probe_nodes(self.table.clone(), self.backends.clone()));
         tokio::spawn(self.requests.clone().expire_pauses());
         tokio::spawn(self.guard.clone().end_expired());
         tokio::spawn(self.cluster_clock.clone().follow(self.table.clone(), self.backends.clone()));

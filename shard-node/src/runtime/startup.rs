@@ -29,7 +29,7 @@ use fulcrum_server::auth::Guard;
 use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
 use fulcrum_server::metrics::{Metrics, register_metadata, register_release};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
-use fulcrum_server::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient};
+use fulcrum_server::routing::{Backends, GroupClient, Relay, RoutingTable, StreamedGroupClient};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store};
 use fulcrum_types::BootId;
@@ -103,8 +103,9 @@ pub(crate) async fn start(
     // Incoming connections.
     let closing = CancellationToken::new();
     let port = parts.grpc_port(port).map_err(bind_error)?;
+    let relay = Relay::new(parts.table.clone(), Backends::new(parts.dialer.clone(), parts.guard.to_show()));
     let serving =
-        serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), closing.clone());
+        serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), relay, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
 
     // The event loop, and the tasks that live as long as it does.

@@ -10,6 +10,7 @@ use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_metadata::MetadataPeerService;
 use fulcrum_server::auth::{AuthenticationCheck, Guard};
 use fulcrum_server::listener::GrpcPort;
+use fulcrum_server::routing::Relay;
 use fulcrum_server::tls::OnlyServices;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -31,11 +32,13 @@ pub(crate) async fn serve(
     guard: Arc<Guard>,
     context: ServiceContext,
     peers: PeerService,
+    relay: Relay,
     closing: CancellationToken,
 ) -> Result<(), String> {
     let kv = KvServer::new(KvService { context: context.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let shard = relay.around(shard);
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_PEER_MESSAGE_BYTES);
 
     // Internal services check the caller's certificate, if connections are encrypted, and then the internal secret.
@@ -46,9 +49,9 @@ pub(crate) async fn serve(
 
     // Processes that cannot reach the metadata store get the metadata from their peers.
     if let Some(metadata) = metadata {
-        let relay = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
-        let relay = AuthenticationCheck::for_services(&guard, relay.max_decoding_message_size(MAX_MESSAGE_BYTES));
-        services = services.add_service(InterceptedService::new(relay, role));
+        let copies = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
+        let copies = AuthenticationCheck::for_services(&guard, copies.max_decoding_message_size(MAX_MESSAGE_BYTES));
+        services = services.add_service(InterceptedService::new(copies, role));
     }
 
     let served = port.serve(services, SERVICES, closing.cancelled()).await;

@@ -16,6 +16,7 @@ mod placement;
 mod ranges;
 mod read_levels;
 mod reverted_disk;
+mod router_partitions;
 mod routers;
 mod scale;
 mod scale_load;

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from fulcrum._pipeline import Router
 from fulcrum._runtime import Closing, now, spawn
 from fulcrum._session import ClientId, Session
-from fulcrum._wire import OPEN_SESSION, SCAN, Method, R
+from fulcrum._wire import AWAIT_LOCK, OPEN_SESSION, SCAN, Method, R
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv
 
@@ -25,6 +25,27 @@ ID_RENEWAL_GRACE = 5
 FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "NO_QUORUM", "UNFINISHED")
 # These errors state the outcome of all attempts, even if an earlier response was lost.
 OUTCOME_CODES = ("ABORTED", "NOT_INCREMENTED", "UNFINISHED")
+# The router is silent, is stopping, or gets no response from the nodes.
+ROUTER_FAILURE_CODES = ("UNKNOWN", "UNREACHABLE", "STOPPED")
+# The group is unavailable, at least on this router's side of a partition.
+GROUP_UNAVAILABLE_CODES = (
+    "DEADLINE_EXCEEDED",
+    "WRONG_GROUP",
+    "NOT_PRIMARY",
+    "CANNOT_SERVE",
+    "NOT_READY",
+    "FENCED",
+    "NOT_ENOUGH_REPLICAS",
+    "NO_MAJORITY",
+    "NO_QUORUM",
+)
+# A timeout counts against a router only if its deadline was at least this many seconds after the last switch. A retry
+# in the last moments of a call would otherwise lead back to the faulty router.
+TRIAL_TIME = 0.25
+# An error this close to the deadline is a timeout. Routers reserve that time for their response.
+TIMEOUT_MARGIN = 0.05
+# For this long after a router has failed, the errors of an unavailable group do not lead to it.
+AVOID_TIME = 30
 
 # The connections of the parent process. Closing them in a child would unregister the parent's sockets.
 _inherited: list[Router] = []
@@ -93,6 +114,7 @@ class Core:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._client_id: ClientId | None = None
         self._routers: list[Router] = []
+        self._switched_at = -math.inf
 
     def deadline(self, timeout: float | None = None) -> float:
         return now() + (self._timeout if timeout is None else timeout)
@@ -111,11 +133,36 @@ class Core:
             self._client_id = None
         return self._routers[0]
 
-    def observe_error(self, error: FulcrumError, router: Router | None = None) -> FulcrumError:
+    def _switch_if_at_fault(self, router: Router | None, code: str, deadline: float) -> None:
+        lacked_time = deadline <= now() + TIMEOUT_MARGIN and deadline < self._switched_at + TRIAL_TIME
+        # A concurrent call may have switched already.
+        if lacked_time or self._routers[:1] != [router]:
+            return
+
+        if code in ROUTER_FAILURE_CODES:
+            self._routers[0].failed_at = now()
+            self._advance(1)
+        elif code in GROUP_UNAVAILABLE_CODES:
+            for steps in range(1, len(self._routers)):
+                if now() >= self._routers[steps].failed_at + AVOID_TIME:
+                    self._advance(steps)
+                    break
+
+    def _advance(self, steps: int) -> None:
+        self._routers = self._routers[steps:] + self._routers[:steps]
+        self._switched_at = now()
+
+    def _observe_items(self, response: Message, router: Router, deadline: float) -> None:
+        """The response to a batch reports its failures per item."""
+        if isinstance(response, (kv.BatchGetResponse, kv.BatchWriteResponse)):
+            for item in response.items:
+                if item.HasField("error"):
+                    self._switch_if_at_fault(router, item.error.code, deadline)
+
+    def observe_error(self, error: FulcrumError, router: Router | None, deadline: float) -> FulcrumError:
         """Stops using the router, the client id or the session position that caused the error, and returns it."""
-        if error.code in ("UNKNOWN", "UNREACHABLE", "STOPPED") and self._routers[:1] == [router]:
-            self._routers.append(self._routers.pop(0))
-        elif error.code == "OUTCOME_EXPIRED":
+        self._switch_if_at_fault(router, error.code, deadline)
+        if error.code == "OUTCOME_EXPIRED":
             self._client_id = None
         elif error.code == "HISTORY_LOST" and error.details:
             # The caller learns of the loss once. Otherwise, all later requests to the group would fail.
@@ -133,9 +180,11 @@ class Core:
             router = None
             try:
                 router = self._router()
-                return await router.call(method, request, retries.deadline)
+                response = await router.call(method, request, retries.deadline)
+                self._observe_items(response, router, retries.deadline)
+                return response
             except FulcrumError as error:
-                await retries.after(self.observe_error(error, router))
+                await retries.after(self.observe_error(error, router, retries.deadline))
 
     async def stream(self, method: Method[R], request: Message, retries: Retries) -> AsyncGenerator[R]:
         """Yields responses until the caller stops. After a failure, it sends `request` again.
@@ -154,9 +203,12 @@ class Core:
                             response = await spawn(anext(responses))
                         yield response
             except TimeoutError:
+                # The wait for a lock can time out at a healthy router.
+                if method is not AWAIT_LOCK:
+                    self._switch_if_at_fault(router, "UNKNOWN", retries.deadline)
                 await retries.after(UnknownOutcomeError("no response from the router (timed out)"))
             except FulcrumError as error:
-                await retries.after(self.observe_error(error, router))
+                await retries.after(self.observe_error(error, router, retries.deadline))
 
     async def client_id(self, deadline: float) -> ClientId:
         # After a fork, this call drops the id of the parent.

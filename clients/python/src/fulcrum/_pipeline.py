@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -26,6 +27,7 @@ class Router(Connection):
 
     def __init__(self, host: str, port: int, credentials: Credentials) -> None:
         super().__init__(host, port, credentials)
+        self.failed_at = -math.inf
         self._pipelines: dict[Method[Any], Pipeline] = {}
 
     async def call(self, method: Method[R], request: Message, deadline: float) -> R:

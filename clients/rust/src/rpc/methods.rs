@@ -1,13 +1,14 @@
 //! The table of all methods with a single response. Each entry implements [`Unary`] for one request type.
 
-use super::{Effect, Unary, admin, attempt_own_call, backup, kv, needs_own_call, transactions};
+use super::{Effect, ItemErrors, Unary, admin, attempt_own_call, backup, kv, needs_own_call, transactions};
 use crate::calls::unexpected_response;
 use crate::link::Link;
 use crate::repeats::WriteKinds;
+use crate::retry::{FinalError, Retries};
 use crate::transport::Transport;
 use fulcrum_api::error::AttemptError;
-use fulcrum_api::wire::v1;
-use fulcrum_types::TraceContext;
+use fulcrum_api::wire::{status, v1};
+use fulcrum_types::{RequestError, TraceContext};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -54,6 +55,19 @@ macro_rules! on_transaction_stream {
     };
 }
 
+/// Finds the errors in the response to a batch. The argument is the module of that response's nested messages.
+macro_rules! with_item_errors {
+    ($response:ident) => {
+        fn item_errors(answer: &Self::Answer) -> ItemErrors {
+            let errors = answer.items.iter().filter_map(|item| match &item.result {
+                Some(v1::$response::item::Result::Error(error)) => Some(status::error_from_wire(error.clone())),
+                _ => None,
+            });
+            ItemErrors { errors: errors.collect(), items: answer.items.len() }
+        }
+    };
+}
+
 type AttemptResult<Q> = Result<<Q as Unary>::Answer, AttemptError>;
 
 unary!(kv.open_session(OpenSessionRequest) -> OpenSessionResponse, Read);
@@ -92,10 +106,22 @@ unary!(kv.increment(IncrementRequest) -> WriteResponse, Write, {
 
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, Read, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/BatchGet");
+    with_item_errors!(batch_get_response);
 });
 
 unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, Write, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/BatchWrite");
+    with_item_errors!(batch_write_response);
+
+    fn mark_in_doubt(answer: &mut Self::Answer, retries: &Retries) {
+        for item in &mut answer.items {
+            if let Some(v1::batch_write_response::item::Result::Error(error)) = &mut item.result
+                && let FinalError::Unknown(reason) = retries.final_rejection(&status::error_from_wire(error.clone()))
+            {
+                *error = status::error_to_wire(&RequestError::Unknown { reason });
+            }
+        }
+    }
 
     fn writes(&self) -> Option<WriteKinds<'_>> {
         Some(WriteKinds::of_batch(self))

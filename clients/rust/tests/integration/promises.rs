@@ -160,3 +160,14 @@ async fn a_range_delete_resumes_after_a_broken_stream_and_never_hides_deleted_ke
     let error = orders.delete_prefix("a").await.unwrap_err();
     assert!(error.action() == ErrorAction::CheckOutcome && error.to_string().contains("after 10 keys"), "{error}");
 }
+
+#[tokio::test]
+async fn a_failed_item_of_a_batch_is_in_doubt_after_a_lost_response() {
+    let (fake, client) = connected().await;
+    for (reaction, code) in [(Reaction::Answer, "UNREACHABLE"), (Reaction::Lose, "UNKNOWN")] {
+        fake.react([reaction]);
+        let delete = fulcrum_types::WriteOp::new(bytes::Bytes::from("a"), fulcrum_types::Mutation::Delete);
+        let written = client.keyspace("k").batch_write([delete]).await.unwrap();
+        assert_eq!(written.items[0].as_ref().unwrap_err().code(), code);
+    }
+}

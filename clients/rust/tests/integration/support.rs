@@ -325,7 +325,12 @@ impl Kv for FakeServer {
     }
 
     async fn batch_write(&self, _: Request<v1::BatchWriteRequest>) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake server"))
+        // The response to a batch of one write, from a router that is cut off.
+        let error = status::error_to_wire(&RequestError::Unreachable { reason: "no node responds".into() });
+        let item =
+            v1::batch_write_response::Item { result: Some(v1::batch_write_response::item::Result::Error(error)) };
+        let answer = v1::BatchWriteResponse { items: vec![item], receipts: Vec::new() };
+        conclude(self.next_reaction(), Response::new(answer)).await
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;

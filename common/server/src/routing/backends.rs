@@ -3,17 +3,20 @@
 //!
 //! The submitting task encodes a request directly into the node's [`outbox`]. The task of the [`stream`] sends
 //! everything that has accumulated there as one message, and passes each response to its [`ResponseHandler`].
-//! [`liveness`] detects nodes that no longer respond.
+//! [`liveness`] detects nodes that no longer respond. The [`route`] to a node can lead through another node.
 
 mod liveness;
 mod outbox;
+mod route;
 mod stream;
 mod tap;
 
 pub use liveness::OnSilence;
+pub use route::CallHeaders;
+pub(super) use route::{RELAY_TO_HEADER, RelayAddresses, Route};
 pub use tap::{AttemptEnded, RequestTap};
 
-use super::AttemptError;
+use super::{AttemptError, NodeContact};
 use crate::pools::Allowance;
 use crate::threads::PerThread;
 use crate::tls::Dialer;
@@ -21,6 +24,7 @@ use foldhash::fast::RandomState;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{GroupRequest, NodeId, Operation, TraceContext};
 use outbox::Outbox;
 use parking_lot::Mutex;
@@ -28,17 +32,13 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
+use tonic::transport::Channel;
 
 /// A client of a node's internal service. It authenticates with the cluster's internal secret.
-pub type NodeClient = ShardClient<InterceptedService<Channel, Internal>>;
+pub type NodeClient = ShardClient<InterceptedService<Channel, CallHeaders>>;
 
 /// The result of an attempt.
 pub type Outcome = Result<shard::Reply, AttemptError>;
@@ -104,13 +104,15 @@ pub struct Backends {
     nodes: Arc<PerThread<Mutex<HashMap<NodeId, Backend, RandomState>>>>,
     secret: Internal,
     tap: Arc<OnceLock<Arc<dyn RequestTap>>>,
+    contact: Arc<NodeContact>,
+    relays: watch::Sender<RelayAddresses>,
 }
 
 /// The connection to one node. Dropping it ends its tasks.
 struct Backend {
     address: String,
     outbox: Arc<Outbox>,
-    channel: Channel,
+    route: Arc<Route>,
 }
 
 impl Drop for Backend {
@@ -123,7 +125,13 @@ impl Backends {
     /// Creates an empty set of connections. They will use `dialer` and authenticate with `secret`.
     #[must_use]
     pub fn new(dialer: Dialer, secret: Internal) -> Self {
-        Self { dialer, nodes: Arc::default(), secret, tap: Arc::default() }
+        Self { dialer, secret, ..Self::default() }
+    }
+
+    /// Returns whether any node responds. Only routers and coordinators keep this up to date.
+    #[must_use]
+    pub fn contact(&self) -> &Arc<NodeContact> {
+        &self.contact
     }
 
     /// Shows all further attempts to `tap`, also those of clones. Only the first call has an effect.
@@ -198,6 +206,15 @@ impl Backends {
         }
     }
 
+    /// Returns how many messages all threads have received from all nodes.
+    pub(super) fn responses(&self) -> u64 {
+        let mut total = 0;
+        for nodes in self.nodes.all() {
+            total += nodes.lock().values().map(|backend| backend.outbox.liveness.responses()).sum::<u64>();
+        }
+        total
+    }
+
     /// Sets the round-trip time to a node, so that a far node is not suspected.
     pub(super) fn set_round_trip(&self, node: NodeId, round_trip: Duration) {
         for nodes in self.nodes.all() {
@@ -213,8 +230,22 @@ impl Backends {
     /// The address is invalid.
     pub fn client(&self, node: NodeId, address: &str) -> Result<NodeClient, AttemptError> {
         let mut nodes = self.nodes.local(Mutex::default).lock();
-        let channel = self.get_or_connect(&mut nodes, node, address)?.channel.clone();
-        Ok(node_client(channel, self.secret.clone()))
+        Ok(self.get_or_connect(&mut nodes, node, address)?.route.current().client)
+    }
+
+    /// Returns the route to a node, unless the map has no valid address for it.
+    pub(super) fn route(&self, map: &ClusterMap, node: NodeId) -> Option<Arc<Route>> {
+        let mut nodes = self.nodes.local(Mutex::default).lock();
+        let backend = self.get_or_connect(&mut nodes, node, map.address(node)?).ok()?;
+        Some(backend.route.clone())
+    }
+
+    /// Makes all threads use these relays, and reach all other nodes directly.
+    pub(super) fn set_relays(&self, relays: RelayAddresses) {
+        let has_changed = *self.relays.borrow() != relays;
+        if has_changed {
+            self.relays.send_replace(relays);
+        }
     }
 
     /// Returns the connection to a node. Creates a new one if there is none or if the address has changed.
@@ -227,39 +258,21 @@ impl Backends {
         match nodes.entry(node) {
             Entry::Occupied(backend) if backend.get().address == address => Ok(backend.into_mut()),
             Entry::Occupied(mut backend) => {
-                backend.insert(Backend::start(&self.dialer, node, address, &self.secret)?);
+                backend.insert(self.start_backend(node, address)?);
                 Ok(backend.into_mut())
             }
-            Entry::Vacant(vacant) => Ok(vacant.insert(Backend::start(&self.dialer, node, address, &self.secret)?)),
+            Entry::Vacant(vacant) => Ok(vacant.insert(self.start_backend(node, address)?)),
         }
     }
-}
 
-impl Backend {
-    /// Starts the tasks of the connection. The first request opens it.
-    fn start(dialer: &Dialer, node: NodeId, address: &str, secret: &Internal) -> Result<Self, AttemptError> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| AttemptError::NotSent(format!("{node} has the invalid address '{address}': {error}")))?
-            .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            // Disable the limit on stream errors. The HTTP/2 library counts late responses to cancelled calls as
-            // protocol errors, and would close the connection at the limit.
-            .http2_max_local_error_reset_streams(None);
-        let channel = dialer.lazy(&endpoint);
-
+    /// Starts the tasks of a connection. The first request opens it.
+    fn start_backend(&self, node: NodeId, address: &str) -> Result<Backend, AttemptError> {
+        let route = Route::new(node, address, self.dialer.clone(), self.secret.clone(), self.relays.subscribe())?;
+        let route = Arc::new(route);
         let outbox = Arc::new(Outbox::new(node));
-        let client = node_client(channel.clone(), secret.clone());
-        tokio::spawn(liveness::monitor(client.clone(), outbox.clone()));
-        tokio::spawn(stream::run(client, outbox.clone()));
-        Ok(Self { address: address.to_owned(), outbox, channel })
-    }
-}
 
-fn node_client(channel: Channel, secret: Internal) -> NodeClient {
-    ShardClient::with_interceptor(channel, secret)
-        .max_decoding_message_size(fulcrum_cluster::limits::MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(fulcrum_cluster::limits::MAX_MESSAGE_BYTES)
+        tokio::spawn(liveness::monitor(route.clone(), outbox.clone()));
+        tokio::spawn(stream::run(route.clone(), outbox.clone()));
+        Ok(Backend { address: address.to_owned(), outbox, route })
+    }
 }

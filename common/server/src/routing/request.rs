@@ -111,6 +111,15 @@ impl<'a> RoutedRequestRef<'a> {
             self.table.learn_staleness(self.to.group, node, error);
         }
 
+        // Retries would use up the time in which the client can still ask another router.
+        if let AttemptError::NotSent(reason) = &failure
+            && self.backends.contact().is_cut_off()
+        {
+            let effect = if attempts.is_in_doubt() { "" } else { "; the request was not applied" };
+            let reason = format!("{reason}; no other node responds{effect}; see `fulcrum status`");
+            return Next::Fail(attempts.finally(RequestError::Unreachable { reason }));
+        }
+
         let view = self.table.view();
         self.avoid_bad_replicas(&view, attempts);
         attempts.after(&view, node, failure, spent)

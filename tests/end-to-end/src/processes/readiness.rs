@@ -1,5 +1,5 @@
 //! Tests the readiness of routers and coordinators. A rolling restart waits until a process is ready before it stops
-//! the next one. Readiness depends only on the process itself, not on etcd or the shard-nodes.
+//! the next one. Readiness does not depend on etcd, and outlasts a short stall of the shard-nodes.
 
 use crate::processes::support::{ROUTER, World, announced, ended, probe};
 use bytes::Bytes;
@@ -58,8 +58,7 @@ async fn are(status: u16, probed: &[String]) {
     }
 }
 
-/// Routers and coordinators must stay ready while etcd or a node is down. Sending clients to another router would not
-/// help.
+/// Routers and coordinators must stay ready while etcd is down, and when their only node has just stalled.
 async fn does_not_depend_on_others(world: &mut World, probed: &[String]) {
     world.etcd.stop();
     world.node(1).signal(Signal::STOP);
@@ -151,8 +150,7 @@ async fn answers_requests_in_flight(world: &mut World, mut coordinator: Process,
     }
     are(503, probed).await;
     for (probed, reason) in probed.iter().zip(["the router is stopping", "the coordinator is stopping"]) {
-        let (_, reported) = probe(probed, "/readyz");
-        assert!(reported.contains(reason), "{reported}");
+        eventually!(reason, probe(probed, "/readyz").1.contains(reason));
     }
     for address in [&world.router_address, alone] {
         eventually!("new connections are rejected", TcpStream::connect(address).is_err());

@@ -4,7 +4,7 @@
 //! ends the suspicion. A slow request alone proves nothing, because it may wait for a disk. Requests that need a primary
 //! cause no probes.
 
-use super::{NodeClient, Outbox};
+use super::{Outbox, Route};
 use fulcrum_api::wire::internal::GroupTimesRequest;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -66,13 +66,13 @@ impl Liveness {
         !self.suspected.swap(true, Ordering::Relaxed)
     }
 
-    fn responses(&self) -> u64 {
+    pub(super) fn responses(&self) -> u64 {
         self.responses.load(Ordering::Relaxed)
     }
 }
 
 /// Probes the node when it is quiet or suspected, until the outbox is closed.
-pub(super) async fn monitor(mut client: NodeClient, outbox: Arc<Outbox>) {
+pub(super) async fn monitor(route: Arc<Route>, outbox: Arc<Outbox>) {
     let liveness = &outbox.liveness;
     while !outbox.is_closed() {
         // Ordinary responses usually make a probe unnecessary.
@@ -86,6 +86,7 @@ pub(super) async fn monitor(mut client: NodeClient, outbox: Arc<Outbox>) {
 
         // The node's event loop answers this call, so a paused node fails it, too.
         let time_limit = PROBE_TIMEOUT + *liveness.round_trip.lock();
+        let mut client = route.current().client;
         if let Ok(Ok(_)) = timeout(time_limit, client.group_times(GroupTimesRequest {})).await {
             liveness.responded();
         }

@@ -212,8 +212,16 @@ impl Outbox {
 
     /// Fails the requests that were sent on a broken stream.
     pub(super) fn fail_sent(&self, failure: &AttemptError) {
-        let last_sent_id = self.queue.lock().last_sent_id;
-        self.fail_where(|id, _| id <= last_sent_id, failure);
+        self.fail_up_to(self.last_sent_id(), failure);
+    }
+
+    /// Fails the unanswered requests with ids up to and including `last_id`.
+    pub(super) fn fail_up_to(&self, last_id: u64, failure: &AttemptError) {
+        self.fail_where(|id, _| id <= last_id, failure);
+    }
+
+    pub(super) fn last_sent_id(&self) -> u64 {
+        self.queue.lock().last_sent_id
     }
 
     /// Fails the requests that can continue at another replica, because the node is suspected.

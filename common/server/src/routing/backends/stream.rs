@@ -1,9 +1,10 @@
 //! The task that carries the requests of an [`Outbox`] to its node, and the responses back.
 
-use super::NodeClient;
 use super::outbox::Outbox;
+use super::{NodeClient, Route};
 use crate::routing::AttemptError;
 use fulcrum_api::wire::batch::{RequestBatch, ResponseBatch};
+use fulcrum_api::wire::timeout::LONGEST_DEADLINE;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -22,30 +23,65 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Keeps a stream to the node open until the outbox is closed.
-pub(super) async fn run(client: NodeClient, outbox: Arc<Outbox>) {
+pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
     loop {
-        outbox.wait_for_work().await;
+        // The requests of a replaced stream need the timer of the next one.
+        if !outbox.has_unanswered() {
+            outbox.wait_for_work().await;
+        }
         if outbox.is_closed() {
+            outbox.fail_sent(&AttemptError::Lost("this process is shutting down".into()));
             return outbox.reject_all(&outbox.closing_error());
         }
 
+        let path = route.current();
         let (batches, outbound) = mpsc::channel(BATCHES_IN_FLIGHT);
-        match open(client.clone(), outbound).await {
-            Ok(responses) => {
-                let reason = exchange(&outbox, batches, responses).await;
+        let opened = tokio::select! {
+            opened = open(path.client.clone(), outbound) => opened,
+            () = route.replaced(&path) => continue,
+        };
+        let mut responses = match opened {
+            Ok(responses) => responses,
+            Err(reason) => {
+                drop(batches);
+                pause_unreachable(&outbox, &reason).await;
+                continue;
+            }
+        };
+
+        tokio::select! {
+            reason = exchange(&outbox, batches, &mut responses) => {
                 outbox.liveness.suspect();
                 outbox.fail_sent(&AttemptError::Lost(reason));
             }
-            // No request is sent until the node has accepted the stream.
-            Err(reason) => {
-                drop(batches);
-                outbox.liveness.suspect();
-                outbox.reject_all(&AttemptError::NotSent(format!("{} cannot be reached: {reason}", outbox.node)));
-                tokio::time::sleep(RECONNECT_PAUSE).await;
-                outbox.accept_again();
+            () = route.replaced(&path) => {
+                tokio::spawn(drain(outbox.clone(), responses, outbox.last_sent_id()));
             }
         }
     }
+}
+
+/// Fails all requests for [`RECONNECT_PAUSE`], after a stream could not be opened.
+async fn pause_unreachable(outbox: &Outbox, reason: &str) {
+    let reason = format!("{} cannot be reached: {reason}", outbox.node);
+    outbox.liveness.suspect();
+
+    // No request is sent until the node has accepted a stream, but a replaced stream can have left some in flight.
+    outbox.fail_sent(&AttemptError::Lost(reason.clone()));
+    outbox.reject_all(&AttemptError::NotSent(reason));
+    tokio::time::sleep(RECONNECT_PAUSE).await;
+    outbox.accept_again();
+}
+
+/// Delivers the remaining responses of a replaced stream. The node ends the stream after the last one.
+async fn drain(outbox: Arc<Outbox>, mut responses: Streaming<ResponseBatch>, last_sent_id: u64) {
+    while let Ok(Ok(Some(batch))) = tokio::time::timeout(LONGEST_DEADLINE, responses.message()).await {
+        let delivered = outbox.complete(batch);
+        if delivered.is_err() {
+            break;
+        }
+    }
+    outbox.fail_up_to(last_sent_id, &AttemptError::Lost(format!("the route to {} has changed", outbox.node)));
 }
 
 /// Opens a stream. Returns its responses, or the reason for the failure.
@@ -60,11 +96,11 @@ async fn open(
     }
 }
 
-/// Runs one stream until it fails, and returns the reason.
+/// Runs one stream until it fails, and returns the reason. It is safe to cancel.
 async fn exchange(
     outbox: &Outbox,
     batches: mpsc::Sender<RequestBatch>,
-    mut responses: Streaming<ResponseBatch>,
+    responses: &mut Streaming<ResponseBatch>,
 ) -> String {
     let node = outbox.node;
     let broken = |reason: &str| format!("the stream to {node} broke: {reason}");
