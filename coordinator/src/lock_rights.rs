@@ -11,6 +11,7 @@
 //! | may write nowhere | none |
 
 use crate::coordinator::Coordinator;
+use crate::read_locks::DEADLINE_PER_LOCK_WAIT;
 use fulcrum_types::{Locking, RequestError, TraceContext, TransactionId, TransactionRead, TransactionValues};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,35 +37,58 @@ impl Coordinator {
         let Some(read_only) = part_in(&read, |keyspace| !may_write(keyspace)) else {
             return self.read(read, until, trace).await;
         };
+        let steps = ReadSteps { coordinator: self, until, trace };
         if read.locking == Locking::Release {
-            return if may_write_anywhere {
-                self.read(read, until, trace).await
-            } else {
-                Ok(TransactionValues::default())
-            };
+            return if may_write_anywhere { steps.release(read).await } else { Ok(TransactionValues::default()) };
         }
 
-        // The first two reads only take the locks. The last one returns the values.
         if let Some(writable) = part_in(&read, may_write) {
-            self.read(writable, until, trace).await?;
+            steps.lock(writable).await?;
         }
         if may_write_anywhere {
-            self.lock_briefly(read_only, until, trace).await;
+            steps.lock_briefly(read_only).await;
         }
-        self.read(TransactionRead { locking: Locking::None, ..read }, until, trace).await
+        steps.read_without_locks(read).await
+    }
+}
+
+/// The separate steps of a read whose caller may not write in all of its keyspaces.
+#[derive(Clone, Copy)]
+struct ReadSteps<'a> {
+    coordinator: &'a Coordinator,
+    until: Instant,
+    trace: Option<TraceContext>,
+}
+
+impl ReadSteps<'_> {
+    async fn release(self, read: TransactionRead) -> Result<TransactionValues, RequestError> {
+        self.coordinator.read(TransactionRead { locking: Locking::Release, ..read }, self.until, self.trace).await
+    }
+
+    async fn read_without_locks(self, read: TransactionRead) -> Result<TransactionValues, RequestError> {
+        self.coordinator.read(TransactionRead { locking: Locking::None, ..read }, self.until, self.trace).await
+    }
+
+    /// Takes the locks that `read` requests, and discards the values.
+    async fn lock(self, read: TransactionRead) -> Result<(), RequestError> {
+        self.coordinator.read(read, self.until, self.trace).await.map(drop)
     }
 
     /// Takes short locks if the period allows it. A failure is harmless, because the commit validates the read.
-    async fn lock_briefly(&self, mut read: TransactionRead, until: Instant, trace: Option<TraceContext>) {
-        let time_left = Duration::from_millis(GRANTING_MS.saturating_sub(self.now_ms() % PERIOD_MS));
+    async fn lock_briefly(self, mut read: TransactionRead) {
+        let time_left = Duration::from_millis(GRANTING_MS.saturating_sub(self.coordinator.now_ms() % PERIOD_MS));
         if time_left.is_zero() {
             return;
         }
 
         let oldest = TransactionId { begun_at_ms: read.id.begun_at_ms.saturating_sub(AGE_MAX_MS), ..read.id };
         read.first_attempt = read.first_attempt.map(|first| first.max(oldest));
-        // A read spends at most half of its time on taking locks, so this deadline ends that wait after `time_left`.
-        let _ = self.read(read, until.min(Instant::now() + 2 * time_left), trace).await;
+        let _ = self.with_lock_wait(time_left).lock(read).await;
+    }
+
+    /// Shortens the deadline, so that the wait for locks ends within `wait`.
+    fn with_lock_wait(self, wait: Duration) -> Self {
+        Self { until: self.until.min(Instant::now() + wait * DEADLINE_PER_LOCK_WAIT), ..self }
     }
 }
 

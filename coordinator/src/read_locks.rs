@@ -14,6 +14,8 @@ use tokio::time::{Instant, timeout};
 
 /// Time limit for taking the locks, and for releasing them. Writers wait meanwhile for the locks that the read has.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Ratio of the time that a read has left to its longest wait for locks.
+pub(crate) const DEADLINE_PER_LOCK_WAIT: u32 = 2;
 
 /// The locks of one read in all its groups. Dropping it releases them.
 pub(crate) struct ReadLocks {
@@ -40,7 +42,7 @@ impl ReadLocks {
 
     /// Asks the groups for the locks. The read continues without the locks of a group that refuses or is too slow.
     pub(crate) async fn acquire(&self, priority: Priority, parts: &[PlannedRead], until: Instant) {
-        let time_limit = CALL_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / 2);
+        let time_limit = CALL_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / DEADLINE_PER_LOCK_WAIT);
         let _ = timeout(time_limit, join_all(parts.iter().map(|part| self.lock(priority, part, time_limit)))).await;
     }
 

@@ -31,6 +31,7 @@ use charge::Reservation;
 use connection::Call;
 use ledger::{Grant, Ledger};
 use parking_lot::{Mutex, MutexGuard};
+use pool_state::Urgency;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -152,19 +153,10 @@ impl Pools {
         self.ledger.lock().charge(call, demand)
     }
 
-    /// Meets a demand unless the pool is full and the connection is among its large holders.
-    fn take_if_fair(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
+    /// Meets a demand at once, or not at all.
+    fn try_take(&self, call: &Arc<Call>, demand: &Demand, urgency: Urgency) -> Option<Charge> {
         let mut ledger = self.ledger.lock();
-        if !ledger.pool(demand.pool).is_fair(call, demand) {
-            return None;
-        }
-        Some(ledger.charge(call, demand))
-    }
-
-    /// Meets a demand only if a quarter of the pool stays free for the demands that wait.
-    fn take_if_plenty(&self, call: &Arc<Call>, demand: &Demand) -> Option<Charge> {
-        let mut ledger = self.ledger.lock();
-        if !ledger.pool(demand.pool).leaves_quarter_free(call, demand) {
+        if !ledger.pool(demand.pool).admits(call, demand, urgency) {
             return None;
         }
         Some(ledger.charge(call, demand))
@@ -173,7 +165,7 @@ impl Pools {
     /// Meets a demand at once, or queues it.
     fn reserve(&self, call: &Arc<Call>, demand: &Demand) -> Admission {
         let mut ledger = self.ledger.lock();
-        if ledger.pool(demand.pool).admits_at_once(call, demand) {
+        if ledger.pool(demand.pool).admits(call, demand, Urgency::CanWait) {
             return Admission::Granted(ledger.charge(call, demand));
         }
 

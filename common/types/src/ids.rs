@@ -3,10 +3,23 @@
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
 
-/// Defines an identifier that wraps a `u64`. With a prefix such as `"n"`, it is displayed as `n3`.
+/// Defines an identifier that wraps a `u64`. With a prefix such as `"n"`, it is a counter, displayed as `n3`.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $short:literal) => {
         id!($(#[$doc])* $name);
+
+        impl $name {
+            /// The next value.
+            #[must_use]
+            pub const fn next(self) -> Self {
+                Self(self.0 + 1)
+            }
+            /// The previous value, saturating at zero.
+            #[must_use]
+            pub const fn prev(self) -> Self {
+                Self(self.0.saturating_sub(1))
+            }
+        }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -22,16 +35,6 @@ macro_rules! id {
         impl $name {
             /// The smallest value. For counters it means "none yet".
             pub const ZERO: Self = Self(0);
-            /// The next value.
-            #[must_use]
-            pub const fn next(self) -> Self {
-                Self(self.0 + 1)
-            }
-            /// The previous value, saturating at zero.
-            #[must_use]
-            pub const fn prev(self) -> Self {
-                Self(self.0.saturating_sub(1))
-            }
         }
 
         impl From<u64> for $name {
@@ -90,6 +93,18 @@ impl GroupId {
     #[must_use]
     pub const fn advanced_by(self, count: u64) -> Self {
         Self(self.0.saturating_add(count.saturating_mul(self.step())))
+    }
+
+    /// Returns the id with the same suffix and the next number.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        self.advanced_by(1)
+    }
+
+    /// Returns the position, among `replica_count` replicas, of the replica that campaigns first in a new group.
+    #[must_use]
+    pub fn first_candidate(self, replica_count: usize) -> usize {
+        (self.0.saturating_sub(1) % replica_count.max(1) as u64) as usize
     }
 
     /// Returns whether `given` is the id or the number of this group.

@@ -19,7 +19,7 @@
 
 use crate::history::{History, Operation};
 use crate::violation::Violation;
-use fulcrum_types::{Epoch, GroupId, LogPosition, NodeId, Role};
+use fulcrum_types::{Epoch, GroupId, Index, LogPosition, NodeId, Role};
 use std::collections::BTreeMap;
 
 /// The status that a node reported at some moment.
@@ -35,20 +35,44 @@ pub struct Observation {
     pub role: Role,
 }
 
+/// An acknowledged write: the times of its request and response, and the node that answered.
+#[derive(Clone, Copy)]
+struct Ack {
+    place: usize,
+    begin: u64,
+    end: u64,
+    /// `None` if the write has no receipt.
+    node: Option<NodeId>,
+    group: GroupId,
+    position: LogPosition,
+}
+
+impl Ack {
+    fn of(place: usize, operation: &Operation) -> Option<Self> {
+        let (group, position) = operation.written_position()?;
+        let node = operation.receipt.as_ref().map(|receipt| receipt.replica);
+        Some(Self { place, begin: operation.invoked, end: operation.returned?, node, group, position })
+    }
+
+    fn log_order(&self) -> (Epoch, Index) {
+        (self.position.epoch, self.position.index)
+    }
+}
+
 /// Checks the acknowledgements that clients received.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    let mut groups: BTreeMap<GroupId, Vec<(usize, LogPosition)>> = BTreeMap::new();
+    let mut groups: BTreeMap<GroupId, Vec<Ack>> = BTreeMap::new();
     for (place, operation) in history.operations().iter().enumerate() {
-        if let Some((group, position)) = operation.written_position() {
-            groups.entry(group).or_default().push((place, position));
+        if let Some(ack) = Ack::of(place, operation) {
+            groups.entry(ack.group).or_default().push(ack);
         }
     }
 
     let mut violations = Vec::new();
     for (group, acks) in &groups {
-        check_primaries(history.operations(), *group, acks, &mut violations);
-        check_fencing(history.operations(), *group, acks, &mut violations);
+        violations.extend(check_primaries(*group, acks));
+        violations.extend(check_fencing(*group, acks));
     }
     violations
 }
@@ -57,52 +81,32 @@ pub fn check(history: &History) -> Vec<Violation> {
 /// Such a write is a violation. An epoch has only one primary, so one of the two nodes must have been the primary of a
 /// later epoch that answered a retry. The old epoch had therefore already ended. The check considers only three
 /// sequential writes: each was requested after the previous acknowledgement arrived.
-fn check_primaries(
-    operations: &[Operation],
-    group: GroupId,
-    acks: &[(usize, LogPosition)],
-    violations: &mut Vec<Violation>,
-) {
+fn check_primaries(group: GroupId, acks: &[Ack]) -> Vec<Violation> {
     let mut epochs: BTreeMap<Epoch, Vec<Ack>> = BTreeMap::new();
-    for &(place, position) in acks {
-        let operation = &operations[place];
-        if let (Some(end), Some(receipt)) = (operation.returned, &operation.receipt) {
-            epochs.entry(position.epoch).or_default().push(Ack {
-                begin: operation.invoked,
-                end,
-                node: receipt.replica,
-                place,
-            });
-        }
+    for ack in acks.iter().filter(|ack| ack.node.is_some()) {
+        epochs.entry(ack.position.epoch).or_default().push(*ack);
     }
 
+    let mut violations = Vec::new();
     for (epoch, acks) in epochs {
-        if let Some([first, second, third]) = answered_after_two_nodes(&acks) {
+        if let Some([first, second, third]) = answered_after_two_nodes(&acks)
+            && let [Some(first_node), Some(second_node), Some(third_node)] = [first.node, second.node, third.node]
+        {
             let why = format!(
-                "{} and {} both acknowledged writes in {epoch} of {group}, and {} acknowledged another one afterwards",
-                first.node, second.node, third.node
+                "{first_node} and {second_node} both acknowledged writes in {epoch} of {group}, \
+                 and {third_node} acknowledged another one afterwards"
             );
             let places = vec![third.place, second.place, first.place];
             violations.push(Violation::new("one primary per epoch", places, why));
         }
     }
-}
-
-/// An acknowledged write: the times of its request and response, and the node that answered.
-#[derive(Clone, Copy)]
-struct Ack {
-    begin: u64,
-    end: u64,
-    node: NodeId,
-    place: usize,
+    violations
 }
 
 /// Searches for three sequential acknowledgements, of which the first two came from different nodes (see
 /// `check_primaries`). `acks` must belong to one epoch and be sorted by start time.
 fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
-    let mut by_end = acks.to_vec();
-    by_end.sort_unstable_by_key(|a| (a.end, a.place));
-    let mut ended = by_end.into_iter().peekable();
+    let mut ended = sorted_by_end(acks).into_iter().peekable();
     let mut first: Option<Ack> = None;
     let mut first_of_other_node: Option<Ack> = None;
     // Holds two sequential acknowledgements from different nodes. If several such pairs exist, the loop keeps the pair
@@ -111,7 +115,7 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
 
     for &ack in acks {
         // Among the writes that ended before this one began, keep the first ones of two different nodes.
-        while let Some(earlier) = ended.next_if(|e| e.end < ack.begin) {
+        while let Some(earlier) = ended.next_if(|earlier| earlier.end < ack.begin) {
             let first = *first.get_or_insert(earlier);
             if first.node != earlier.node {
                 first_of_other_node.get_or_insert(earlier);
@@ -124,7 +128,7 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
         }
 
         // Otherwise, it can be the second.
-        let of_other_node = [first, first_of_other_node].into_iter().flatten().find(|e| e.node != ack.node);
+        let of_other_node = [first, first_of_other_node].into_iter().flatten().find(|earlier| earlier.node != ack.node);
         if let Some(earlier) = of_other_node
             && pair.is_none_or(|(_, second)| ack.end < second.end)
         {
@@ -136,41 +140,36 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
 
 /// Checks that each acknowledged write has a greater log position than all writes that were acknowledged before it was
 /// requested.
-fn check_fencing(
-    operations: &[Operation],
-    group: GroupId,
-    acks: &[(usize, LogPosition)],
-    violations: &mut Vec<Violation>,
-) {
-    let order = |p: LogPosition| (p.epoch, p.index);
-    let mut by_end: Vec<(u64, usize, LogPosition)> = acks
-        .iter()
-        .filter_map(|&(place, position)| operations[place].returned.map(|end| (end, place, position)))
-        .collect();
-    by_end.sort_unstable_by_key(|(end, place, _)| (*end, *place));
-    let mut ended = by_end.into_iter().peekable();
-    let mut greatest: Option<(LogPosition, usize)> = None;
+fn check_fencing(group: GroupId, acks: &[Ack]) -> Vec<Violation> {
+    let mut ended = sorted_by_end(acks).into_iter().peekable();
+    let mut greatest: Option<Ack> = None;
+    let mut violations = Vec::new();
 
-    for &(place, position) in acks {
-        let begin = operations[place].invoked;
-
+    for ack in acks {
         // Find the greatest position that was acknowledged before this write began.
-        while let Some((_, earlier, earlier_position)) = ended.next_if(|(end, ..)| *end < begin) {
-            if greatest.is_none_or(|(known, _)| order(known) < order(earlier_position)) {
-                greatest = Some((earlier_position, earlier));
+        while let Some(earlier) = ended.next_if(|earlier| earlier.end < ack.begin) {
+            if greatest.is_none_or(|known| known.log_order() < earlier.log_order()) {
+                greatest = Some(earlier);
             }
         }
 
-        let Some((known, earlier)) = greatest else {
-            continue;
-        };
-        if order(position) < order(known) {
+        if let Some(earlier) = greatest
+            && ack.log_order() < earlier.log_order()
+        {
             let why = format!(
-                "{group} acknowledged a write at {known}, then placed a new write at the earlier position {position}"
+                "{group} acknowledged a write at {}, then placed a new write at the earlier position {}",
+                earlier.position, ack.position
             );
-            violations.push(Violation::new("fencing", vec![place, earlier], why));
+            violations.push(Violation::new("fencing", vec![ack.place, earlier.place], why));
         }
     }
+    violations
+}
+
+fn sorted_by_end(acks: &[Ack]) -> Vec<Ack> {
+    let mut sorted = acks.to_vec();
+    sorted.sort_unstable_by_key(|ack| (ack.end, ack.place));
+    sorted
 }
 
 /// Checks the reported status of nodes, in the order of the reports. A restarted node counts as the same node.

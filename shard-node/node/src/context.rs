@@ -10,7 +10,8 @@ use crate::event::{Observation, Output, RequestId};
 use crate::log::{LogLoad, NodeIo};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_replication::ProposalId;
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Header, Message, ProposalId};
 use fulcrum_storage::{Fullness, Store};
 use fulcrum_types::budget::{Budget, Share};
 use fulcrum_types::{
@@ -182,6 +183,21 @@ impl NodeContext {
             bytes if self.read_results.is_spent() => Err(RequestError::throttled(bytes)),
             bytes => Ok(Some(self.read_results.take(bytes))),
         }
+    }
+
+    /// Queues an output for the event loop.
+    pub(crate) fn emit(&mut self, output: Output) {
+        self.io.out.push(output);
+    }
+
+    /// Removes the queued outputs that `is_withdrawn` selects.
+    pub(crate) fn withdraw_outputs(&mut self, is_withdrawn: impl Fn(&Output) -> bool) {
+        self.io.out.retain(|output| !is_withdrawn(output));
+    }
+
+    /// Sends a message that the peer's node handles itself. It belongs to no epoch, so its header is empty.
+    pub(crate) fn notify_peer(&mut self, to: NodeId, group: GroupId, body: Body) {
+        self.emit(Output::Send { to, group, message: Message { header: Header::default(), body } });
     }
 
     /// Answers a request, which then no longer has a deadline.

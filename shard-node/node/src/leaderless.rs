@@ -289,7 +289,7 @@ impl LeaderlessService {
         // A leaderless group uses the header's version for that of the cluster map. See `moves/barrier.rs`.
         let header =
             Header { version: ConfigVersion(node.map_version().0), data: self.membership.data(), ..Header::default() };
-        node.io.out.push(Output::Send { to, group: self.id, message: Message { header, body } });
+        node.emit(Output::Send { to, group: self.id, message: Message { header, body } });
     }
 
     fn persist(&mut self, node: &mut NodeContext, write: WriteId) {

@@ -81,7 +81,7 @@ pub struct Node {
     /// Replicas with an unreadable table.
     damaged: BTreeMap<GroupId, damage::Damage>,
     /// Replicas that read all their data on behalf of a damaged peer.
-    verifications: BTreeMap<GroupId, verification::Verification>,
+    verifications: verification::Verifications,
 
     /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
@@ -95,8 +95,7 @@ pub struct Node {
 
     /// When keyspaces with `fsync = interval` are synced next.
     next_sync: Mono,
-    /// When the node may next tell its peers that its disk is full.
-    next_full_disk: Mono,
+    full_disk: full_disk::FullDiskAnnouncer,
     ticks: u64,
     /// Why the node must stop, if it must.
     fatal: Option<String>,
@@ -139,14 +138,14 @@ impl Node {
             groups_with_certificates,
             retained: BTreeSet::new(),
             damaged: BTreeMap::new(),
-            verifications: BTreeMap::new(),
+            verifications: Default::default(),
             parked: Default::default(),
             cores,
             entropy: Box::new(entropy),
             clean: boot.clean,
             disk_version,
             next_sync,
-            next_full_disk: now.mono,
+            full_disk: Default::default(),
             ticks: 0,
             fatal: None,
         })
@@ -268,7 +267,7 @@ impl Node {
         // The tasks of the node itself.
         self.dismiss_retained();
         self.tick_damage(now);
-        self.tick_full_disk(now.mono);
+        self.full_disk.tick(&mut self.context, now.mono);
         self.tend_disk_version(now.mono);
         self.sync_if_due(now.mono);
     }
@@ -455,7 +454,7 @@ impl Node {
             self.stop_replica(id, &reason);
         }
         self.fatal = Some(reason.clone());
-        self.context.io.out.push(Output::Fatal { reason });
+        self.context.emit(Output::Fatal { reason });
     }
 
     fn reject_after_stop(&mut self, event: Event) {

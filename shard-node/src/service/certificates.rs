@@ -7,12 +7,66 @@
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::internal::epoch_note::{EpochNeverLed, Note};
 use fulcrum_api::wire::v1::failover_report_response as report;
+use fulcrum_node::GroupStatus;
 use fulcrum_node::state_machine::{Command, VersionBases};
 use fulcrum_storage::{Certificate, Opening};
-use fulcrum_types::{Entry, Epoch, LogPosition, Member, NodeId, Payload};
+use fulcrum_types::{Entry, Epoch, GroupId, LogPosition, Member, NodeId, Payload};
+use std::collections::BTreeMap;
+
+/// Completes stored certificates with what the node knows about their groups.
+pub(super) struct CertificateEncoder {
+    node: NodeId,
+    replicas: Vec<GroupStatus>,
+    bases: BTreeMap<GroupId, VersionBases>,
+    with_entries: bool,
+}
+
+impl CertificateEncoder {
+    pub(super) fn new(
+        node: NodeId,
+        replicas: Vec<GroupStatus>,
+        bases: BTreeMap<GroupId, VersionBases>,
+        with_entries: bool,
+    ) -> Self {
+        Self { node, replicas, bases, with_entries }
+    }
+
+    /// Encodes the `stored` certificates of `group`, or of all groups if it is `None`.
+    pub(super) fn into_response(
+        mut self,
+        stored: Vec<Certificate>,
+        group: Option<GroupId>,
+    ) -> internal::CertificatesResponse {
+        let mut response = internal::CertificatesResponse::default();
+        for certificate in stored {
+            response.notes.extend(notes_to_wire(&certificate));
+            let replica = self.replicas.iter().find(|status| status.group == certificate.group);
+            let keyspace = replica.map_or("", |status| &status.name);
+            let bases = self.bases.entry(certificate.group).or_default();
+            response.parts.extend(certificate_to_wire(self.node, keyspace, bases, certificate, self.with_entries));
+        }
+
+        if self.with_entries {
+            for status in self.replicas.iter().filter(|status| group.is_none_or(|only| only == status.group)) {
+                response.version_bases.push(bases_to_wire(status, self.bases.entry(status.group).or_default()));
+            }
+        }
+        response
+    }
+}
+
+/// A version base turns a log index into a version. The router needs it to compare lost entries with current values.
+fn bases_to_wire(status: &GroupStatus, bases: &VersionBases) -> internal::ReplicaVersionBases {
+    internal::ReplicaVersionBases {
+        group: status.group.0,
+        last_epoch: status.core.last.epoch.0,
+        applied_index: status.core.applied.0,
+        bases: bases.rows().map(|(first, base)| (first.0, base)).collect(),
+    }
+}
 
 /// Converts one certificate into several parts: one for its `Opening`, then one for each record of diverged entries.
-pub(super) fn certificate_to_wire(
+fn certificate_to_wire(
     node: NodeId,
     keyspace: &str,
     bases: &VersionBases,
@@ -79,7 +133,7 @@ fn with_id(part: report::Certificate) -> report::Certificate {
 
 /// Converts a certificate's notes about epochs: empty epochs, epochs that this node never led, and the winners of
 /// earlier epochs.
-pub(super) fn notes_to_wire(certificate: &Certificate) -> Vec<internal::EpochNote> {
+fn notes_to_wire(certificate: &Certificate) -> Vec<internal::EpochNote> {
     let note =
         |epoch: Epoch, note| internal::EpochNote { group: certificate.group.0, epoch: epoch.0, note: Some(note) };
     let mut notes = Vec::new();

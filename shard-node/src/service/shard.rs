@@ -5,18 +5,16 @@
 //! [`Event`]. Its response means that the change is queued, not that it is complete. On the wire, a group or node id of
 //! 0 means that the caller has named none.
 
-use super::certificates::{certificate_to_wire, notes_to_wire};
+use super::certificates::CertificateEncoder;
 use super::duplex::Duplex;
 use super::force::may_force;
-use super::status::{failover_to_wire, group_to_wire, node_to_wire, scale_to_wire, stopped_group_to_wire};
+use super::status::{scale_to_wire, status_to_wire};
 use super::{ServiceContext, exchange};
 use crate::runtime::inbox::Notice;
 use crate::runtime::inquiry::Inquiry;
 use fulcrum_api::wire::batch::RequestBatch;
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::status::error_to_status;
-use fulcrum_api::wire::types::millis;
-use fulcrum_api::wire::v1::status_response::Node;
 use fulcrum_node::GroupStatus;
 use fulcrum_node::event::Event;
 use fulcrum_types::{GroupId, NodeId, RequestError, Role};
@@ -95,17 +93,7 @@ impl internal::shard_server::Shard for ShardService {
 
         let scales = self.context.scales.lock().iter().map(scale_to_wire).collect();
         let metadata_problem = self.context.metadata.as_ref().and_then(|metadata| metadata.connection_problem());
-        let failovers = health.failovers.iter().map(|failover| failover_to_wire(failover, node.node, health.now));
-        let stopped = node.stopped.keys().map(|group| stopped_group_to_wire(*group, node.node));
-
-        Ok(Response::new(internal::NodeStatusResponse {
-            node: Some(Node { metadata_problem, ..node_to_wire(&node, &groups, &health) }),
-            groups: groups.iter().map(|group| group_to_wire(group, node.node)).chain(stopped).collect(),
-            failovers: failovers.collect(),
-            commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
-            scales,
-            in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
-        }))
+        Ok(Response::new(status_to_wire(&node, &groups, &health, scales, metadata_problem)))
     }
 
     async fn group_times(
@@ -126,31 +114,10 @@ impl internal::shard_server::Shard for ShardService {
         let stored = self.context.inquire(|to| Inquiry::Certificates(group, to)).await?;
         let stored = stored.map_err(|error| error_to_status(&RequestError::Stopped { reason: error.to_string() }))?;
         let (node, groups) = self.context.inquire(Inquiry::Status).await?;
-        let mut bases = self.context.inquire(Inquiry::VersionBases).await?;
+        let bases = self.context.inquire(Inquiry::VersionBases).await?;
 
-        let mut response = internal::CertificatesResponse::default();
-        for certificate in stored {
-            response.notes.extend(notes_to_wire(&certificate));
-            let replica = groups.iter().find(|status| status.group == certificate.group);
-            let keyspace = replica.map_or("", |status| &status.name);
-            let bases = bases.entry(certificate.group).or_default();
-            let parts = certificate_to_wire(node.node, keyspace, bases, certificate, request.with_entries);
-            response.parts.extend(parts);
-        }
-
-        // A version base turns a log index into a version. The router needs the bases to compare lost entries with
-        // current values.
-        let is_wanted = |status: &&GroupStatus| request.with_entries && group.is_none_or(|only| only == status.group);
-        for status in groups.iter().filter(is_wanted) {
-            let rows = bases.entry(status.group).or_default().rows();
-            response.version_bases.push(internal::ReplicaVersionBases {
-                group: status.group.0,
-                last_epoch: status.core.last.epoch.0,
-                applied_index: status.core.applied.0,
-                bases: rows.map(|(first, base)| (first.0, base)).collect(),
-            });
-        }
-        Ok(Response::new(response))
+        let encoder = CertificateEncoder::new(node.node, groups, bases, request.with_entries);
+        Ok(Response::new(encoder.into_response(stored, group)))
     }
 
     async fn certificates_version(

@@ -10,7 +10,29 @@ use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
 use fulcrum_node::{GroupStatus, NodeStatus};
 use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId, Release, Role, Traffic};
 
-pub(super) fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) -> Node {
+/// Assembles the whole report of a node.
+pub(super) fn status_to_wire(
+    node: &NodeStatus,
+    groups: &[GroupStatus],
+    health: &NodeHealth,
+    scales: Vec<internal::node_status_response::Scale>,
+    metadata_problem: Option<String>,
+) -> internal::NodeStatusResponse {
+    let running = groups.iter().map(|group| group_to_wire(group, node.node));
+    let stopped = node.stopped.keys().map(|group| stopped_group_to_wire(*group, node.node));
+    let failovers = health.failovers.iter().map(|failover| failover_to_wire(failover, node.node, health.now));
+
+    internal::NodeStatusResponse {
+        node: Some(Node { metadata_problem, ..node_to_wire(node, groups, health) }),
+        groups: running.chain(stopped).collect(),
+        failovers: failovers.collect(),
+        commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
+        scales,
+        in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
+    }
+}
+
+fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) -> Node {
     Node {
         reachable: true,
         primaries: groups.iter().filter(|group| group.core.role == Role::Primary).count() as u32,
@@ -42,7 +64,7 @@ pub(super) fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) ->
     }
 }
 
-pub(super) fn failover_to_wire(failover: &PastFailover, node: NodeId, now: Mono) -> v1::Failover {
+fn failover_to_wire(failover: &PastFailover, node: NodeId, now: Mono) -> v1::Failover {
     v1::Failover {
         group: failover.group.0,
         epoch: failover.epoch.0,
@@ -57,13 +79,13 @@ pub(super) fn failover_to_wire(failover: &PastFailover, node: NodeId, now: Mono)
 }
 
 /// Describes a group whose replica on `node` has stopped.
-pub(super) fn stopped_group_to_wire(group: GroupId, node: NodeId) -> Group {
+fn stopped_group_to_wire(group: GroupId, node: NodeId) -> Group {
     let replica = Replica { node: node.0, reachable: true, ..Replica::default() };
     Group { id: group.0, replicas: vec![replica], ..Group::default() }
 }
 
 /// Describes a group as its replica on `node` sees it.
-pub(super) fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
+fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
     let core = &status.core;
     let own = Replica {
         node: node.0,

@@ -93,13 +93,13 @@ impl ClusterMap {
 
     /// Returns the configuration with which a new group starts. It includes the keyspace's last mode change.
     ///
-    /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. The configuration lists the
+    /// In a new group, the replica at [`GroupId::first_candidate`] campaigns first. The configuration lists the
     /// preferred primary at that position.
     #[must_use]
     pub fn first_configuration(&self, group: GroupId) -> GroupConfiguration {
         let mut replicas = self.replicas(group).to_vec();
-        let replica_count = u64::try_from(replicas.len()).unwrap_or(1).max(1);
-        replicas.rotate_right(usize::try_from(group.prev().0 % replica_count).unwrap_or(0));
+        let first_candidate = group.first_candidate(replicas.len());
+        replicas.rotate_right(first_candidate);
         GroupConfiguration {
             replicas,
             mode_change: self.keyspace_of(group).and_then(|keyspace| keyspace.alteration.mode_change),

@@ -44,24 +44,19 @@ impl MetadataPeerService {
     }
 
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
-        if ttl > LONGEST_LEASE {
-            let reason = "a relay grants leases of at most 1 hour; lower times.node_lease";
-            return Err(MetadataError::Invalid(reason.to_owned()));
-        }
-
-        let lease = self.metadata.relay().direct.grant_lease(ttl).await?;
+        let lease = self.store().grant_lease(ttl).await?;
         let mut leases = self.leases.lock();
         leases.push_front(lease);
         leases.truncate(MAX_NODES);
         Ok(lease)
     }
 
-    /// Returns the lease if this relay has granted it.
-    fn check_granted(&self, lease: LeaseId) -> Result<LeaseId, MetadataError> {
+    /// Checks that this relay has granted the lease.
+    fn check_granted(&self, lease: LeaseId) -> Result<(), MetadataError> {
         if !self.leases.lock().contains(&lease) {
             return Err(MetadataError::NoSuchLease { lease });
         }
-        Ok(lease)
+        Ok(())
     }
 
     fn check_writable(&self, key: &str) -> Result<(), MetadataError> {
@@ -73,36 +68,55 @@ impl MetadataPeerService {
         }
     }
 
-    /// Returns the direct connection to the store, if all `keys` belong to this cluster.
-    fn store_for<'a>(&self, keys: impl IntoIterator<Item = &'a String>) -> Result<&dyn Metadata, MetadataError> {
+    fn check_in_cluster(&self, key: &str) -> Result<(), MetadataError> {
         let relay = self.metadata.relay();
-        if keys.into_iter().any(|key| !key.starts_with(&relay.root)) {
+        if !key.starts_with(&relay.root) {
             return Err(MetadataError::Invalid(format!("this node relays only calls for keys under {}", relay.root)));
         }
-        Ok(&*relay.direct)
+        Ok(())
+    }
+
+    /// Decides whether a peer may make a call with this node's credentials.
+    fn authorise(&self, call: &Call) -> Result<(), MetadataError> {
+        match call {
+            Call::Get(key) | Call::List(key) | Call::Counter(key) => self.check_in_cluster(key),
+            Call::Txn(compare, ops) => {
+                compare.iter().try_for_each(|comparison| self.check_in_cluster(&comparison.key))?;
+                ops.iter().try_for_each(|op| self.check_in_cluster(key_of(op)))?;
+                ops.iter().try_for_each(|op| self.check_writable(key_of(op)))
+            }
+            Call::RaiseCounter(key, _) => {
+                self.check_in_cluster(key)?;
+                self.check_writable(key)
+            }
+            Call::KeepAlive(lease) | Call::RevokeLease(lease) => self.check_granted(*lease),
+            Call::GrantLease(ttl) if *ttl > LONGEST_LEASE => {
+                let reason = "a relay grants leases of at most 1 hour; lower times.node_lease";
+                Err(MetadataError::Invalid(reason.to_owned()))
+            }
+            Call::GrantLease(_) | Call::Space => Ok(()),
+        }
+    }
+
+    fn store(&self) -> &dyn Metadata {
+        &*self.metadata.relay().direct
     }
 
     async fn call(&self, call: Call) -> Result<Relayed, MetadataError> {
-        let direct = &*self.metadata.relay().direct;
-        Ok(match call {
-            Call::Get(key) => success(self.store_for([&key])?.get(&key).await?),
-            Call::List(prefix) => success(self.store_for([&prefix])?.list(&prefix).await?),
-            Call::Txn(compare, ops) => {
-                let store =
-                    self.store_for(compare.iter().map(|comparison| &comparison.key).chain(ops.iter().map(key_of)))?;
-                ops.iter().try_for_each(|op| self.check_writable(key_of(op)))?;
-                success(store.txn(compare, ops).await?)
-            }
-            Call::Counter(name) => success(self.store_for([&name])?.counter(&name).await?),
-            Call::RaiseCounter(name, value) => {
-                self.check_writable(&name)?;
-                self.store_for([&name])?.raise_counter(&name, value).await.map(success)?
-            }
-            Call::Space => success(direct.space().await?),
-            Call::GrantLease(ttl) => success(self.grant_lease(ttl).await?),
-            Call::KeepAlive(lease) => direct.keep_alive(self.check_granted(lease)?).await.map(success)?,
-            Call::RevokeLease(lease) => direct.revoke_lease(self.check_granted(lease)?).await.map(success)?,
-        })
+        self.authorise(&call)?;
+
+        let store = self.store();
+        match call {
+            Call::Get(key) => store.get(&key).await.map(success),
+            Call::List(prefix) => store.list(&prefix).await.map(success),
+            Call::Txn(compare, ops) => store.txn(compare, ops).await.map(success),
+            Call::Counter(name) => store.counter(&name).await.map(success),
+            Call::RaiseCounter(name, value) => store.raise_counter(&name, value).await.map(success),
+            Call::Space => store.space().await.map(success),
+            Call::GrantLease(ttl) => self.grant_lease(ttl).await.map(success),
+            Call::KeepAlive(lease) => store.keep_alive(lease).await.map(success),
+            Call::RevokeLease(lease) => store.revoke_lease(lease).await.map(success),
+        }
     }
 }
 
@@ -124,7 +138,7 @@ impl MetadataPeer for MetadataPeerService {
     type RelayWatchStream = BoxStream<'static, Result<Relayed, Status>>;
 
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
-        self.store_for([&request.get_ref().root]).map_err(unavailable)?;
+        self.check_in_cluster(&request.get_ref().root).map_err(unavailable)?;
         let relay = self.metadata.relay();
         Ok(Response::new(DescribeResponse {
             stamp: Some(self.metadata.stamp().into()),
@@ -161,8 +175,8 @@ impl MetadataPeer for MetadataPeerService {
         request: Request<RelayWatchRequest>,
     ) -> Result<Response<Self::RelayWatchStream>, Status> {
         let RelayWatchRequest { prefix, from } = request.into_inner();
-        let store = self.store_for([&prefix]).map_err(unavailable)?;
-        let changes = store.watch(&prefix, Revision(from)).await.map_err(unavailable)?;
+        self.check_in_cluster(&prefix).map_err(unavailable)?;
+        let changes = self.store().watch(&prefix, Revision(from)).await.map_err(unavailable)?;
         let changes = changes.take_until(self.closing.clone().cancelled_owned());
         Ok(Response::new(changes.map(|change| change.map(|event| relayed(&event)).map_err(unavailable)).boxed()))
     }

@@ -13,6 +13,7 @@
 //! | `reserve_request`, `reserve_response` | wait |
 
 use super::connection::Call;
+use super::pool_state::Urgency;
 use super::{Admission, Awaits, Charge, ClientConnection, Demand, Pool};
 use bytes::Bytes;
 use fulcrum_types::RequestError;
@@ -137,7 +138,7 @@ impl Account {
     /// # Errors
     /// The pool is full, and this connection is among its large holders.
     pub fn admit(&self, bytes: usize) -> Result<Charge, RequestError> {
-        self.take_if_fair(Demand::new(Pool::Calls, bytes, Awaits::Reader))
+        self.take_or_reject(Demand::new(Pool::Calls, bytes, Awaits::Reader))
     }
 
     /// Charges bytes of [`Pool::Watches`].
@@ -145,14 +146,14 @@ impl Account {
     /// # Errors
     /// The pool has no room for this connection.
     pub fn admit_watch(&self, bytes: usize) -> Result<Charge, RequestError> {
-        self.take_if_fair(Demand::new(Pool::Watches, bytes, Awaits::Cluster))
+        self.take_or_reject(Demand::new(Pool::Watches, bytes, Awaits::Cluster))
     }
 
-    fn take_if_fair(&self, demand: Demand) -> Result<Charge, RequestError> {
+    fn take_or_reject(&self, demand: Demand) -> Result<Charge, RequestError> {
         let Some(call) = self.call() else {
             return Ok(Charge::default());
         };
-        call.pools().take_if_fair(call, &demand).ok_or(RequestError::Overloaded)
+        call.pools().try_take(call, &demand, Urgency::Immediate).ok_or(RequestError::Overloaded)
     }
 
     /// Reserves bytes for a response if the pool has plenty of room.
@@ -162,7 +163,7 @@ impl Account {
             return Some(Charge::default());
         };
         let demand = Demand::new(Pool::Responses, bytes, Awaits::Cluster);
-        call.pools().take_if_plenty(call, &demand)
+        call.pools().try_take(call, &demand, Urgency::Optional)
     }
 
     /// Waits for bytes for a response.

@@ -31,6 +31,17 @@ const CEILING_HEADROOM: usize = 32 * MIB;
 /// Exempt demands stop this far below the ceiling, so that they cause no eviction.
 const EXEMPT_MARGIN: usize = 16 * MIB;
 
+/// How urgently a call needs its bytes. Each variant has one rule of admission.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Urgency {
+    /// The call fails without the bytes. A full pool rejects only its large holders.
+    Immediate,
+    /// The demand can join a queue. It overtakes the waiters only if it is exempt.
+    CanWait,
+    /// The call can continue without the bytes. It gets them only from a pool with plenty of room.
+    Optional,
+}
+
 /// A demand in a queue.
 #[derive(Debug)]
 pub(super) struct Waiter {
@@ -101,6 +112,21 @@ impl PoolState {
         }
     }
 
+    /// A call that holds this much must wait, so that half of the pool remains for the others.
+    fn call_share(&self) -> usize {
+        self.limit / 2
+    }
+
+    /// A class that holds less than this is exempt, so that busy classes cannot block it.
+    fn class_share(&self) -> usize {
+        self.limit / 8
+    }
+
+    /// Optional demands stop here, so that a quarter of the pool remains for the demands that wait.
+    fn optional_limit(&self) -> usize {
+        self.limit / 4 * 3
+    }
+
     fn overdraft_bytes(&self) -> usize {
         self.limit.max(OVERDRAFT_MIN)
     }
@@ -125,38 +151,37 @@ impl PoolState {
     /// Whether `bytes` fit below the limit. A demand counts as at most half of the pool. A larger one could otherwise
     /// wait forever, because a busy pool never becomes empty.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.used + bytes.min(self.limit / 2) <= self.limit
+        self.used + bytes.min(self.call_share()) <= self.limit
     }
 
-    /// Whether a demand that cannot wait passes. A full pool rejects only its large holders.
-    pub(super) fn is_fair(&self, call: &Call, demand: &Demand) -> bool {
-        if self.pool == Pool::Watches && self.used + demand.bytes > self.ceiling() {
-            return false;
+    /// Whether the pool meets a demand at once.
+    pub(super) fn admits(&self, call: &Call, demand: &Demand, urgency: Urgency) -> bool {
+        let used_after = self.used + demand.bytes;
+        match urgency {
+            Urgency::Immediate if self.pool == Pool::Watches && used_after > self.ceiling() => false,
+            Urgency::Immediate => self.is_small_holder(call) || self.used < self.limit,
+            Urgency::CanWait => {
+                let is_next = self.queues.is_empty() && self.has_room(demand.bytes) && !self.has_full_share(call);
+                is_next || self.is_exempt(call, demand)
+            }
+            Urgency::Optional => used_after <= self.optional_limit() && !self.has_full_share(call),
         }
-        let is_small_holder = call.connection.held(self.pool) < SMALL_BYTES.max(self.largest_holding / 2);
-        is_small_holder || self.used < self.limit
     }
 
-    /// Whether a quarter of the pool would stay free.
-    pub(super) fn leaves_quarter_free(&self, call: &Call, demand: &Demand) -> bool {
-        self.used + demand.bytes <= self.limit / 4 * 3 && !self.holds_half(call)
+    /// Whether the call's connection holds few bytes, or less than half as many as the largest holder.
+    fn is_small_holder(&self, call: &Call) -> bool {
+        call.connection.held(self.pool) < SMALL_BYTES.max(self.largest_holding / 2)
     }
 
-    /// Whether a demand that could wait need not do so.
-    pub(super) fn admits_at_once(&self, call: &Call, demand: &Demand) -> bool {
-        let is_free = self.queues.is_empty() && self.has_room(demand.bytes) && !self.holds_half(call);
-        is_free || self.is_exempt(call, demand)
-    }
-
-    /// Whether a call already holds half of the pool.
-    fn holds_half(&self, call: &Call) -> bool {
-        call.held(self.pool) >= self.limit / 2
+    fn has_full_share(&self, call: &Call) -> bool {
+        call.held(self.pool) >= self.call_share()
     }
 
     /// Whether a demand passes however full the pool is.
     fn is_exempt(&self, call: &Call, demand: &Demand) -> bool {
         let is_small = call.connection.held(self.pool) + demand.bytes <= SMALL_BYTES;
-        let is_of_light_class = demand.bytes <= CLASS_DEMAND_MAX && self.used_by_class[call.class()] < self.limit / 8;
+        let is_of_light_class =
+            demand.bytes <= CLASS_DEMAND_MAX && self.used_by_class[call.class()] < self.class_share();
         let has_margin = self.used + EXEMPT_MARGIN < self.ceiling();
         if (is_small || is_of_light_class) && has_margin {
             return true;
@@ -197,7 +222,7 @@ impl PoolState {
 
     /// The waiter whose connection holds least, in steps of [`SMALL_BYTES`].
     fn least_holder(&self) -> Option<&Waiter> {
-        let uncapped = self.first_waiters().filter(|waiter| !self.holds_half(&waiter.call));
+        let uncapped = self.first_waiters().filter(|waiter| !self.has_full_share(&waiter.call));
         let held_steps = |waiter: &&Waiter| waiter.call.connection.held(self.pool) / SMALL_BYTES;
         if self.prefers_newest {
             uncapped.rev().min_by_key(|waiter| held_steps(waiter) + waiter.demand.bytes / SMALL_BYTES)
@@ -257,7 +282,7 @@ impl PoolState {
 
         self.first_waiters()
             .filter(|waiter| tick >= waiter.since_tick.max(self.progress_tick) + STARVED_AFTER)
-            .filter(|waiter| !self.holds_half(&waiter.call))
+            .filter(|waiter| !self.has_full_share(&waiter.call))
             .map(|waiter| waiter.call.connection.held(self.pool))
             .min()
     }

@@ -6,102 +6,100 @@ use fulcrum_types::Index;
 
 /// Whether the operations have a legal order. All must be on one key and at level `linearizable`.
 pub(super) fn is_linearizable(operations: &[Operation]) -> bool {
-    let counts = |o: &&Operation| {
-        let unanswered_read = matches!(o.call, Call::Get(_)) && o.outcome == Outcome::Unknown;
-        o.outcome != Outcome::Failed && !unanswered_read
+    let is_relevant = |operation: &&Operation| {
+        let is_unanswered_read = matches!(operation.call, Call::Get(_)) && operation.outcome == Outcome::Unknown;
+        operation.outcome != Outcome::Failed && !is_unanswered_read
     };
-    let operations: Vec<&Operation> = operations.iter().filter(counts).collect();
-    extend(&operations, &mut Vec::new(), &mut vec![false; operations.len()])
+    let operations: Vec<&Operation> = operations.iter().filter(is_relevant).collect();
+    has_legal_order(Register::default(), &operations)
 }
 
-fn extend<'a>(operations: &[&'a Operation], order: &mut Vec<&'a Operation>, used: &mut [bool]) -> bool {
-    if !is_legal(order) {
-        return false;
-    }
-    let missing = |i: usize| !used[i] && operations[i].outcome != Outcome::Unknown;
-    if !(0..operations.len()).any(missing) {
+/// Whether the `remaining` operations can follow the state `register`. Those without a response may be left out.
+fn has_legal_order(register: Register, remaining: &[&Operation]) -> bool {
+    if remaining.iter().all(|operation| operation.outcome == Outcome::Unknown) {
         return true;
     }
 
-    for i in 0..operations.len() {
-        let overtakes = (0..operations.len()).any(|j| missing_before(operations, used, j, i));
-        if used[i] || overtakes {
-            continue;
+    remaining.iter().enumerate().any(|(place, &next)| {
+        if remaining.iter().any(|other| other.precedes(next)) {
+            return false;
         }
-        used[i] = true;
-        order.push(operations[i]);
-        if extend(operations, order, used) {
-            return true;
-        }
-        order.pop();
-        used[i] = false;
-    }
-    false
+        let mut rest = remaining.to_vec();
+        rest.remove(place);
+        register.after(next).is_some_and(|register| has_legal_order(register, &rest))
+    })
 }
 
-fn missing_before(operations: &[&Operation], used: &[bool], j: usize, i: usize) -> bool {
-    !used[j] && operations[j].precedes(operations[i])
+/// The state of the key. Each step returns the next state, or `None` if the step is illegal.
+#[derive(Clone, Copy, Default)]
+struct Register {
+    value: Option<ValueId>,
+    /// The version of the last write. It is unknown until a response determines it.
+    version: Option<Index>,
+    /// The highest known version of the earlier writes.
+    earlier_version: Option<Index>,
 }
 
-/// Replays the operations in this order and returns whether every response is legal. The version of a write is unknown
-/// until a response determines it. Known versions must increase.
-fn is_legal(order: &[&Operation]) -> bool {
-    let mut versions: Vec<Option<Index>> = Vec::new();
-    let mut value: Option<ValueId> = None;
-    for operation in order {
+impl Register {
+    fn after(self, operation: &Operation) -> Option<Self> {
         let condition = match operation.call {
             Call::CompareAndSet { condition, .. } => Some(condition),
             _ => None,
         };
 
         match operation.outcome {
-            Outcome::Read(seen) if !matches(seen, value, &mut versions) => return false,
+            Outcome::Read(seen) => self.after_read(seen),
             Outcome::Mismatch { seen } => {
-                if seen.is_some_and(|s| !matches(s, value, &mut versions)) {
-                    return false;
-                }
-                let met = match condition {
-                    Some(Condition::VersionIs(v)) => value.is_some() && versions.last() == Some(&Some(v)),
-                    other => other.is_some_and(|c| holds(c, value, &mut versions)),
-                };
-                if met {
-                    return false;
-                }
+                let register = seen.map_or(Some(self), |seen| self.after_read(seen))?;
+                let is_met = condition.is_some_and(|condition| register.is_known_to_meet(condition));
+                (!is_met).then_some(register)
             }
             Outcome::Written { .. } | Outcome::Unknown => {
-                if condition.is_some_and(|c| !holds(c, value, &mut versions)) {
-                    return false;
-                }
-                value = operation.call.writes().expect("reads without a response are excluded");
-                versions.push(operation.written_version());
+                let register = condition.map_or(Some(self), |condition| self.assuming(condition))?;
+                register.after_write(operation)
             }
-            Outcome::Read(_) | Outcome::Failed => {}
+            Outcome::Failed => Some(self),
         }
     }
 
-    let known: Vec<Index> = versions.into_iter().flatten().collect();
-    known.windows(2).all(|pair| pair[0] < pair[1])
-}
-
-fn matches(seen: ObservedValue, value: Option<ValueId>, versions: &mut [Option<Index>]) -> bool {
-    match seen {
-        ObservedValue::Absent => value.is_none(),
-        ObservedValue::Present { value: v, version } => {
-            value == Some(v) && version.is_none_or(|version| fix(versions, version))
+    fn after_read(self, seen: ObservedValue) -> Option<Self> {
+        match seen {
+            ObservedValue::Absent => self.assuming(Condition::Absent),
+            ObservedValue::Present { value, version } => {
+                self.assuming(Condition::ValueIs(value))?.with_version(version)
+            }
         }
     }
-}
 
-fn holds(condition: Condition, value: Option<ValueId>, versions: &mut [Option<Index>]) -> bool {
-    match condition {
-        Condition::Absent => value.is_none(),
-        Condition::Exists => value.is_some(),
-        Condition::ValueIs(v) => value == Some(v),
-        Condition::VersionIs(version) => value.is_some() && fix(versions, version),
+    fn after_write(self, operation: &Operation) -> Option<Self> {
+        let value = operation.call.writes().expect("reads without a response are excluded");
+        let written = Self { value, version: None, earlier_version: self.version.or(self.earlier_version) };
+        written.with_version(operation.written_version())
     }
-}
 
-fn fix(versions: &mut [Option<Index>], version: Index) -> bool {
-    let last = versions.last_mut().expect("a value was written");
-    *last.get_or_insert(version) == version
+    /// The state in which `condition` holds. A condition on the version determines an unknown version.
+    fn assuming(self, condition: Condition) -> Option<Self> {
+        let register = match condition {
+            Condition::VersionIs(version) => self.with_version(Some(version))?,
+            Condition::Absent | Condition::Exists | Condition::ValueIs(_) => self,
+        };
+        register.is_known_to_meet(condition).then_some(register)
+    }
+
+    fn is_known_to_meet(self, condition: Condition) -> bool {
+        match condition {
+            Condition::Absent => self.value.is_none(),
+            Condition::Exists => self.value.is_some(),
+            Condition::ValueIs(value) => self.value == Some(value),
+            Condition::VersionIs(version) => self.value.is_some() && self.version == Some(version),
+        }
+    }
+
+    /// The state in which the last write has the `reported` version, if there is one. Versions must increase.
+    fn with_version(self, reported: Option<Index>) -> Option<Self> {
+        let Some(version) = reported else { return Some(self) };
+        let agrees = self.version.is_none_or(|known| known == version);
+        let increases = self.earlier_version.is_none_or(|earlier| earlier < version);
+        (agrees && increases).then_some(Self { version: reported, ..self })
+    }
 }

@@ -5,13 +5,14 @@
 use super::KeyValueService;
 use super::cuts::CutRead;
 use super::read_table::{Read, ReadKind};
+use super::replica::ServedRequest;
 use super::state_machine::{Command, encode_writes};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use fulcrum_types::{
-    Answer, Answered, CutOperation, GroupRequest, Level, Mono, Now, Operation, Query, ReadRequest, Receipt,
-    RequestError, WriteRequest,
+    Answer, Answered, CutOperation, GroupRequest, Level, Mono, Now, Operation, Query, ReadRequest, RequestError,
+    WriteRequest,
 };
 
 /// The id, arrival time and deadline of a request.
@@ -128,7 +129,7 @@ impl KeyValueService {
         }
 
         let result = self.cuts.read(&self.replica, operation)?.map(|CutRead { position, answer }| {
-            let receipt = Receipt { durable: true, ..self.replica.receipt(node, position, now, now) };
+            let receipt = self.replica.receipt(node, ServedRequest::CutRead, position, now, now);
             Answered { answer: Answer::Cut(answer), receipt }
         });
         node.reply(arrival.id, result);

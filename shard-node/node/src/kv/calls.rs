@@ -47,7 +47,7 @@ impl GroupCalls {
         self.purposes.insert(call, purpose);
 
         let operation = Operation::Transaction(operation);
-        node.io.out.push(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
+        node.emit(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
         call
     }
 

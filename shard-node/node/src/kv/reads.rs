@@ -11,13 +11,13 @@
 
 use super::KeyValueService;
 use super::read_table::{EvaluatedRead, PermittedRead, Read, ReadKind};
-use super::replica::{Evaluation, ReadResult};
+use super::replica::{Evaluation, ReadResult, ServedRequest};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use fulcrum_replication::{ReadAnswer, ReadError, ReadId, ReadPermit, ReadWanted};
 use fulcrum_storage::BYTES_PER_WORK;
-use fulcrum_types::{Answer, Answered, Level, Mono, Now, Query, RequestError, StalenessBasis};
+use fulcrum_types::{Answer, Answered, Level, Mono, Now, Query, RequestError};
 use std::time::Duration;
 
 impl KeyValueService {
@@ -203,13 +203,9 @@ impl KeyValueService {
             self.hot_slots.meter(&self.replica, now.mono).count_read(&read.kind, answer);
         }
         let result = answer.map(|answer| {
-            let mut receipt = self.replica.receipt(node, position, read.arrived, now.mono);
-            receipt.role = role;
-            receipt.asked = read.level;
-            receipt.achieved = read.level;
-            receipt.staleness = staleness;
-            receipt.basis = if staleness.is_some() { permit.basis } else { StalenessBasis::None };
-            receipt.rounds = read.rounds;
+            let served =
+                ServedRequest::Read { level: read.level, role, staleness, basis: permit.basis, rounds: read.rounds };
+            let receipt = self.replica.receipt(node, served, position, read.arrived, now.mono);
             Answered { answer, receipt }
         });
         node.reply(id, result);

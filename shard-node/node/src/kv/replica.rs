@@ -5,12 +5,14 @@
 
 mod evaluation;
 mod intents;
+mod receipts;
 mod request_checks;
 mod slot_checks;
 mod transaction_checks;
 
 pub(super) use evaluation::{Evaluation, ReadResult};
 pub(super) use intents::INTENTS_PER_SCAN;
+pub(super) use receipts::ServedRequest;
 pub(crate) use request_checks::scan_bounds;
 pub(super) use transaction_checks::check_ids;
 
@@ -20,8 +22,7 @@ use crate::log::ReplicatedLog;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::Input;
 use fulcrum_types::{
-    Answer, GroupId, Level, LogPosition, Mode, ModeChange, Mono, MoveAnswer, MoveState, Participant, Receipt,
-    RequestError, SlotSet, StalenessBasis,
+    Answer, GroupId, LogPosition, Mode, ModeChange, Mono, MoveAnswer, MoveState, Participant, RequestError, SlotSet,
 };
 use std::sync::Arc;
 
@@ -99,36 +100,12 @@ impl LocalReplica {
     /// Returns the error with which a non-primary replica rejects a request that needs the primary.
     pub(super) fn not_primary(&self, node: &NodeContext) -> RequestError {
         let status = self.log.last_status();
+        if status.needs_forced_start {
+            return RequestError::NoDataLeft;
+        }
         match status.lost_majority() {
-            _ if status.needs_forced_start => RequestError::NoDataLeft,
             Some((have, need)) => RequestError::NoMajority { group: self.id, have, need },
             None => RequestError::NotPrimary { hint: self.log.hint(&node.io) },
-        }
-    }
-
-    /// Returns a receipt with the fields that are common to all requests on this replica. The caller sets the remaining
-    /// fields.
-    pub(super) fn receipt(&self, node: &NodeContext, position: LogPosition, arrived: Mono, now: Mono) -> Receipt {
-        let level = Level::Eventual;
-        Receipt {
-            mode: self.mode(),
-            asked: level,
-            achieved: level,
-            lowered: None,
-            group: self.id,
-            replica: node.io.node,
-            zone: node.zone(),
-            role: self.log.last_status().role,
-            epoch: position.epoch,
-            index: position.index,
-            acknowledged_by: Vec::new(),
-            durable: false,
-            staleness: None,
-            basis: StalenessBasis::None,
-            map_version: node.map_version(),
-            rounds: 0,
-            elapsed: now.since(arrived),
-            quorum: None,
         }
     }
 

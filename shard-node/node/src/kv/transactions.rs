@@ -5,13 +5,13 @@
 use super::KeyValueService;
 use super::admission::Arrival;
 use super::read_table::{ReadKind, TransactionRead};
-use super::replica::invalid;
+use super::replica::{ServedRequest, invalid};
 use super::state_machine::Command;
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
 use fulcrum_types::{
-    Answer, Answered, Level, RequestError, Resolution, Role, TransactionAnswer, TransactionId, TransactionOperation,
+    Answer, Answered, Level, RequestError, Resolution, TransactionAnswer, TransactionId, TransactionOperation,
     TransactionState,
 };
 
@@ -133,8 +133,7 @@ impl KeyValueService {
         let now = arrival.now.mono;
         self.transactions.in_doubt.heartbeat(ids, now);
 
-        let mut receipt = self.replica.receipt(node, self.replica.applied(), now, now);
-        receipt.role = Role::Primary;
+        let receipt = self.replica.receipt(node, ServedRequest::Heartbeat, self.replica.applied(), now, now);
         let answer = Answer::Transaction(TransactionAnswer::Done);
         node.reply(arrival.id, Ok(Answered { answer, receipt }));
     }

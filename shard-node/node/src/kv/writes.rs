@@ -8,13 +8,14 @@
 //! lease with a later clock reading.
 
 use super::KeyValueService;
+use super::replica::ServedRequest;
 use super::state_machine::ApplyOutcome;
 use super::write_table::{Acknowledgement, CompleteWrite, PendingWrite};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use fulcrum_replication::ProposalError;
-use fulcrum_types::{Answer, Answered, Entry, Fsync, Index, Mono, Now, Payload, RequestError, Role};
+use fulcrum_types::{Answer, Answered, Entry, Index, Mono, Now, Payload, RequestError};
 
 impl KeyValueService {
     /// Proposes the queued commands.
@@ -162,13 +163,9 @@ impl KeyValueService {
         }
 
         let result = outcome.map(|answer| {
-            let mut receipt = self.replica.receipt(node, write.position, write.arrived, now);
-            receipt.asked = self.replica.mode().level_of_writes();
-            receipt.achieved = receipt.asked;
-            receipt.role = Role::Primary;
-            receipt.durable = self.replica.keyspace().options.fsync == Fsync::Always;
-            receipt.rounds = if acknowledgement.has_waited { 1 } else { 0 };
-            receipt.acknowledged_by = acknowledgement.by.to_vec();
+            let served =
+                ServedRequest::Write { acknowledged_by: &acknowledgement.by, has_waited: acknowledgement.has_waited };
+            let receipt = self.replica.receipt(node, served, write.position, write.arrived, now);
             Answered { answer, receipt }
         });
         node.reply(write.id, result);

@@ -184,12 +184,7 @@ impl LeaderlessService {
 
         // The id is unique on this node, because the outcome can arrive after the replica was opened again.
         let attempt = CasId(node.next_internal_id().0);
-        node.io.out.push(Output::CompareAndSwap {
-            group: self.id,
-            attempt,
-            expected: proposal.store_version(),
-            proposal,
-        });
+        node.emit(Output::CompareAndSwap { group: self.id, attempt, expected: proposal.store_version(), proposal });
         self.membership.attempt = Some(attempt);
     }
 
@@ -220,7 +215,7 @@ impl LeaderlessService {
         let known = &membership.configuration;
         let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.id) != known.replicas);
         if !membership.is_confirmed || status.version > known.version || differs_from_map {
-            node.io.out.push(Output::ReadConfiguration { group: self.id });
+            node.emit(Output::ReadConfiguration { group: self.id });
         }
 
         // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.

@@ -12,62 +12,27 @@
 //!    quorum.
 //! 4. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
 
+mod state;
+
+pub(super) use state::{Damage, REPORT_LIFETIME};
+
 use super::Node;
 use crate::event::{CallId, Observation, Output};
 use crate::group_status::GroupStatus;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Header, Input, Message};
+use fulcrum_replication::{Input, Message};
 use fulcrum_storage::{StorageError, is_node_record};
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Level, Mono, NodeId, Now, Operation, Participant, Query, ReadRequest,
     RequestError, Role,
 };
-use std::collections::BTreeMap;
+use state::{ANSWER_WITHIN, Stage};
 use std::sync::Arc;
-use std::time::Duration;
 
-/// Interval at which the node checks whether it can isolate a damaged replica.
-pub(super) const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Interval at which a damaged replica tells its peers. They count it as damaged for [`CHECK_EVERY`].
-const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
-/// Timeout of the read that needs a quorum.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// The pause after a failed attempt is random, between this time and twice as long.
-const RETRY_AFTER: Duration = Duration::from_secs(15);
 /// The node tries this many keys to find one that a leaderless group serves.
 const KEYS_TRIED: u32 = 16_384;
-
-/// A replica with an unreadable table.
-pub(super) struct Damage {
-    /// Names the file.
-    reason: String,
-    stage: Stage,
-    /// When the stage has its next step.
-    due: Mono,
-    next_announcement: Mono,
-    /// The peers that are damaged too, each with the time at which its report expires.
-    peers: BTreeMap<NodeId, Mono>,
-    /// When the latest report of an intact peer expires.
-    intact_until: Mono,
-}
-
-impl Damage {
-    pub(super) fn reason(&self) -> &str {
-        &self.reason
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The replica serves its intact keys.
-    Serving,
-    /// The replica is isolated, and its lease and promises run out.
-    Isolated,
-    /// The replica is isolated, and this call probes whether the group works without it.
-    Probing(CallId),
-}
 
 impl Node {
     /// Records that a replica has an unreadable table.
@@ -77,51 +42,51 @@ impl Node {
         }
 
         self.context.observe(Observation::Damaged { group, reason: reason.clone() });
-        let damage = Damage {
-            reason,
-            stage: Stage::Serving,
-            due: now + CHECK_EVERY,
-            next_announcement: now,
-            peers: BTreeMap::new(),
-            intact_until: now,
-        };
-        self.damaged.insert(group, damage);
+        self.damaged.insert(group, Damage::new(now, reason));
     }
 
     pub(super) fn note_damaged_peer(&mut self, now: Mono, group: GroupId, peer: NodeId) {
         if let Some(damage) = self.damaged.get_mut(&group) {
-            damage.peers.insert(peer, now + CHECK_EVERY);
-        } else {
-            self.verify_for(now, group, peer);
+            return damage.note_damaged_peer(now, peer);
+        }
+
+        self.verifications.request(now, group);
+        if self.verifications.is_intact(group) && self.replicas.contains_key(&group) {
+            self.context.notify_peer(peer, group, Body::Intact);
         }
     }
 
     pub(super) fn note_intact_peer(&mut self, now: Mono, group: GroupId) {
         if let Some(damage) = self.damaged.get_mut(&group) {
-            damage.intact_until = now + CHECK_EVERY;
+            damage.note_intact_peer(now);
         }
     }
 
     fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
-        self.damaged.get(&group).is_some_and(|damage| now < damage.intact_until)
+        self.damaged.get(&group).is_some_and(|damage| damage.has_intact_peer(now))
     }
 
     fn announce_damage(&mut self, now: Mono) {
         let own = self.context.settings.node;
-        for (&group, damage) in self.damaged.iter_mut().filter(|(_, damage)| damage.next_announcement <= now) {
-            damage.next_announcement = now + ANNOUNCE_EVERY;
-            damage.peers.retain(|_, until| *until > now);
+        for (&group, damage) in self.damaged.iter_mut().filter(|(_, damage)| damage.is_announcement_due(now)) {
+            damage.begin_announcement(now);
 
-            let Some(map) = &self.context.map else { continue };
+            let Some(map) = self.context.map.clone() else { continue };
             for &to in map.replicas(group).iter().filter(|peer| **peer != own) {
-                let message = Message { header: Header::default(), body: Body::Damaged };
-                self.context.io.out.push(Output::Send { to, group, message });
+                self.context.notify_peer(to, group, Body::Damaged);
             }
         }
     }
 
+    fn tick_verifications(&mut self, now: Mono) {
+        self.verifications.remove_obsolete(now, |group| self.damaged.contains_key(&group));
+        if let Err((group, error)) = self.verifications.step(&self.context.io.store) {
+            self.note_damage(now, group, error.to_string());
+        }
+    }
+
     pub(super) fn is_isolated(&self, group: GroupId) -> bool {
-        self.damaged.get(&group).is_some_and(|damage| damage.stage != Stage::Serving)
+        self.damaged.get(&group).is_some_and(Damage::is_isolated)
     }
 
     /// Removes the outputs through which an isolated replica could affect its group.
@@ -130,13 +95,13 @@ impl Node {
             return;
         }
 
-        let mut outputs = std::mem::take(&mut self.context.io.out);
-        outputs.retain(|output| match output {
-            Output::Send { message: Message { body: Body::Damaged, .. }, .. } => true,
-            Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => !self.is_isolated(*group),
-            _ => true,
+        self.context.withdraw_outputs(|output| match output {
+            Output::Send { message: Message { body: Body::Damaged, .. }, .. } => false,
+            Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => {
+                self.damaged.get(group).is_some_and(Damage::is_isolated)
+            }
+            _ => false,
         });
-        self.context.io.out = outputs;
     }
 
     /// Collects the damage that the store has found, and takes the steps that are due.
@@ -154,12 +119,8 @@ impl Node {
         self.announce_damage(now.mono);
         self.tick_verifications(now.mono);
 
-        let due: Vec<_> = self
-            .damaged
-            .iter()
-            .filter(|(_, damage)| damage.due <= now.mono)
-            .map(|(group, damage)| (*group, damage.stage))
-            .collect();
+        let due: Vec<_> =
+            self.damaged.iter().filter_map(|(group, damage)| Some((*group, damage.due_stage(now.mono)?))).collect();
         for (group, stage) in due {
             let Some(keyspace) = self.keyspace_of(group) else { continue };
             match stage {
@@ -189,18 +150,18 @@ impl Node {
                 false
             }
             Some(status) => {
-                // Two replicas that isolate themselves at once would stop the group, so the lower node goes first.
-                let has_turn = damage.peers.keys().all(|peer| *peer > own);
-                has_turn && has_enough_peers(own, &status, keyspace) && has_no_sole_writes(&status, keyspace)
+                damage.is_turn_of(own)
+                    && has_enough_peers(own, &status, keyspace)
+                    && has_no_sole_writes(&status, keyspace)
             }
         };
 
         if is_dispensable && self.has_intact_peer(now.mono, group) {
             let timing = keyspace.options.timing;
             self.keep_active(now, group);
-            self.enter_stage(group, Stage::Isolated, now.mono + timing.grace + timing.lease);
+            self.update_damage(group, |damage| damage.isolate(now.mono + timing.grace + timing.lease));
         } else {
-            self.enter_stage(group, Stage::Serving, now.mono + CHECK_EVERY);
+            self.update_damage(group, |damage| damage.keep_serving(now.mono));
         }
     }
 
@@ -210,12 +171,12 @@ impl Node {
 
         let call = self.context.calls.open(group);
         let to = Participant::new(keyspace.id, group);
-        self.context.io.out.push(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
-        self.enter_stage(group, Stage::Probing(call), now + 2 * ANSWER_WITHIN);
+        self.context.emit(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
+        self.update_damage(group, |damage| damage.await_probe(now, call));
     }
 
     pub(super) fn is_quorum_probe(&self, group: GroupId, call: CallId) -> bool {
-        self.damaged.get(&group).is_some_and(|damage| damage.stage == Stage::Probing(call))
+        self.damaged.get(&group).is_some_and(|damage| damage.awaits(call))
     }
 
     /// Rebuilds the replica if its group has answered without it.
@@ -228,23 +189,21 @@ impl Node {
             return self.retry_later(now.mono, group);
         }
 
-        let Some(Damage { reason, .. }) = self.damaged.remove(&group) else { return };
-        self.stop_replica(group, &reason);
+        let Some(damage) = self.damaged.remove(&group) else { return };
+        self.stop_replica(group, damage.reason());
         self.stopped.remove(&group);
-        self.rebuild(now, group, keyspace, reason);
+        self.rebuild(now, group, keyspace, damage.reason().to_owned());
     }
 
     /// Ends the isolation.
     fn retry_later(&mut self, now: Mono, group: GroupId) {
-        let permille = ((self.entropy)() % 1000) as u32;
-        let jitter = RETRY_AFTER * permille / 1000;
-        self.enter_stage(group, Stage::Serving, now + RETRY_AFTER + jitter);
+        let random = (self.entropy)();
+        self.update_damage(group, |damage| damage.retry_later(now, random));
     }
 
-    fn enter_stage(&mut self, group: GroupId, stage: Stage, due: Mono) {
+    fn update_damage(&mut self, group: GroupId, update: impl FnOnce(&mut Damage)) {
         if let Some(damage) = self.damaged.get_mut(&group) {
-            damage.stage = stage;
-            damage.due = due;
+            update(damage);
         }
     }
 }
@@ -253,7 +212,7 @@ impl Node {
 fn successor(own: NodeId, status: &GroupStatus, damage: &Damage) -> Option<NodeId> {
     let configuration = &status.core.configuration;
     let mut peers = configuration.replicas.iter().copied().filter(|node| *node != own);
-    peers.find(|peer| configuration.is_in_sync(*peer) && !damage.peers.contains_key(peer))
+    peers.find(|peer| configuration.is_in_sync(*peer) && !damage.is_peer_damaged(*peer))
 }
 
 /// Whether all other replicas are in sync, and can serve the group alone.
@@ -285,6 +244,7 @@ fn quorum_read(keyspace: &Keyspace, group: GroupId) -> Option<Operation> {
     let mut keys = (0..KEYS_TRIED).map(|number| Bytes::from(number.to_string()));
     let key = keys.find(|key| slots.contains(keyspace.slot_of(key)))?;
     if !keyspace.is_leaderless() {
+        // Only the primary answers a query for the outcome of a write. Any answer suffices, so the key is arbitrary.
         return Some(Operation::Outcome { key: IdempotencyKey::default(), slot: keyspace.slot_of(&key) });
     }
     Some(Operation::Read(ReadRequest::new(Level::Session, Query::Get { keys: vec![key], coalesced: false })))

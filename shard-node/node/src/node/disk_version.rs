@@ -126,7 +126,7 @@ impl DiskVersion {
     /// Reports an increment to the metadata store once it is durable.
     pub(super) fn batch_done(&mut self, node: &mut NodeContext, done: BatchId) {
         if let Some((_, version)) = self.pending.take_if(|(batch, _)| *batch <= done) {
-            node.io.out.push(Output::RecordDiskVersion { version });
+            node.emit(Output::RecordDiskVersion { version });
         }
     }
 }

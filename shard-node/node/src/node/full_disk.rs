@@ -6,9 +6,8 @@
 //! [`NodeContext::check_room`]: crate::context::NodeContext::check_room
 
 use super::Node;
-use crate::event::Output;
+use crate::context::NodeContext;
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Header, Message};
 use fulcrum_storage::Fullness;
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::time::Duration;
@@ -20,23 +19,30 @@ const FULL_FOR: Duration = Duration::from_secs(1);
 /// With [`Fullness::Exhausted`], the node still accepts this much data per message. That is enough for deletes.
 const SMALL_BYTES: usize = 64 * 1024;
 
-impl Node {
+/// Limits how often a node tells its peers that its disk is full.
+#[derive(Default)]
+pub(super) struct FullDiskAnnouncer {
+    next_announcement: Mono,
+}
+
+impl FullDiskAnnouncer {
     /// Forgets old reports of peers, and tells all nodes if this disk is full.
-    pub(super) fn tick_full_disk(&mut self, now: Mono) {
-        let context = &mut self.context;
+    pub(super) fn tick(&mut self, context: &mut NodeContext, now: Mono) {
         context.full_peers.retain(|_, until| *until > now);
-        if context.io.store.fullness() == Fullness::Normal || now < self.next_full_disk {
+        if context.io.store.fullness() == Fullness::Normal || now < self.next_announcement {
             return;
         }
-        self.next_full_disk = now + ANNOUNCE_EVERY;
+        self.next_announcement = now + ANNOUNCE_EVERY;
 
-        let Some(map) = &context.map else { return };
-        for &to in map.nodes().keys().filter(|node| **node != context.settings.node) {
-            let message = Message { header: Header::default(), body: Body::DiskFull };
-            context.io.out.push(Output::Send { to, group: GroupId::ZERO, message });
+        let Some(map) = context.map.clone() else { return };
+        let own = context.settings.node;
+        for &to in map.nodes().keys().filter(|node| **node != own) {
+            context.notify_peer(to, GroupId::ZERO, Body::DiskFull);
         }
     }
+}
 
+impl Node {
     pub(super) fn note_full_peer(&mut self, now: Mono, peer: NodeId) {
         self.context.full_peers.insert(peer, now + FULL_FOR);
     }

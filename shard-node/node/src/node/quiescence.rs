@@ -25,8 +25,11 @@
 //!
 //! [`NodeSettings::quiesce_after`]: super::NodeSettings::quiesce_after
 
+mod clocks;
+
 use super::Node;
 use crate::event::Output;
+use clocks::{DueWork, Schedule, StepDetector, WallClock};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Contact, Header, Idle, IdleState, Input, ListedGroup, Message, NodeHeartbeat};
 use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now};
@@ -35,10 +38,8 @@ use std::time::Duration;
 
 /// The group id of messages between nodes. No group has this id.
 const NO_GROUP: GroupId = GroupId::ZERO;
-/// A wall clock has stepped if it has moved by more than this relative to the monotonic clock of its node.
-const WALL_STEP_MS: u64 = 250;
-/// Longest interval between two checks for idle primaries.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// How the protocol encodes that a message carries no promise.
+const NO_PROMISE: Duration = Duration::ZERO;
 
 /// Which replicas of a node are active, and which are quiescent.
 #[derive(Default)]
@@ -48,13 +49,8 @@ pub(super) struct Quiescence {
     quiescent: BTreeMap<GroupId, QuiescentReplica>,
     /// The incarnation and clock in the last acknowledgement of each peer.
     acknowledged: BTreeMap<NodeId, (BootId, Mono)>,
-    /// Wall clock minus monotonic clock of this node and its peers, in milliseconds.
-    wall_offsets: BTreeMap<NodeId, i128>,
-    /// When the node next looks for idle primaries and silent peers.
-    next_check: Mono,
-    next_heartbeat: Mono,
-    /// When all replicas next resume.
-    next_resume: Mono,
+    wall_steps: StepDetector,
+    schedule: Schedule,
     /// Whether a replica has become quiescent or was removed since the last call of [`Node::take_activity`].
     was_active: bool,
 }
@@ -129,21 +125,61 @@ impl Quiescence {
     }
 
     fn quiesce(&mut self, now: Mono, group: GroupId, idle: Idle) {
-        self.next_check = self.next_check.min(now + idle.heartbeat);
+        self.schedule.check_by(now + idle.heartbeat);
         let last_event = self.active.remove(&group).unwrap_or(now);
         self.quiescent.insert(group, QuiescentReplica { idle, contacts: Vec::new(), last_event, since: now });
         self.was_active = true;
     }
 
-    /// Records a node's clock readings. Returns whether its wall clock has stepped.
-    fn note_clocks(&mut self, node: NodeId, clock: Mono, wall_ms: u64) -> bool {
-        let offset = i128::from(wall_ms) - i128::from(clock.0 / 1_000_000);
-        let known = self.wall_offsets.entry(node).or_insert(offset);
-        let has_stepped = known.abs_diff(offset) > u128::from(WALL_STEP_MS);
-        if has_stepped {
-            *known = offset;
+    /// The active replicas that have had no event for `duration`.
+    fn unused_for(&self, now: Mono, duration: Duration) -> Vec<GroupId> {
+        let unused = self.active.iter().filter(|(_, last_event)| now.since(**last_event) >= duration);
+        unused.map(|(group, _)| *group).collect()
+    }
+
+    fn finish_check(&mut self, now: Mono) {
+        self.schedule.note_check(now, self.quiescent.values().map(|replica| replica.idle.heartbeat));
+    }
+
+    /// Schedules the next round of heartbeats, and returns this round. Each peer gets the list of the quiescent
+    /// primaries that have a backup there.
+    fn begin_heartbeat_round(&mut self, now: Mono, own: NodeId) -> Vec<(NodeId, NodeHeartbeat)> {
+        let primaries = self.quiescent.iter().filter(|(_, replica)| replica.idle.primary == own);
+        self.schedule.note_heartbeat(now, primaries.clone().map(|(_, replica)| replica.idle.heartbeat));
+
+        let mut heartbeats = BTreeMap::new();
+        for (group, QuiescentReplica { idle, .. }) in primaries {
+            for peer in &idle.peers {
+                let heartbeat = heartbeats.entry(*peer).or_insert_with(|| NodeHeartbeat {
+                    is_acknowledgement: false,
+                    clock: now,
+                    returned: self.acknowledged.get(peer).copied(),
+                    groups: Vec::new(),
+                });
+                heartbeat.groups.push(ListedGroup { group: *group, state: idle.state, promise: NO_PROMISE });
+            }
         }
-        has_stepped
+        heartbeats.into_iter().collect()
+    }
+
+    /// Records an acknowledgement for the quiescent primaries that it lists. Active primaries ignore it, because they
+    /// send their own heartbeats. A heartbeat from an earlier quiescent period does not count, because the primary may
+    /// have released its promise since.
+    fn note_acknowledgement(&mut self, own: NodeId, contact: Contact, groups: &[ListedGroup]) {
+        if contact.returned.is_none() {
+            return;
+        }
+        self.acknowledged.insert(contact.from, (contact.boot, contact.clock));
+
+        for listed in groups {
+            let Some(quiescent) = self.quiescent.get_mut(&listed.group) else { continue };
+            let idle = &quiescent.idle;
+            let leads_listed_state = idle.primary == own && idle.state == listed.state;
+            let is_of_this_period = contact.returned.is_some_and(|sent_at| sent_at >= quiescent.since);
+            if leads_listed_state && is_of_this_period && idle.peers.contains(&contact.from) {
+                quiescent.keep_if_newest(Contact { promise: listed.promise, ..contact });
+            }
+        }
     }
 }
 
@@ -199,46 +235,33 @@ impl Node {
     /// Resumes the replicas that need this tick, and sends the node's heartbeats when they are due.
     pub(super) fn tick_quiescence(&mut self, now: Now, disk_healthy: bool) {
         let own = self.context.settings.node;
-        let is_resume_due = now.mono >= self.quiescence.next_resume;
-        if is_resume_due {
-            self.quiescence.next_resume = now.mono + self.context.settings.resume_every;
-        }
-        let has_stepped = self.quiescence.note_clocks(own, now.mono, now.wall_ms);
-        if has_stepped || is_resume_due || !disk_healthy {
-            return self.resume_all(now);
-        }
-        if now.mono < self.quiescence.next_check {
-            return;
-        }
+        let wall_clock = self.quiescence.wall_steps.observe(own, now.mono, now.wall_ms);
+        let is_disturbed = wall_clock == WallClock::Stepped || !disk_healthy;
 
-        // Primaries become quiescent only just before a node heartbeat, so that their backups miss no heartbeat.
-        let is_heartbeat_due = now.mono >= self.quiescence.next_heartbeat;
-        if is_heartbeat_due {
-            self.quiesce_primaries(now);
+        match self.quiescence.schedule.due(now.mono) {
+            DueWork::Resume => {
+                self.quiescence.schedule.resume_at(now.mono + self.context.settings.resume_every);
+                self.resume_all(now);
+            }
+            DueWork::Nothing | DueWork::Check | DueWork::CheckAndHeartbeat if is_disturbed => self.resume_all(now),
+            DueWork::Nothing => {}
+            DueWork::Check => {
+                self.resume_on_silence(now);
+                self.quiescence.finish_check(now.mono);
+            }
+            DueWork::CheckAndHeartbeat => {
+                self.run_heartbeat_round(now);
+                self.quiescence.finish_check(now.mono);
+            }
         }
-        self.resume_where(now, |quiescent| quiescent.has_silent_peer(now.mono));
-        if is_heartbeat_due {
-            self.send_node_heartbeats(now);
-        }
-
-        let intervals = self.quiescence.quiescent.values().map(|replica| replica.idle.heartbeat);
-        let next_check = now.mono + intervals.fold(CHECK_EVERY, Duration::min);
-        self.quiescence.next_check = next_check.min(self.quiescence.next_heartbeat);
     }
 
     fn quiesce_primaries(&mut self, now: Now) {
         let Some(after) = self.context.settings.quiesce_after else {
             return;
         };
-        let unused: Vec<GroupId> = self
-            .quiescence
-            .active
-            .iter()
-            .filter(|(_, last_event)| now.mono.since(**last_event) >= after)
-            .map(|(group, _)| *group)
-            .collect();
 
-        for group in unused {
+        for group in self.quiescence.unused_for(now.mono, after) {
             let Some(idle) = self.idle(now, group) else { continue };
             if idle.primary == self.context.settings.node && !self.has_tasks(now, group, &idle) {
                 self.quiescence.quiesce(now.mono, group, idle);
@@ -253,30 +276,17 @@ impl Node {
         }
     }
 
-    /// Sends each peer the list of the quiescent primaries that have a backup there. Resume the replicas with a silent
-    /// peer first, with the same time: a listed group must have a lease.
-    fn send_node_heartbeats(&mut self, now: Now) {
-        let mut lists: BTreeMap<NodeId, Vec<ListedGroup>> = BTreeMap::new();
-        let mut interval = CHECK_EVERY;
-        for (group, QuiescentReplica { idle, .. }) in &self.quiescence.quiescent {
-            if idle.primary != self.context.settings.node {
-                continue;
-            }
-            interval = interval.min(idle.heartbeat);
-            let listed = ListedGroup { group: *group, state: idle.state, promise: Duration::ZERO };
-            for peer in &idle.peers {
-                lists.entry(*peer).or_default().push(listed);
-            }
-        }
+    fn resume_on_silence(&mut self, now: Now) {
+        self.resume_where(now, |quiescent| quiescent.has_silent_peer(now.mono));
+    }
 
-        self.quiescence.next_heartbeat = now.mono + interval;
-        for (to, groups) in lists {
-            let heartbeat = NodeHeartbeat {
-                is_acknowledgement: false,
-                clock: now.mono,
-                returned: self.quiescence.acknowledged.get(&to).copied(),
-                groups,
-            };
+    fn run_heartbeat_round(&mut self, now: Now) {
+        // Primaries become quiescent only just before a node heartbeat, so that their backups miss no heartbeat.
+        self.quiesce_primaries(now);
+        // A listed group must have a lease.
+        self.resume_on_silence(now);
+
+        for (to, heartbeat) in self.quiescence.begin_heartbeat_round(now.mono, self.context.settings.node) {
             self.send_node_heartbeat(now, to, heartbeat);
         }
     }
@@ -284,13 +294,13 @@ impl Node {
     fn send_node_heartbeat(&mut self, now: Now, to: NodeId, heartbeat: NodeHeartbeat) {
         let header = Header { boot: self.context.boot, wall_ms: now.wall_ms, ..Header::default() };
         let body = Body::NodeHeartbeat(heartbeat);
-        self.context.io.out.push(Output::Send { to, group: NO_GROUP, message: Message { header, body } });
+        self.context.emit(Output::Send { to, group: NO_GROUP, message: Message { header, body } });
     }
 
     /// Handles the heartbeat of another node, or its acknowledgement of ours.
     pub(super) fn on_node_heartbeat(&mut self, now: Now, from: NodeId, header: Header, heartbeat: NodeHeartbeat) {
-        let has_stepped = self.quiescence.note_clocks(from, heartbeat.clock, header.wall_ms);
-        if has_stepped {
+        let wall_clock = self.quiescence.wall_steps.observe(from, heartbeat.clock, header.wall_ms);
+        if wall_clock == WallClock::Stepped {
             self.resume_all(now);
         }
 
@@ -307,21 +317,25 @@ impl Node {
             wall_ms: header.wall_ms,
             received: now.mono,
             returned,
-            promise: Duration::ZERO,
+            promise: NO_PROMISE,
         };
         if heartbeat.is_acknowledgement {
-            self.note_acknowledgement(contact, &heartbeat.groups);
+            self.quiescence.note_acknowledgement(self.context.settings.node, contact, &heartbeat.groups);
         } else {
             self.acknowledge_heartbeat(now, contact, heartbeat.groups);
         }
     }
 
     /// Answers the heartbeat `contact`. The acknowledgement lists only the groups whose backups make a promise.
-    fn acknowledge_heartbeat(&mut self, now: Now, contact: Contact, mut groups: Vec<ListedGroup>) {
-        for listed in &mut groups {
-            listed.promise = self.make_promise(now, listed.group, listed.state, contact).unwrap_or_default();
+    fn acknowledge_heartbeat(&mut self, now: Now, contact: Contact, requested: Vec<ListedGroup>) {
+        let mut groups = Vec::with_capacity(requested.len());
+        for listed in requested {
+            match self.make_promise(now, listed.group, listed.state, contact) {
+                None | Some(NO_PROMISE) => {}
+                Some(promise) => groups.push(ListedGroup { promise, ..listed }),
+            }
         }
-        groups.retain(|listed| !listed.promise.is_zero());
+
         let acknowledgement = NodeHeartbeat {
             is_acknowledgement: true,
             clock: now.mono,
@@ -329,26 +343,6 @@ impl Node {
             groups,
         };
         self.send_node_heartbeat(now, contact.from, acknowledgement);
-    }
-
-    /// Records an acknowledgement for the quiescent primaries that it lists. Active primaries ignore it, because they
-    /// send their own heartbeats. A heartbeat from an earlier quiescent period does not count, because the primary may
-    /// have released its promise since.
-    fn note_acknowledgement(&mut self, contact: Contact, groups: &[ListedGroup]) {
-        if contact.returned.is_none() {
-            return;
-        }
-        self.quiescence.acknowledged.insert(contact.from, (contact.boot, contact.clock));
-
-        for listed in groups {
-            let Some(quiescent) = self.quiescence.quiescent.get_mut(&listed.group) else { continue };
-            let idle = &quiescent.idle;
-            let leads_listed_state = idle.primary == self.context.settings.node && idle.state == listed.state;
-            let is_of_this_period = contact.returned.is_some_and(|sent_at| sent_at >= quiescent.since);
-            if leads_listed_state && is_of_this_period && idle.peers.contains(&contact.from) {
-                quiescent.keep_if_newest(Contact { promise: listed.promise, ..contact });
-            }
-        }
     }
 
     /// Passes a node heartbeat to the backup of a listed group. Returns the length of its promise, if it makes one.

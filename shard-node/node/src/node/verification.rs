@@ -6,20 +6,17 @@
 //!
 //! The store's background scan for damage is too slow for this: it may not have reached this replica yet.
 
-use super::Node;
-use super::damage::CHECK_EVERY;
-use crate::event::Output;
-use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Header, Message};
+use super::damage::REPORT_LIFETIME;
 use fulcrum_storage::{BYTES_PER_WORK, Fetch, Reader, Space, StorageError, Store, group_range};
 use fulcrum_types::range::successor;
-use fulcrum_types::{GroupId, KeyRange, Mono, NodeId};
+use fulcrum_types::{GroupId, KeyRange, Mono};
+use std::collections::BTreeMap;
 
 /// Maximum work of one tick. A small record counts 1, and so does each KiB.
 const WORK_PER_TICK: usize = 2 * 1024 * 1024 / BYTES_PER_WORK;
 
 /// The progress of reading one replica.
-pub(super) struct Verification {
+struct Verification {
     /// The keys that are not read yet. `None` if the replica is intact.
     unread: Option<KeyRange>,
     fetch: Fetch,
@@ -63,28 +60,32 @@ impl Verification {
     }
 }
 
-impl Node {
-    /// Starts to verify a replica. Once that has succeeded, tells the damaged peer.
-    pub(super) fn verify_for(&mut self, now: Mono, group: GroupId, peer: NodeId) {
-        let start = || Verification { unread: Some(group_range(group)), fetch: Fetch::default(), needed_until: now };
-        let verification = self.verifications.entry(group).or_insert_with(start);
-        verification.needed_until = now + CHECK_EVERY;
+/// The verifications that damaged peers have requested.
+#[derive(Default)]
+pub(super) struct Verifications {
+    by_group: BTreeMap<GroupId, Verification>,
+}
 
-        if verification.unread.is_none() && self.replicas.contains_key(&group) {
-            let message = Message { header: Header::default(), body: Body::Intact };
-            self.context.io.out.push(Output::Send { to: peer, group, message });
-        }
+impl Verifications {
+    /// Starts to verify a replica, or keeps its verification alive.
+    pub(super) fn request(&mut self, now: Mono, group: GroupId) {
+        let start = || Verification { unread: Some(group_range(group)), fetch: Fetch::default(), needed_until: now };
+        self.by_group.entry(group).or_insert_with(start).needed_until = now + REPORT_LIFETIME;
     }
 
-    /// Continues one verification.
-    pub(super) fn tick_verifications(&mut self, now: Mono) {
-        self.verifications
-            .retain(|group, verification| now < verification.needed_until && !self.damaged.contains_key(group));
+    pub(super) fn is_intact(&self, group: GroupId) -> bool {
+        self.by_group.get(&group).is_some_and(|verification| verification.unread.is_none())
+    }
 
-        let unfinished = self.verifications.iter_mut().find(|(_, verification)| verification.unread.is_some());
-        let Some((&group, verification)) = unfinished else { return };
-        if let Err(error) = verification.step(&self.context.io.store) {
-            self.note_damage(now, group, error.to_string());
-        }
+    /// Ends the verifications whose requests have expired, and those of damaged replicas.
+    pub(super) fn remove_obsolete(&mut self, now: Mono, is_damaged: impl Fn(GroupId) -> bool) {
+        self.by_group.retain(|group, verification| now < verification.needed_until && !is_damaged(*group));
+    }
+
+    /// Continues one verification. The error names the group that is unreadable.
+    pub(super) fn step(&mut self, store: &Store) -> Result<(), (GroupId, StorageError)> {
+        let unfinished = self.by_group.iter_mut().find(|(_, verification)| verification.unread.is_some());
+        let Some((&group, verification)) = unfinished else { return Ok(()) };
+        verification.step(store).map_err(|error| (group, error))
     }
 }

@@ -17,6 +17,8 @@ mod metadata;
 mod mode_change;
 mod restart;
 
+pub(super) use mode_change::ModeFencing;
+
 use super::body::Body;
 use super::failover_backoff::FailoverBackoff;
 use super::log::Log;

@@ -36,6 +36,16 @@ pub(super) struct Campaign {
     next_report: Mono,
 }
 
+/// Whether a message has brought a replica closer to leading.
+#[must_use]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CampaignProgress {
+    /// The next step of the campaign may be possible now.
+    Advanced,
+    /// The message is outdated, refused or redundant.
+    Unchanged,
+}
+
 /// Why a replica wants to become primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CampaignReason {
@@ -105,7 +115,7 @@ pub(super) fn rank(local: &LocalState) -> u32 {
 fn rank_in_new_group(local: &LocalState) -> usize {
     let replicas = &local.configuration().replicas;
     let size = replicas.len().max(1);
-    let first = usize::try_from(local.options().group.prev().0 % size as u64).unwrap_or(0);
+    let first = local.options().group.first_candidate(size);
     let own = replicas.iter().position(|node| *node == local.me().node).unwrap_or(size);
     (own + size - first) % size
 }
@@ -163,7 +173,7 @@ impl Backup {
         }
     }
 
-    /// Accepts a hand-over if this replica has the primary's whole log on disk. Returns whether it should campaign.
+    /// Accepts a hand-over if this replica has the primary's whole log on disk.
     pub(crate) fn accept_hand_over(
         &mut self,
         local: &LocalState,
@@ -171,19 +181,19 @@ impl Backup {
         from: NodeId,
         last: LogPosition,
         given_up_at: Mono,
-    ) -> bool {
+    ) -> CampaignProgress {
         let is_from_primary = local.has_current_configuration() && local.configuration().primary == Some(from);
         let has_whole_log =
             local.log().last() == last && self.matched == last.index && local.disk().persisted() == last.index;
         // If this replica's wall clock seems wrong, it does not take over. The old primary then keeps leading.
         let may_lead = local.is_member() && !local.wall_clocks.is_own_suspect(now);
         if !is_from_primary || !has_whole_log || !may_lead || !self.promises.are_released_by(given_up_at) {
-            return false;
+            return CampaignProgress::Unchanged;
         }
 
         self.promises.release_through(now.mono, given_up_at);
         self.campaign.given_up_at = Some(given_up_at);
-        true
+        CampaignProgress::Advanced
     }
 
     // ---- reports while there is no primary ----
@@ -282,11 +292,11 @@ impl Backup {
         local.envelope(now).send(to, Body::ProbeReply { extent, eligible, healthy }, effects);
     }
 
-    /// Adds an answer to the current round of probes. Returns whether there is such a round.
-    pub(crate) fn note_probe_answer(&mut self, from: NodeId, header: Header, answer: ProbeAnswer) -> bool {
-        let Some(probe) = &mut self.campaign.probe else { return false };
+    /// Adds an answer to the current round of probes, if there is one.
+    pub(crate) fn note_probe_answer(&mut self, from: NodeId, header: Header, answer: ProbeAnswer) -> CampaignProgress {
+        let Some(probe) = &mut self.campaign.probe else { return CampaignProgress::Unchanged };
         probe.newest_epoch = probe.newest_epoch.max(header.epoch);
         probe.answers.insert(from, answer);
-        true
+        CampaignProgress::Advanced
     }
 }

@@ -15,12 +15,13 @@
 
 use super::Backup;
 use super::append::is_well_formed;
-use crate::contract::{Effect, Message};
+use super::campaign::CampaignProgress;
+use crate::contract::{Effect, Header};
 use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
 use crate::ordered::snapshot::{FROM_VOTER, Incoming, Outgoing};
-use fulcrum_types::{Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
+use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
 
 /// Number of `grace` periods that a voter waits before it votes for a candidate that needs a snapshot. The wait starts
 /// when the voter begins to suspect the primary.
@@ -50,33 +51,33 @@ impl Backup {
         Some(best.voter.node)
     }
 
-    /// Appends the entries of a [`Body::Fetched`]. Returns whether the log has new entries.
+    /// Appends the entries of a [`Body::Fetched`], which follow the position `previous`.
     pub(crate) fn append_fetched(
         &mut self,
         local: &mut LocalState,
         now: Now,
         from: NodeId,
-        message: &Message,
+        header: Header,
+        (previous, entries): (LogPosition, &[Entry]),
         effects: &mut Vec<Effect>,
-    ) -> bool {
-        let Body::Fetched { previous, ref entries } = message.body else { return false };
-        let continues_log = is_well_formed(message.header, previous, entries) && local.log().holds(previous);
-        if !continues_log || !self.has_vote_of(from, message.header) {
-            return false;
+    ) -> CampaignProgress {
+        let continues_log = is_well_formed(header, previous, entries) && local.log().holds(previous);
+        if !continues_log || !self.has_vote_of(from, header) {
+            return CampaignProgress::Unchanged;
         }
 
         let missing = local.log().missing_of(entries);
-        let Some(first) = missing.first().map(|entry| entry.position) else { return false };
+        let Some(first) = missing.first().map(|entry| entry.position) else { return CampaignProgress::Unchanged };
         if first.index <= local.log().last().index {
             let is_log_usable = self.remove_conflicting(local, first, effects);
             if !is_log_usable {
-                return false;
+                return CampaignProgress::Unchanged;
             }
         }
 
         local.append(missing.to_vec(), effects);
         self.promises.set_election_timeout(now.mono + local.options().retry_after * BATCH_TIMEOUT_RETRIES);
-        true
+        CampaignProgress::Advanced
     }
 
     // ---- its voters ----

@@ -85,7 +85,7 @@ impl Backup {
     ) {
         // Propose this replica as primary only when the hard state is durable, so that a crash cannot lose what the
         // proposal depends on: the data id, any forced start, and the identity of the deposed primary.
-        if !local.changes().may_try(now.mono) || local.disk().after_hard_state().is_some() {
+        if !local.changes().may_try(now.mono) || !local.disk().is_hard_state_durable() {
             return;
         }
         if reason == CampaignReason::PrimarySilent && self.must_pause(local, now.mono) {

@@ -6,6 +6,7 @@
 //! is cut off cannot depose a working primary. The voters take turns by their rank, instead of Raft's random timeouts.
 
 use super::Backup;
+use super::campaign::CampaignProgress;
 use super::campaign::rank;
 use crate::contract::{Effect, Header};
 use crate::ordered::body::Body;
@@ -164,18 +165,24 @@ impl Backup {
         }
     }
 
-    /// Records a vote. Returns whether it belongs to the current election.
-    pub(crate) fn note_vote(&mut self, local: &LocalState, from: NodeId, header: Header, last: LogPosition) -> bool {
-        let Some(election) = &mut self.campaign.election else { return false };
+    /// Records a vote if it belongs to the current election.
+    pub(crate) fn note_vote(
+        &mut self,
+        local: &LocalState,
+        from: NodeId,
+        header: Header,
+        last: LogPosition,
+    ) -> CampaignProgress {
+        let Some(election) = &mut self.campaign.election else { return CampaignProgress::Unchanged };
         // A vote from before a change to `sync` can name an epoch that the group uses again (rule "failed epochs").
         if header.epoch != election.epoch || header.mode_change != local.mode_change_number() {
-            return false;
+            return CampaignProgress::Unchanged;
         }
 
         let voter = Member { node: from, data: header.data };
         election.votes.retain(|vote| vote.voter != voter);
         election.votes.push(Vote { voter, last });
-        true
+        CampaignProgress::Advanced
     }
 
     /// Whether this replica is a candidate, and the sender of this header has voted for it.

@@ -81,6 +81,11 @@ impl Durability {
         self.persisted
     }
 
+    /// Whether the newest write of the hard state is durable.
+    pub(crate) fn is_hard_state_durable(&self) -> bool {
+        self.after_hard_state().is_none()
+    }
+
     /// The write that a message must wait for if it depends on the epoch and configuration.
     pub(crate) fn after_hard_state(&self) -> Option<WriteId> {
         self.unless_durable(self.hard_state)

@@ -16,6 +16,12 @@ use crate::ordered::backup::{CampaignReason, record_log_kept, record_unused_win}
 use crate::ordered::primary::Primary;
 use fulcrum_types::{Epoch, GroupConfiguration, Mono, Now};
 
+/// A newer configuration that has passed fencing, and has been compared with the current one.
+///
+/// The comparison records what the ending epochs may have lost. It needs the old epoch and configuration, which the
+/// installation overwrites. The installation therefore takes only this type.
+struct ReviewedConfiguration(GroupConfiguration);
+
 impl OrderedReplica {
     // ---- newer epochs and configurations ----
 
@@ -42,21 +48,36 @@ impl OrderedReplica {
     /// Accepts a newer configuration from the metadata store, from a peer or from this replica's own compare-and-swap.
     /// Ignores older ones.
     pub(super) fn adopt(&mut self, now: Now, next: GroupConfiguration, effects: &mut Vec<Effect>) {
-        if next.version <= self.local.configuration().version {
-            return;
+        if let Some(reviewed) = self.review(now.mono, next, effects) {
+            self.install(now, reviewed, effects);
         }
-        self.forget_failed_elections(now.mono, &next);
+    }
+
+    /// Settles what ends with the current configuration. Returns `None` if `next` is outdated.
+    fn review(
+        &mut self,
+        now: Mono,
+        next: GroupConfiguration,
+        effects: &mut Vec<Effect>,
+    ) -> Option<ReviewedConfiguration> {
+        if next.version <= self.local.configuration().version {
+            return None;
+        }
+        self.forget_failed_elections(now, &next);
 
         // In `raft` and `paxos`, voting raises a replica's epoch without a new configuration. A configuration with a
         // lower epoch is therefore not rejected there.
         if next.epoch < self.local.epoch() && !self.local.mode_of(&next).is_voting() {
-            return;
+            return None;
         }
 
-        // These steps compare the two configurations, so they come before any change.
         self.local.review_forced_start(&next);
         self.backup.record_ended_epochs(&mut self.local, &next, effects);
+        Some(ReviewedConfiguration(next))
+    }
 
+    /// Enters the epoch of a configuration, and takes the role that it assigns.
+    fn install(&mut self, now: Now, ReviewedConfiguration(next): ReviewedConfiguration, effects: &mut Vec<Effect>) {
         if next.epoch > self.local.epoch() {
             self.begin_epoch(now.mono, next.epoch, effects);
         }
@@ -74,7 +95,7 @@ impl OrderedReplica {
     }
 
     /// Returns to the epoch of `next` if that configuration ends this replica's time in `raft` or `paxos` (rule
-    /// "failed epochs"). Call this before adopting `next`.
+    /// "failed epochs").
     ///
     /// A failed election can have raised this replica's epoch above the group's. No replica has led such an epoch,
     /// because all voters were frozen before it. A replica that kept the epoch would reject every `sync` primary.
@@ -102,9 +123,14 @@ impl OrderedReplica {
 
     pub(super) fn on_cas_outcome(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
         if self.local.is_voting() {
-            return self.on_cas_outcome_of_voter(now, attempt, outcome, effects);
+            self.on_cas_outcome_of_voter(now, attempt, outcome, effects);
+        } else {
+            self.on_deciding_cas_outcome(now, attempt, outcome, effects);
         }
+    }
 
+    /// In `sync` and `async`, the record decides the configuration.
+    fn on_deciding_cas_outcome(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
         match outcome {
             CasOutcome::Won(configuration) => {
                 self.local.note_win(configuration.epoch);
@@ -171,7 +197,7 @@ impl OrderedReplica {
         }
 
         // The claim must be durable before the first entry of the epoch exists.
-        if local.has_claimed_epoch() && local.disk().after_hard_state().is_none() {
+        if local.has_claimed_epoch() && local.disk().is_hard_state_durable() {
             backup.stop_following();
             self.primary = Some(Primary::lead(local, now, effects));
         }

@@ -8,10 +8,24 @@
 //! | newer | enter that epoch, which deposes a primary, and handle the message |
 
 use super::OrderedReplica;
+use super::transfers::SnapshotProgress;
 use crate::contract::{Effect, Header, Message};
-use crate::ordered::backup::{ProbeAnswer, compare_extent};
+use crate::ordered::backup::{CampaignProgress, ProbeAnswer, compare_extent};
 use crate::ordered::body::{Body, LogExtent};
-use fulcrum_types::{NodeId, Now};
+use crate::ordered::local::ModeFencing;
+use fulcrum_types::{LogPosition, Mono, NodeId, Now};
+
+/// What a replica does with a message after it has compared the epochs.
+enum EpochFencing {
+    /// Enter the sender's epoch if it is newer, and process the message.
+    Accept,
+    /// Process the message without entering the sender's epoch.
+    Exempt,
+    /// Send the configuration to the sender, and drop the message.
+    RejectAndInform,
+    /// Drop the message.
+    Reject,
+}
 
 impl OrderedReplica {
     pub(super) fn receive(&mut self, now: Now, from: NodeId, message: Message, effects: &mut Vec<Effect>) {
@@ -23,32 +37,35 @@ impl OrderedReplica {
             self.local.wall_clocks.note_reading(from, header.wall_ms, now.mono);
         }
 
-        let is_understood = self.local.agree_on_mode(now, from, &message, effects);
-        if !is_understood {
-            return;
+        match self.local.fence_mode(&message) {
+            ModeFencing::Accept => {}
+            ModeFencing::AcceptAndInform => self.local.send_configuration(now, from, effects),
+            ModeFencing::RejectAndInform => return self.local.send_configuration(now, from, effects),
         }
-
-        // Voters accept these messages in any epoch, and begin no epoch because of them (rule "pre-vote").
-        let is_voting = self.local.is_voting();
-        let is_campaign_message =
-            matches!(message.body, Body::Probe { .. } | Body::ProbeReply { .. } | Body::RequestVote { .. });
-        if is_voting && is_campaign_message {
-            return self.deliver(now, from, message, effects);
+        match self.fence_epoch(header, &message.body) {
+            EpochFencing::Accept => self.observe_epoch(now, header.epoch, effects),
+            EpochFencing::Exempt => {}
+            EpochFencing::RejectAndInform => return self.local.send_configuration(now, from, effects),
+            EpochFencing::Reject => return,
         }
-
-        // A sender in an older epoch only gets the configuration. A voter still accepts the sender's configuration,
-        // because votes raise its own epoch without one.
-        if header.epoch < self.local.epoch() {
-            if !matches!(message.body, Body::Stale { .. }) {
-                return self.local.send_configuration(now, from, effects);
-            }
-            if !is_voting {
-                return;
-            }
-        }
-
-        self.observe_epoch(now, header.epoch, effects);
         self.deliver(now, from, message, effects);
+    }
+
+    fn fence_epoch(&self, header: Header, body: &Body) -> EpochFencing {
+        let is_voting = self.local.is_voting();
+        let is_older = header.epoch < self.local.epoch();
+
+        match body {
+            // Voters accept these messages in any epoch, and begin no epoch because of them (rule "pre-vote").
+            Body::Probe { .. } | Body::ProbeReply { .. } | Body::RequestVote { .. } if is_voting => {
+                EpochFencing::Exempt
+            }
+            // Votes raise a voter's epoch without a configuration, so an older sender can have a newer configuration.
+            Body::Stale { .. } if is_voting => EpochFencing::Accept,
+            Body::Stale { .. } if is_older => EpochFencing::Reject,
+            _ if is_older => EpochFencing::RejectAndInform,
+            _ => EpochFencing::Accept,
+        }
     }
 
     /// Handles the messages that apply in every role, and passes the others to the current role.
@@ -63,7 +80,9 @@ impl OrderedReplica {
             Body::RequestVote { last, given_up_at } => {
                 self.on_request_vote(now, from, header, last, given_up_at, effects)
             }
-            Body::SnapshotProgress { .. } => self.on_snapshot_progress(now, from, &message, effects),
+            Body::SnapshotProgress { transfer, next, has_gap } => {
+                self.on_snapshot_progress(now, from, header, SnapshotProgress { transfer, next, has_gap }, effects);
+            }
 
             Body::Acknowledge { .. } => {
                 if let Some(primary) = &mut self.primary {
@@ -80,12 +99,31 @@ impl OrderedReplica {
             Body::Snapshot { ref chunk, .. } if self.is_primary() && chunk.number == 0 => {}
             Body::Snapshot { .. } => self.backup.on_snapshot(&mut self.local, now, from, message, effects),
 
+            // Only a backup handles these messages.
             Body::Append { .. }
             | Body::History { .. }
             | Body::TakeOver { .. }
             | Body::Vote { .. }
             | Body::Fetch { .. }
-            | Body::Fetched { .. } => self.deliver_to_backup(now, from, &message, effects),
+            | Body::Fetched { .. }
+                if self.is_primary() => {}
+            Body::Append { .. } => self.backup.on_append(&mut self.local, now, from, &message, effects),
+            Body::History { committed, epoch_starts } => {
+                self.backup.on_history(&mut self.local, from, committed, &epoch_starts, effects);
+            }
+            Body::TakeOver { last, given_up_at } => self.on_take_over(now, from, last, given_up_at, effects),
+            Body::Vote { last } => {
+                let progress = self.backup.note_vote(&self.local, from, header, last);
+                self.continue_election(now, progress, effects);
+            }
+            Body::Fetch { last, epoch_starts } => {
+                self.backup.on_fetch(&self.local, now, from, last, &epoch_starts, effects);
+            }
+            Body::Fetched { previous, entries } => {
+                let progress =
+                    self.backup.append_fetched(&mut self.local, now, from, header, (previous, &entries), effects);
+                self.continue_election(now, progress, effects);
+            }
 
             // The runner handles these messages.
             Body::NodeHeartbeat(_)
@@ -97,36 +135,24 @@ impl OrderedReplica {
         }
     }
 
-    fn deliver_to_backup(&mut self, now: Now, from: NodeId, message: &Message, effects: &mut Vec<Effect>) {
-        let Self { local, backup, primary: None } = self else { return };
+    fn on_take_over(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        last: LogPosition,
+        given_up_at: Mono,
+        effects: &mut Vec<Effect>,
+    ) {
+        let progress = self.backup.accept_hand_over(&self.local, now, from, last, given_up_at);
+        if progress == CampaignProgress::Advanced {
+            self.campaign(now, effects);
+        }
+    }
 
-        match &message.body {
-            Body::Append { .. } => backup.on_append(local, now, from, message, effects),
-            Body::History { committed, epoch_starts } => {
-                backup.on_history(local, from, *committed, epoch_starts, effects)
-            }
-            Body::Fetch { last, epoch_starts } => backup.on_fetch(local, now, from, *last, epoch_starts, effects),
-
-            // These messages can bring the replica closer to leading.
-            Body::TakeOver { last, given_up_at } => {
-                let is_accepted = backup.accept_hand_over(local, now, from, *last, *given_up_at);
-                if is_accepted {
-                    self.campaign(now, effects);
-                }
-            }
-            Body::Vote { last } => {
-                let is_current = backup.note_vote(local, from, message.header, *last);
-                if is_current {
-                    self.count_votes(now, effects);
-                }
-            }
-            Body::Fetched { .. } => {
-                let has_appended = backup.append_fetched(local, now, from, message, effects);
-                if has_appended {
-                    self.count_votes(now, effects);
-                }
-            }
-            _ => {}
+    fn continue_election(&mut self, now: Now, progress: CampaignProgress, effects: &mut Vec<Effect>) {
+        match progress {
+            CampaignProgress::Advanced => self.count_votes(now, effects),
+            CampaignProgress::Unchanged => {}
         }
     }
 
@@ -163,8 +189,8 @@ impl OrderedReplica {
             compare_extent(&mut self.local, from, header, answer.extent, effects);
         }
 
-        let is_probing = self.backup.note_probe_answer(from, header, answer);
-        if is_probing {
+        let progress = self.backup.note_probe_answer(from, header, answer);
+        if progress == CampaignProgress::Advanced {
             self.campaign(now, effects);
         }
     }

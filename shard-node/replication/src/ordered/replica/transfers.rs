@@ -9,13 +9,21 @@
 //! transfer may take bandwidth from clients.
 
 use super::OrderedReplica;
-use crate::contract::{Effect, Message, SnapshotChunk, TransferId};
-use crate::ordered::body::Body;
+use crate::contract::{Effect, Header, SnapshotChunk, TransferId};
 use crate::ordered::snapshot::{FROM_VOTER, Outgoing, resend_timeout};
 use fulcrum_types::{Index, Mono, NodeId, Now};
 
 /// A transfer is urgent once the log exceeds its size limit divided by this number.
 const URGENT_LOG_DIVISOR: usize = 4;
+
+/// The report of a peer that receives a snapshot.
+#[derive(Clone, Copy)]
+pub(super) struct SnapshotProgress {
+    pub(super) transfer: TransferId,
+    /// The number of the chunk that the peer expects.
+    pub(super) next: u64,
+    pub(super) has_gap: bool,
+}
 
 impl OrderedReplica {
     /// Resends the chunks of transfers from earlier epochs, and ends those that are no longer needed.
@@ -77,21 +85,22 @@ impl OrderedReplica {
         self.continue_transfer(now, to, transfer, effects);
     }
 
-    /// Handles a [`Body::SnapshotProgress`].
+    /// Continues or ends the transfer on which a peer reports.
     pub(super) fn on_snapshot_progress(
         &mut self,
         now: Now,
         from: NodeId,
-        message: &Message,
+        header: Header,
+        progress: SnapshotProgress,
         effects: &mut Vec<Effect>,
     ) {
-        let Body::SnapshotProgress { transfer, next, has_gap } = message.body else { return };
+        let SnapshotProgress { transfer, next, has_gap } = progress;
         if next == 0 {
             // The peer has restarted, or has begun another transfer.
             self.local.transfers.end_where(effects, |outgoing| outgoing.matches(from, transfer));
         }
         if let Some(primary) = &mut self.primary {
-            let is_valid = primary.note_snapshot_progress(now.mono, from, message.header, transfer, next, effects);
+            let is_valid = primary.note_snapshot_progress(now.mono, from, header, transfer, next, effects);
             if !is_valid {
                 return;
             }

@@ -1,0 +1,137 @@
+//! The stages and timers of one damaged replica, and the reports of its peers.
+//!
+//! ```text
+//! Serving --isolate--> Isolated --await_probe--> Probing --(the group answers)--> rebuilt
+//!    ^                    |                         |
+//!    +----retry_later-----+-------------------------+
+//! ```
+
+use crate::event::CallId;
+use fulcrum_types::{Mono, NodeId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A peer's report that it is damaged or intact counts for this long.
+pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(2);
+/// Interval at which the node checks whether it can isolate a damaged replica.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Interval at which a damaged replica tells its peers.
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
+/// Timeout of the read that needs a quorum.
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The pause after a failed attempt is random, between this time and twice as long.
+const RETRY_AFTER: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The replica serves its intact keys.
+    Serving,
+    /// The replica is isolated, and its lease and promises run out.
+    Isolated,
+    /// The replica is isolated, and this call probes whether the group works without it.
+    Probing(CallId),
+}
+
+/// A replica with an unreadable table.
+pub(crate) struct Damage {
+    /// Names the file.
+    reason: String,
+    stage: Stage,
+    /// When the stage has its next step.
+    due: Mono,
+    next_announcement: Mono,
+    /// The peers that are damaged too, each with the time at which its report expires.
+    peers: BTreeMap<NodeId, Mono>,
+    /// When the latest report of an intact peer expires.
+    intact_until: Mono,
+}
+
+impl Damage {
+    pub(super) fn new(now: Mono, reason: String) -> Self {
+        Self {
+            reason,
+            stage: Stage::Serving,
+            due: now + CHECK_EVERY,
+            next_announcement: now,
+            peers: BTreeMap::new(),
+            intact_until: now,
+        }
+    }
+
+    pub(crate) fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    // ---- stages ----
+
+    /// The current stage, if its next step is due.
+    pub(super) fn due_stage(&self, now: Mono) -> Option<Stage> {
+        (self.due <= now).then_some(self.stage)
+    }
+
+    pub(super) fn is_isolated(&self) -> bool {
+        self.stage != Stage::Serving
+    }
+
+    pub(super) fn awaits(&self, call: CallId) -> bool {
+        self.stage == Stage::Probing(call)
+    }
+
+    pub(super) fn keep_serving(&mut self, now: Mono) {
+        self.enter(Stage::Serving, now + CHECK_EVERY);
+    }
+
+    pub(super) fn isolate(&mut self, promises_end: Mono) {
+        self.enter(Stage::Isolated, promises_end);
+    }
+
+    /// Waits for the result of `call`. The stage outlasts the call's own timeout.
+    pub(super) fn await_probe(&mut self, now: Mono, call: CallId) {
+        self.enter(Stage::Probing(call), now + 2 * ANSWER_WITHIN);
+    }
+
+    /// Ends the isolation.
+    pub(super) fn retry_later(&mut self, now: Mono, random: u64) {
+        let permille = (random % 1000) as u32;
+        let jitter = RETRY_AFTER * permille / 1000;
+        self.enter(Stage::Serving, now + RETRY_AFTER + jitter);
+    }
+
+    fn enter(&mut self, stage: Stage, due: Mono) {
+        self.stage = stage;
+        self.due = due;
+    }
+
+    // ---- reports ----
+
+    pub(super) fn is_announcement_due(&self, now: Mono) -> bool {
+        self.next_announcement <= now
+    }
+
+    /// Schedules the next announcement, and forgets the expired reports of damaged peers.
+    pub(super) fn begin_announcement(&mut self, now: Mono) {
+        self.next_announcement = now + ANNOUNCE_EVERY;
+        self.peers.retain(|_, until| *until > now);
+    }
+
+    pub(super) fn note_damaged_peer(&mut self, now: Mono, peer: NodeId) {
+        self.peers.insert(peer, now + REPORT_LIFETIME);
+    }
+
+    pub(super) fn note_intact_peer(&mut self, now: Mono) {
+        self.intact_until = now + REPORT_LIFETIME;
+    }
+
+    pub(super) fn is_peer_damaged(&self, peer: NodeId) -> bool {
+        self.peers.contains_key(&peer)
+    }
+
+    pub(super) fn has_intact_peer(&self, now: Mono) -> bool {
+        now < self.intact_until
+    }
+
+    /// Two replicas that isolate themselves at once would stop the group, so the lowest damaged node goes first.
+    pub(super) fn is_turn_of(&self, node: NodeId) -> bool {
+        self.peers.keys().all(|peer| *peer > node)
+    }
+}
