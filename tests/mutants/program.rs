@@ -35,7 +35,9 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
     let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
-    let bugs = planted::ALL.iter().filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
+    // The storage engine has a simulation of its own.
+    let bugs = planted::ALL.iter().filter(|bug| bug.part != "storage");
+    let bugs = bugs.filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
     let (mut killed, mut survived, mut hidden) = (0, 0, 0);
     println!("{:<36} {:<38} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
     for bug in bugs {

@@ -12,13 +12,10 @@
 //! The thread never pauses while disk space is short.
 
 use super::engine::Engine;
-use fulcrum_os::clock::{Clock, SystemClock};
+use super::os::{File, OpenMode, Receiver, os};
 use fulcrum_types::Mono;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
 
 /// One step frees this many bytes at first.
 const STEP_BYTES: u64 = 256 * 1024;
@@ -41,7 +38,7 @@ pub(super) fn run(engine: &Engine, inbox: &Receiver<UnusedFile>) {
     while let Ok(first) = inbox.recv() {
         let mut deleter = Deleter { engine, spent_credit_bytes: engine.written_bytes.load(Ordering::Relaxed) };
         deleter.delete(&first);
-        for unused in inbox.try_iter() {
+        while let Ok(unused) = inbox.try_recv() {
             deleter.delete(&unused);
         }
     }
@@ -58,7 +55,7 @@ impl Deleter<'_> {
     fn delete(&mut self, unused: &UnusedFile) {
         // An open file keeps its blocks after its name is gone.
         let files = &self.engine.files;
-        let file = File::options().write(true).open(files.path(unused.number));
+        let file = os().open(&files.path(unused.number), OpenMode::Write);
         files.delete(unused.number);
 
         if let Ok(file) = file {
@@ -69,15 +66,13 @@ impl Deleter<'_> {
     }
 
     /// Frees the blocks of a file, from its end.
-    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     fn shrink(&mut self, file: &File, unused_since: Mono) -> io::Result<()> {
         // A copy of the data directory may have a hard link to the file. Truncating it would destroy that copy.
-        let metadata = file.metadata()?;
-        if metadata.nlink() > 0 {
+        if file.has_name()? {
             return Ok(());
         }
 
-        let mut length = metadata.len();
+        let mut length = file.length()?;
         while length > 0 && !self.engine.is_stopping.load(Ordering::Relaxed) {
             let paced = self.paced_bytes(unused_since);
             let unpaced = self.unpaced_bytes().min(length);
@@ -88,7 +83,7 @@ impl Deleter<'_> {
 
             if self.engine.reserve.is_ample() {
                 let paced_share = (step - unpaced) as f64 / paced as f64;
-                std::thread::sleep(self.engine.idle_after.mul_f64(paced_share / STEPS_PER_IDLE_PERIOD));
+                os().sleep(self.engine.idle_after.mul_f64(paced_share / STEPS_PER_IDLE_PERIOD));
             }
         }
         Ok(())
@@ -96,7 +91,7 @@ impl Deleter<'_> {
 
     /// The bytes to free between two pauses. They grow with the time that the file has waited.
     fn paced_bytes(&self, unused_since: Mono) -> u64 {
-        let waited = SystemClock.now().mono.since(unused_since);
+        let waited = os().now().since(unused_since);
         let doublings = waited.div_duration_f64(self.engine.idle_after) / IDLE_PERIODS_PER_DOUBLING;
         STEP_BYTES << (doublings as u32).min(DOUBLINGS_MAX)
     }

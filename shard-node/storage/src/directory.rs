@@ -12,11 +12,10 @@
 //! - `cluster-version`: the newest cluster version that the node has used (module `version_file`).
 
 use super::error::StorageError;
-use fulcrum_os::durable_file;
-use fulcrum_os::entropy;
+use super::os::{File, OpenMode, os};
 use fulcrum_types::NodeId;
 use std::fmt::Display;
-use std::fs::{self, File, TryLockError};
+use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -47,14 +46,14 @@ impl Directory {
         let failed = |error: io::Error| io_error(path, error);
         create_durably(path).map_err(failed)?;
 
-        let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock")).map_err(failed)?;
+        let lock = os().open(&path.join("lock"), OpenMode::Create).map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(StorageError::Locked { path: display_path(path) }),
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
 
-        let mut directory = Directory { path: path.to_owned(), tag: entropy::random_u64(), _lock: lock };
+        let mut directory = Directory { path: path.to_owned(), tag: os().random_u64(), _lock: lock };
         let is_new = directory.load_or_create_identity(owner)?;
         let clean = if is_new { true } else { directory.take_clean_mark().map_err(failed)? };
         Ok((directory, clean))
@@ -81,7 +80,7 @@ impl Directory {
 
     /// Whether the disk still returns a small file.
     pub(super) fn is_readable(&self) -> bool {
-        fs::read(self.file("identity")).is_ok()
+        os().read(&self.file("identity")).is_ok()
     }
 
     pub(super) fn display_path(&self) -> String {
@@ -109,8 +108,9 @@ impl Directory {
 
     /// Checks the owner of the directory. Returns true if the directory was empty and now belongs to this node.
     fn load_or_create_identity(&mut self, owner: &DataDirectoryOwner) -> Result<bool, StorageError> {
-        match fs::read_to_string(self.path.join("identity")) {
-            Ok(text) => {
+        match os().read(&self.file("identity")) {
+            Ok(bytes) => {
+                let text = String::from_utf8(bytes).map_err(|error| self.damaged_identity(error))?;
                 self.tag = self.check_identity_text(&text, owner)?;
                 Ok(false)
             }
@@ -118,7 +118,6 @@ impl Directory {
                 self.create_identity(owner)?;
                 Ok(true)
             }
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(self.damaged_identity(error)),
             // A failed read does not prove damage, so the error must not advise giving up the directory.
             Err(error) => Err(self.io_error(error)),
         }
@@ -126,7 +125,7 @@ impl Directory {
 
     /// Assigns an empty directory to `owner`.
     fn create_identity(&self, owner: &DataDirectoryOwner) -> Result<(), StorageError> {
-        if self.tables().exists() {
+        if os().exists(&self.tables()) {
             return Err(self.damaged_identity("the file is missing"));
         }
         if owner.cluster.lines().count() != 1 {
@@ -175,7 +174,7 @@ impl Directory {
 
     /// Durably removes the mark of a clean shutdown. Returns whether it existed.
     fn take_clean_mark(&self) -> io::Result<bool> {
-        match fs::remove_file(self.path.join("clean")) {
+        match os().remove(&self.path.join("clean")) {
             Ok(()) => self.sync().map(|()| true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -184,17 +183,37 @@ impl Directory {
 
     /// Writes a file atomically.
     pub(super) fn write_file(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        durable_file::replace(&self.path, name, &[content])
+        self.write_draft(name, content)?;
+        self.publish_draft(name)
+    }
+
+    /// Writes and syncs the next content of a file. Readers still see the old content.
+    pub(super) fn write_draft(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let draft = os().open(&self.draft(name), OpenMode::Create)?;
+        draft.write_all_at(content, 0)?;
+        // A crash may have left a longer draft.
+        draft.set_len(content.len() as u64)?;
+        draft.sync_all()
+    }
+
+    /// Replaces a file with its draft. After an error, the file may have the old or the new content.
+    pub(super) fn publish_draft(&self, name: &str) -> io::Result<()> {
+        os().rename(&self.draft(name), &self.file(name))?;
+        self.sync()
+    }
+
+    fn draft(&self, name: &str) -> PathBuf {
+        self.file(&format!("{name}.new"))
     }
 
     /// Makes the names of new files durable.
     pub(super) fn sync(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
+        os().sync_folder(&self.path)
     }
 
     /// Makes the names of new table files durable.
     pub(super) fn sync_tables(&self) -> io::Result<()> {
-        File::open(self.tables())?.sync_all()
+        os().sync_folder(&self.tables())
     }
 
     fn damaged_identity(&self, reason: impl Display) -> StorageError {
@@ -205,11 +224,11 @@ impl Directory {
 /// Creates a directory and its missing parents, and syncs the directories that name them.
 fn create_durably(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
-    let missing = path.ancestors().take_while(|folder| !folder.exists()).count();
-    fs::create_dir_all(&path)?;
+    let missing = path.ancestors().take_while(|folder| !os().exists(folder)).count();
+    os().create_folder(&path)?;
 
     for parent in path.ancestors().skip(1).take(missing) {
-        File::open(parent)?.sync_all()?;
+        os().sync_folder(parent)?;
     }
     Ok(())
 }
@@ -234,6 +253,7 @@ fn io_error(path: &Path, error: io::Error) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     fn owner(cluster: &str, node: u64) -> DataDirectoryOwner {
         DataDirectoryOwner { cluster: cluster.into(), node: NodeId(node) }

@@ -14,13 +14,13 @@ use super::engine::{DiskOptions, Engine};
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
 use super::layers::{get_through, records_through};
+use super::os::os;
 use super::pins::{Pin, PinId};
 use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use super::tables::Tables;
 use super::writer::{Job, StorageThreads};
 use bytes::Bytes;
-use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use std::path::Path;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ struct CheckpointSchedule {
 
 impl CheckpointSchedule {
     fn new() -> Self {
-        Self { last_began: SystemClock.now().mono, submitted_bytes: 0, has_cleared: false, idle_checkpoints: 0 }
+        Self { last_began: os().now(), submitted_bytes: 0, has_cleared: false, idle_checkpoints: 0 }
     }
 
     fn record_batch(&mut self, batch: &Batch) {
@@ -80,7 +80,7 @@ impl CheckpointSchedule {
         self.idle_checkpoints = self.idle_checkpoints.saturating_sub(1);
         self.submitted_bytes = 0;
         self.has_cleared = false;
-        self.last_began = SystemClock.now().mono;
+        self.last_began = os().now();
     }
 
     fn is_due(&self, engine: &Engine, deferred: &Batch) -> bool {
@@ -94,7 +94,7 @@ impl CheckpointSchedule {
         let idle_after = engine.idle_after;
         let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_IDLE_PERIODS };
         let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
-        has_changes && SystemClock.now().mono.since(self.last_began) >= interval
+        has_changes && os().now().since(self.last_began) >= interval
     }
 }
 

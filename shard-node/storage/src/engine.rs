@@ -6,6 +6,7 @@
 use super::directory::Directory;
 use super::error::StorageError;
 use super::fetch::Pool;
+use super::os::os;
 use super::pace::Urgency;
 use super::pins::{Pin, PinId};
 use super::reserve::Reserve;
@@ -127,7 +128,6 @@ impl Engine {
     }
 
     /// Repeats `write` while it finds no space on the disk.
-    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     pub(super) fn retry_while_full(
         &self,
         mut write: impl FnMut() -> Result<(), StorageError>,
@@ -141,7 +141,7 @@ impl Engine {
 
             // The first retry needs no pause, because deleting the ballast file makes room.
             if has_released {
-                std::thread::sleep(RETRY_FULL_EVERY);
+                os().sleep(RETRY_FULL_EVERY);
             }
             self.reserve.release_ballast();
             has_released = true;
@@ -149,11 +149,10 @@ impl Engine {
     }
 
     /// Waits until this many checkpoints are finished, or the storage has failed. They run at full speed meanwhile.
-    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     pub(super) fn await_checkpoints(&self, count: u64) {
         while self.checkpoints_finished.load(Ordering::Acquire) < count && self.health().is_ok() {
             self.checkpoint_urgency.raise();
-            std::thread::sleep(POLL_EVERY);
+            os().sleep(POLL_EVERY);
         }
     }
 }

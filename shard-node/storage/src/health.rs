@@ -24,6 +24,8 @@ pub struct StorageCounts {
     pub damaged_files: u64,
     /// Bytes that scrubs have checked.
     pub scrubbed_bytes: u64,
+    /// The most runs that a read of one key must check now.
+    pub most_runs: u64,
 }
 
 /// The source of [`StorageCounts`].
@@ -32,6 +34,7 @@ pub(super) struct Counters {
     pub(super) blocking_reads: AtomicU64,
     pub(super) damaged_files: AtomicU64,
     pub(super) scrubbed_bytes: AtomicU64,
+    pub(super) most_runs: AtomicU64,
 }
 
 impl Counters {
@@ -40,6 +43,7 @@ impl Counters {
             blocking_reads: self.blocking_reads.load(Ordering::Relaxed),
             damaged_files: self.damaged_files.load(Ordering::Relaxed),
             scrubbed_bytes: self.scrubbed_bytes.load(Ordering::Relaxed),
+            most_runs: self.most_runs.load(Ordering::Relaxed),
         }
     }
 }

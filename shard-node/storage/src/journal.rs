@@ -31,15 +31,14 @@
 use super::batch::Batch;
 use super::directory::Directory;
 use super::error::StorageError;
+use super::os::{File, OpenMode, os, scaled};
 use super::record::checksum;
 use super::space::Space;
 use super::watermark::Watermark;
 use bytes::{Buf, BufMut, Bytes};
 use fulcrum_types::KeyRange;
 use fulcrum_types::codec::{self, Malformed};
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::io;
 
 const FILES: [&str; 2] = ["journal-0", "journal-1"];
 /// Magic bytes at the start of every frame header. They let recovery find the headers that follow damaged bytes.
@@ -136,7 +135,7 @@ impl Journal {
             synced,
             tag,
             frame: Vec::new(),
-            sync_file: File::sync_data,
+            sync_file: |file| file.sync_data(),
         };
         Ok(Recovery { changes, has_dropped_tail, journal })
     }
@@ -175,7 +174,7 @@ impl Journal {
         self.frame.extend_from_slice(&marker);
         let written = end + HEADER_BYTES as u64;
         if written > *length {
-            self.frame.put_bytes(0, (written.next_multiple_of(GROWTH_BYTES) - written) as usize);
+            self.frame.put_bytes(0, (written.next_multiple_of(scaled(GROWTH_BYTES)) - written) as usize);
         }
 
         // Advance only after the write, so that the caller can repeat it.
@@ -213,7 +212,7 @@ impl Journal {
     /// The standard library uses `F_FULLFSYNC` there, which flushes the cache of the whole drive. The nodes of the demo
     /// and the lab would wait for each other's flushes, which would hide the differences between the modes.
     pub(super) fn use_plain_fsync(&mut self) {
-        self.sync_file = |file| Ok(rustix::fs::fsync(file)?);
+        self.sync_file = |file| file.plain_fsync();
     }
 
     /// Makes all batches durable.
@@ -227,7 +226,7 @@ impl Journal {
     /// batches must already be in the tables.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.sync()?;
-        let needed_bytes = (2 * self.end).max(KEPT_BYTES).next_multiple_of(GROWTH_BYTES);
+        let needed_bytes = (2 * self.end).max(scaled(KEPT_BYTES)).next_multiple_of(scaled(GROWTH_BYTES));
         self.active = 1 - self.active;
         self.end = 0;
         self.synced_end = 0;
@@ -251,11 +250,8 @@ impl Journal {
 impl JournalFile {
     /// Opens or creates a file, and returns its content.
     fn read(directory: &Directory, name: &str) -> io::Result<(Self, Bytes)> {
-        let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(false);
-        let mut file = options.open(directory.file(name))?;
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
+        let file = os().open(&directory.file(name), OpenMode::Create)?;
+        let bytes = file.read_all()?;
         let length = bytes.len() as u64;
         Ok((JournalFile { file, length }, bytes.into()))
     }

@@ -63,11 +63,14 @@ mod layers;
 mod log;
 mod maintenance;
 mod memory;
+mod os;
 mod pace;
 mod pins;
 mod reader;
 mod record;
 mod reserve;
+#[cfg(test)]
+mod simulation;
 mod snapshot;
 mod space;
 mod store;

@@ -23,19 +23,18 @@ use super::batch::Batch;
 use super::deleter::UnusedFile;
 use super::engine::Engine;
 use super::error::StorageError;
+use super::os::{Receiver, os, scaled};
 use super::pins::Pin;
 use super::tables::{FileSummary, FileWriter, Manifest, TreeId, Trees};
-use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use garbage::Growth;
 use scrub::Scrub;
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::time::Duration;
 
 /// Limits for the bytes that one edit merges or copies. Between them, it is the size of a checkpoint.
@@ -87,7 +86,7 @@ impl Maintenance {
     /// Publishes the tables of a manifest, and deletes the files of edits that a crash has interrupted.
     pub(super) fn open(engine: Arc<Engine>, manifest: Manifest, deleter: Sender<UnusedFile>) -> io::Result<Self> {
         let directory = engine.directory();
-        fs::create_dir_all(directory.tables())?;
+        os().create_folder(&directory.tables())?;
         // A crashed process may have replaced the manifest without a sync.
         directory.sync()?;
 
@@ -102,7 +101,7 @@ impl Maintenance {
         }
 
         engine.pins.lock().extend(manifest.pins.iter().map(|(id, trees)| (id.clone(), Pin::durable(trees))));
-        let now = SystemClock.now().mono;
+        let now = os().now();
         let mut maintenance = Self {
             next_file: unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1),
             usage: BTreeMap::new(),
@@ -153,7 +152,7 @@ impl Maintenance {
         self.store_pins()?;
         self.delete_obsolete();
         self.engine.reserve.restore_ballast();
-        let now = SystemClock.now().mono;
+        let now = os().now();
         self.scrub.step(&self.engine, &self.manifest, now);
 
         match self.reclaim_space(now) {
@@ -175,13 +174,13 @@ impl Maintenance {
     fn delete_obsolete(&mut self) {
         for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
             // If the thread has ended, the next start deletes the file.
-            let _ = self.deleter.send(UnusedFile { number, unused_since: SystemClock.now().mono });
+            let _ = self.deleter.send(UnusedFile { number, unused_since: os().now() });
         }
         self.engine.reserve.measure();
     }
 
     fn step_bytes(&self) -> u64 {
-        self.engine.reserve.checkpoint_bytes.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
+        self.engine.reserve.checkpoint_bytes.clamp(scaled(STEP_BYTES_MIN), STEP_BYTES_MAX)
     }
 
     /// Runs `change` and commits the result. After [`StorageError::Full`], nothing has changed.
@@ -238,12 +237,15 @@ impl Maintenance {
 
     /// Makes a manifest that is durable the current one.
     fn publish(&mut self, manifest: Manifest) {
-        let now = SystemClock.now().mono;
+        let now = os().now();
         let old_usage = std::mem::take(&mut self.usage);
         for (file, used_bytes) in used_bytes([&manifest.trees]) {
             let written_at = old_usage.get(&file).map_or(now, |usage| usage.written_at);
             self.usage.insert(file, FileUsage { written_at, used_bytes });
         }
+
+        let most_runs = manifest.trees.values().map(|tree| tree.depth()).max().unwrap_or(0);
+        self.engine.files.counters.most_runs.store(most_runs as u64, Ordering::Relaxed);
 
         // The event loop shares the lock, so free the previous tables outside it.
         let tables = self.engine.tables(manifest.trees.clone());
@@ -259,8 +261,8 @@ impl Maintenance {
 /// Returns the numbers of the table files in a folder.
 fn file_numbers(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for entry in fs::read_dir(folder)? {
-        if let Ok(number) = entry?.file_name().to_string_lossy().parse() {
+    for path in os().list_folder(folder)? {
+        if let Ok(number) = path.file_name().unwrap_or_default().to_string_lossy().parse() {
             numbers.push(number);
         }
     }

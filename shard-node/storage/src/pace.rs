@@ -3,7 +3,7 @@
 //! The replicas of a group receive the same writes, so their nodes begin the same work at the same moment. At full
 //! speed, that work delays every request for seconds. It therefore runs in short slices until it becomes urgent.
 
-use fulcrum_os::clock::{Clock, SystemClock};
+use super::os::os;
 use fulcrum_types::Mono;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ impl Urgency {
 
     /// Creates the pacer for one checkpoint or merge.
     pub(super) fn pacer(&self) -> Pacer {
-        Pacer { urgency: self.clone(), slice_began: SystemClock.now().mono }
+        Pacer { urgency: self.clone(), slice_began: os().now() }
     }
 }
 
@@ -41,13 +41,12 @@ pub(super) struct Pacer {
 
 impl Pacer {
     /// Pauses if the current slice is over. Call it after each record, and hold no lock.
-    #[expect(clippy::disallowed_methods, reason = "runs on a dedicated thread, so blocking is safe")]
     pub(super) fn pace(&mut self) {
-        if self.urgency.0.load(Ordering::Relaxed) || SystemClock.now().mono.since(self.slice_began) < SLICE {
+        if self.urgency.0.load(Ordering::Relaxed) || os().now().since(self.slice_began) < SLICE {
             return;
         }
-        std::thread::sleep(PAUSE);
-        self.slice_began = SystemClock.now().mono;
+        os().sleep(PAUSE);
+        self.slice_began = os().now();
     }
 }
 
@@ -59,7 +58,7 @@ mod tests {
     fn pauses(urgency: &Urgency) -> bool {
         let mut pacer = urgency.pacer();
         let began = pacer.slice_began;
-        while SystemClock.now().mono.since(began) < SLICE {}
+        while os().now().since(began) < SLICE {}
         pacer.pace();
         pacer.slice_began.since(began) >= SLICE + PAUSE
     }

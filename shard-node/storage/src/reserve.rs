@@ -5,9 +5,9 @@
 
 use super::directory::Directory;
 use super::health::Fullness;
+use super::os::{OpenMode, os};
 use crate::DiskSpace;
 use parking_lot::Mutex;
-use std::fs;
 use std::path::PathBuf;
 
 const MIB: u64 = 1024 * 1024;
@@ -19,7 +19,6 @@ const DISK_DIVISOR: u64 = 8;
 const RESERVE_MIN: u64 = 256 * MIB;
 /// The disk has ample space while this many times the reserve is free.
 const AMPLE_FACTOR: u64 = 4;
-#[cfg(any(target_os = "linux", target_os = "macos"))]
 const BALLAST_MAX: u64 = 8 * MIB;
 
 /// The size of the reserve, and how much of it is left.
@@ -87,17 +86,16 @@ impl Reserve {
     /// Deletes the ballast file. Call it only when a write needs the space at once, or the other program takes it.
     pub(super) fn release_ballast(&self) {
         // The file may be gone already.
-        let _ = fs::remove_file(self.ballast());
+        let _ = os().remove(&self.ballast());
     }
 
     /// Creates the ballast file if it is missing and the disk has room. The node also works without it.
     pub(super) fn restore_ballast(&self) {
-        #[cfg(any(target_os = "linux", target_os = "macos"))]
         if self.fullness() == Fullness::Normal
-            && let Ok(file) = fs::File::create_new(self.ballast())
+            && let Ok(file) = os().open(&self.ballast(), OpenMode::CreateNew)
         {
             let bytes = self.checkpoint_bytes.min(BALLAST_MAX);
-            let _ = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes);
+            let _ = file.allocate(bytes);
         }
     }
 
@@ -108,5 +106,5 @@ impl Reserve {
 
 /// Returns `None` if the file system does not tell its size.
 fn space(directory: &std::path::Path) -> Option<DiskSpace> {
-    DiskSpace::of(directory).ok().filter(|space| space.size > 0)
+    os().space(directory).ok().filter(|space| space.size > 0)
 }

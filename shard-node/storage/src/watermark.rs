@@ -5,10 +5,9 @@
 
 use super::directory::Directory;
 use super::error::StorageError;
+use super::os::{File, OpenMode, os};
 use super::record::checksum;
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::FileExt;
+use std::io::{self, ErrorKind};
 
 const NAME: &str = "synced";
 /// The file holds the batch number, and then its checksum.
@@ -29,8 +28,8 @@ impl Watermark {
         let tag = directory.tag();
         let failed = |error| directory.io_error(error);
 
-        let open = || File::options().read(true).write(true).open(&path);
-        let mut file = match open() {
+        let open = || os().open(&path, OpenMode::Write);
+        let file = match open() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 directory.write_file(NAME, &encode(tag, 0)).map_err(failed)?;
                 open().map_err(failed)?
@@ -38,8 +37,7 @@ impl Watermark {
             other => other.map_err(failed)?,
         };
 
-        let mut record = Vec::new();
-        file.read_to_end(&mut record).map_err(failed)?;
+        let record = file.read_all().map_err(failed)?;
         // Damage counts like a write of the file that a power loss has undone.
         let through = decode(tag, &record).unwrap_or(0);
         Ok(Watermark { file, tag, through })

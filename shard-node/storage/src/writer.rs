@@ -20,13 +20,11 @@ use super::error::StorageError;
 use super::health::Fullness;
 use super::journal::{Journal, Recovery};
 use super::maintenance::{self, Maintenance};
+use super::os::{JoinHandle, Receiver, channel, os};
 use super::tables::Manifest;
-use fulcrum_os::clock::{Clock, SystemClock};
-use fulcrum_os::entropy;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::Sender;
 
 /// A checkpoint runs at full speed once later batches fill the journal to its limit divided by this number.
 const URGENT_DIVISOR: u64 = 8;
@@ -144,7 +142,7 @@ fn spawn<T: Send + 'static>(
     name: &str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, StorageError> {
-    std::thread::Builder::new().name(name.into()).spawn(run).map_err(|error| engine.directory().write_failed(error))
+    crate::os::spawn(name, run).map_err(|error| engine.directory().write_failed(error))
 }
 
 /// Moves the batches of the journal into the tables, and empties the journal. A crash at any point is harmless, because
@@ -164,7 +162,7 @@ fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Mainten
              the replicas compare their logs with those of their peers before they take part in an election"
         );
         // The checkpoint stores this record before the journal is emptied, so no later crash can hide the loss.
-        note_dropped_tail(&mut changes, entropy::random_u64());
+        note_dropped_tail(&mut changes, os().random_u64());
     }
 
     let failed = |error| directory.io_error(error);
@@ -195,7 +193,7 @@ struct JournalWriter {
 impl JournalWriter {
     /// Runs jobs until the channel closes. Returns the journal, so that the caller can close it cleanly.
     fn run(mut self, inbox: &Receiver<Job>, notifier: &Notifier) -> Journal {
-        for job in inbox {
+        while let Ok(job) = inbox.recv() {
             match job {
                 Job::Write { id, batch, sync } => {
                     let done = self.write(id, &batch, sync);
@@ -213,20 +211,20 @@ impl JournalWriter {
 
     /// Appends a batch, and syncs the journal if `sync` is set or too many bytes are unsynced.
     fn write(&mut self, id: BatchId, batch: &Batch, sync: bool) -> BatchDone {
-        let start = SystemClock.now().mono;
+        let start = os().now();
         let bytes_before = self.bytes_since_checkpoint;
         self.apply_backpressure(batch);
 
         let Self { engine, journal, .. } = self;
         let failed = |error| engine.directory().io_error(error);
         let mut result = engine.guard(|| engine.retry_while_full(|| journal.append(batch).map_err(failed)));
-        let written = SystemClock.now().mono;
+        let written = os().now();
 
         let must_sync = sync || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
         let mut sync_time = None;
         if must_sync && result.is_ok() {
             result = engine.guard(|| journal.sync().map_err(failed));
-            sync_time = Some(SystemClock.now().mono.since(written));
+            sync_time = Some(os().now().since(written));
         }
 
         let is_measurement_due =

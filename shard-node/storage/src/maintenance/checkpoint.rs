@@ -11,12 +11,12 @@ use super::{Edit, Maintenance};
 use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::layers::records_through;
+use crate::os::os;
 use crate::pins::{Pin, PinId};
 use crate::reader::{Reader, Record, RecordIter};
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, TreeId, Trees};
 use bytes::Bytes;
-use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Direction;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Maintenance {
         })?;
 
         // The changed trees may have new garbage.
-        let now = SystemClock.now().mono;
+        let now = os().now();
         for id in changed_trees {
             self.growth.entry(id).or_insert_with(|| Growth::new(now, 0)).note_change(now);
         }

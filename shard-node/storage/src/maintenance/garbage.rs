@@ -11,6 +11,7 @@ use super::merge::Tombstones;
 use super::{FileUsage, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::health::Fullness;
+use crate::os::scaled;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, Run, Table, TableWriter, Tree, TreeId};
 use fulcrum_types::Mono;
@@ -78,7 +79,7 @@ impl Maintenance {
             }
 
             let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
-            if garbage >= GARBAGE_BYTES_MIN && 100 * garbage >= merge_percent * tree.bytes() {
+            if garbage >= scaled(GARBAGE_BYTES_MIN) && 100 * garbage >= merge_percent * tree.bytes() {
                 self.manifest.trees.entry(*id).and_modify(|tree| Arc::make_mut(tree).begin_merge(0));
                 self.may_merge = true;
             }
@@ -92,7 +93,8 @@ impl Maintenance {
         let mut due = Vec::new();
         let mut finished = Vec::new();
         for (id, growth) in &mut self.growth {
-            let Some(tree) = self.manifest.trees.get(id).filter(|tree| tree.bytes() >= GARBAGE_BYTES_MIN) else {
+            let Some(tree) = self.manifest.trees.get(id).filter(|tree| tree.bytes() >= scaled(GARBAGE_BYTES_MIN))
+            else {
                 finished.push(*id);
                 continue;
             };
@@ -110,7 +112,7 @@ impl Maintenance {
             }
 
             let bytes = tree.bytes();
-            let has_grown = bytes >= growth.lowest_bytes + GROWTH_BYTES_MIN.max(growth.lowest_bytes / 4);
+            let has_grown = bytes >= growth.lowest_bytes + scaled(GROWTH_BYTES_MIN).max(growth.lowest_bytes / 4);
             if has_grown && id.space != Space::Log {
                 due.push(DueTree { id: *id, merge_percent: GARBAGE_PERCENT.recent });
                 growth.lowest_bytes = bytes;

@@ -9,6 +9,7 @@
 use super::{Edit, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::health::Fullness;
+use crate::os::scaled;
 use crate::space::Space;
 use crate::tables::{Access, Compression, FileWriter, Run, TableWriter, Tree, TreeId, walk_runs};
 use bytes::Bytes;
@@ -118,7 +119,7 @@ impl Maintenance {
         let mut newer_bytes = 0;
         let mut oldest = None;
         for (position, run) in tree.runs().iter().enumerate().skip(self.first_mergeable_run(tree)).rev() {
-            let bytes = run.bytes().max(RUN_BYTES_MIN);
+            let bytes = run.bytes().max(scaled(RUN_BYTES_MIN));
             if bytes * SIZE_RATIO <= newer_bytes {
                 oldest = Some(position);
             }

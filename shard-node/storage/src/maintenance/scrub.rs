@@ -3,10 +3,10 @@
 
 use super::TICKS_UNTIL_IDLE;
 use crate::engine::Engine;
+use crate::os::{File, OpenMode, os, scaled};
 use crate::tables::{Manifest, TableFiles};
 use fulcrum_types::Mono;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::sync::atomic::Ordering;
 
 /// The scrub reads this many bytes per step, and takes a step every twentieth of `idle_after`: 4 MiB/s by default.
@@ -26,6 +26,7 @@ pub(super) struct Scrub {
 /// A file that the scrub has read up to its current offset.
 struct PartialFile {
     file: File,
+    offset: u64,
     checksum: crc32fast::Hasher,
 }
 
@@ -43,7 +44,7 @@ impl Scrub {
         self.next_step = now + engine.idle_after / TICKS_UNTIL_IDLE;
 
         let files = &engine.files;
-        let mut budget = STEP_BYTES;
+        let mut budget = scaled(STEP_BYTES);
         for (&number, summary) in manifest.files.range(self.next_file..) {
             match self.continue_file(files, number, &mut budget) {
                 Ok(None) => return,
@@ -64,11 +65,17 @@ impl Scrub {
         // The file of the last step may have left the manifest since.
         let mut partial = match self.partial.take() {
             Some(partial) if self.next_file == number => partial,
-            _ => PartialFile { file: File::open(files.path(number))?, checksum: crc32fast::Hasher::new() },
+            _ => PartialFile {
+                file: os().open(&files.path(number), OpenMode::Read)?,
+                offset: 0,
+                checksum: crc32fast::Hasher::new(),
+            },
         };
 
-        let mut bytes = Vec::with_capacity(*budget as usize);
-        let read = (&partial.file).take(*budget).read_to_end(&mut bytes)? as u64;
+        let read = partial.file.length()?.saturating_sub(partial.offset).min(*budget);
+        let mut bytes = vec![0; read as usize];
+        partial.file.read_exact_at(&mut bytes, partial.offset)?;
+        partial.offset += read;
         partial.checksum.update(&bytes);
         files.counters.scrubbed_bytes.fetch_add(read, Ordering::Relaxed);
         *budget -= read;

@@ -9,16 +9,15 @@
 //! ```
 
 use super::block::Handle;
+use crate::os::{File, OpenMode, os, scaled};
 use serde::{Deserialize, Serialize};
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
 const PAGE_BYTES: usize = 4096;
 const STRIPE_PAGES: u64 = 64;
-const BUFFER_BYTES: usize = 256 * 1024;
+const BUFFER_BYTES: u64 = 256 * 1024;
 /// A writer syncs after this many bytes. An fsync of the journal would otherwise wait for a whole file.
 const SYNC_BYTES: u64 = 512 * 1024;
 
@@ -53,7 +52,7 @@ impl FileSummary {
 pub(crate) struct FileWriter {
     pub(crate) number: u64,
     pub(super) users: Arc<()>,
-    file: BufWriter<File>,
+    file: BufWriter<Appender>,
     length: u64,
     /// One page for each stripe so far.
     parity: Vec<u8>,
@@ -62,8 +61,8 @@ pub(crate) struct FileWriter {
 
 impl FileWriter {
     pub(crate) fn create(path: &Path, number: u64) -> io::Result<Self> {
-        let file = File::options().read(true).write(true).create_new(true).open(path)?;
-        let file = BufWriter::with_capacity(BUFFER_BYTES, file);
+        let file = os().open(path, OpenMode::CreateNew)?;
+        let file = BufWriter::with_capacity(scaled(BUFFER_BYTES) as usize, Appender { file, offset: 0 });
         Ok(Self { number, users: Arc::default(), file, length: 0, parity: Vec::new(), checksum: Default::default() })
     }
 
@@ -82,7 +81,7 @@ impl FileWriter {
         let is_sync_due = handle.offset / SYNC_BYTES != self.length / SYNC_BYTES;
         if is_sync_due {
             self.file.flush()?;
-            self.file.get_ref().sync_data()?;
+            self.file.get_ref().file.sync_data()?;
         }
         Ok(handle)
     }
@@ -114,15 +113,33 @@ impl FileWriter {
         let parity = std::mem::take(&mut self.parity);
         self.write(&parity)?;
 
-        let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
+        let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?.file;
         file.sync_all()?;
         Ok((file, FileSummary { bytes: self.length, checksum: self.checksum.finalize(), users: self.users }))
     }
 }
 
+/// Writes a file from its start to its end.
+struct Appender {
+    file: File,
+    offset: u64,
+}
+
+impl Write for Appender {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write_all_at(bytes, self.offset)?;
+        self.offset += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Restores a block of which one page is wrong or unreadable. It tries each page, until the checksum matches.
 pub(super) fn repair(file: &File, handle: Handle) -> Option<Vec<u8>> {
-    let pages = file.metadata().ok()?.len() / PAGE_BYTES as u64;
+    let pages = file.length().ok()? / PAGE_BYTES as u64;
     let first_parity = pages - pages.div_ceil(STRIPE_PAGES + 1);
 
     // Read all pages that the block touches.

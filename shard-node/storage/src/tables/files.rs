@@ -14,15 +14,14 @@ use crate::directory::Directory;
 use crate::error::StorageError;
 use crate::fetch;
 use crate::health::Counters;
+use crate::os::{File, OpenMode, os};
 use bytes::Bytes;
 use fulcrum_os::open_files;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -81,7 +80,7 @@ impl Weighter<FileOffset, Block> for BlockWeight {
 
 /// The table files of a data directory. The directory stays locked while this value exists.
 pub(crate) struct TableFiles {
-    blocks: Cache<FileOffset, Block, BlockWeight, foldhash::fast::RandomState>,
+    blocks: Cache<FileOffset, Block, BlockWeight, foldhash::fast::FixedState>,
     /// The open files, by number.
     open: Cache<u64, Arc<File>>,
     pub(crate) damage: Mutex<Damage>,
@@ -117,13 +116,13 @@ impl TableFiles {
     }
 
     pub(crate) fn open(&self, number: u64) -> io::Result<Arc<File>> {
-        self.open.get_or_insert_with(&number, || File::open(self.path(number)).map(Arc::new))
+        self.open.get_or_insert_with(&number, || os().open(&self.path(number), OpenMode::Read).map(Arc::new))
     }
 
     /// Deletes a file that no table uses. After a failure, the next start deletes it.
     pub(crate) fn delete(&self, number: u64) {
         self.open.remove(&number);
-        if let Err(error) = fs::remove_file(self.path(number))
+        if let Err(error) = os().remove(&self.path(number))
             && error.kind() != ErrorKind::NotFound
         {
             tracing::warn!(file = %self.path(number).display(), %error, "cannot delete an unused table file");
@@ -163,19 +162,11 @@ impl TableFiles {
     }
 
     /// Reads a block if the operating system has it in memory.
-    #[cfg(target_os = "linux")]
     fn read_page_cache(&self, file: u64, handle: Handle) -> Option<Vec<u8>> {
-        use rustix::io::{ReadWriteFlags, preadv2};
         let file = self.open.get(&file)?;
         let mut stored = vec![0; handle.length as usize];
-        let read = preadv2(&*file, &mut [io::IoSliceMut::new(&mut stored)], handle.offset, ReadWriteFlags::NOWAIT);
-        let is_intact = read == Ok(stored.len()) && handle.matches(&stored);
+        let is_intact = file.read_cached_at(&mut stored, handle.offset) && handle.matches(&stored);
         is_intact.then_some(stored)
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn read_page_cache(&self, _: u64, _: Handle) -> Option<Vec<u8>> {
-        None
     }
 
     /// Reads a block from the disk. If it is damaged, restores it from the parity.

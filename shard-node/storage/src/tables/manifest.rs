@@ -9,13 +9,12 @@ use super::file::FileSummary;
 use super::{Tree, TreeId, Trees};
 use crate::directory::Directory;
 use crate::error::StorageError;
+use crate::os::os;
 use crate::pins::PinId;
 use crate::record::{add_checksum, strip_checksum};
 use bytes::Bytes;
-use fulcrum_os::durable_file;
 use fulcrum_types::codec;
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
@@ -38,10 +37,12 @@ impl Manifest {
     /// file beside that folder is damage.
     pub(crate) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = directory.file(NAME);
-        let bytes = match fs::read(&path) {
+        let bytes = match os().read(&path) {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(directory.io_error(error)),
-            Err(_) if directory.tables().exists() => return Err(directory.corrupt(&path, "the file is missing".into())),
+            Err(_) if os().exists(&directory.tables()) => {
+                return Err(directory.corrupt(&path, "the file is missing".into()));
+            }
             Err(_) => {
                 let empty = Self::default();
                 empty.store(directory)?;
@@ -84,9 +85,8 @@ impl Manifest {
         let record = add_checksum(&lz4_flex::compress_prepend_size(&content));
 
         // A failed draft changes nothing. After a failed rename, the content of the file is unknown.
-        durable_file::write_draft(directory.path(), NAME, &[&record, &record])
-            .map_err(|error| directory.io_error(error))?;
-        durable_file::publish_draft(directory.path(), NAME).map_err(|error| directory.write_failed(error))
+        directory.write_draft(NAME, &record.repeat(2)).map_err(|error| directory.io_error(error))?;
+        directory.publish_draft(NAME).map_err(|error| directory.write_failed(error))
     }
 }
 

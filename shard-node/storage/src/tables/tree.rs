@@ -21,6 +21,7 @@ use super::files::{Access, TableFiles};
 use super::table::{Lookup, Table};
 use crate::error::StorageError;
 use crate::keys::without;
+use crate::os::scaled;
 use crate::reader::{BYTES_PER_WORK, Record, RecordIter};
 use fulcrum_types::{Direction, KeyRange};
 use serde::{Deserialize, Serialize};
@@ -107,6 +108,12 @@ impl Tree {
         self.runs.iter().map(Run::bytes).sum()
     }
 
+    /// The most runs that a read of one key checks. A key is either in the output of a merge or in its inputs, so
+    /// outputs do not count.
+    pub(crate) fn depth(&self) -> usize {
+        self.runs.iter().filter(|run| !run.is_merge_output()).count()
+    }
+
     pub(crate) fn is_merging(&self) -> bool {
         self.runs.iter().any(Run::is_merge_output)
     }
@@ -114,7 +121,7 @@ impl Tree {
     /// Adds the newest records. A table that follows all keys of the newest run extends it, so that sorted data such as
     /// a snapshot needs no merge.
     pub(crate) fn add(&mut self, table: Table) {
-        let may_extend = !self.is_merging() && table.bytes() >= EXTENSION_BYTES_MIN;
+        let may_extend = !self.is_merging() && table.bytes() >= scaled(EXTENSION_BYTES_MIN);
         match self.runs.last_mut() {
             Some(run) if may_extend && run.precedes(&table) => run.tables.push(table),
             _ => self.runs.push(Run::new(table)),

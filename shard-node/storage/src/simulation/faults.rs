@@ -1,0 +1,185 @@
+//! The scenario with faults. It has three phases:
+//!
+//! 1. Several processes in turn write and read at random. They meet crashes, power losses, I/O errors, a full disk, and
+//!    damage that parity can repair.
+//! 2. The faults end. The idle store must repair all damage and free its garbage.
+//! 3. Any file gets any damage. The store may report it, but must never return wrong data.
+
+use super::driver::{Driver, IDLE_AFTER, Outcome, PAGE_BYTES, check_walk, files_in, key, table_bytes};
+use super::machine::{INJECTED, with_disk};
+use super::model::{Change, Records};
+use crate::*;
+use fulcrum_types::{Direction, GroupId, KeyRange};
+use std::collections::BTreeMap;
+
+/// An idle store has this many times `idle_after` to repair and free its files.
+const SETTLING_IDLE_PERIODS: u32 = 20;
+/// The tables of an idle store take at most twice the live data, plus this many bytes.
+const SLACK_BYTES: u64 = 8 * 1024;
+
+struct Scenario<'a> {
+    driver: &'a mut Driver,
+    groups: u64,
+    keys: u32,
+    /// Values have fewer than 2 to this power bytes.
+    value_bits: u32,
+    /// The state at each pin. A crash may lose a new pin, or bring a released one back.
+    pins: BTreeMap<PinId, Records>,
+}
+
+pub(super) fn run(driver: &mut Driver) {
+    let mut scenario = Scenario {
+        groups: driver.random.u64(1..5),
+        keys: 1 << driver.random.u32(3..10),
+        value_bits: driver.random.u32(7..15),
+        pins: BTreeMap::new(),
+        driver,
+    };
+
+    for _ in 0..scenario.driver.random.u32(2..12) {
+        match scenario.run_process() {
+            Ok(()) => {}
+            Err(StorageError::Full { .. }) => assert!(with_disk(|disk| disk.was_ever_full())),
+            Err(error) => assert!(error.to_string().contains(INJECTED), "no fault explains this error: {error}"),
+        }
+        if scenario.driver.random.u32(..3) == 0 { scenario.driver.kill() } else { scenario.driver.lose_power() }
+    }
+
+    scenario.settle().expect("the store must work after the faults");
+    scenario.damage_any_file();
+}
+
+impl Scenario<'_> {
+    fn run_process(&mut self) -> Outcome {
+        // This fault hits the recovery.
+        if self.driver.random.u32(..4) == 0 {
+            self.inject_fault();
+        }
+        self.driver.start()?;
+
+        let most_steps = 1 << self.driver.random.u32(1..8);
+        for _ in 0..self.driver.random.u32(..most_steps) {
+            self.write()?;
+            let pause = IDLE_AFTER / (1 << self.driver.random.u32(..10));
+            match self.driver.random.u32(..100) {
+                0..45 => self.driver.await_batches()?,
+                45..60 => self.driver.idle(pause)?,
+                60..80 => self.read()?,
+                80..83 => self.replace_pin()?,
+                83..87 => self.inject_fault(),
+                _ => {}
+            }
+        }
+
+        if self.driver.random.u32(..5) == 0 {
+            self.driver.close()?;
+        }
+        Ok(())
+    }
+
+    fn inject_fault(&mut self) {
+        let random = &mut self.driver.random;
+        match random.u32(..4) {
+            0 => with_disk(|disk| disk.crash_after(random.u64(1..50))),
+            1 => with_disk(|disk| disk.fail_after(random.u64(1..50))),
+            2 => with_disk(|disk| disk.fill(random.u64(..20_000), IDLE_AFTER / random.u32(1..5))),
+            _ => {
+                let mut intact = files_in("tables");
+                intact.retain(|file| !file.lock().is_damaged && !file.lock().bytes.is_empty());
+                if let Some(file) = random.choice(intact) {
+                    file.lock().damage(if random.bool() { 1 } else { PAGE_BYTES }, random);
+                }
+            }
+        }
+    }
+
+    /// Returns a range within one group. Its start serves as a random key.
+    fn random_range(&mut self) -> (Space, KeyRange) {
+        let random = &mut self.driver.random;
+        let space = if random.u32(..3) > 0 { Space::State } else { random.choice(Space::ALL).unwrap() };
+        let group = random.u64(1..=self.groups);
+        let first = random.u32(..self.keys);
+        (space, KeyRange::new(key(group, first), key(group, random.u32(first + 1..=self.keys))))
+    }
+
+    fn write(&mut self) -> Outcome {
+        for _ in 0..self.driver.random.u32(1..10) {
+            let (space, range) = self.random_range();
+            let random = &mut self.driver.random;
+            let length = random.u32(..1 << self.value_bits) >> random.u32(..6);
+            match random.u32(..50) {
+                0 => self.driver.stage(space, Change::Clear(range)),
+                1..14 => self.driver.stage(space, Change::Delete(range.start)),
+                _ => self.driver.put(space, range.start, length as usize),
+            }
+        }
+
+        let durability = self.driver.random.choice([Durability::Lazy, Durability::Written, Durability::Synced]);
+        self.driver.end_step(durability.unwrap())
+    }
+
+    fn read(&mut self) -> Outcome {
+        let (space, range) = self.random_range();
+        self.driver.check_key(space, &range.start)?;
+        self.driver.check_key(space, &range.end)?;
+        self.driver.check_range(space, &range)
+    }
+
+    fn replace_pin(&mut self) -> Outcome {
+        let group = GroupId(self.driver.random.u64(1..=self.groups));
+        self.check_and_release_pins(group)?;
+
+        let id = PinId { group, label: self.pins.len().to_string().into() };
+        self.pins.insert(id.clone(), self.driver.model.records(Space::State).clone());
+        self.driver.store().pin(id);
+        Ok(())
+    }
+
+    /// The snapshots must stay readable after their pins are gone.
+    fn check_and_release_pins(&mut self, group: GroupId) -> Outcome {
+        let snapshots = self.driver.store().pins(group);
+        self.driver.store().unpin(group, None);
+        for (id, snapshot) in snapshots {
+            self.driver.idle(IDLE_AFTER / 4)?;
+            check_walk(&snapshot, &self.pins[&id], Space::State, &group_range(group), Direction::Forward)?;
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self) -> Outcome {
+        self.driver.start()?;
+        for group in 1..=self.groups {
+            self.check_and_release_pins(GroupId(group))?;
+        }
+
+        let limit = 2 * self.driver.model.live_bytes() + SLACK_BYTES;
+        for _ in 0..SETTLING_IDLE_PERIODS {
+            self.driver.idle(IDLE_AFTER)?;
+            let has_damage = files_in("tables").iter().any(|file| file.lock().is_damaged);
+            if !has_damage && table_bytes() <= limit {
+                return self.driver.check_all();
+            }
+        }
+        assert!(table_bytes() <= limit, "idle tables take {} bytes, and the limit is {limit}", table_bytes());
+        panic!("a damaged file was not rewritten");
+    }
+
+    fn damage_any_file(&mut self) {
+        // Damage may cost batches that were not synced, so sync all.
+        self.write().unwrap();
+        self.driver.end_step(Durability::Synced).unwrap();
+        self.driver.await_batches().unwrap();
+        self.driver.kill();
+
+        let random = &mut self.driver.random;
+        let folder = if random.bool() { "tables" } else { "" };
+        if let Some(file) = random.choice(files_in(folder)) {
+            file.lock().damage(1 << random.u32(..16), random);
+        }
+
+        if let Err(error) = self.driver.start() {
+            use StorageError::{CorruptStore, Identity, Unreadable};
+            assert!(matches!(error, CorruptStore { .. } | Identity { .. } | Unreadable { .. }), "{error}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Simulated time, threads and channels.
+//!
+//! The threads are real, but only one runs at a time. It runs until it waits: for the disk, a timer, a channel or
+//! another thread. The clock advances only while all threads wait. A thread must therefore hold no lock while it waits.
+//!
+//! Outside a simulation, the types of this module behave like those of the standard library.
+
+use super::machine::Machine;
+use fastrand::Rng;
+use fulcrum_types::Mono;
+use parking_lot::Mutex;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender, TryRecvError};
+use std::thread::{self, Thread, ThreadId};
+use std::time::Duration;
+
+/// A wait without a timeout counts as a deadlock after this time.
+const FOREVER: Duration = Duration::from_secs(3_600);
+
+/// Decides which thread runs.
+pub(super) struct Scheduler(Mutex<Schedule>);
+
+struct Schedule {
+    now: Mono,
+    random: Rng,
+    running: ThreadId,
+    waiters: Vec<Waiter>,
+}
+
+struct Waiter {
+    thread: Thread,
+    deadline: Mono,
+    is_ready: Box<dyn Fn() -> bool + Send>,
+}
+
+impl Scheduler {
+    pub(super) fn new(random: Rng) -> Self {
+        Self(Mutex::new(Schedule { now: Mono(0), random, running: thread::current().id(), waiters: Vec::new() }))
+    }
+
+    pub(super) fn now(&self) -> Mono {
+        self.0.lock().now
+    }
+
+    /// Lets the other threads run until the condition holds or the time is over.
+    pub(super) fn wait(&self, timeout: Duration, is_ready: impl Fn() -> bool + Send + 'static) {
+        self.add_waiter(thread::current(), timeout, is_ready);
+        self.pass_turn();
+        self.await_turn();
+    }
+
+    fn add_waiter(&self, thread: Thread, timeout: Duration, is_ready: impl Fn() -> bool + Send + 'static) {
+        let deadline = self.now() + timeout;
+        self.0.lock().waiters.push(Waiter { thread, deadline, is_ready: Box::new(is_ready) });
+    }
+
+    /// Wakes the thread that is due first. Chance decides between threads that are due together.
+    fn pass_turn(&self) {
+        let mut schedule = self.0.lock();
+        let Schedule { now, random, running, waiters } = &mut *schedule;
+        for waiter in waiters.iter_mut().filter(|waiter| (waiter.is_ready)()) {
+            waiter.deadline = *now;
+        }
+        let first = (0..waiters.len()).min_by_key(|index| (waiters[*index].deadline, random.u32(..)));
+        let Some(first) = first else { return };
+
+        let next = waiters.swap_remove(first);
+        *now = next.deadline;
+        *running = next.thread.id();
+        drop(schedule);
+        next.thread.unpark();
+    }
+
+    fn await_turn(&self) {
+        while self.0.lock().running != thread::current().id() {
+            thread::park();
+        }
+    }
+}
+
+pub(crate) struct JoinHandle<T> {
+    thread: thread::JoinHandle<thread::Result<T>>,
+    /// The thread holds a clone until it ends.
+    alive: Arc<()>,
+}
+
+/// Starts a thread with the machine and the planted bug of the current thread.
+pub(crate) fn spawn<T: Send + 'static>(
+    name: &str,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    let builder = thread::Builder::new().name(name.into());
+    let alive = Arc::new(());
+    let Some(machine) = Machine::current() else {
+        return Ok(JoinHandle { thread: builder.spawn(|| Ok(run()))?, alive });
+    };
+
+    #[cfg(planted)]
+    let bug = fulcrum_types::planted::of("storage").find(|name| fulcrum_types::planted::is_active(name));
+    let thread = builder.spawn({
+        let machine = machine.clone();
+        let alive = alive.clone();
+        move || {
+            #[cfg(planted)]
+            let _active = bug.map(fulcrum_types::planted::activate);
+            machine.enter();
+            machine.scheduler.await_turn();
+            let result = catch_unwind(AssertUnwindSafe(run));
+            drop(alive);
+            machine.scheduler.pass_turn();
+            result
+        }
+    })?;
+    machine.scheduler.add_waiter(thread.thread().clone(), Duration::ZERO, || true);
+    Ok(JoinHandle { thread, alive })
+}
+
+impl<T> JoinHandle<T> {
+    pub(crate) fn join(self) -> thread::Result<T> {
+        if let Some(machine) = Machine::current() {
+            let alive = Arc::downgrade(&self.alive);
+            machine.scheduler.wait(FOREVER, move || alive.strong_count() == 1);
+            assert_eq!(Arc::strong_count(&self.alive), 1, "a storage thread does not end");
+        }
+        self.thread.join()?
+    }
+}
+
+pub(crate) fn channel<T>() -> (Sender<T>, Receiver<T>) {
+    let (sender, channel) = mpsc::channel();
+    (sender, Receiver(Arc::new(Mutex::new(Inbox { channel, peeked: None }))))
+}
+
+pub(crate) struct Receiver<T>(Arc<Mutex<Inbox<T>>>);
+
+struct Inbox<T> {
+    channel: mpsc::Receiver<T>,
+    /// The next message, if the scheduler has taken it from the channel.
+    peeked: Option<T>,
+}
+
+impl<T> Inbox<T> {
+    fn take(&mut self) -> Result<T, TryRecvError> {
+        self.peeked.take().map_or_else(|| self.channel.try_recv(), Ok)
+    }
+
+    fn is_ready(&mut self) -> bool {
+        let next = self.take();
+        let is_ready = !matches!(next, Err(TryRecvError::Empty));
+        self.peeked = next.ok();
+        is_ready
+    }
+}
+
+impl<T: Send + 'static> Receiver<T> {
+    pub(crate) fn try_recv(&self) -> Result<T, TryRecvError> {
+        self.0.lock().take()
+    }
+
+    pub(crate) fn recv(&self) -> Result<T, RecvTimeoutError> {
+        self.recv_timeout(FOREVER)
+    }
+
+    pub(crate) fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvTimeoutError> {
+        let Some(machine) = Machine::current() else {
+            return self.0.lock().channel.recv_timeout(timeout);
+        };
+
+        let inbox = self.0.clone();
+        machine.scheduler.wait(timeout, move || inbox.lock().is_ready());
+        self.try_recv().map_err(|error| match error {
+            TryRecvError::Empty => RecvTimeoutError::Timeout,
+            TryRecvError::Disconnected => RecvTimeoutError::Disconnected,
+        })
+    }
+}
