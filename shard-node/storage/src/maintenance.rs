@@ -28,6 +28,7 @@ use super::pins::Pin;
 use super::tables::{FileSummary, FileWriter, Manifest, TreeId, Trees};
 use fulcrum_types::Mono;
 use garbage::Growth;
+use merge::MergeId;
 use scrub::Scrub;
 use std::collections::BTreeMap;
 use std::io;
@@ -65,6 +66,10 @@ pub(super) struct Maintenance {
     growth: BTreeMap<TreeId, Growth>,
     /// Whether a tree may need a merge.
     may_merge: bool,
+    /// The running merge whose turn was last.
+    last_turn: Option<MergeId>,
+    /// Whether the latest merge step takes the running merges in turn.
+    is_step_in_turn: bool,
     scrub: Scrub,
 }
 
@@ -109,6 +114,8 @@ impl Maintenance {
             deleter,
             growth: manifest.trees.iter().map(|(id, tree)| (*id, Growth::new(now, tree.bytes()))).collect(),
             may_merge: true,
+            last_turn: None,
+            is_step_in_turn: false,
             scrub: Scrub::new(now + engine.idle_after),
             manifest: Manifest::default(),
             engine,
@@ -120,15 +127,22 @@ impl Maintenance {
     /// Runs the jobs, and background work between them, until the channel closes.
     pub(super) fn run(mut self, jobs: &Receiver<Job>) {
         let engine = self.engine.clone();
+        let tick = engine.idle_after / TICKS_UNTIL_IDLE;
         let mut wait = Duration::ZERO;
+        let mut last_step = os().now();
         loop {
-            let job = jobs.recv_timeout(wait);
+            // Jobs come first, but a queue that is never empty must not stop the background work.
+            let is_step_overdue = os().now().since(last_step) >= engine.idle_after && !engine.reserve.is_exhausted();
+            let job = if is_step_overdue { Err(RecvTimeoutError::Timeout) } else { jobs.recv_timeout(wait) };
             wait = Duration::ZERO;
 
             match job {
                 Ok(Job::Checkpoint { changes, through }) => {
                     // After a failure, the changes stay in memory, and the next batch reports the error.
-                    let result = engine.guard(|| engine.retry_while_full(|| self.checkpoint(&changes, through)));
+                    let result = engine.guard(|| {
+                        self.yield_to_merges()?;
+                        engine.retry_while_full(|| self.checkpoint(&changes, through))
+                    });
                     drop(changes);
                     if result.is_ok() {
                         engine.checkpoints_finished.fetch_add(1, Ordering::Release);
@@ -138,8 +152,9 @@ impl Maintenance {
                 Err(RecvTimeoutError::Timeout) => {
                     // `guard` records an error, and the next batch reports it.
                     let has_more = engine.guard(|| self.background_step()).unwrap_or(false);
+                    last_step = os().now();
                     if !has_more {
-                        wait = engine.idle_after / TICKS_UNTIL_IDLE;
+                        wait = tick;
                     }
                 }
                 Err(RecvTimeoutError::Disconnected) => return,

@@ -49,6 +49,10 @@ impl Reserve {
         *self.fullness.lock()
     }
 
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.fullness() == Fullness::Exhausted
+    }
+
     /// Whether the disk has so much room that unused files can wait.
     pub(super) fn is_ample(&self) -> bool {
         space(&self.directory).is_none_or(|space| space.free / AMPLE_FACTOR >= self.bytes)

@@ -11,6 +11,7 @@ mod faults;
 mod file_system;
 mod machine;
 mod model;
+mod steady;
 mod threads;
 
 pub(crate) use machine::{os, scaled};
@@ -26,8 +27,14 @@ const DEFAULT_SEEDS: Range<u64> = 0..24;
 /// Runs a seed. Returns the simulated time at its end, or `None` if a check has failed.
 fn run(seed: u64) -> Option<Mono> {
     Machine::new(seed).enter();
+    // Steady writes take much longer than faults, so they get few seeds.
+    let scenario = match seed % 100 {
+        0 => steady::run_overwrites,
+        1 => steady::run_flood,
+        _ => faults::run,
+    };
     let result = std::panic::catch_unwind(|| {
-        faults::run(&mut Driver::new());
+        scenario(&mut Driver::new());
         os().now()
     });
     Machine::leave();
@@ -50,7 +57,7 @@ fn the_engine_agrees_with_the_model() {
 /// Every operation takes a random time, so any difference between two runs changes their ends.
 #[test]
 fn a_seed_repeats_exactly() {
-    for seed in 1..4 {
+    for seed in 2..5 {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
 }
@@ -63,7 +70,7 @@ fn each_planted_bug_is_found() {
     let mut survivors = Vec::new();
     for bug in planted::ALL.iter().filter(|bug| bug.part == "storage") {
         let active = planted::activate(bug.name);
-        let mut seeds = bug.seed.into_iter().chain(selected_seeds().unwrap_or(1..500));
+        let mut seeds = bug.seed.into_iter().chain(selected_seeds().unwrap_or(0..500));
         let Some(seed) = seeds.find(|seed| run(*seed).is_none()) else {
             survivors.push(bug.name);
             continue;
@@ -71,7 +78,7 @@ fn each_planted_bug_is_found() {
 
         drop(active);
         println!("seed {seed} finds {}", bug.name);
-        assert!(run(seed).is_some(), "seed {seed} also fails without {}", bug.name);
+        assert!(DEFAULT_SEEDS.contains(&seed) || run(seed).is_some(), "seed {seed} also fails without {}", bug.name);
     }
     assert!(survivors.is_empty(), "no seed finds these planted bugs: {survivors:?}");
 }

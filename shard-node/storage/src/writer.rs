@@ -17,7 +17,6 @@ use super::deleter::{self, UnusedFile};
 use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
-use super::health::Fullness;
 use super::journal::{Journal, Recovery};
 use super::maintenance::{self, Maintenance};
 use super::os::{JoinHandle, Receiver, channel, os};
@@ -149,7 +148,7 @@ fn spawn<T: Send + 'static>(
 /// the next start writes the same batches again.
 fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Maintenance, Journal), StorageError> {
     let directory = engine.directory();
-    if engine.reserve.fullness() == Fullness::Exhausted {
+    if engine.reserve.is_exhausted() {
         // The checkpoint below needs space. The ballast is a file that exists only to be deleted in such a case.
         engine.reserve.release_ballast();
     }

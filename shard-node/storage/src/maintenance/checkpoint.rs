@@ -20,6 +20,7 @@ use bytes::Bytes;
 use fulcrum_types::Direction;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
@@ -27,7 +28,7 @@ impl Maintenance {
         // Pins come first. After this checkpoint, a restart no longer replays the log entries that created them.
         self.store_pins()?;
         self.delete_obsolete();
-        self.catch_up_on_merges();
+        self.catch_up_on_merges()?;
 
         let mut changed_trees = Vec::new();
         self.edit(|this, edit| {
@@ -49,16 +50,43 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Merges while a tree has too many runs. A checkpoint adds runs, and each run makes reads slower.
-    fn catch_up_on_merges(&mut self) {
-        while self.merges_lag() {
-            match self.merge_step() {
-                Ok(true) => self.delete_obsolete(),
-                // A failed merge must not prevent the checkpoint, whose clears may free disk space. The merge stays
-                // due, so the background work repeats it.
-                Ok(false) | Err(_) => break,
+    /// Delays a checkpoint by some merge steps if the merges fall behind. Many short delays cost less than one long
+    /// wait at the limit of runs.
+    pub(super) fn yield_to_merges(&mut self) -> Result<(), StorageError> {
+        for _ in 0..self.overdue_merge_steps() {
+            if self.engine.is_stopping.load(Ordering::Relaxed) || !self.merge_before_checkpoint()? {
+                break;
             }
         }
+        Ok(())
+    }
+
+    /// Merges while a tree has too many runs. A checkpoint adds runs, and each run makes reads slower.
+    fn catch_up_on_merges(&mut self) -> Result<(), StorageError> {
+        while self.merges_lag() {
+            if !self.merge_before_checkpoint()? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a merge step while a checkpoint waits. Returns whether it has made progress.
+    fn merge_before_checkpoint(&mut self) -> Result<bool, StorageError> {
+        // The last free bytes belong to the checkpoint, whose clears may free space.
+        if self.engine.reserve.is_exhausted() {
+            return Ok(false);
+        }
+
+        let has_merged = match self.merge_step() {
+            // The merge stays due, so the background work repeats it.
+            Err(StorageError::Full { .. }) => false,
+            other => other?,
+        };
+
+        self.delete_obsolete();
+        self.scrub.step(&self.engine, &self.manifest, os().now());
+        Ok(has_merged)
     }
 
     /// Makes the manifest list exactly the pins that the event loop wants.

@@ -1,4 +1,4 @@
-//! Makes the disk space follow the live data, also on an idle node.
+//! Makes the disk space follow the live data, on an idle node as on a busy one.
 //!
 //! **Within a tree,** garbage is replaced records, tombstones and cleared records. Their number says little about their
 //! size, so the thread samples the tree at evenly spaced bytes. It merges the whole tree if too many samples are dead.
@@ -7,7 +7,7 @@
 //!
 //! The [`Thresholds`] tolerate much garbage in recent data, less in settled data, and very little on a full disk.
 
-use super::merge::Tombstones;
+use super::merge::{Tombstones, begin_merge};
 use super::{FileUsage, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::health::Fullness;
@@ -28,6 +28,8 @@ const GARBAGE_PERCENT: Thresholds = Thresholds { recent: 40, settled: 20, full_d
 const GARBAGE_BYTES_MIN: u64 = 16 * 1024;
 /// A tree that is not idle is sampled whenever it has grown by a quarter, and by at least this many bytes.
 const GROWTH_BYTES_MIN: u64 = 256 * 1024;
+/// A busy tree of that size is also sampled after this many times `idle_after`, because deletes hardly make it grow.
+const RESAMPLE_IDLE_PERIODS: u32 = 3;
 /// A file is rewritten below this used share.
 const USED_PERCENT: Thresholds = Thresholds { recent: 30, settled: 75, full_disk: 88 };
 /// A file is old after this many times `idle_after`. Most tables of a checkpoint are merged before that.
@@ -51,6 +53,7 @@ struct DueTree {
 
 /// The changes of a tree since it was last sampled.
 pub(super) struct Growth {
+    sampled_at: Mono,
     changed_at: Mono,
     /// The lowest size of the tree since then.
     lowest_bytes: u64,
@@ -58,7 +61,7 @@ pub(super) struct Growth {
 
 impl Growth {
     pub(super) fn new(changed_at: Mono, lowest_bytes: u64) -> Self {
-        Self { changed_at, lowest_bytes }
+        Self { sampled_at: changed_at, changed_at, lowest_bytes }
     }
 
     pub(super) fn note_change(&mut self, now: Mono) {
@@ -67,7 +70,7 @@ impl Growth {
 }
 
 impl Maintenance {
-    /// Samples the trees that have grown or become idle, and begins to merge those with much garbage. Returns whether
+    /// Samples the trees that are due, and begins to merge those with much garbage. Returns whether
     /// more trees are due.
     pub(super) fn begin_garbage_merges(&mut self, now: Mono) -> Result<bool, StorageError> {
         let due = self.take_due_for_sampling(now);
@@ -80,7 +83,9 @@ impl Maintenance {
 
             let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
             if garbage >= scaled(GARBAGE_BYTES_MIN) && 100 * garbage >= merge_percent * tree.bytes() {
-                self.manifest.trees.entry(*id).and_modify(|tree| Arc::make_mut(tree).begin_merge(0));
+                // The merge may leave out the newest runs, so the tree needs another sample afterwards.
+                self.growth.entry(*id).or_insert_with(|| Growth::new(now, tree.bytes()));
+                self.manifest.trees.entry(*id).and_modify(|tree| begin_merge(Arc::make_mut(tree), 0));
                 self.may_merge = true;
             }
         }
@@ -92,7 +97,11 @@ impl Maintenance {
         let is_full = self.engine.reserve.fullness() != Fullness::Normal;
         let mut due = Vec::new();
         let mut finished = Vec::new();
-        for (id, growth) in &mut self.growth {
+
+        // The trees that have waited longest come first, so that each gets its turn.
+        let mut waiting = Vec::from_iter(&mut self.growth);
+        waiting.sort_by_key(|(_, growth)| growth.sampled_at);
+        for (id, growth) in waiting {
             let Some(tree) = self.manifest.trees.get(id).filter(|tree| tree.bytes() >= scaled(GARBAGE_BYTES_MIN))
             else {
                 finished.push(*id);
@@ -113,8 +122,11 @@ impl Maintenance {
 
             let bytes = tree.bytes();
             let has_grown = bytes >= growth.lowest_bytes + scaled(GROWTH_BYTES_MIN).max(growth.lowest_bytes / 4);
-            if has_grown && id.space != Space::Log {
+            let is_overdue = bytes >= scaled(GROWTH_BYTES_MIN)
+                && now.since(growth.sampled_at) >= self.engine.idle_after * RESAMPLE_IDLE_PERIODS;
+            if (has_grown || is_overdue) && id.space != Space::Log {
                 due.push(DueTree { id: *id, merge_percent: GARBAGE_PERCENT.recent });
+                growth.sampled_at = now;
                 growth.lowest_bytes = bytes;
             } else {
                 growth.lowest_bytes = growth.lowest_bytes.min(bytes);

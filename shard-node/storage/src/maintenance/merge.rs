@@ -5,6 +5,9 @@
 //!
 //! A run is *due* once the newer runs are together 4 times as large. With runs of 100, 1, 1, 1, 1 and 1 MiB, oldest
 //! first, the five small runs are merged and the large one stays.
+//!
+//! A step serves the newest merges of the trees with the most runs, because they help reads soonest. Steady writes
+//! keep adding such merges, so every second step instead continues all running merges in turn.
 
 use super::{Edit, Maintenance, unless_damaged};
 use crate::error::StorageError;
@@ -26,7 +29,9 @@ const RUN_BYTES_MIN: u64 = 32 * 1024;
 const LOG_RUNS: usize = 12;
 /// Merges run at full speed once a tree has this many runs. Each run makes reads slower.
 const RUNS_URGENT: usize = 16;
-/// A checkpoint waits while a tree with this many runs needs a merge.
+/// Each run above that puts this many merge steps before a checkpoint.
+const STEPS_PER_EXCESS_RUN: usize = 2;
+/// A checkpoint waits while a tree has this many runs, unless damage or a full disk prevents its merges.
 const RUNS_MAX: usize = 24;
 
 /// What a copy does with the records of deleted keys.
@@ -43,16 +48,35 @@ pub(super) struct CopyProgress {
     next_key: Option<Bytes>,
 }
 
+/// Names a running merge. Within a tree, newer merges sort first, because the end of a merge moves the newer runs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MergeId {
+    tree: TreeId,
+    output: Reverse<usize>,
+}
+
+/// Begins to merge the runs from `first` on. The merge leaves a quarter of the room below [`RUNS_MAX`] to newer runs.
+/// Checkpoints would otherwise wait for its end, which can take many minutes.
+pub(super) fn begin_merge(tree: &mut Tree, first: usize) {
+    let older_runs = first - tree.merges().count();
+    let room = RUNS_MAX.saturating_sub(older_runs);
+    tree.begin_merge(first, (room * 3 / 4).max(2));
+}
+
 impl Maintenance {
     /// Whether a tree has so many runs that merges must come before the next checkpoint.
     pub(super) fn merges_lag(&self) -> bool {
-        self.manifest
-            .trees
-            .iter()
-            .any(|(id, tree)| tree.runs().len() >= RUNS_MAX && self.oldest_due_run(*id, tree).is_some())
+        self.manifest.trees.iter().any(|(id, tree)| tree.depth() >= RUNS_MAX && self.has_merge_work(*id, tree))
     }
 
-    /// Runs one step of the merges that are due, for the trees with the most runs first. Returns whether any was due.
+    /// How many steps the running merges should take before the next checkpoint.
+    pub(super) fn overdue_merge_steps(&self) -> usize {
+        let merging = self.manifest.trees.values().filter(|tree| tree.is_merging());
+        let most_runs = merging.map(|tree| tree.depth()).max().unwrap_or(0);
+        most_runs.saturating_sub(RUNS_URGENT) * STEPS_PER_EXCESS_RUN
+    }
+
+    /// Runs one step of the merges that are due. Returns whether any was due.
     pub(super) fn merge_step(&mut self) -> Result<bool, StorageError> {
         if !self.may_merge {
             return Ok(false);
@@ -63,12 +87,18 @@ impl Maintenance {
             self.may_merge = false;
             return Ok(false);
         };
-        let most_runs = self.manifest.trees[first].runs().len();
+        let most_runs = self.manifest.trees[first].depth();
         if most_runs >= RUNS_URGENT || self.engine.reserve.fullness() != Fullness::Normal {
             self.engine.merge_urgency.raise();
         }
 
-        let result = self.edit(|this, edit| this.merge_trees(&due, edit));
+        let mut last_turn = self.last_turn;
+        let is_any_running = self.manifest.trees.values().any(|tree| tree.is_merging());
+        self.is_step_in_turn = is_any_running && !self.is_step_in_turn;
+        let result = self.edit(|this, edit| {
+            if this.is_step_in_turn { this.merge_in_turn(&mut last_turn, edit) } else { this.merge_trees(&due, edit) }
+        });
+        self.last_turn = last_turn;
         self.engine.merge_urgency.clear();
         result.map(|()| true)
     }
@@ -80,10 +110,11 @@ impl Maintenance {
             let Some(tree) = edit.manifest.trees.get_mut(id) else { break };
             let tree = Arc::make_mut(tree);
             if let Some(first) = self.oldest_due_run(*id, tree) {
-                tree.begin_merge(first);
+                begin_merge(tree, first);
             }
 
-            let read_bytes = self.continue_merge(tree, &mut edit.file)?;
+            let Some(output) = tree.merges().next() else { continue };
+            let read_bytes = self.continue_merge(tree, output, &mut edit.file)?;
             if read_bytes >= budget {
                 break;
             }
@@ -92,15 +123,42 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Continues the running merges after `last_turn`, until the step has read its share of bytes.
+    fn merge_in_turn(&self, last_turn: &mut Option<MergeId>, edit: &mut Edit) -> Result<(), StorageError> {
+        let mut merges = Vec::new();
+        for (id, tree) in &edit.manifest.trees {
+            merges.extend(tree.merges().map(|output| MergeId { tree: *id, output: Reverse(output) }));
+        }
+        // After the last merge, the next round begins.
+        if merges.last() > last_turn.as_ref() {
+            merges.retain(|merge| Some(*merge) > *last_turn);
+        }
+
+        let mut read_bytes = 0;
+        for merge in merges {
+            *last_turn = Some(merge);
+            let Some(tree) = edit.manifest.trees.get_mut(&merge.tree) else { continue };
+            read_bytes += self.continue_merge(Arc::make_mut(tree), merge.output.0, &mut edit.file)?;
+            if read_bytes >= self.step_bytes() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_merge_work(&self, id: TreeId, tree: &Tree) -> bool {
+        tree.is_merging() || self.oldest_due_run(id, tree).is_some()
+    }
+
     /// Returns the trees that have or need a merge, those with the most runs first.
     fn due_trees(&self) -> Vec<TreeId> {
         let mut due = Vec::new();
         for (id, tree) in &self.manifest.trees {
-            if tree.is_merging() || self.oldest_due_run(*id, tree).is_some() {
+            if self.has_merge_work(*id, tree) {
                 due.push(*id);
             }
         }
-        due.sort_by_cached_key(|id| Reverse(self.manifest.trees[id].runs().len()));
+        due.sort_by_cached_key(|id| Reverse(self.manifest.trees[id].depth()));
         due
     }
 
@@ -116,11 +174,26 @@ impl Maintenance {
             return None;
         }
 
+        let due = self.oldest_outgrown_run(tree, SIZE_RATIO);
+        if due.is_some() || tree.depth() < RUNS_MAX {
+            return due;
+        }
+
+        // At the limit, a less efficient merge must make room. The last resort is the two newest runs.
+        let second_newest = tree.runs().len() - 2;
+        if second_newest < self.first_mergeable_run(tree) {
+            return None;
+        }
+        Some(self.oldest_outgrown_run(tree, 1).unwrap_or(second_newest))
+    }
+
+    /// Returns the oldest mergeable run whose newer runs are together `ratio` times as large.
+    fn oldest_outgrown_run(&self, tree: &Tree, ratio: u64) -> Option<usize> {
         let mut newer_bytes = 0;
         let mut oldest = None;
         for (position, run) in tree.runs().iter().enumerate().skip(self.first_mergeable_run(tree)).rev() {
             let bytes = run.bytes().max(scaled(RUN_BYTES_MIN));
-            if bytes * SIZE_RATIO <= newer_bytes {
+            if bytes * ratio <= newer_bytes {
                 oldest = Some(position);
             }
             newer_bytes += bytes;
@@ -128,10 +201,8 @@ impl Maintenance {
         oldest
     }
 
-    /// Continues the newest merge of a tree. Returns about how many bytes it has read.
-    fn continue_merge(&self, tree: &mut Tree, file: &mut FileWriter) -> Result<u64, StorageError> {
-        let Some(output) = tree.newest_merge() else { return Ok(0) };
-
+    /// Continues the merge into the run at `output`. Returns about how many bytes it has read.
+    fn continue_merge(&self, tree: &mut Tree, output: usize, file: &mut FileWriter) -> Result<u64, StorageError> {
         // A tombstone is needed only while an older run can have its key.
         let tombstones = if output > 0 { Tombstones::Keep } else { Tombstones::Drop };
         let mut writer = TableWriter::new(file, Compression::Lz4);

@@ -1,5 +1,7 @@
 //! The scrub reads all table files slowly, and compares their checksums with the manifest. It finds damage in data
 //! that no request reads, before a second fault in the same stripe makes it permanent.
+//!
+//! A *pass* reads the files that existed when it began. It thus ends even if new files appear faster than it reads.
 
 use super::TICKS_UNTIL_IDLE;
 use crate::engine::Engine;
@@ -11,12 +13,16 @@ use std::sync::atomic::Ordering;
 
 /// The scrub reads this many bytes per step, and takes a step every twentieth of `idle_after`: 4 MiB/s by default.
 const STEP_BYTES: u64 = 2 * 1024 * 1024;
+/// After other work has delayed the scrub, it makes up for at most this many steps at once.
+const LATE_STEPS_MAX: u32 = 20;
 /// The pause between two passes, as a multiple of `idle_after`.
 const PAUSE_IDLE_PERIODS: u32 = 6;
 
 /// The progress of a pass.
 pub(super) struct Scrub {
     next_step: Mono,
+    /// The highest number of a file in the pass. `None` until the pass begins.
+    last_file: Option<u64>,
     /// The lowest number of a file that the pass has not finished.
     next_file: u64,
     /// That file, if the pass has begun it.
@@ -33,19 +39,28 @@ struct PartialFile {
 impl Scrub {
     /// Creates a pass that begins at `start`.
     pub(super) fn new(start: Mono) -> Self {
-        Self { next_step: start, next_file: 0, partial: None }
+        Self { next_step: start, last_file: None, next_file: 0, partial: None }
     }
 
-    /// Takes a step, if one is due.
+    /// Takes the steps that are due.
     pub(super) fn step(&mut self, engine: &Engine, manifest: &Manifest, now: Mono) {
-        if now < self.next_step {
-            return;
+        for _ in 0..LATE_STEPS_MAX {
+            if now < self.next_step {
+                return;
+            }
+            self.next_step = self.next_step + engine.idle_after / TICKS_UNTIL_IDLE;
+            self.continue_pass(engine, manifest, now);
         }
-        self.next_step = now + engine.idle_after / TICKS_UNTIL_IDLE;
+        self.next_step = self.next_step.max(now);
+    }
+
+    fn continue_pass(&mut self, engine: &Engine, manifest: &Manifest, now: Mono) {
+        let newest_file = manifest.files.keys().next_back().copied().unwrap_or(0);
+        let last_file = *self.last_file.get_or_insert(newest_file);
 
         let files = &engine.files;
         let mut budget = scaled(STEP_BYTES);
-        for (&number, summary) in manifest.files.range(self.next_file..) {
+        for (&number, summary) in manifest.files.range(self.next_file..last_file + 1) {
             match self.continue_file(files, number, &mut budget) {
                 Ok(None) => return,
                 Ok(Some(checksum)) if checksum == summary.checksum => {}

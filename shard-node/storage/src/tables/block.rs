@@ -133,6 +133,11 @@ impl Block {
         self.bytes.len()
     }
 
+    /// Returns the position of the record with the byte at `offset`, modulo the size of all records.
+    pub(super) fn position_at(&self, offset: usize) -> usize {
+        self.partition_point(|position| self.start(position + 1) <= offset % self.offsets)
+    }
+
     /// Returns the offset of a record. The position after the last record gives its end.
     fn start(&self, position: usize) -> usize {
         if position == self.len() {

@@ -128,8 +128,8 @@ impl Table {
             block = files.block(self, child, Access::Maintenance)?;
         }
 
-        // The hash spreads the samples over the records of a block.
-        let position = xxh3_64(&offset.to_be_bytes()) as usize % block.len();
+        // The hash spreads the samples over the bytes of a block. Small records must not hide a large one.
+        let position = block.position_at(xxh3_64(&offset.to_be_bytes()) as usize);
         Ok(record(&block, position))
     }
 

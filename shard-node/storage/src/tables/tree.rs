@@ -8,7 +8,7 @@
 //! ```text
 //!                   older run   output   input   input
 //! before            a..z                 a..z    a..z
-//! begin_merge(1)    a..z        empty    a..z    a..z
+//! begin_merge(1, 2) a..z        empty    a..z    a..z
 //! advance_merge     a..z        a..m     n..z    n..z
 //! advance_merge     a..z        a..z     empty   empty
 //! end_merge(1)      a..z        a..z
@@ -161,14 +161,15 @@ impl Tree {
         first
     }
 
-    /// Begins to merge the run at `first` with all newer runs.
-    pub(crate) fn begin_merge(&mut self, first: usize) {
-        self.runs.insert(first, Run { tables: Vec::new(), inputs: self.runs.len() - first });
+    /// Begins to merge the run at `first` with the newer runs, up to `inputs_max` runs in all.
+    pub(crate) fn begin_merge(&mut self, first: usize, inputs_max: usize) {
+        let inputs = inputs_max.min(self.runs.len() - first);
+        self.runs.insert(first, Run { tables: Vec::new(), inputs });
     }
 
-    /// Returns the position of the output of the newest unfinished merge.
-    pub(crate) fn newest_merge(&self) -> Option<usize> {
-        self.runs.iter().rposition(Run::is_merge_output)
+    /// Returns the positions of the outputs of the unfinished merges, newest first.
+    pub(crate) fn merges(&self) -> impl Iterator<Item = usize> {
+        (0..self.runs.len()).rev().filter(|position| self.runs[*position].is_merge_output())
     }
 
     /// Returns the inputs of the merge into the run at `output`.
