@@ -119,6 +119,13 @@ fulcrum_server::declare_metrics! {
         damaged_files_total: IntCounter = "Table files in which a read or the scrub has found damage.",
         scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
         blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
+        storage_cache_hits_total: IntCounter = "Blocks that the event loop has found in the block cache.",
+        storage_cache_misses_total: IntCounter = "Blocks that the event loop has not found in the block cache.",
+        storage_merge_debt_bytes: IntGauge = "Bytes that running and due merges must still read.",
+        storage_runs: IntGauge = "Sorted runs in the deepest tree. Above 16, checkpoints yield to merges.",
+        storage_scrub_age_seconds: IntGauge =
+            "Time since the last complete scrub of the table files began, or else since the node started.",
+        storage_stalls_total: IntCounter = "Batches that have waited for a checkpoint, because the journal was full.",
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
 
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",

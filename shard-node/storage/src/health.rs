@@ -1,7 +1,11 @@
 //! What a backend reports about its disk.
 
+use super::os::os;
+use fulcrum_types::Mono;
+use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// How much room the disk has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,7 +19,7 @@ pub enum Fullness {
     Exhausted,
 }
 
-/// Counts of a backend since it was opened.
+/// Counts of a backend since it was opened, and the state of its background work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageCounts {
     /// Blocks for which the event loop has waited, because they were not in memory.
@@ -26,6 +30,16 @@ pub struct StorageCounts {
     pub scrubbed_bytes: u64,
     /// The most runs that a read of one key must check now.
     pub most_runs: u64,
+    /// Size of the runs that running and due merges must still read.
+    pub merge_debt_bytes: u64,
+    /// Batches that have waited for a checkpoint, because the journal was at its limit.
+    pub write_stalls: u64,
+    /// Blocks that the event loop has found in the block cache.
+    pub cache_hits: u64,
+    /// Blocks that it has not found there.
+    pub cache_misses: u64,
+    /// Time since the last complete pass of the scrub began, or else since the backend was opened.
+    pub scrub_age: Duration,
 }
 
 /// The source of [`StorageCounts`].
@@ -35,6 +49,12 @@ pub(super) struct Counters {
     pub(super) damaged_files: AtomicU64,
     pub(super) scrubbed_bytes: AtomicU64,
     pub(super) most_runs: AtomicU64,
+    pub(super) merge_debt_bytes: AtomicU64,
+    pub(super) write_stalls: AtomicU64,
+    pub(super) cache_hits: AtomicU64,
+    pub(super) cache_misses: AtomicU64,
+    /// The time from which [`StorageCounts::scrub_age`] counts.
+    pub(super) scrubbed_at: Mutex<Mono>,
 }
 
 impl Counters {
@@ -44,6 +64,11 @@ impl Counters {
             damaged_files: self.damaged_files.load(Ordering::Relaxed),
             scrubbed_bytes: self.scrubbed_bytes.load(Ordering::Relaxed),
             most_runs: self.most_runs.load(Ordering::Relaxed),
+            merge_debt_bytes: self.merge_debt_bytes.load(Ordering::Relaxed),
+            write_stalls: self.write_stalls.load(Ordering::Relaxed),
+            cache_hits: self.cache_hits.load(Ordering::Relaxed),
+            cache_misses: self.cache_misses.load(Ordering::Relaxed),
+            scrub_age: os().now().since(*self.scrubbed_at.lock()),
         }
     }
 }

@@ -107,6 +107,7 @@ impl Maintenance {
 
         engine.pins.lock().extend(manifest.pins.iter().map(|(id, trees)| (id.clone(), Pin::durable(trees))));
         let now = os().now();
+        *engine.files.counters.scrubbed_at.lock() = now;
         let mut maintenance = Self {
             next_file: unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1),
             usage: BTreeMap::new(),
@@ -260,7 +261,10 @@ impl Maintenance {
         }
 
         let most_runs = manifest.trees.values().map(|tree| tree.depth()).max().unwrap_or(0);
-        self.engine.files.counters.most_runs.store(most_runs as u64, Ordering::Relaxed);
+        let merge_debt = manifest.trees.iter().map(|(id, tree)| self.merge_debt_bytes(*id, tree)).sum();
+        let counters = &self.engine.files.counters;
+        counters.most_runs.store(most_runs as u64, Ordering::Relaxed);
+        counters.merge_debt_bytes.store(merge_debt, Ordering::Relaxed);
 
         // The event loop shares the lock, so free the previous tables outside it.
         let tables = self.engine.tables(manifest.trees.clone());

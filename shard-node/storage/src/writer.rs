@@ -238,7 +238,9 @@ impl JournalWriter {
     /// Well before the limit, it makes that checkpoint run at full speed.
     fn apply_backpressure(&mut self, batch: &Batch) {
         let bytes_max = 2 * self.engine.reserve.checkpoint_bytes;
-        if self.bytes_since_checkpoint >= bytes_max {
+        let is_checkpoint_running = self.engine.checkpoints_finished.load(Ordering::Acquire) < self.checkpoints_begun;
+        if self.bytes_since_checkpoint >= bytes_max && is_checkpoint_running {
+            self.engine.files.counters.write_stalls.fetch_add(1, Ordering::Relaxed);
             self.engine.await_checkpoints(self.checkpoints_begun);
         }
 

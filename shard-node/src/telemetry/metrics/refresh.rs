@@ -164,9 +164,15 @@ impl NodeMetrics {
             (&self.damaged_files_total, status.storage.damaged_files),
             (&self.scrubbed_bytes_total, status.storage.scrubbed_bytes),
             (&self.blocking_reads_total, status.storage.blocking_reads),
+            (&self.storage_cache_hits_total, status.storage.cache_hits),
+            (&self.storage_cache_misses_total, status.storage.cache_misses),
+            (&self.storage_stalls_total, status.storage.write_stalls),
         ] {
             counter.inc_by(total.saturating_sub(counter.get()));
         }
+        self.storage_runs.set(gauge(status.storage.most_runs));
+        self.storage_merge_debt_bytes.set(gauge(status.storage.merge_debt_bytes));
+        self.storage_scrub_age_seconds.set(gauge(status.storage.scrub_age.as_secs()));
         self.staged_bytes.set(gauge(status.staged_bytes));
         self.map_version.set(gauge(status.map_version.0));
 

@@ -146,6 +146,13 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Size of the runs that the running and due merges of a tree must still read.
+    pub(super) fn merge_debt_bytes(&self, id: TreeId, tree: &Tree) -> u64 {
+        let first_due = self.oldest_due_run(id, tree).unwrap_or(tree.runs().len());
+        let inputs = tree.merges().flat_map(|output| tree.merge_inputs(output));
+        inputs.chain(&tree.runs()[first_due..]).map(Run::bytes).sum()
+    }
+
     fn has_merge_work(&self, id: TreeId, tree: &Tree) -> bool {
         tree.is_merging() || self.oldest_due_run(id, tree).is_some()
     }

@@ -20,6 +20,7 @@ const PAUSE_IDLE_PERIODS: u32 = 6;
 
 /// The progress of a pass.
 pub(super) struct Scrub {
+    start: Mono,
     next_step: Mono,
     /// The highest number of a file in the pass. `None` until the pass begins.
     last_file: Option<u64>,
@@ -39,7 +40,7 @@ struct PartialFile {
 impl Scrub {
     /// Creates a pass that begins at `start`.
     pub(super) fn new(start: Mono) -> Self {
-        Self { next_step: start, last_file: None, next_file: 0, partial: None }
+        Self { start, next_step: start, last_file: None, next_file: 0, partial: None }
     }
 
     /// Takes the steps that are due.
@@ -71,6 +72,7 @@ impl Scrub {
         }
 
         // The pass is complete. The next read tries the unreadable tables again, and reports those still in use.
+        *files.counters.scrubbed_at.lock() = self.start;
         *self = Self::new(now + engine.idle_after * PAUSE_IDLE_PERIODS);
         files.damage.lock().tables.clear();
     }

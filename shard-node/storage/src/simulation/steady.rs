@@ -53,7 +53,7 @@ fn run(driver: &mut Driver, keys: u32, pause: Duration) {
         }
 
         peak_bytes = peak_bytes.max(files_in("tables").iter().map(|file| file.lock().bytes.len()).sum());
-        check_scrub(peak_bytes);
+        check_scrub(peak_bytes, driver.store().counts().scrub_age);
         // The size rises and falls with the merges.
         if period >= IDLE_PERIODS * 2 / 3 {
             was_small |= table_bytes() <= 3 * driver.model.live_bytes() + 8 * CHECKPOINT_BYTES;
@@ -97,11 +97,37 @@ fn write(driver: &mut Driver, groups: &[u64], keys: u32) {
 }
 
 /// A file waits at most for the rest of one pass, the pause, and the next pass.
-fn check_scrub(peak_bytes: usize) {
+fn check_scrub(peak_bytes: usize, reported_age: Duration) {
     let pass_idle_periods = peak_bytes as f64 / scaled(SCRUB_BYTES) as f64;
     let limit = IDLE_AFTER.mul_f64(SCRUB_PAUSE_IDLE_PERIODS + 2.0 * pass_idle_periods);
+    assert!(reported_age <= limit, "the age of the scrub is {reported_age:?}, and the limit is {limit:?}");
     for file in files_in("tables") {
         let age = os().now().since(file.lock().checked_at);
         assert!(age <= limit, "the scrub has not read a file for {age:?}, and the limit is {limit:?}");
     }
+}
+
+#[test]
+fn the_counts_show_a_flood_and_its_end() {
+    super::Machine::new(1).enter();
+    let mut driver = Driver::new();
+    driver.options.checkpoint_bytes = CHECKPOINT_BYTES;
+    driver.options.cache_bytes = 1 << 20;
+    driver.start().unwrap();
+
+    for _ in 0..40 {
+        write(&mut driver, &HOT_GROUPS[..1], 10_000);
+    }
+    let busy = driver.store().counts();
+    assert!(busy.write_stalls > 0 && busy.merge_debt_bytes > 0 && busy.most_runs > 5, "{busy:?}");
+
+    driver.idle(5 * IDLE_AFTER).unwrap();
+    driver.check_all().unwrap();
+    let idle = driver.store().counts();
+    assert_eq!((idle.merge_debt_bytes, idle.write_stalls), (0, busy.write_stalls));
+    assert!(idle.cache_misses > 0 && idle.scrub_age > IDLE_AFTER, "{idle:?}");
+
+    driver.check_all().unwrap();
+    let cached = driver.store().counts();
+    assert!(cached.cache_hits > idle.cache_hits && cached.cache_misses == idle.cache_misses, "{cached:?}");
 }

@@ -132,7 +132,12 @@ impl TableFiles {
     /// Returns a block from the cache, or reads it.
     pub(super) fn block(&self, table: &Table, handle: Handle, access: Access) -> Result<Block, StorageError> {
         let id = FileOffset { file: table.file, offset: handle.offset };
-        if let Some(block) = self.blocks.get(&id) {
+        let cached = self.blocks.get(&id);
+        if access == Access::Request {
+            let counter = if cached.is_some() { &self.counters.cache_hits } else { &self.counters.cache_misses };
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
+        if let Some(block) = cached {
             return Ok(block);
         }
 
