@@ -75,6 +75,14 @@ impl DiskWatch {
         self.activity.lock().write_began = Some(self.clock.now().mono);
     }
 
+    /// Restarts the timer of a batch that waits for merges. The disk works, and a failover would not help, because the
+    /// other replicas receive the same writes.
+    pub(crate) fn write_is_throttled(&self) {
+        if let Some(began) = &mut self.activity.lock().write_began {
+            *began = self.clock.now().mono;
+        }
+    }
+
     /// Records that the storage writer completed a batch.
     pub(crate) fn write_ended(&self) {
         let mut activity = self.activity.lock();
@@ -256,6 +264,8 @@ mod tests {
         let (backend, _) = disk.open(report.clone());
         let mut backend = WatchedBackend { backend, watch: watch.clone() };
         backend.submit(BatchId(1), Arc::new(Batch::default()), true);
+        clock.advance(Duration::from_millis(400));
+        watch.write_is_throttled();
         clock.advance(Duration::from_millis(400));
         assert!(watch.is_healthy(clock.now().mono));
         clock.advance(Duration::from_millis(200));

@@ -213,6 +213,8 @@ impl SharedParts {
         let owner = DataDirectoryOwner { cluster: local.cluster.to_string(), node: local.node };
         let options = DiskOptions { is_temporary: config.is_temporary, ..memory.engine };
         let (backend, clean) = DiskBackend::open(&config.data_dir, &owner, options, notifier, wake)?;
+        let watch = disk.clone();
+        backend.on_throttle(move || watch.write_is_throttled());
         let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));
 
         let settings = NodeSettings {

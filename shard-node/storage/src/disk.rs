@@ -129,6 +129,12 @@ impl DiskBackend {
         Ok((backend, clean))
     }
 
+    /// Makes the writer thread call `report` repeatedly while it waits for checkpoints and merges that advance. Such a
+    /// wait is no sign of a failing disk. Only the first call has an effect.
+    pub fn on_throttle(&self, report: impl Fn() + Send + Sync + 'static) {
+        self.engine.on_throttle.get_or_init(|| Box::new(report));
+    }
+
     /// The changes in memory, newest first.
     fn layers(&self) -> impl DoubleEndedIterator<Item = &Batch> + Clone {
         let checkpointing = self.checkpointing.iter().map(|batch| &**batch);

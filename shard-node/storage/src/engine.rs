@@ -73,6 +73,8 @@ pub(super) struct Engine {
     pub(super) merge_urgency: Urgency,
     /// The node is stopping, so no write may wait for disk space.
     pub(super) is_stopping: AtomicBool,
+    /// See [`DiskBackend::on_throttle`](super::DiskBackend::on_throttle).
+    pub(super) on_throttle: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// The first error of a storage thread.
     failure: OnceLock<StorageError>,
 }
@@ -92,6 +94,7 @@ impl Engine {
             checkpoint_urgency: Urgency::default(),
             merge_urgency: Urgency::default(),
             is_stopping: AtomicBool::default(),
+            on_throttle: OnceLock::new(),
             failure: OnceLock::new(),
         }
     }
@@ -153,6 +156,15 @@ impl Engine {
         while self.checkpoints_finished.load(Ordering::Acquire) < count && self.health().is_ok() {
             self.checkpoint_urgency.raise();
             os().sleep(POLL_EVERY);
+
+            // On a full disk, the same work fails again and again.
+            let has_progressed = self.checkpoint_urgency.take_progress() || self.merge_urgency.take_progress();
+            if has_progressed
+                && !self.reserve.is_exhausted()
+                && let Some(on_throttle) = self.on_throttle.get()
+            {
+                on_throttle();
+            }
         }
     }
 }

@@ -14,17 +14,26 @@ const SLICE: Duration = Duration::from_micros(400);
 /// Pause after a slice. Work that is not urgent thus uses about a tenth of a core.
 const PAUSE: Duration = Duration::from_micros(3_600);
 
-/// Whether one kind of background work must run at full speed. Clones share the flag.
+/// Whether one kind of background work must run at full speed. Clones share the flags.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Urgency(Arc<AtomicBool>);
+pub(super) struct Urgency {
+    is_raised: Arc<AtomicBool>,
+    /// Whether a pacer has passed a record since [`Urgency::take_progress`].
+    has_progressed: Arc<AtomicBool>,
+}
 
 impl Urgency {
     pub(super) fn raise(&self) {
-        self.0.store(true, Ordering::SeqCst);
+        self.is_raised.store(true, Ordering::SeqCst);
     }
 
     pub(super) fn clear(&self) {
-        self.0.store(false, Ordering::SeqCst);
+        self.is_raised.store(false, Ordering::SeqCst);
+    }
+
+    /// Returns whether the work has advanced since the last call.
+    pub(super) fn take_progress(&self) -> bool {
+        self.has_progressed.swap(false, Ordering::Relaxed)
     }
 
     /// Creates the pacer for one checkpoint or merge.
@@ -42,7 +51,8 @@ pub(super) struct Pacer {
 impl Pacer {
     /// Pauses if the current slice is over. Call it after each record, and hold no lock.
     pub(super) fn pace(&mut self) {
-        if self.urgency.0.load(Ordering::Relaxed) || os().now().since(self.slice_began) < SLICE {
+        self.urgency.has_progressed.store(true, Ordering::Relaxed);
+        if self.urgency.is_raised.load(Ordering::Relaxed) || os().now().since(self.slice_began) < SLICE {
             return;
         }
         os().sleep(PAUSE);

@@ -9,7 +9,8 @@ use crate::os::{Receiver, channel, os};
 use crate::*;
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_types::{Direction, GroupId, KeyRange, NodeId};
+use fulcrum_types::{Direction, GroupId, KeyRange, Mono, NodeId};
+use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,12 @@ pub(super) struct Driver {
     pub(super) random: Rng,
     pub(super) options: DiskOptions,
     pub(super) model: Model,
+    /// How long a batch may take after the last report of throttling.
+    pub(super) silence_max: Option<Duration>,
     store: Option<Store>,
     completions: Receiver<BatchDone>,
+    /// When the last batch was submitted, or the engine last reported that it throttles.
+    last_activity: Arc<Mutex<Mono>>,
     /// The last step that has ended.
     step: u64,
     /// The last step of the batch in flight.
@@ -54,8 +59,10 @@ impl Driver {
             random,
             options,
             model: Model::default(),
+            silence_max: None,
             store: None,
             completions: channel().1,
+            last_activity: Arc::default(),
             step: 0,
             in_flight: None,
             awaiting_sync: Vec::new(),
@@ -74,6 +81,8 @@ impl Driver {
         let notifier: Notifier = Arc::new(move |done| drop(sender.send(done)));
         let owner = DataDirectoryOwner { cluster: "simulation".into(), node: NodeId(1) };
         let (backend, _) = DiskBackend::open(Path::new(ROOT), &owner, self.options, notifier, || {})?;
+        let last_activity = self.last_activity.clone();
+        backend.on_throttle(move || *last_activity.lock() = os().now());
         self.store = Some(Store::new(Box::new(backend)));
         self.completions = completions;
         self.in_flight = None;
@@ -158,6 +167,8 @@ impl Driver {
     fn iterate(&mut self, timeout: Duration) -> Outcome {
         if let Ok(done) = self.completions.recv_timeout(timeout) {
             done.result?;
+            let silence = os().now().since(*self.last_activity.lock());
+            assert!(self.silence_max.is_none_or(|max| silence <= max), "a healthy disk was silent for {silence:?}");
             self.store().persisted(done.id);
             self.written = self.in_flight.take().expect("a batch must be in flight");
             if self.awaiting_sync.first().is_some_and(|step| *step <= self.written) {
@@ -167,6 +178,7 @@ impl Driver {
         }
 
         if self.store().close_iteration().is_some() {
+            *self.last_activity.lock() = os().now();
             // After a crash, this can be lower than `self.step`.
             let number = self.model.records(Space::State).get(&key(JOURNALED_STEP_GROUP, 0));
             self.in_flight = Some(number.map_or(0, |number| u64::from_be_bytes(number[..].try_into().unwrap())));

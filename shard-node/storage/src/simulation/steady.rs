@@ -41,6 +41,7 @@ fn run(driver: &mut Driver, keys: u32, pause: Duration) {
     driver.options.checkpoint_bytes = CHECKPOINT_BYTES;
     driver.start().unwrap();
     load_and_delete(driver);
+    driver.silence_max = Some(IDLE_AFTER / 4);
 
     let groups = driver.random.u32(1..=3) as usize;
     let mut peak_bytes = 0;
