@@ -21,7 +21,8 @@ use futures::future::try_join_all;
 use redis::{Cmd, Value, from_redis_value, parse_redis_value_async};
 use std::path::Path;
 use std::rc::Rc;
-use tokio::io::AsyncWriteExt;
+use std::sync::LazyLock;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The line in the report if Redis is not installed.
@@ -41,6 +42,10 @@ repl-diskless-sync-delay 0
 cluster-enabled yes
 cluster-replica-no-failover yes
 ";
+
+/// The encoded reply to a `GET` of a key of the benchmark.
+static VALUE_REPLY: LazyLock<Vec<u8>> =
+    LazyLock::new(|| [format!("${VALUE_BYTES}\r\n").as_bytes(), &VALUE[..], b"\r\n"].concat());
 
 /// A running Redis Cluster that holds the keys.
 pub(super) struct Redis {
@@ -181,6 +186,23 @@ impl Connection {
         }
         Ok(replies)
     }
+
+    /// Sends all queued commands in one write, and fails unless each gets exactly this encoded reply.
+    ///
+    /// The library's parser would take so much CPU time that the peer's rate of pipelined gets falls.
+    async fn exchange_expecting(&mut self, reply: &[u8]) -> Result<()> {
+        self.socket.write_all(&self.output).await?;
+        self.output.clear();
+
+        let expected = reply.repeat(std::mem::take(&mut self.queued));
+        let mut received = Vec::with_capacity(expected.len());
+        while received.len() < expected.len() {
+            let count = self.socket.read_buf(&mut received).await?;
+            ensure!(count > 0, "Redis closed the connection");
+            ensure!(expected.starts_with(&received), "unexpected replies: {}", received.escape_ascii());
+        }
+        Ok(())
+    }
 }
 
 /// Sends one command on a new connection, and returns the text of its reply. Spaces separate the command's words.
@@ -279,10 +301,7 @@ async fn get_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>
     for number in numbers {
         connection.queue(&[b"GET", scenario::key(number).as_bytes()]);
     }
-    for reply in connection.exchange().await? {
-        ensure!(value_length(&reply) == Some(VALUE_BYTES), "a key has no value of {VALUE_BYTES} bytes");
-    }
-    Ok(())
+    connection.exchange_expecting(&VALUE_REPLY).await
 }
 
 struct RedisCaller {
