@@ -3,7 +3,7 @@
 mod collector;
 
 use super::support::{TIMEOUT, World};
-use collector::{Collector, ObservedValue};
+use collector::{CollectedSpan, Collector};
 use fulcrum_api::trace::{self, SpanSide};
 use fulcrum_client::{Client, Config, Error, Level, Range, TraceContext, WatchEvent};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
@@ -93,7 +93,7 @@ const WAIT: &str = "fulcrum-shard-node wait";
 
 /// Waits until trace `id` has exactly the expected spans. `names` lists each as service, span name and count. Returns
 /// all spans of the trace.
-async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) -> Vec<ObservedValue> {
+async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) -> Vec<CollectedSpan> {
     let wanted: BTreeMap<String, usize> =
         names.iter().map(|(service, name, count)| (format!("{service} {name}"), *count)).collect();
     let counted = || {
@@ -109,19 +109,19 @@ async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) ->
     collector.trace(id)
 }
 
-fn all<'a>(spans: &'a [ObservedValue], service: &str, name: &str) -> Vec<&'a ObservedValue> {
+fn all<'a>(spans: &'a [CollectedSpan], service: &str, name: &str) -> Vec<&'a CollectedSpan> {
     let named = format!("{service} {name}");
     spans.iter().filter(|seen| seen.named() == named).collect()
 }
 
-fn one<'a>(spans: &'a [ObservedValue], service: &str, name: &str) -> &'a ObservedValue {
+fn one<'a>(spans: &'a [CollectedSpan], service: &str, name: &str) -> &'a CollectedSpan {
     let found = all(spans, service, name);
     assert_eq!(found.len(), 1, "{service} {name}");
     found[0]
 }
 
 /// Checks that each span is a child of the previous one, and begins and ends while that parent is open.
-fn chain(spans: &[&ObservedValue]) {
+fn chain(spans: &[&CollectedSpan]) {
     for pair in spans.windows(2) {
         let (parent, child) = (pair[0], pair[1]);
         assert!(child.is_child_of(parent), "{} is not a child of {}", child.named(), parent.named());
@@ -129,12 +129,12 @@ fn chain(spans: &[&ObservedValue]) {
     }
 }
 
-fn replicate<'a>(spans: &'a [ObservedValue], write: &ObservedValue) -> Option<&'a ObservedValue> {
+fn replicate<'a>(spans: &'a [CollectedSpan], write: &CollectedSpan) -> Option<&'a CollectedSpan> {
     all(spans, NODE, "replicate").into_iter().find(|span| span.is_child_of(write))
 }
 
 /// Returns the backups' spans for a write.
-fn appends<'a>(spans: &'a [ObservedValue], write: &ObservedValue) -> Vec<&'a ObservedValue> {
+fn appends<'a>(spans: &'a [CollectedSpan], write: &CollectedSpan) -> Vec<&'a CollectedSpan> {
     let Some(replicate) = replicate(spans, write) else {
         return Vec::new();
     };
@@ -144,7 +144,7 @@ fn appends<'a>(spans: &'a [ObservedValue], write: &ObservedValue) -> Vec<&'a Obs
 
 /// Checks the span tree of a write. `write` must be a child of `asked_by`, and its `replicate` span must have `append`
 /// spans from two backups on other nodes.
-fn written(spans: &[ObservedValue], asked_by: &ObservedValue, write: &ObservedValue) {
+fn written(spans: &[CollectedSpan], asked_by: &CollectedSpan, write: &CollectedSpan) {
     chain(&[asked_by, write]);
     let replicate = replicate(spans, write).unwrap();
     chain(&[write, replicate]);
@@ -155,12 +155,12 @@ fn written(spans: &[ObservedValue], asked_by: &ObservedValue, write: &ObservedVa
     assert_eq!(nodes, ["n1", "n2", "n3"]);
     for append in appends {
         chain(&[replicate, append]);
-        let index = |seen: &ObservedValue| seen.attribute("fulcrum.index").unwrap();
+        let index = |seen: &CollectedSpan| seen.attribute("fulcrum.index").unwrap();
         assert_eq!(index(append), index(write));
     }
     for part in ["queue", "propose", "fsync", "apply"] {
         let parts = all(spans, NODE, part).into_iter();
-        let parts: Vec<&ObservedValue> = parts.filter(|span| span.is_child_of(write)).collect();
+        let parts: Vec<&CollectedSpan> = parts.filter(|span| span.is_child_of(write)).collect();
         assert_eq!(parts.len(), 1, "{part}");
         chain(&[write, parts[0]]);
     }
@@ -473,12 +473,16 @@ async fn requests_succeed_without_a_collector() {
     };
     let client = Client::connect(Config::new(world.router_address.clone())).await.unwrap();
     let (pipeline, orders) = (client.pipeline(), client.keyspace("orders"));
-    let mut pending = Vec::new();
-    for number in 0..3_000 {
-        pending.push(orders.put(format!("{number}"), "v").submit(&pipeline).await.unwrap());
-    }
-    for written in pending {
-        assert!(written.await.unwrap().applied());
+
+    // A deadline begins at the submission. One burst of all writes would test the speed of the machine.
+    for first in (0..3_000).step_by(100) {
+        let mut pending = Vec::new();
+        for number in first..first + 100 {
+            pending.push(orders.put(format!("{number}"), "v").submit(&pipeline).await.unwrap());
+        }
+        for written in pending {
+            assert!(written.await.unwrap().applied());
+        }
     }
     assert_eq!(orders.get("2999").await.unwrap().value.unwrap().value, "v");
 }

@@ -22,7 +22,7 @@ const SLACK_NS: u64 = 1_000_000;
 
 /// A span and the process that exported it.
 #[derive(Clone, Debug)]
-pub struct ObservedValue {
+pub struct CollectedSpan {
     pub service: String,
     pub instance: String,
     pub span: Span,
@@ -37,7 +37,7 @@ fn attribute(attributes: &[KeyValue], name: &str) -> Option<String> {
     }
 }
 
-impl ObservedValue {
+impl CollectedSpan {
     pub fn attribute(&self, name: &str) -> Option<String> {
         attribute(&self.span.attributes, name)
     }
@@ -47,12 +47,12 @@ impl ObservedValue {
         format!("{} {}", self.service, self.span.name)
     }
 
-    pub fn is_child_of(&self, parent: &ObservedValue) -> bool {
+    pub fn is_child_of(&self, parent: &CollectedSpan) -> bool {
         self.span.parent_span_id == parent.span.span_id
     }
 
     /// Returns whether the span began and ended while `other` was open.
-    pub fn is_within(&self, other: &ObservedValue) -> bool {
+    pub fn is_within(&self, other: &CollectedSpan) -> bool {
         self.span.start_time_unix_nano + SLACK_NS >= other.span.start_time_unix_nano
             && self.span.end_time_unix_nano <= other.span.end_time_unix_nano + SLACK_NS
             && self.span.start_time_unix_nano <= self.span.end_time_unix_nano
@@ -92,7 +92,7 @@ impl Drop for Between {
 
 /// All spans that were exported so far.
 #[derive(Clone, Default)]
-pub struct Collector(Arc<Mutex<Vec<ObservedValue>>>);
+pub struct Collector(Arc<Mutex<Vec<CollectedSpan>>>);
 
 impl Collector {
     /// Starts a collector, with the relay in front of it if [`BETWEEN`] is set. Also returns the endpoint for spans.
@@ -114,9 +114,9 @@ impl Collector {
     }
 
     /// Returns the spans of a trace.
-    pub fn trace(&self, id: u128) -> Vec<ObservedValue> {
+    pub fn trace(&self, id: u128) -> Vec<CollectedSpan> {
         let all = self.0.lock().unwrap();
-        let of_trace = |seen: &&ObservedValue| seen.span.trace_id == id.to_be_bytes();
+        let of_trace = |seen: &&CollectedSpan| seen.span.trace_id == id.to_be_bytes();
         all.iter().filter(of_trace).cloned().collect()
     }
 
@@ -139,7 +139,7 @@ impl TraceService for Collector {
             let of = |name| attribute(&attributes, name).unwrap_or_default();
             let (service, instance) = (of("service.name"), of("service.instance.id"));
             let spans = resource.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            all.extend(spans.map(|span| ObservedValue { service: service.clone(), instance: instance.clone(), span }));
+            all.extend(spans.map(|span| CollectedSpan { service: service.clone(), instance: instance.clone(), span }));
         }
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
