@@ -74,6 +74,17 @@ jobs:
           target/release/fulcrum put shop tea 10
           curl --fail --output /dev/null http://127.0.0.1:7480
 
+  jest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: cargo xtask clients typescript
+      - run: FULCRUM_PROGRAM="$PWD/target/debug/fulcrum" npm --prefix clients/typescript run test:jest
+
   dashboards:
     runs-on: ubuntu-24.04
     timeout-minutes: 60

@@ -1,23 +1,18 @@
 // Ten workers take turns to issue invoice numbers. The fence rejects the write of a worker that has lost the lock.
 
-import { connect } from "fulcrum-client";
+import { connect, json } from 'fulcrum-client';
 
-const db = await connect();
-const billing = await db.createKeyspace("ts-billing", {
-  groups: 2,
-  existOk: true,
-});
+const db = connect();
+const billing = await db.createKeyspace('ts-billing', { groups: 2, existOk: true, codec: json<number>() });
 
 function issueInvoice(): Promise<void> {
-  return billing.withLock("lock", async (lock) => {
-    const invoice = Number((await billing.get("last-invoice"))?.value ?? 0) + 1;
+  return billing.withLock('lock', async (lock) => {
+    const invoice = ((await billing.get('last-invoice'))?.value ?? 0) + 1;
     await db.transact((t) => {
       t.fence(lock);
-      t.put(billing, "last-invoice", `${invoice}`);
+      t.put(billing, 'last-invoice', invoice);
     });
-    console.log(
-      `invoice ${invoice}, token ${lock.token}, failed attempts ${lock.failedAttempts}`,
-    );
+    console.log(`invoice ${invoice}, token ${lock.token}, failed attempts ${lock.failedAttempts}`);
   });
 }
 

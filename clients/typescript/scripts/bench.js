@@ -56,7 +56,7 @@ async function measure(call, { tasks, operations }, ms) {
 
 const redis = await startRedis();
 const cluster = await startDevCluster({ program });
-const keyspace = await (await connect(cluster.router)).createKeyspace('bench');
+const keyspace = await connect(cluster.router).createKeyspace('bench');
 const pipeline = (commands) => redis.pipeline(commands).exec();
 const [batch, concurrent] = [
   { tasks: 1, operations: 100 },

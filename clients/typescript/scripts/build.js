@@ -1,7 +1,7 @@
-// Builds `generated` and `dist`. npm runs this script for `npm pack`, and when a project installs from the checkout.
+// Builds `generated`, `dist` and `cjs`. npm runs this for `npm pack`, and when a project installs from the checkout.
 
 import { execSync } from 'node:child_process';
-import { existsSync, mkdirSync, rmSync, statSync } from 'node:fs';
+import { cpSync, existsSync, mkdirSync, rmSync, statSync, writeFileSync } from 'node:fs';
 import { fileURLToPath } from 'node:url';
 
 process.chdir(fileURLToPath(new URL('..', import.meta.url)));
@@ -9,7 +9,7 @@ const run = (command) => execSync(command, { stdio: ['ignore', 2, 2] });
 
 // npm does not install the build tools of a package that it takes from a folder. The flags override those of the outer
 // npm command, which arrive in the environment.
-if (!existsSync('node_modules/protobufjs-cli')) {
+if (!['protobufjs-cli', 'esbuild'].every((tool) => existsSync(`node_modules/${tool}`))) {
   run('npm ci --prefix . --include=dev --no-global --no-dry-run --ignore-scripts --no-audit --no-fund');
 }
 
@@ -27,5 +27,14 @@ if (
   mkdirSync('generated', { recursive: true });
   run(`node node_modules/protobufjs-cli/bin/pbjs ${flags} -o generated/wire.js ${inputs.join(' ')}`);
 }
-rmSync('dist', { recursive: true, force: true });
+for (const folder of ['dist', 'cjs']) rmSync(folder, { recursive: true, force: true });
 run('node node_modules/typescript/bin/tsc');
+
+// `cjs` is the same tree as CommonJS, for Jest and for versions of Node that cannot require an ES module.
+const { build } = await import('esbuild');
+const entryPoints = ['dist/*.js', 'generated/wire.js'];
+await build({ entryPoints, outdir: 'cjs', format: 'cjs', platform: 'node', logLevel: 'warning' });
+for (const folder of ['dist', 'generated']) {
+  cpSync(folder, `cjs/${folder}`, { recursive: true, filter: (path) => !path.endsWith('.js') });
+}
+writeFileSync('cjs/package.json', '{ "type": "commonjs" }\n');

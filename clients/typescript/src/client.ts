@@ -1,37 +1,60 @@
 // The entry point of the package.
 
-import type { TlsOptions } from './connection.js';
+import * as check from './arguments.js';
+import { type Checks, checkOptions, NO_OPTIONS } from './arguments.js';
 import { type CallOptions, Core, Retries, Router } from './core.js';
+import { Credentials, type SecurityOptions, type TlsOptions, variable } from './credentials.js';
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
 import { transact, type Transaction } from './transaction.js';
-import { hasCode, invalid, type Mode, rpc, v1 } from './wire.js';
+import { bytes, checkCodec, type Codec } from './values.js';
+import { hasCode, invalid, type Mode, rpc, type v1 } from './wire.js';
 
 const DEFAULT_ROUTER = '127.0.0.1:7400';
 const DEFAULT_TIMEOUT_MS = 10_000;
 const LOOPBACK_HOST = /^(localhost|127(\.\d+){3}|\[::1\])$/;
 
-export interface ConnectOptions {
+export interface ConnectOptions extends SecurityOptions {
   /** Default time limit of each call in milliseconds, including its retries. Default: 10,000. */
   timeoutMs?: number;
-  /** An access token, or a function that returns the current one. */
-  token?: string | (() => string);
-  /** Allows sending the token to other machines without encryption. */
-  tokenInClear?: boolean;
-  /** Encrypts all connections. The client never falls back to plain text. */
-  tls?: TlsOptions;
-  /** Cancels `connect` itself. */
-  signal?: AbortSignal;
 }
 
-export interface CreateKeyspaceOptions extends v1.IKeyspaceSpec, CallOptions {
+export interface KeyspaceOptions<V> {
+  /** Converts the values. Default: `bytes`. */
+  codec?: Codec<V>;
+}
+
+/** The settings are those of `fulcrum keyspace create`, such as `groups` and `replicationFactor`. */
+export interface CreateKeyspaceOptions<V = Buffer> extends v1.IKeyspaceSpec, KeyspaceOptions<V>, CallOptions {
   mode?: Exclude<Mode, 'unspecified'>;
   /** Accepts an existing keyspace of this name, whatever its settings are. */
   existOk?: boolean;
 }
 
-/** Parses the address of a router. Rejects plain text if the options need encryption. */
-function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): URL {
+const { converted, count, flag, nonEmpty, string } = check;
+
+const TLS: Checks<TlsOptions> = {
+  ...{ caFile: nonEmpty, certFile: nonEmpty, keyFile: nonEmpty, servername: nonEmpty },
+  ...{ ca: converted, cert: converted, key: converted, passphrase: string },
+};
+
+const CONNECT: Checks<ConnectOptions> = {
+  timeoutMs: check.timeout,
+  token: check.is('a string or a function', (token) => token && ['string', 'function'].includes(typeof token)),
+  tokenFile: nonEmpty,
+  tokenInClear: flag,
+  tls: (tls) => checkOptions('tls', tls as TlsOptions, TLS),
+};
+
+const CREATE: Checks<Omit<CreateKeyspaceOptions, '$unknowns'>> = {
+  ...{ mode: string, groups: count, replicationFactor: count, minInSync: count, writeQuorum: count, readQuorum: count },
+  ...{ defaultLevel: string, fsync: string, delimiter: string, conflicts: string, primaryZone: string },
+  ...{ idempotencyRetentionMs: count, tombstoneRetentionMs: count, heartbeatMs: count, leaseMs: count, graceMs: count },
+  ...{ waitAfterRestart: flag, existOk: flag, codec: checkCodec, ...check.CALL },
+};
+
+/** Parses the address of a router. Rejects plain text if the credentials need encryption. */
+function urlOf(address: string, { tls, token }: Credentials, { tokenInClear }: ConnectOptions): URL {
   const text = address.includes('://') ? address : `${tls ? 'https' : 'http'}://${address}`;
   if (!/^https?:\/\/[^/]+:\d+$/.test(text) || !URL.canParse(text)) {
     throw invalid(`'${address}' is not a router address; use HOST:PORT, such as 127.0.0.1:7400`);
@@ -40,7 +63,7 @@ function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): U
   const url = new URL(text);
   if (url.protocol === 'https:') return url;
 
-  if (tls) throw invalid(`'${address}' is not encrypted, but \`tls\` is set; remove http://`);
+  if (tls) throw invalid(`'${address}' is not encrypted, but \`tls\` or a FULCRUM_TLS variable is set; remove http://`);
   if (token && !tokenInClear && !LOOPBACK_HOST.test(url.hostname)) {
     throw invalid(`refusing to send the token to ${address} without encryption; set \`tls\` or \`tokenInClear\``);
   }
@@ -48,46 +71,70 @@ function urlOf(address: string, { tls, token, tokenInClear }: ConnectOptions): U
 }
 
 /**
- * Connects to a cluster. The client uses one router until it fails, and then the next. `routers` is a list or a
- * comma-separated string. Default: `FULCRUM_ROUTER`, or else `127.0.0.1:7400`. Throws an `UnavailableError` if no
- * router responds in time.
- * @example const db = await connect('r1:7400,r2:7400');
+ * Creates a client without any I/O. Its first call connects. The client uses one router until it fails, and then the
+ * next.
+ * @param routers A list or a comma-separated string. Default: `FULCRUM_ROUTER`, or else `127.0.0.1:7400`.
+ * @throws {@link InvalidError} if an address is malformed, or lacks the encryption that the options need.
+ * @throws `TypeError` or `RangeError` if an option is wrong.
+ * @example const db = connect('r1:7400,r2:7400');
  */
-export async function connect(routers?: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
-  const addresses = String(routers ?? (process.env['FULCRUM_ROUTER'] || DEFAULT_ROUTER)).split(',');
-  const connections = addresses.map((address) => new Router(urlOf(address.trim(), options), options));
-  const core = new Core(connections, options.timeoutMs ?? DEFAULT_TIMEOUT_MS);
-
-  try {
-    await core.takeClientId(core.deadline(options));
-  } catch (error) {
-    await core.close();
-    throw error;
+export function connect(routers?: string | readonly string[], options: ConnectOptions = NO_OPTIONS): Client {
+  routers ??= variable('ROUTER') ?? DEFAULT_ROUTER;
+  if (typeof routers !== 'string' && !Array.isArray(routers)) {
+    throw check.wrongType('the first argument of connect(routers, options)', 'HOST:PORT, a list or undefined', routers);
   }
-  return new Client(core);
+  checkOptions('connect', options, CONNECT);
+
+  const credentials = new Credentials(options);
+  const urls = `${routers}`.split(',').map((address) => urlOf(address.trim(), credentials, options));
+  const connections = urls.map((url) => new Router(url, credentials));
+  return new Client(new Core(connections, options.timeoutMs ?? DEFAULT_TIMEOUT_MS));
 }
 
-/** A client of one cluster. Share one client in a process. An idle client does not keep the process alive. */
+/**
+ * A client of one cluster. Share one client in a process. An idle client does not keep the process alive.
+ * Each method throws a `TypeError` or `RangeError` for a wrong argument, before it sends anything.
+ */
 export class Client implements AsyncDisposable {
-  private readonly keyspaces = new Map<string, Keyspace>();
+  private readonly keyspaces = new Map<string, Requests>();
 
   /** @internal */
   constructor(private readonly core: Core) {}
 
-  /** Returns the handle of a keyspace, without checking that the keyspace exists. */
-  keyspace(name: string): Keyspace {
-    if (!this.keyspaces.has(name)) this.keyspaces.set(name, new Keyspace(new Requests(this.core, name)));
-    return this.keyspaces.get(name)!;
+  /**
+   * Connects now, for a program that should not start without its cluster.
+   * @throws {@link UnavailableError} if no router responds in time.
+   * @throws {@link InvalidError} if the credentials cannot be read or are rejected.
+   */
+  async ready(options: CallOptions = NO_OPTIONS): Promise<void> {
+    checkOptions('ready', options, check.CALL);
+    await this.core.takeClientId(new Retries(this.core.deadline(options)));
+  }
+
+  /**
+   * Returns a handle of a keyspace, without checking that the keyspace exists. All such handles share one session.
+   * @throws `TypeError` if the name is empty or the codec is none.
+   * @example const orders = db.keyspace('shop', { codec: json<Order>() });
+   */
+  keyspace<V = Buffer>(name: string, options: KeyspaceOptions<V> = NO_OPTIONS): Keyspace<V> {
+    nonEmpty(name, 'the name of a keyspace');
+    checkOptions('keyspace', options, { codec: checkCodec });
+
+    if (!this.keyspaces.has(name)) this.keyspaces.set(name, new Requests(this.core, name));
+    return new Keyspace(this.keyspaces.get(name)!, options.codec ?? (bytes as Codec<V>));
   }
 
   /**
    * Creates a keyspace and returns its handle.
+   * @throws {@link InvalidError} if a setting is invalid, or the keyspace exists and `existOk` is not set.
+   * @throws {@link UnavailableError}, {@link UnknownOutcomeError} or {@link AbortError}, like every write.
    * @example const shop = await db.createKeyspace('shop', { mode: 'raft', existOk: true });
    */
-  async createKeyspace(name: string, options: CreateKeyspaceOptions = {}): Promise<Keyspace> {
-    const keyspace = this.keyspace(name);
+  async createKeyspace<V = Buffer>(name: string, options: CreateKeyspaceOptions<V> = NO_OPTIONS): Promise<Keyspace<V>> {
+    checkOptions<Omit<typeof options, '$unknowns'>>('createKeyspace', options, CREATE);
+    const keyspace = this.keyspace(name, { codec: options.codec });
     const mayRepeat = () => Boolean(options.existOk);
-    const retries = new Retries(this.core.deadline(options), mayRepeat);
+    const retries = new Retries(this.core.deadline(options), { mayRepeat });
 
     const found = await this.core.unary(rpc.createKeyspace, { name, spec: options }, retries).catch((error) => {
       if (!options.existOk || !hasCode(error, 'INVALID', 'UNKNOWN', 'PERMISSION_DENIED')) throw error;
@@ -100,33 +147,47 @@ export class Client implements AsyncDisposable {
     return keyspace;
   }
 
-  /** Drops a keyspace with all its data. */
-  async dropKeyspace(name: string, options?: CallOptions): Promise<void> {
-    await this.core.unary(rpc.dropKeyspace, { name }, new Retries(this.core.deadline(options), () => false));
+  /**
+   * Drops a keyspace with all its data.
+   * @throws {@link InvalidError} if the keyspace does not exist.
+   * @throws {@link UnavailableError}, {@link UnknownOutcomeError} or {@link AbortError}, like every write.
+   */
+  async dropKeyspace(name: string, options: CallOptions = NO_OPTIONS): Promise<void> {
+    nonEmpty(name, 'the name of a keyspace');
+    checkOptions('dropKeyspace', options, check.CALL);
+    const retries = new Retries(this.core.deadline(options), { mayRepeat: () => false });
+    await this.core.unary(rpc.dropKeyspace, { name }, retries);
   }
 
   /**
    * Runs `work` as a strictly serializable transaction, and returns its result after the commit. `work` runs again
    * after a conflict, so it must have no other effects. If it throws, nothing is written.
    * Inside another transaction of this client, the call joins that one, which commits both or neither.
-   *
-   * Throws a `ConditionFailedError` if a condition, a bound or a fence does not hold, a `TransactionAbortedError` if
-   * conflicts last until the time limit, and an `UnknownOutcomeError` if the transaction may have committed.
+   * @throws {@link ConditionFailedError} if a condition, a bound or a fence does not hold.
+   * @throws {@link TransactionAbortedError} if conflicts last until the time limit.
+   * @throws {@link UnknownOutcomeError} if the transaction may have committed.
+   * @throws {@link InvalidError}, {@link UnavailableError}, {@link AbortError}, or the error of `work`.
    * @example
    * await db.transact((t) => {
    *   t.increment(accounts, 'alice', -10, { atLeast: 0 });
    *   t.increment(accounts, 'bob', 10);
    * });
    */
-  transact<T>(work: (t: Transaction) => T | Promise<T>, options?: CallOptions): Promise<T> {
+  async transact<T>(work: (t: Transaction) => T | Promise<T>, options: CallOptions = NO_OPTIONS): Promise<T> {
+    check.callback(work, 'the first argument of transact');
+    checkOptions('transact', options, check.CALL);
     return transact(this.core, work, options);
   }
 
-  /** Releases the client's leases and locks, and closes its connections. Unfinished calls and watches fail. */
+  /**
+   * Releases the client's leases and locks, and closes its connections. Unfinished calls and watches fail. It throws
+   * nothing.
+   */
   close(): Promise<void> {
     return this.core.close();
   }
 
+  /** See {@link close}. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }

@@ -1,42 +1,23 @@
-// The gRPC channel to one router.
+// The connections to one router. There is one, unless a proxy limits its streams.
 //
 // An attempt fails with `notSent` if the router has certainly not received it. It fails with `UnknownOutcomeError` if
-// its response was lost. A channel keeps the process alive only while it has calls.
+// its response was lost.
 
-import { isIP } from 'node:net';
-import { checkServerIdentity, createSecureContext, type SecureContextOptions } from 'node:tls';
-import grpc from '@grpc/grpc-js';
+import type { OutgoingHttpHeaders } from 'node:http2';
+import { Call, PREFIX_BYTES } from './call.js';
+import type { Credentials } from './credentials.js';
 import type { Deadline } from './deadline.js';
-import { FulcrumError, UnknownOutcomeError } from './errors.js';
-import { errorOf, invalid, type Method, notSent, v1 } from './wire.js';
+import { type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import { dial, type Link } from './link.js';
+import { traceparent } from './trace.js';
+import { hasCode, invalid, type Method, notSent } from './wire.js';
 
-const CONNECT_TIMEOUT_MS = 2000;
-const HEALTH_CHECK_PATH = '/grpc.health.v1.Health/Check';
 /** Routers reject requests with more than 8 MiB of keys and values. A message above 16 MiB would end a pipeline. */
 const REQUEST_MAX_BYTES = 12 << 20;
-const { INVALID_ARGUMENT, PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED } = grpc.status;
-
-const CHANNEL_OPTIONS: grpc.ChannelOptions = {
-  'grpc.keepalive_time_ms': 1000,
-  'grpc.keepalive_timeout_ms': 1500,
-  'grpc.max_receive_message_length': 16 << 20,
-  'grpc-node.flow_control_window': 4 << 20,
-  'grpc.use_local_subchannel_pool': 1,
-  'grpc.service_config_disable_resolution': 1,
-  'grpc.enable_channelz': 0,
-  'grpc.enable_retries': 0,
-};
-
-/** TLS settings in PEM format: `ca` to verify routers, and `cert` and `key` if routers require a client certificate. */
-export interface TlsOptions extends SecureContextOptions {
-  /** The name in the routers' certificates. Default: the host in the address. */
-  servername?: string;
-}
+const CLOSED = 'the client is closed';
 
 /** Routers accept deadlines up to 60 s. The value 0 would select their default. */
 export const wireTimeoutMs = (leftMs: number) => Math.min(Math.max(Math.ceil(leftMs), 1), 60_000);
-
-export const noResponse = () => new UnknownOutcomeError('no response before the deadline');
 
 export function encode<Request>(method: Method<Request, unknown>, request: Request): Buffer {
   const bytes = method.encode(request);
@@ -44,111 +25,89 @@ export function encode<Request>(method: Method<Request, unknown>, request: Reque
   return bytes;
 }
 
-/** Returns the router's own error if the status contains one. Otherwise, the gRPC code decides. */
-export function errorOfStatus({ code, details, metadata }: grpc.StatusObject): FulcrumError {
-  const [envelope] = metadata.get('grpc-status-details-bin');
-  const found = envelope && v1.RpcStatus.decode(envelope as Buffer).details[0];
-  if (found && found.typeUrl.endsWith('/fulcrum.v1.Error')) return errorOf(v1.Error.decode(found.value));
-
-  const isRejected = [INVALID_ARGUMENT, PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED].includes(code);
-  const reason = `gRPC status ${grpc.status[code]}: ${details}`;
-  return isRejected ? invalid(reason) : new UnknownOutcomeError(reason);
-}
-
-const unchanged = (bytes: Buffer) => bytes;
-
-function newClient({ protocol, hostname, port }: URL, tls: TlsOptions | undefined): grpc.Client {
-  const address = `${hostname}:${port || (protocol === 'http:' ? 80 : 443)}`;
-  if (protocol === 'http:') return new grpc.Client(address, grpc.credentials.createInsecure(), CHANNEL_OPTIONS);
-
-  const name = tls?.servername ?? hostname.replace(/^\[|\]$/g, '');
-  const credentials = grpc.credentials.createFromSecureContext(createSecureContext(tls), {
-    checkServerIdentity: (_, certificate) => checkServerIdentity(name, certificate),
-  });
-
-  // The server name in a TLS handshake must not be an IP address. The check above still uses the address.
-  const options = { ...CHANNEL_OPTIONS, 'grpc.ssl_target_name_override': isIP(name) ? 'fulcrum' : name };
-  return new grpc.Client(address, credentials, options);
-}
-
 export class Connection {
-  private client?: grpc.Client;
-  private connecting?: Promise<void>;
-  private readonly calls = new Set<grpc.Call>();
+  private links: Link[] = [];
+  private dialing?: Promise<void>;
+  private isClosed = false;
 
   constructor(
     private readonly url: URL,
-    private readonly options: { tls?: TlsOptions; token?: string | (() => string) },
+    private readonly credentials: Credentials,
   ) {}
 
-  /**
-   * Yields the responses of a call. Its end is an error, because callers know which response is the last. Each response
-   * must arrive before the current deadline in `limit`.
-   */
-  async *responses<Q, R>(method: Method<Q, R>, request: Q, limit: { deadline: Deadline }) {
-    const bytes = encode(method, request);
-    await limit.deadline.race(this.connect());
+  /** Whether `start` can be called. */
+  get isReady(): boolean {
+    return this.links.some((link) => link.hasRoom);
+  }
 
-    const deadline = method.isEndless ? undefined : Date.now() + wireTimeoutMs(limit.deadline.leftMs);
-    const call = this.start(method, { deadline });
-    const responses: AsyncIterator<R> = call.end(bytes)[Symbol.asyncIterator]();
+  /** Adds a connection. Concurrent callers share it, and can use up its streams. */
+  connect(): Promise<void> {
+    this.dialing ??= this.addLink().finally(() => (this.dialing = undefined));
+    return this.dialing;
+  }
+
+  start(path: string, headers: OutgoingHttpHeaders = {}): Call {
+    const link = this.links.find((each) => each.hasRoom);
+    if (!link) throw notSent(`${this.url.host} accepts no further stream`);
+    return new Call(link, this.url.host, { ':path': path, ...headers }, this.credentials.token?.());
+  }
+
+  /** Starts a call with one request. Its declared size lets a proxy reject it before the router has seen any of it. */
+  startWith(path: string, request: Uint8Array, headers?: OutgoingHttpHeaders): Call {
+    const call = this.start(path, { 'content-length': PREFIX_BYTES + request.length, ...headers });
+    call.write(request, { isLast: true });
+    return call;
+  }
+
+  /** Yields the responses of a call. Each must arrive before the current deadline in `limit`. */
+  async *responses<Q, R>(method: Method<Q, R>, request: Q, limit: { deadline: Deadline }): AsyncGenerator<R, void> {
+    const bytes = encode(method, request);
+    while (!this.isReady) await limit.deadline.race(this.connect(), () => this.notConnected(limit.deadline));
+
+    const timeout = method.isEndless ? undefined : `${wireTimeoutMs(limit.deadline.leftMs)}m`;
+    const call = this.startWith(method.path, bytes, { 'grpc-timeout': timeout, traceparent: traceparent() });
+    const responses = call.responses(method.decode);
 
     try {
-      for (;;) {
-        const next = await limit.deadline.race(responses.next());
-        if (next.done) break;
-        yield next.value;
-      }
+      for (;;) yield (await limit.deadline.race(responses.next(), () => this.noResponse())).value;
     } catch (error) {
-      throw error instanceof FulcrumError ? noResponse() : errorOfStatus(error as grpc.ServiceError);
+      throw this.allowNewToken(error as FulcrumError, call);
     } finally {
       call.cancel();
     }
-    throw new UnknownOutcomeError('the router ended the call');
   }
 
-  /** Starts a call after `connect`. The caller encodes the requests. */
-  start<R>({ path, decode }: Method<never, R>, options: grpc.CallOptions): grpc.ClientDuplexStream<Buffer, R> {
-    const token = typeof this.options.token === 'function' ? this.options.token() : this.options.token;
-    const metadata = grpc.Metadata.fromHttp2Headers(token ? { authorization: `Bearer ${token.trim()}` } : {});
-    if (!this.client) throw notSent('the client is closed');
-
-    const call = this.client.makeBidiStreamRequest(path, unchanged, decode, metadata, options);
-    this.calls.add(call);
-    return call.on('error', () => {}).on('status', () => this.calls.delete(call));
+  hasOldToken(call: Call): boolean {
+    return call.token !== this.credentials.token?.();
   }
 
-  /** Connects with a health check. A failed request would not show whether it has left the client. */
-  async connect(): Promise<void> {
-    if (this.isReady()) return;
-
-    this.connecting ??= this.openChannel().finally(() => {
-      this.connecting = undefined;
-    });
-    await this.connecting;
+  /** Makes the rejection of a token transient if the token has been replaced since. */
+  allowNewToken(error: FulcrumError, call: Call): FulcrumError {
+    if (!hasCode(error, 'UNAUTHENTICATED') || !this.hasOldToken(call)) return error;
+    return new UnavailableError('UNAUTHENTICATED', error.message);
   }
 
-  private isReady(): boolean {
-    return this.client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
+  noResponse(): FulcrumError {
+    return new UnknownOutcomeError(`${this.url.host}: no response before the deadline`);
   }
 
-  /** A new channel connects at once. The old one would wait for its backoff, or for a silent router. */
-  private openChannel(): Promise<void> {
-    return new Promise((resolve, reject) => {
-      this.client?.close();
-      this.client = newClient(this.url, this.options.tls);
-
-      const options = { deadline: Date.now() + CONNECT_TIMEOUT_MS };
-      this.client.makeUnaryRequest(HEALTH_CHECK_PATH, unchanged, unchanged, Buffer.alloc(0), options, (error) => {
-        if (this.isReady()) resolve();
-        else reject(notSent(`${this.url.host}: ${error?.details}`));
-      });
-    });
+  notConnected(deadline: Deadline): FulcrumError {
+    return deadline.signal?.aborted ? deadline.error() : notSent(`${this.url.host}: no connection before the deadline`);
   }
 
   close(): void {
-    for (const call of this.calls) call.cancel();
-    this.client?.close();
-    this.client = undefined;
+    this.isClosed = true;
+    for (const link of this.links) link.destroy(CLOSED);
+  }
+
+  private async addLink(): Promise<void> {
+    if (this.isClosed) throw notSent(CLOSED);
+    const link = await dial(this.url, this.credentials);
+    this.links = [...this.links.filter((each) => !each.isDestroyed), link];
+
+    if (this.isClosed) link.destroy(CLOSED);
+    if (link.hasRoom) return;
+    link.destroy('it accepts no streams');
+    throw notSent(`${this.url.host}: ${link.failure}`);
   }
 }

@@ -55,25 +55,45 @@ export class Router extends Connection {
 /** The failed attempts of one request. After an attempt that may have been applied, later errors prove nothing. */
 export class Retries {
   isInDoubt = false;
+  /** Whether an attempt has failed for another reason than the deadline. */
+  hasFailedEarly = false;
   private failures = 0;
+  private first?: errors.FulcrumError;
   private previous?: errors.FulcrumError;
+  private readonly mayRepeat?: () => boolean | Promise<boolean>;
+  private readonly session?: Session;
 
-  /** A write has `mayRepeat`, which decides whether to send it again after an attempt with an unknown outcome. */
+  /**
+   * A write has `mayRepeat`, which decides whether to send it again after an attempt with an unknown outcome. `session`
+   * is the session whose token the request carries.
+   */
   constructor(
     public deadline: Deadline,
-    private readonly mayRepeat?: () => boolean | Promise<boolean>,
-  ) {}
+    request?: { mayRepeat?: () => boolean | Promise<boolean>; session?: Session },
+  ) {
+    this.mayRepeat = request?.mayRepeat;
+    this.session = request?.session;
+  }
+
+  /** The error that the attempts so far would end with. */
+  get failure(): errors.FulcrumError | undefined {
+    return this.previous && (this.final(this.previous) as errors.FulcrumError);
+  }
 
   /** Begins the attempts for the next response of a stream. */
   restart(deadline: Deadline): void {
     this.deadline = deadline;
     this.isInDoubt = false;
     this.failures = 0;
+    this.first = undefined;
     this.previous = undefined;
   }
 
   /** Waits until the next attempt is due, or throws the request's final error. */
   async after(error: unknown): Promise<void> {
+    if (hasCode(error, 'HISTORY_LOST')) this.session?.forget(numberOf(error.details?.group ?? 0));
+
+    this.hasFailedEarly ||= this.deadline.leftMs > TIMEOUT_MARGIN_MS;
     const isLost = hasCode(error, 'UNKNOWN');
     this.isInDoubt ||= isLost && this.mayRepeat !== undefined;
     const isTransient = error instanceof errors.UnavailableError && !FINAL_CODES.includes(error.code);
@@ -82,6 +102,7 @@ export class Retries {
     // The last attempt often just runs out of time, so the one before it tells more.
     const isTimeout = this.deadline.isOver || error.code === 'DEADLINE_EXCEEDED';
     if (!isTimeout || !this.previous) this.previous = error;
+    this.first ??= error;
 
     this.failures++;
     await this.deadline.sleep(backoffMs(this.failures));
@@ -92,23 +113,61 @@ export class Retries {
     if (this.deadline.isOver || !isAllowed) throw this.final(this.previous);
   }
 
-  /** The error for the caller. It states what all attempts together may have applied. */
+  /** The error for the caller. It states what all attempts together may have applied, and their first failure. */
   final(cause: Error): Error {
+    const reason = this.withFirstCause(errors.reasonOf(cause));
     if (this.isInDoubt && !OUTCOME_CODES.includes((cause as errors.FulcrumError).code)) {
-      const message = `the request may have been applied (${cause.message.split(';')[0]}); check that before a retry`;
+      const message = `the request may have been applied (${reason}); check that before a retry`;
       return new errors.UnknownOutcomeError(message, { cause });
     }
-    return hasCode(cause, 'UNKNOWN') ? notSent(cause.message) : cause;
+    if (hasCode(cause, 'UNKNOWN')) return notSent(reason);
+    if (!(cause instanceof errors.UnavailableError) || reason === errors.reasonOf(cause)) return cause;
+
+    // Concurrent calls can share an error, so it is not modified.
+    const message = reason + cause.message.slice(errors.reasonOf(cause).length);
+    return new errors.UnavailableError(cause.code, message, { cause: this.first });
+  }
+
+  private withFirstCause(reason: string): string {
+    const first = this.first && errors.reasonOf(this.first);
+    return first && !reason.includes(first) ? `${reason}, after: ${first}` : reason;
+  }
+}
+
+/** A request for which several calls wait. It ends with the last one, so that it does not keep the process alive. */
+class SharedRequest<T> {
+  private readonly ending = new AbortController();
+  private readonly retries: Retries;
+  private readonly result: Promise<T>;
+  private waiters = 0;
+
+  constructor(load: (retries: Retries) => Promise<T>, timeoutMs: number) {
+    this.retries = new Retries(new Deadline(timeoutMs, this.ending.signal));
+    this.result = load(this.retries).finally(() => this.ending.abort());
+  }
+
+  get isRunning(): boolean {
+    return !this.ending.signal.aborted;
+  }
+
+  async wait(deadline: Deadline): Promise<T> {
+    const error = () => (deadline.signal?.aborted ? undefined : this.retries.failure) ?? deadline.error();
+    this.waiters++;
+    try {
+      return await deadline.race(this.result, error);
+    } finally {
+      this.waiters--;
+      if (this.waiters === 0) this.ending.abort();
+    }
   }
 }
 
 /** Sends each request to the current router, and retries it. */
 export class Core {
-  /** The session of each keyspace, by name. A token then contains only the groups that its request can reach. */
-  readonly sessions = new Map<string, Session>();
+  /** The leases that may have keys. */
   readonly leases = new Set<{ release(): Promise<unknown> }>();
   private id?: ClientId;
-  private readonly renewId = this.shared((deadline) => this.takeClientId(deadline));
+  private readonly renewId = this.shared((retries) => this.takeClientId(retries));
   private isClosed = false;
   private switchedAt = -Infinity;
 
@@ -123,11 +182,11 @@ export class Core {
   }
 
   /** Returns a function whose concurrent calls share one request. A call with a short deadline does not end it. */
-  shared<T>(load: (deadline: Deadline) => Promise<T>): (deadline: Deadline) => Promise<T> {
-    let request: Promise<T> | undefined;
+  shared<T>(load: (retries: Retries) => Promise<T>): (deadline: Deadline) => Promise<T> {
+    let current: SharedRequest<T> | undefined;
     return (deadline) => {
-      request ??= load(new Deadline(Math.max(deadline.leftMs, this.timeoutMs))).finally(() => (request = undefined));
-      return deadline.race(request);
+      if (!current?.isRunning) current = new SharedRequest(load, Math.max(deadline.leftMs, this.timeoutMs));
+      return current.wait(deadline);
     };
   }
 
@@ -135,8 +194,8 @@ export class Core {
     return this.id?.isFresh ? this.id : this.renewId(deadline);
   }
 
-  async takeClientId(deadline: Deadline): Promise<ClientId> {
-    const issued = await this.unary(rpc.openSession, {}, new Retries(deadline));
+  async takeClientId(retries: Retries): Promise<ClientId> {
+    const issued = await this.unary(rpc.openSession, {}, retries);
     this.id = new ClientId(issued);
     return this.id;
   }
@@ -192,15 +251,10 @@ export class Core {
     this.switchedAt = now();
   }
 
-  /** Stops using the router, the session position or the client id that caused an error. */
+  /** Stops using the router or the client id that caused an error. */
   private observeError(error: unknown, router: Router, deadline: Deadline): void {
     if (error instanceof errors.FulcrumError) this.switchIfAtFault(router, error.code, deadline);
-
-    if (hasCode(error, 'HISTORY_LOST')) {
-      for (const session of this.sessions.values()) session.forget(numberOf(error.details!.group));
-    } else if (hasCode(error, 'OUTCOME_EXPIRED')) {
-      this.id = undefined;
-    }
+    if (hasCode(error, 'OUTCOME_EXPIRED')) this.id = undefined;
   }
 
   async unary<Q, R>(method: Method<Q, R>, request: NoInfer<Q>, retries: Retries): Promise<R> {

@@ -1,6 +1,7 @@
 // Time limits and cancellation.
 
 import { performance } from 'node:perf_hooks';
+import { clearTimeout, setTimeout } from 'node:timers';
 import { AbortError, type FulcrumError, UnavailableError } from './errors.js';
 
 /** The longest delay of `setTimeout`. */
@@ -39,7 +40,6 @@ export class Deadline {
     timeoutMs: number,
     readonly signal?: AbortSignal,
   ) {
-    if (Number.isNaN(timeoutMs)) throw new RangeError('timeoutMs is not a number');
     this.at = now() + timeoutMs;
   }
 
@@ -58,11 +58,11 @@ export class Deadline {
   }
 
   /** Waits for a promise until the deadline. The timer keeps the process alive meanwhile, which no socket does. */
-  race<T>(promise: Promise<T>): Promise<T> {
+  race<T>(promise: Promise<T>, error = () => this.error()): Promise<T> {
     return new Promise((resolve, reject) => {
       const end = () => {
         clear();
-        reject(this.error());
+        reject(error());
       };
 
       const delayMs = Math.min(Math.max(Math.ceil(this.leftMs), 1), TIMER_MAX_MS);

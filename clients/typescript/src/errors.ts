@@ -1,6 +1,7 @@
 // The errors of the package. The client has already repeated every attempt that was safe to repeat.
 
 import type { fulcrum } from '../generated/wire.js';
+import { showKey } from './keys.js';
 
 /** Base class of all errors of the package. */
 export class FulcrumError extends Error {
@@ -9,6 +10,8 @@ export class FulcrumError extends Error {
   readonly nothingApplied: boolean = true;
   /** @internal The server's description, if a server reported the error. */
   declare details?: fulcrum.v1.Error;
+  /** @internal Whether a proxy has rejected the request for its size. */
+  declare isTooLarge?: boolean;
 
   /** `code` is a short stable name, such as `UNKNOWN_KEYSPACE`. */
   constructor(
@@ -18,7 +21,16 @@ export class FulcrumError extends Error {
   ) {
     super(message, options);
   }
+
+  /** Returns the fields for `JSON.stringify`. */
+  toJSON(): object {
+    const { name, code, message, nothingApplied } = this;
+    return { name, code, message, nothingApplied };
+  }
 }
+
+/** What has failed, without the message's statement on the outcome and its advice. */
+export const reasonOf = (error: Error): string => error.message.split('; ')[0]!;
 
 /** The request was rejected, and the same request would fail again. `code` gives the reason. */
 export class InvalidError extends FulcrumError {}
@@ -47,7 +59,17 @@ export class ConditionFailedError extends FulcrumError {
     readonly key: Buffer,
     readonly currentVersion?: bigint,
   ) {
-    super('CONDITION_FAILED', `the condition on '${key}' in '${keyspace}' does not hold; nothing was written`);
+    super('CONDITION_FAILED', `the condition on ${showKey(key)} in '${keyspace}' does not hold; nothing was written`);
+  }
+}
+
+/** The codec has rejected a stored value. `cause` is the codec's error. */
+export class DecodeError extends FulcrumError {
+  constructor(
+    readonly key: Buffer,
+    cause: unknown,
+  ) {
+    super('DECODE', `cannot decode the value of ${showKey(key)} (${cause}); read it with the codec bytes`, { cause });
   }
 }
 
@@ -79,5 +101,9 @@ export class BatchError extends FulcrumError {
     const failed = errors.filter((error) => error !== undefined);
     super(failed[0]!.code, `${failed.length} of ${errors.length} writes failed; the first: ${failed[0]!.message}`);
     this.nothingApplied = errors.every((error) => error?.nothingApplied);
+  }
+
+  override toJSON(): object {
+    return { ...super.toJSON(), errors: this.errors };
   }
 }

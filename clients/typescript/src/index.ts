@@ -1,12 +1,65 @@
-// The public API of the package.
+/**
+ * The client library for the Fulcrum key-value store. Start with {@link connect}.
+ * @module fulcrum-client
+ */
 
-export { type Client, connect, type ConnectOptions, type CreateKeyspaceOptions } from './client.js';
-export type { TlsOptions } from './connection.js';
+export {
+  type Client,
+  connect,
+  type ConnectOptions,
+  type CreateKeyspaceOptions,
+  type KeyspaceOptions,
+} from './client.js';
 export type { CallOptions } from './core.js';
-export * from './errors.js';
-export type * from './keyspace.js';
+export type { SecurityOptions, TlsOptions } from './credentials.js';
+export {
+  AbortError,
+  BatchError,
+  ConditionFailedError,
+  ConflictError,
+  DecodeError,
+  FulcrumError,
+  InvalidError,
+  LeaseLostError,
+  TransactionAbortedError,
+  UnavailableError,
+  UnknownOutcomeError,
+} from './errors.js';
+export {
+  type Bytes,
+  decodeKey,
+  encodeKey,
+  type Key,
+  type KeyPart,
+  type Partition,
+  partition,
+  type Tuple,
+} from './keys.js';
+export type { Keyspace, Merge, Siblings } from './keyspace.js';
 export type { Lease, LeaseOptions, Lock, LockOptions } from './lease.js';
-export type { ReadOptions } from './requests.js';
+export type {
+  Condition,
+  Deleted,
+  DeleteOptions,
+  DeleteRangeOptions,
+  IncrementOptions,
+  KeyRange,
+  PutOptions,
+  ReadOptions,
+  ScanOptions,
+  WriteOptions,
+} from './options.js';
 export type { RangeOptions, Transaction } from './transaction.js';
+export {
+  bytes,
+  type Codec,
+  type Entry,
+  type Input,
+  json,
+  type KeyVersion,
+  type Row,
+  text,
+  type Written,
+} from './values.js';
 export type * from './watch.js';
-export type { Bytes, Condition, KeyRange, Level, Mode, Receipt, Value, Written } from './wire.js';
+export type { Level, Mode, Receipt } from './wire.js';

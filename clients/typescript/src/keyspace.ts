@@ -1,222 +1,283 @@
 // The calls on the keys of one keyspace.
 
+import * as check from './arguments.js';
+import { checkOptions, NO_OPTIONS } from './arguments.js';
 import type { CallOptions } from './core.js';
-import { backoffMs } from './deadline.js';
+import { backoffMs, type Deadline } from './deadline.js';
 import * as errors from './errors.js';
-import { acquire, Lease, type LeaseOptions, Lock, type LockOptions, tryAcquire } from './lease.js';
-import type { ReadOptions, Requests } from './requests.js';
+import { copyKey, encodeKey, type Key, showKey } from './keys.js';
+import { acquire, LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
+import * as option from './options.js';
+import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
+import type { PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
+import type { Found, Requests, Write } from './requests.js';
+import { checkCodec, type Codec, decodeValue, encodeValue, Entry, type Input, Row, type Written } from './values.js';
 import { Watch, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
-import type { Bytes, Condition, KeyRange, Receipt, v1, Value, Written } from './wire.js';
-import { bufferOf, numberOf, toBytes, toUnsigned, valueOf } from './wire.js';
-
-/** A value with the receipt of its read. */
-export interface Entry extends Value {
-  receipt: Receipt;
-}
-
-/** A value with its key. */
-export interface Row extends Value {
-  key: Buffer;
-}
+import { bufferOf, numberOf, type Receipt, type v1 } from './wire.js';
 
 /** All values of a key, oldest first. Only a leaderless key can have more than one. */
-export interface Siblings {
-  values: Value[];
+export interface Siblings<V = Buffer> {
+  values: Row<V>[];
   /** A leaderless write with this causal context replaces exactly these values. */
   context: Buffer;
   receipt: Receipt;
 }
 
-export interface DeleteOptions extends CallOptions {
-  /** Throws a `ConditionFailedError` instead of writing, unless this holds. Not in leaderless keyspaces. */
-  if?: Condition;
-  /** Leaderless: replaces only the values that this context covers. Default: those that the client has read. */
-  context?: Uint8Array;
-  /** Leaderless: replaces nothing, so that a put adds a sibling. */
-  blind?: boolean;
-}
+/** Receives all values of a key. Returns its new value, or undefined to delete it. */
+export type Merge<V = Buffer> = (values: V[]) => Input<V> | undefined | Promise<Input<V> | undefined>;
 
-export interface WriteOptions extends CallOptions {
-  /** Time to live in milliseconds. Default: the value never expires. */
-  ttlMs?: number;
-}
+/** The codec of a scan that reads no values. */
+const NO_VALUES: Codec<undefined> = { encode: () => '', decode: () => undefined };
 
-export type PutOptions = DeleteOptions & WriteOptions;
-
-export interface IncrementOptions {
-  /** Time to live in milliseconds, if the increment creates the key. */
-  ttlMs?: number;
-  /** Throws a `ConditionFailedError` instead of writing if the result would be lower. */
-  atLeast?: number | bigint;
-}
-
-/** Returns the new value of a key, or undefined to delete it. */
-export type Merge = (values: Buffer[]) => Bytes | undefined | Promise<Bytes | undefined>;
-
-export interface ScanOptions extends KeyRange, ReadOptions {
-  /** Maximum number of keys. */
-  limit?: number;
-  reverse?: boolean;
-  /** Returns empty values. */
-  keysOnly?: boolean;
-}
-
-/** Progress of a range delete. `skipped` counts keys that stay, because they were written during the call. */
-export interface Deleted {
-  deleted: number;
-  skipped: number;
-}
-
-export interface DeleteRangeOptions extends KeyRange, CallOptions {
-  /** Allows a range without bounds, which deletes every key. */
-  all?: boolean;
-  /** Receives the totals after each page. */
-  onProgress?: (progress: Deleted) => void;
-}
-
-/** Returns the fields that puts and deletes share. */
-function writeFields(key: Bytes, options: DeleteOptions) {
-  const context = options.context ?? (options.blind ? Buffer.alloc(0) : undefined);
-  return {
-    key: toBytes(key),
-    condition: options.if === undefined ? undefined : wire.conditionToWire(options.if),
-    context,
-  };
-}
-
-function putToWire(value: Bytes, options: WriteOptions) {
-  return { value: toBytes(value), ttlMs: toUnsigned(options.ttlMs) };
-}
+const entries = check.is(
+  'an array or a Map of [key, value] pairs, such as Object.entries(values)',
+  (value) => typeof value === 'object' && typeof value?.[Symbol.iterator] === 'function',
+);
+const pair = check.is('a pair [key, value]', (value) => Array.isArray(value) && value.length === 2);
 
 /** Returns the only value of a key. */
-function onlyValue(key: Bytes, values: v1.Value[]): Value | undefined {
-  if (values.length < 2) return values[0] && valueOf(values[0]);
+function onlyValue(key: Buffer, values: v1.Value[]): v1.Value | undefined {
+  if (values.length < 2) return values[0];
   const advice = 'read them with `siblings`, or merge them with `update`';
-  throw new errors.ConflictError(
-    'CONFLICT',
-    `the key '${wire.toBuffer(key)}' has ${values.length} siblings; ${advice}`,
-  );
+  throw new errors.ConflictError('CONFLICT', `the key ${showKey(key)} has ${values.length} siblings; ${advice}`);
+}
+
+/** The expiry of the value that lives longest. 0 means never. */
+function lastExpiry(values: v1.Value[]): number {
+  const times = values.map(({ expiresAtMs }) => numberOf(expiresAtMs));
+  return times.includes(0) ? 0 : Math.max(0, ...times);
 }
 
 /**
- * A handle of a keyspace. Its methods can run concurrently. Do not modify a key or value until its call has ended.
- * Every call can throw a `FulcrumError`, and every write an `UnknownOutcomeError`.
+ * A handle of a keyspace, whose values have the type `V`. Its methods can run concurrently. Do not modify the bytes of
+ * a key or value that a call uses or has returned.
+ *
+ * Beside the errors that its own description names, each call can throw these:
+ * - `TypeError` or `RangeError` for a wrong argument, and the error of the codec's `encode`. Nothing was sent.
+ * - {@link InvalidError} if the cluster rejects the request, for example with the code `UNKNOWN_KEYSPACE`.
+ * - {@link UnavailableError} if the cluster cannot serve it in time, and {@link AbortError} after its `signal`.
  */
-export class Keyspace {
+export class Keyspace<V = Buffer> {
   readonly name: string;
+  readonly codec: Codec<V>;
   /** @internal */
   readonly requests: Requests;
 
   /** @internal */
-  constructor(requests: Requests) {
+  constructor(requests: Requests, codec: Codec<V>) {
     this.name = requests.keyspace;
+    this.codec = codec;
     this.requests = requests;
   }
 
   /**
-   * Returns the value of a key, or undefined if it has none. Throws a `ConflictError` if the key has siblings.
-   * @example const entry = await shop.get('order/1', { level: { boundedMs: 500 } });
+   * Returns a handle with another codec, and the same session.
+   * @throws `TypeError` if the argument is no codec.
    */
-  async get(key: Bytes, options: ReadOptions = {}): Promise<Entry | undefined> {
-    const { values, receipt } = await this.requests.get(key, this.deadline(options), options);
-    const found = onlyValue(key, values);
-    return found && { value: found.value, version: found.version, expiresAtMs: found.expiresAtMs, receipt };
+  withCodec<W>(codec: Codec<W>): Keyspace<W> {
+    checkCodec(codec, 'a codec');
+    return new Keyspace(this.requests, codec);
   }
 
-  /** Returns all values of a key. */
-  async siblings(key: Bytes, options: ReadOptions = {}): Promise<Siblings> {
-    const { values, context, receipt } = await this.requests.get(key, this.deadline(options), options);
-    return { values: values.map(valueOf), context: bufferOf(context), receipt };
+  /**
+   * Returns a handle with a session of its own, whose reads default to the level `session`. They see everything that
+   * the token's session has written or read, in any process. Without a token, a new session starts.
+   * @throws {@link InvalidError} if the text is no session token.
+   * @example const cart = await carts.withSession(cookies.fulcrum).get(user);
+   */
+  withSession(token?: string | null): Keyspace<V> {
+    check.string(token ?? '', 'a session token');
+    return new Keyspace(this.requests.withSession(token ?? ''), this.codec);
+  }
+
+  /** Returns the state of this handle's session for {@link withSession}. The text fits a cookie. It throws nothing. */
+  sessionToken(): string {
+    return this.requests.session.export();
+  }
+
+  /**
+   * Returns the entry of a key, or undefined if it has no value.
+   * @throws {@link ConflictError} if the key has siblings, and {@link DecodeError} if the codec rejects its value.
+   * @example const entry = await shop.get(['order', 1], { level: { boundedMs: 500 } });
+   */
+  async get(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Entry<V> | undefined> {
+    checkOptions('get', options, option.READ);
+    const encoded = encodeKey(key);
+    const { values, receipt } = await this.requests.get(encoded, this.deadline(options), options);
+    const found = onlyValue(encoded, values);
+    return found && new Entry(this.codec, encoded, found, receipt);
+  }
+
+  /**
+   * Returns all values of a key.
+   * @throws {@link DecodeError} if the codec rejects one.
+   */
+  async siblings(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Siblings<V>> {
+    checkOptions('siblings', options, option.READ);
+    const encoded = encodeKey(key);
+    const { values, context, receipt } = await this.requests.get(encoded, this.deadline(options), options);
+    return { values: values.map((value) => new Row(this.codec, encoded, value)), context: bufferOf(context), receipt };
   }
 
   /**
    * Sets the value of a key.
-   * @example await shop.put('order/1', 'tea', { if: 'absent', ttlMs: 60_000 });
+   * @throws {@link ConditionFailedError} if `if` does not hold, and {@link UnknownOutcomeError} without a response.
+   * @example await shop.put(['order', 1], order, { if: 'absent', ttlMs: 60_000 });
    */
-  async put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<Written> {
-    const write = Object.assign(writeFields(key, options), { put: putToWire(value, options) });
+  async put(key: Key, value: Input<V>, options: PutOptions<V> = NO_OPTIONS): Promise<Written> {
+    checkOptions('put', options, option.PUT);
+    const write = Object.assign(this.writeFields(key, options), { put: this.putToWire(value, options) });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
 
-  /** Deletes a key. A key without a value is no error. */
-  async delete(key: Bytes, options: DeleteOptions = {}): Promise<Written> {
-    const write = Object.assign(writeFields(key, options), { delete: {} });
+  /**
+   * Deletes a key. A key without a value is no error.
+   * @throws {@link ConditionFailedError} if `if` does not hold, and {@link UnknownOutcomeError} without a response.
+   */
+  async delete(key: Key, options: DeleteOptions<V> = NO_OPTIONS): Promise<Written> {
+    checkOptions('delete', options, option.DELETE);
+    const write = Object.assign(this.writeFields(key, options), { delete: {} });
     return (await this.requests.write(write, this.deadline(options), options)).written;
   }
 
   /**
    * Adds to a counter and returns its new value. A counter is a signed 64-bit integer in decimal, and starts at 0.
+   * @throws {@link ConditionFailedError} below `atLeast`, and {@link UnknownOutcomeError} without a response.
+   * @throws {@link InvalidError} with the code `NOT_INCREMENTED` if the value is no counter, or would overflow.
    * @example const allowed = (await limits.increment(user, 1, { ttlMs: 60_000 })) <= 100;
    */
-  async increment(key: Bytes, by: number | bigint = 1, options: IncrementOptions & CallOptions = {}): Promise<bigint> {
-    const write = { key: toBytes(key), increment: wire.incrementToWire(by, options.ttlMs, options.atLeast) };
+  async increment(
+    key: Key,
+    by: number | bigint = 1,
+    options: IncrementOptions & CallOptions = NO_OPTIONS,
+  ): Promise<bigint> {
+    check.integer(by, 'the amount in increment(key, by, options)');
+    checkOptions('increment', options, option.INCREMENT);
+    const write = { key: encodeKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
     const { outcome } = await this.requests.write(write, this.deadline(options), options);
     return wire.bigintOf(outcome.incremented!.value);
   }
 
   /**
-   * Replaces the values of a key with the result of `merge`, or deletes them if it is undefined. No concurrent update
-   * is lost: a leaderless keyspace keeps it as a sibling, and in other keyspaces `merge` runs again.
-   * @example await carts.update('alice', (values) => [...values, 'tea'].join(','));
+   * Replaces the values of a key with the result of `merge`, or deletes them if it is undefined. The key keeps its
+   * expiry, unless `ttlMs` is set. No concurrent update is lost: a leaderless keyspace keeps it as a sibling, and in
+   * other keyspaces `merge` runs again.
+   * @throws {@link DecodeError}, {@link UnknownOutcomeError} without a response, or the error of `merge`.
+   * @example await carts.update('alice', (values) => [...values.flat(), 'tea']);
    */
-  async update(key: Bytes, merge: Merge, options: WriteOptions = {}): Promise<Written> {
+  async update(key: Key, merge: Merge<V>, options: WriteOptions = NO_OPTIONS): Promise<Written> {
+    check.callback(merge, 'the second argument of update');
+    checkOptions('update', options, option.WRITE);
+    const encoded = copyKey(key);
     const deadline = this.deadline(options);
+
     for (let failures = 1; ; failures++) {
-      const { values, context, receipt } = await this.siblings(key, { ...options, timeoutMs: deadline.leftMs });
-      const merged = await merge(values.map(({ value }) => value));
+      const found = await this.requests.get(encoded, deadline, options);
+      const merged = await merge(found.values.map(({ value }) => decodeValue(this.codec, encoded, value)));
 
-      // The write must replace only the values that `merge` has seen.
-      const unchanged: Condition = values[0] ? { version: values[0].version } : 'absent';
-      const replacing = receipt.mode === 'leaderless' ? { context } : { if: unchanged };
-      const writeOptions = { ...options, ...replacing, timeoutMs: deadline.leftMs };
-
-      try {
-        return await (merged === undefined ? this.delete(key, writeOptions) : this.put(key, merged, writeOptions));
-      } catch (error) {
-        if (!(error instanceof errors.ConditionFailedError)) throw error;
-      }
+      const expiresAtMs = options.ttlMs ? 0 : lastExpiry(found.values);
+      const mutation =
+        merged === undefined ? { delete: {} } : { put: { ...this.putToWire(merged, options), expiresAtMs } };
+      const written = await this.replace(found, { key: encoded, ...mutation }, deadline, options);
+      if (written) return written;
       await deadline.sleep(backoffMs(failures));
     }
   }
 
-  /** Reads up to 1,024 keys in one request. The values are in the order of the keys, and are not a snapshot. */
-  async getMany(keys: readonly Bytes[], options: ReadOptions = {}): Promise<(Value | undefined)[]> {
-    const items = await this.requests.getMany(keys, this.deadline(options), options);
-    return items.map((values, index) => onlyValue(keys[index]!, values));
-  }
-
   /**
-   * Sets up to 1,024 keys, with up to 8 MiB, in one request. It is not atomic: a `BatchError` names the failed writes.
-   * @example await shop.putMany(Object.entries({ 'stock/tea': '10', 'stock/milk': '4' }));
+   * Makes the value of a key live for at least `ttlMs` more milliseconds, and returns whether it has one. It never
+   * shortens an expiry, and leaves a value without expiry alone. An extension gives the value a new version.
+   * @throws {@link ConflictError} if the key has siblings, and {@link UnknownOutcomeError} without a response.
+   * @example const isLoggedIn = await sessions.touch(id, 30 * 60_000);
    */
-  async putMany(entries: Iterable<readonly [Bytes, Bytes]>, options: WriteOptions = {}): Promise<void> {
-    const writes = [...entries].map(([key, value]) => ({ key: toBytes(key), put: putToWire(value, options) }));
-    await this.requests.writeMany(writes, this.deadline(options), options);
-  }
+  async touch(key: Key, ttlMs: number, options: CallOptions = NO_OPTIONS): Promise<boolean> {
+    check.duration(ttlMs, 'the time to live in touch(key, ttlMs)');
+    checkOptions('touch', options, check.CALL);
+    const encoded = copyKey(key);
+    const deadline = this.deadline(options);
 
-  /** Deletes up to 1,024 keys in one request. See `putMany`. */
-  async deleteMany(keys: readonly Bytes[], options: CallOptions = {}): Promise<void> {
-    const writes = keys.map((key) => ({ key: toBytes(key), delete: {} }));
-    await this.requests.writeMany(writes, this.deadline(options), options);
-  }
+    for (let failures = 1; ; failures++) {
+      const id = await this.requests.core.clientId(deadline);
+      const found = await this.requests.getNewest(encoded, deadline, options);
+      const current = onlyValue(encoded, found.values);
+      if (!current) return false;
 
-  /**
-   * Yields the keys of a range in order, with one row per sibling. A scan is not a snapshot. It continues at another
-   * router after a failure. `timeoutMs` applies to each page.
-   * @example for await (const { key, value } of shop.scan({ prefix: 'order/', reverse: true, limit: 20 })) show(value);
-   */
-  async *scan(options: ScanOptions = {}): AsyncGenerator<Row, void> {
-    for await (const { rows } of this.pages(options, { countOnly: false })) {
-      for (const { key, value, siblings } of rows) {
-        this.requests.session.takeContext(key);
-        for (const each of value ? [value] : siblings) yield { key: bufferOf(key), ...valueOf(each) };
-      }
+      // Expiries use the cluster's time, which can differ from this machine's clock.
+      const expiresAtMs = numberOf(current.expiresAtMs);
+      if (expiresAtMs === 0 || expiresAtMs >= id.clusterTimeMs + ttlMs) return true;
+
+      const put = { value: current.value, ttlMs: option.ttlToWire(ttlMs) };
+      if (await this.replace(found, { key: encoded, put }, deadline, options)) return true;
+      await deadline.sleep(backoffMs(failures));
     }
   }
 
-  /** Counts the keys of a range. See `scan`. */
-  async count(options: KeyRange & ReadOptions = {}): Promise<number> {
+  /**
+   * Reads up to 1,024 keys in one request. The rows are in the order of the keys, and are not a snapshot.
+   * @throws {@link ConflictError} if a key has siblings, and {@link DecodeError} if the codec rejects a value.
+   */
+  async getMany(keys: readonly Key[], options: ReadOptions = NO_OPTIONS): Promise<(Row<V> | undefined)[]> {
+    check.list(keys, 'the keys of getMany');
+    checkOptions('getMany', options, option.READ);
+    const encoded = [...keys].map(encodeKey);
+
+    const items = await this.requests.getMany(encoded, this.deadline(options), options);
+    return encoded.map((key, index) => {
+      const found = onlyValue(key, items[index]!);
+      return found && new Row(this.codec, key, found);
+    });
+  }
+
+  /**
+   * Sets up to 1,024 keys, with up to 8 MiB, in one request. It is not atomic.
+   * @throws {@link BatchError} if some writes fail, and {@link UnknownOutcomeError} without a response.
+   * @example await stock.putMany(Object.entries({ tea: 10, milk: 4 }));
+   */
+  async putMany(pairs: Iterable<readonly [Key, Input<V>]>, options: WriteOptions = NO_OPTIONS): Promise<void> {
+    entries(pairs, 'the first argument of putMany');
+    checkOptions('putMany', options, option.WRITE);
+    const writes = [...pairs].map((each) => {
+      pair(each, 'each item of putMany');
+      return { key: encodeKey(each[0]), put: this.putToWire(each[1], options) };
+    });
+    await this.requests.writeMany(writes, this.deadline(options), options);
+  }
+
+  /**
+   * Deletes up to 1,024 keys in one request. It is not atomic.
+   * @throws {@link BatchError} if some deletes fail, and {@link UnknownOutcomeError} without a response.
+   */
+  async deleteMany(keys: readonly Key[], options: CallOptions = NO_OPTIONS): Promise<void> {
+    check.list(keys, 'the keys of deleteMany');
+    checkOptions('deleteMany', options, check.CALL);
+    const writes = [...keys].map((key) => ({ key: encodeKey(key), delete: {} }));
+    await this.requests.writeMany(writes, this.deadline(options), options);
+  }
+
+  /**
+   * Yields the keys of a range without their values.
+   * @throws Only the errors of every call.
+   */
+  scan(options: ScanOptions & { keysOnly: true }): AsyncGenerator<Row<undefined>, void>;
+  /**
+   * Yields the keys of a range in order, with one row per sibling. A scan is not a snapshot. It continues at another
+   * router after a failure. `timeoutMs` applies to each page.
+   * @throws {@link DecodeError} from the loop, if the codec rejects a value.
+   * @example for await (const { parts, value } of shop.scan({ prefix: ['order'], limit: 20 })) show(parts, value);
+   */
+  scan(options?: ScanOptions): AsyncGenerator<Row<V>, void>;
+  scan(options: ScanOptions = NO_OPTIONS): AsyncGenerator<Row<V | undefined>, void> {
+    checkOptions('scan', options, option.SCAN);
+    return this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, options);
+  }
+
+  /**
+   * Counts the keys of a range. Like a scan, it is not a snapshot.
+   * @throws Only the errors of every call.
+   */
+  async count(options: KeyRange & ReadOptions = NO_OPTIONS): Promise<number> {
+    checkOptions('count', options, option.COUNT);
     let count = 0;
     for await (const page of this.pages(options, { countOnly: true })) count += numberOf(page.count);
     return count;
@@ -224,11 +285,15 @@ export class Keyspace {
 
   /**
    * Deletes the keys of a range page by page, not atomically. `timeoutMs` applies to each page. The counts lack a page
-   * whose response was lost. After an `UnknownOutcomeError`, some keys may remain: repeat the call.
+   * whose response was lost.
+   * @throws {@link InvalidError} if a bound is empty or undefined, or there is neither a bound nor `all`.
+   * @throws {@link UnknownOutcomeError} if some keys may remain. Repeat the call then.
    */
   async deleteRange(options: DeleteRangeOptions): Promise<Deleted> {
+    checkOptions('deleteRange', options, option.DELETE_RANGE);
+    option.checkBounds(options);
     const session = this.requests.session.token();
-    const request = { keyspace: this.name, ...wire.rangeToWire(options), all: options.all, session };
+    const request = { keyspace: this.name, ...option.rangeToWire(options), all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
 
     try {
@@ -242,48 +307,74 @@ export class Keyspace {
       if (!(cause instanceof errors.FulcrumError)) throw cause;
       if (total.deleted === 0 && cause instanceof errors.InvalidError) throw cause;
 
-      const message = `the range delete stopped after at least ${total.deleted} keys (${cause.code}); repeat it`;
+      const reason = errors.reasonOf(cause);
+      const message = `the range delete stopped after at least ${total.deleted} keys (${reason}); repeat it`;
       throw new errors.UnknownOutcomeError(message, { cause });
     }
   }
 
-  /** Deletes the keys that have a prefix. See `deleteRange`. */
-  deletePrefix(prefix: Bytes, options: Omit<DeleteRangeOptions, keyof KeyRange | 'all'> = {}): Promise<Deleted> {
+  /**
+   * Deletes the keys that have a prefix.
+   * @throws The errors of {@link deleteRange}.
+   */
+  async deletePrefix(
+    prefix: Key,
+    options: Omit<DeleteRangeOptions, keyof KeyRange | 'all'> = NO_OPTIONS,
+  ): Promise<Deleted> {
+    checkOptions('deletePrefix', options, option.DELETE_PREFIX);
     return this.deleteRange({ ...options, prefix });
   }
 
   /**
    * Follows the changes of a key, a prefix or the keyspace. Not in leaderless keyspaces.
-   * @example for await (const event of config.watch({ prefix: 'app/', includeCurrent: true })) apply(event);
+   * @throws {@link InvalidError} if `resumeToken` is no token. {@link Watch} names the errors of the loop.
+   * @example for await (const event of config.watch({ prefix: ['app'], includeCurrent: true })) apply(event);
    */
-  watch(options: WatchOptions = {}): Watch {
-    if (options.key !== undefined && options.prefix !== undefined) throw wire.invalid('watch either a key or a prefix');
-    return new Watch(this.requests, options);
+  watch(options: WatchOptions = NO_OPTIONS): Watch<V> {
+    return new Watch(this.requests, this.codec, options);
   }
 
-  /** Starts a lease, whose keys live until the client releases it or stops. Not in `async` and leaderless keyspaces. */
-  lease(options: LeaseOptions = {}): Lease {
-    return new Lease(this.requests, options);
+  /**
+   * Starts a lease, whose keys live until the client releases it or stops. Not in `async` and leaderless keyspaces.
+   * @throws {@link InvalidError} if `ttlMs` is outside its limits.
+   */
+  lease(options: LeaseOptions = NO_OPTIONS): Lease<V> {
+    checkOptions('lease', options, LEASE);
+    return new Lease(this.requests, this.codec, options);
   }
 
   /**
    * Waits in the queue of a lock and acquires it. The caller must release it. Without `timeoutMs`, the wait has no
-   * limit. With it, the call can throw an `UnavailableError` with the code `LOCK_TIMEOUT`.
+   * limit. With 0, the call makes one attempt. A call that fails or is cancelled does not keep the lock.
+   * @throws {@link UnavailableError} with the code `LOCK_TIMEOUT` after `timeoutMs`.
+   * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
    */
-  lock(key: Bytes, options: LockOptions = {}): Promise<Lock> {
-    return acquire(this.requests, key, options);
-  }
-
-  /** Acquires a lock if it is free, ahead of its queue. Returns undefined otherwise. */
-  async tryLock(key: Bytes, options: LockOptions = {}): Promise<Lock | undefined> {
-    return tryAcquire(new Lock(this.requests, options), key, options, this.deadline(options));
+  async lock(key: Key, options: LockOptions<V> = NO_OPTIONS): Promise<Lock<V>> {
+    checkOptions('lock', options, LOCK);
+    return acquire(this, copyKey(key), options);
   }
 
   /**
-   * Runs `work` under a lock, and releases the lock. Throws a `LeaseLostError` if the lock was lost before the end.
+   * Acquires a lock if it is free, ahead of its queue. Returns undefined otherwise.
+   * @throws {@link InvalidError} with the code `NOT_IN_MODE` in `async` and leaderless keyspaces.
+   * @throws {@link UnknownOutcomeError} without a response. The lock then expires by itself.
+   */
+  async tryLock(key: Key, options: LockOptions<V> = NO_OPTIONS): Promise<Lock<V> | undefined> {
+    checkOptions('tryLock', options, LOCK);
+    return tryOnce(this, copyKey(key), options);
+  }
+
+  /**
+   * Runs `work` under a lock, and releases the lock.
+   * @throws {@link LeaseLostError} if the lock was lost before the end, the errors of {@link lock}, or that of `work`.
    * @example await shop.withLock('billing', (lock) => sendInvoices(lock.token, lock.signal));
    */
-  async withLock<T>(key: Bytes, work: (lock: Lock) => T | Promise<T>, options: LockOptions = {}): Promise<T> {
+  async withLock<T>(
+    key: Key,
+    work: (lock: Lock<V>) => T | Promise<T>,
+    options: LockOptions<V> = NO_OPTIONS,
+  ): Promise<T> {
+    check.callback(work, 'the second argument of withLock(key, work, options)');
     const lock = await this.lock(key, options);
 
     let result: T;
@@ -293,8 +384,44 @@ export class Keyspace {
       await lock.release();
     }
 
-    if (lock.lost) throw new errors.LeaseLostError(`the lock '${lock.key}' ended before its work`);
+    if (lock.lost) throw new errors.LeaseLostError(`the lock ${showKey(lock.key)} ended before its work`);
     return result;
+  }
+
+  /** Returns the fields that puts and deletes share. */
+  private writeFields(key: Key, options: DeleteOptions<V>) {
+    if (options.blind && options.context) throw new TypeError('set either blind or context');
+    return {
+      key: encodeKey(key),
+      condition: options.if === undefined ? undefined : option.conditionToWire(this.codec, options.if),
+      context: options.context ?? (options.blind ? Buffer.alloc(0) : undefined),
+    };
+  }
+
+  private putToWire(value: Input<V>, options: WriteOptions) {
+    return { value: encodeValue(this.codec, value), ttlMs: option.ttlToWire(options.ttlMs) };
+  }
+
+  /** Replaces only the values that a read has found. Returns undefined if the key has changed since. */
+  private async replace({ values, context, receipt }: Found, write: Write, deadline: Deadline, options: CallOptions) {
+    const unchanged = values[0] ? { version: values[0].version } : { absent: {} };
+    const replacing = receipt.mode === 'leaderless' ? { context } : { condition: unchanged };
+
+    try {
+      return (await this.requests.write({ ...write, ...replacing }, deadline, options)).written;
+    } catch (error) {
+      if (error instanceof errors.ConditionFailedError) return undefined;
+      throw error;
+    }
+  }
+
+  private async *rows<W>(codec: Codec<W>, options: ScanOptions): AsyncGenerator<Row<W>, void> {
+    for await (const { rows } of this.pages(options, { countOnly: false })) {
+      for (const { key, value, siblings } of rows) {
+        this.requests.session.takeContext(key);
+        for (const each of value ? [value] : siblings) yield new Row(codec, bufferOf(key), each);
+      }
+    }
   }
 
   private async *pages(options: ScanOptions, { countOnly }: { countOnly: boolean }): AsyncGenerator<v1.ScanPage> {
@@ -304,9 +431,9 @@ export class Keyspace {
       reverse,
       keysOnly,
       countOnly,
-      limit: toUnsigned(limit),
+      limit: limit ?? 0,
       options: this.requests.readOptions(options),
-      ...wire.rangeToWire(options),
+      ...option.rangeToWire(options),
     };
     if (limit === 0) return;
 

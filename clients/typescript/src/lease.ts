@@ -1,17 +1,32 @@
 // Leases and locks. A lease is a set of keys with a time to live that the client renews. A lock is a lease of one key.
 
+import * as check from './arguments.js';
 import { type CallOptions, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
-import { ConditionFailedError, InvalidError, LeaseLostError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import {
+  ConditionFailedError,
+  InvalidError,
+  LeaseLostError,
+  reasonOf,
+  UnavailableError,
+  UnknownOutcomeError,
+} from './errors.js';
+import { copyKey, type Key, showKey, toBinary } from './keys.js';
+import type { Keyspace } from './keyspace.js';
+import { type Condition, conditionToWire, ttlToWire } from './options.js';
 import type { Requests } from './requests.js';
+import { outsideTrace } from './trace.js';
+import { type Codec, encodeValue, type Input, type Written } from './values.js';
 import * as wire from './wire.js';
-import { type Bytes, type Condition, conditionToWire, invalid, toBuffer, type v1, type Written } from './wire.js';
+import { invalid, type v1 } from './wire.js';
 
 const DEFAULT_TTL_MS = 10_000;
 /** A shorter lease would not outlast a failover. */
 const MIN_TTL_MS = 5000;
 const MAX_TTL_MS = 600_000;
 const PAUSE_AFTER_FAILURE_MS = 100;
+/** A shorter wait for a lock can end before the queue has answered. One attempt with this time limit follows it. */
+const ATTEMPT_MS = 1000;
 
 // Shares of the time to live. The rest after `LOST_AFTER` allows for clock drift.
 const RENEW_AFTER = 1 / 3;
@@ -29,10 +44,13 @@ export interface LeaseOptions {
   ttlMs?: number;
 }
 
-export interface LockOptions extends LeaseOptions, CallOptions {
-  /** The value of the lock's key, for example the name of the holder. Default: empty. */
-  value?: Bytes;
+export interface LockOptions<V = Buffer> extends LeaseOptions, CallOptions {
+  /** The value of the lock's key, for example the name of the holder. Default: no bytes, whatever the codec is. */
+  value?: Input<V>;
 }
+
+export const LEASE = { ttlMs: check.duration };
+export const LOCK = { ...LEASE, value: check.converted, ...check.CALL, timeoutMs: check.wait };
 
 interface LeasedKey {
   key: Buffer;
@@ -41,12 +59,14 @@ interface LeasedKey {
 }
 
 /** Keys that expire when this client stops renewing them. A lease keeps the process alive until it ends. */
-export class Lease implements AsyncDisposable {
+export class Lease<V = Buffer> implements AsyncDisposable {
   private readonly ending = new AbortController();
   /** Aborted when the lease is lost or released. After a loss, its reason is a `LeaseLostError`. */
   readonly signal: AbortSignal = this.ending.signal;
   /** @internal */
   readonly requests: Requests;
+  /** @internal */
+  readonly codec: Codec<V>;
 
   private readonly ttlMs: number;
   private readonly keys = new Map<string, LeasedKey>();
@@ -58,11 +78,12 @@ export class Lease implements AsyncDisposable {
   private wasChanged = false;
 
   /** @internal */
-  constructor(requests: Requests, { ttlMs = DEFAULT_TTL_MS }: LeaseOptions) {
+  constructor(requests: Requests, codec: Codec<V>, { ttlMs = DEFAULT_TTL_MS }: LeaseOptions) {
     if (!(ttlMs >= MIN_TTL_MS)) throw invalid(`ttlMs of a lease is ${ttlMs}; use at least ${MIN_TTL_MS}`);
     if (ttlMs > MAX_TTL_MS) throw invalid(`ttlMs of a lease is ${ttlMs}; use at most ${MAX_TTL_MS}`);
     this.requests = requests;
-    this.ttlMs = wire.toUnsigned(ttlMs);
+    this.codec = codec;
+    this.ttlMs = ttlToWire(ttlMs);
   }
 
   /** Whether another client may hold the keys. A process can pause after this check, so fence important writes. */
@@ -71,40 +92,62 @@ export class Lease implements AsyncDisposable {
     return this.wasChanged || this.signal.reason instanceof LeaseLostError;
   }
 
-  /** Sets a key, and renews it from then on. Throws a `LeaseLostError` if the lease has ended. */
-  put(key: Bytes, value: Bytes, options: CallOptions & { if?: Condition } = {}): Promise<Written> {
+  /**
+   * Sets a key, and renews it from then on.
+   * @throws {@link LeaseLostError} if the lease has ended, and the errors of {@link Keyspace.put}.
+   */
+  async put(
+    key: Key,
+    value: Input<V>,
+    options: CallOptions & { if?: Condition<V> } = check.NO_OPTIONS,
+  ): Promise<Written> {
+    check.checkOptions('put of a lease', options, { if: check.converted, ...check.CALL });
+    const condition = options.if === undefined ? ALWAYS : conditionToWire(this.codec, options.if);
+    return this.add({ key: copyKey(key), condition }, encodeValue(this.codec, value), options);
+  }
+
+  /** @internal */
+  add(
+    { key, condition }: { key: Buffer; condition: v1.ICondition },
+    value: Uint8Array,
+    options: CallOptions,
+  ): Promise<Written> {
     return this.inTurn(async () => {
       const deadline = this.requests.core.deadline(options);
       this.checkCanAdd(key);
+      this.requests.core.leases.add(this);
       await this.checkMode(deadline);
 
       const sentAt = now();
-      const write = {
-        condition: options.if ? conditionToWire(options.if) : ALWAYS,
-        key: toBuffer(key),
-        put: { value: wire.toBytes(value), ttlMs: this.ttlMs },
-      };
+      const write = { key, condition, put: { value, ttlMs: this.ttlMs } };
       const { written } = await this.requests.write(write, deadline, options);
 
       const isFirstKey = this.keys.size === 0;
-      this.keys.set(wire.toBinary(key), { key: write.key, condition: conditionToWire(written) });
+      this.keys.set(toBinary(key), { key, condition: { version: wire.toLong(written.version) } });
       await this.renewIfDue(sentAt);
-      if (isFirstKey) void this.keepAlive();
+      if (isFirstKey) void outsideTrace(() => this.keepAlive());
 
       if (this.lost) throw new LeaseLostError('it ended during the put');
       return written;
+    }).finally(() => {
+      if (this.keys.size === 0) this.requests.core.leases.delete(this);
     });
   }
 
-  /** Stops renewing, and deletes the keys that are unchanged. Keys expire by themselves if the delete fails. */
+  /**
+   * Stops renewing, and deletes the keys that are unchanged. It throws nothing, and no signal cancels it. Keys expire
+   * by themselves if the delete fails.
+   */
   release(): Promise<void> {
     if (!this.lost) this.ending.abort();
     return this.inTurn(async () => {
       await this.writeAll({ delete: {} }, this.requests.core.deadline());
       this.keys.clear();
+      this.requests.core.leases.delete(this);
     });
   }
 
+  /** See {@link release}. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.release();
   }
@@ -113,11 +156,11 @@ export class Lease implements AsyncDisposable {
     return this.lost || this.signal.aborted;
   }
 
-  private checkCanAdd(key: Bytes): void {
+  private checkCanAdd(key: Buffer): void {
     if (this.hasEnded()) throw new LeaseLostError('it had ended before the put');
 
     const isFull = this.keys.size >= MAX_KEYS;
-    if (isFull && !this.keys.has(wire.toBinary(key))) throw invalid('a lease has at most 1,024 keys');
+    if (isFull && !this.keys.has(toBinary(key))) throw invalid('a lease has at most 1,024 keys');
   }
 
   /** Rejects the modes in which two clients could hold the same key. */
@@ -148,8 +191,6 @@ export class Lease implements AsyncDisposable {
 
   /** Renews the keys in the background until the lease ends. */
   private async keepAlive(): Promise<void> {
-    this.requests.core.leases.add(this);
-
     for (;;) {
       const pauseMs = Math.max(this.msUntil(RENEW_AFTER), PAUSE_AFTER_FAILURE_MS);
       await this.lossDeadline().sleep(pauseMs);
@@ -163,7 +204,8 @@ export class Lease implements AsyncDisposable {
       }
     }
 
-    this.requests.core.leases.delete(this);
+    // The client waits for a release when it closes.
+    if (this.lost) this.requests.core.leases.delete(this);
   }
 
   /** After a late response to a put, its key may have expired already. Waiting puts must not delay a renewal either. */
@@ -198,7 +240,7 @@ export class Lease implements AsyncDisposable {
 
     const changed = writes.find((_, index) => response.items[index]?.outcome?.conditionFailed);
     if (changed) {
-      this.ending.abort(new LeaseLostError(`the key '${changed.key}' has expired or was changed`));
+      this.ending.abort(new LeaseLostError(`the key ${showKey(changed.key)} has expired or was changed`));
       this.wasChanged = true;
     }
     return response.items.every((item) => item.outcome);
@@ -206,53 +248,83 @@ export class Lease implements AsyncDisposable {
 }
 
 /** A lock that this client holds. It renews itself until it is released or lost. */
-export class Lock extends Lease {
+export class Lock<V = Buffer> extends Lease<V> {
   key!: Buffer;
   /** The fencing token, which grows with each holder. */
   token!: bigint;
   /** The number of attempts that failed before this client got the lock. */
   failedAttempts = 0;
-}
 
-/** Makes one attempt to take the lock. Returns undefined if another client may hold it. */
-export async function tryAcquire(lock: Lock, key: Bytes, { value = '', onReceipt }: LockOptions, deadline: Deadline) {
-  try {
-    const { version } = await deadline.race(lock.put(key, value, { if: 'absent', onReceipt }));
-    lock.key = toBuffer(key);
-    lock.token = version;
-    return lock;
-  } catch (error) {
-    // After the deadline, the put may still take the lock. The release waits for it.
-    void lock.release();
-    if (error instanceof ConditionFailedError || error instanceof LeaseLostError) return undefined;
-    throw error;
+  /** Returns the fields for `JSON.stringify`. The token is a decimal string. */
+  toJSON(): object {
+    return { key: this.key, token: `${this.token}`, lost: this.lost };
   }
 }
 
-/** Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again. */
-export async function acquire(requests: Requests, key: Bytes, options: LockOptions): Promise<Lock> {
-  const deadline = new Deadline(options.timeoutMs ?? Infinity, options.signal);
-  const request = { keyspace: requests.keyspace, key: toBuffer(key) };
+/** Returns a function that tries once to take the lock. Its result is undefined if another client may hold it. */
+function attempter<V>({ requests, codec }: Keyspace<V>, key: Buffer, options: LockOptions<V>) {
+  const value = options.value === undefined ? Buffer.alloc(0) : encodeValue(codec, options.value);
+  let next = new Lock(requests, codec, options);
 
-  for (let failedAttempts = 0; !deadline.isOver; failedAttempts++) {
-    const lock = new Lock(requests, options);
-    lock.failedAttempts = failedAttempts;
+  return async (deadline: Deadline): Promise<Lock<V> | undefined> => {
+    const lock = next;
+    next = new Lock(requests, codec, options);
+    next.failedAttempts = lock.failedAttempts + 1;
 
     try {
+      // The put ignores the deadline, because only its response tells whether there is a lock to release.
+      const put = lock.add({ key, condition: { absent: {} } }, value, { onReceipt: options.onReceipt });
+      const { version } = await deadline.race(put);
+      return Object.assign(lock, { key, token: version });
+    } catch (error) {
+      void lock.release();
+      if (error instanceof ConditionFailedError || error instanceof LeaseLostError) return undefined;
+      throw error;
+    }
+  };
+}
+
+/** Makes one attempt. Without a time limit above 0, the attempt ends with its put, which has that of the client. */
+export function tryOnce<V>(keyspace: Keyspace<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V> | undefined> {
+  return attempter(keyspace, key, options)(new Deadline(options.timeoutMs || Infinity, options.signal));
+}
+
+/** Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again. */
+export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V>> {
+  const { timeoutMs = Infinity, signal } = options;
+  const deadline = new Deadline(timeoutMs, signal);
+  const attempt = attempter(keyspace, key, options);
+  const request = { keyspace: keyspace.name, key };
+  // An attempt that has begun gets time to finish, so that the last one does not find the lock held by its predecessor.
+  const attemptDeadline = () =>
+    new Deadline(timeoutMs === 0 ? Infinity : Math.max(deadline.leftMs, ATTEMPT_MS), signal);
+
+  let firstFailure: Error | undefined;
+  for (let failures = 1; !deadline.isOver; failures++) {
+    const retries = new Retries(deadline);
+    let hasTurn = false;
+    try {
       // A message means that it is this client's turn. The stream stays open during the put, which keeps the turn.
-      for await (const _ of requests.core.stream(wire.rpc.awaitLock, request, new Retries(deadline))) {
-        const acquired = await tryAcquire(lock, key, options, deadline);
-        if (acquired) return acquired;
+      for await (const _ of keyspace.requests.core.stream(wire.rpc.awaitLock, request, retries)) {
+        hasTurn = true;
+        const lock = await attempt(attemptDeadline());
+        if (lock) return lock;
         break;
       }
     } catch (error) {
       // A put with an unknown outcome expires by itself.
       const mayRetry = error instanceof UnavailableError || error instanceof UnknownOutcomeError;
       if (!mayRetry) throw error;
+      if (hasTurn || retries.hasFailedEarly) firstFailure ??= error;
     }
-    await deadline.sleep(backoffMs(failedAttempts + 1));
+    await deadline.sleep(backoffMs(failures));
   }
 
-  if (options.signal?.aborted) throw deadline.error();
-  throw new UnavailableError('LOCK_TIMEOUT', `the lock '${request.key}' was not acquired in time; retry later`);
+  if (signal?.aborted) throw deadline.error();
+  const lock = timeoutMs < ATTEMPT_MS && !firstFailure ? await attempt(attemptDeadline()) : undefined;
+  if (lock) return lock;
+
+  const cause = firstFailure ? ` (${reasonOf(firstFailure)})` : '';
+  const message = `the lock ${showKey(key)} was not acquired in time${cause}; retry later`;
+  throw new UnavailableError('LOCK_TIMEOUT', message, { cause: firstFailure });
 }

@@ -1,21 +1,38 @@
 // Sends concurrent calls on one stream. The calls of one iteration of the event loop share a message.
+//
+// A proxy limits the bytes of all requests of a stream. The pipeline therefore continues on a new stream before that
+// limit, and closes the old one after its last response.
 
-import type { ClientDuplexStream, StatusObject } from '@grpc/grpc-js';
+import { clearInterval, setImmediate, setInterval } from 'node:timers';
 import protobuf from 'protobufjs/minimal.js';
-import { type Connection, encode, errorOfStatus, noResponse, wireTimeoutMs } from './connection.js';
+import { type Call, PREFIX_BYTES } from './call.js';
+import { type Connection, encode, wireTimeoutMs } from './connection.js';
 import { type Deadline, now, onAbort } from './deadline.js';
-import { InvalidError, UnknownOutcomeError } from './errors.js';
-import { errorOf, type Method, notSent, numberOf, type v1 } from './wire.js';
+import { type FulcrumError, UnknownOutcomeError } from './errors.js';
+import { traceBytes } from './trace.js';
+import { errorOf, type Method, numberOf, type v1 } from './wire.js';
 
 const MESSAGE_CALLS = 1024;
 /** A message takes no further call above this size. Its batches then fit the router's limit for decoded lists. */
 const MESSAGE_BYTES = 256 << 10;
+/** The default of `client_max_body_size` in nginx. A larger call gets a stream of its own. */
+const STREAM_BYTES = 1 << 20;
+/** A router slows a client down by not reading a stream. Without this limit, new streams would evade that. */
+const MAX_STREAMS = 16;
 /** Interval between checks of the deadlines. A timer for each call would cost more than the call. */
 const SWEEP_MS = 100;
-/** Tag of the list of calls in a request message. */
+const TOKEN_CHECK_MS = 1000;
+/** Tag of the list of calls in a request message. With the length of a call, it takes at most 5 bytes. */
 const CALLS_TAG = 10;
+const CALL_OVERHEAD_BYTES = 5;
 
-type AnyRequest = Pick<v1.IPipelineOp, 'id' | 'deadlineMs'>;
+type AnyRequest = Pick<v1.IPipelineOp, 'id' | 'deadlineMs' | 'trace'>;
+
+interface Stream {
+  call: Call;
+  /** The number of calls that wait for a response on this stream. */
+  inFlight: number;
+}
 
 interface PendingCall<Request, Answer> {
   request: Request;
@@ -23,6 +40,7 @@ interface PendingCall<Request, Answer> {
   resolve(answer: Answer): void;
   reject(error: unknown): void;
   stopListening: (() => void) | undefined;
+  stream: Stream | undefined;
 }
 
 /** `Kv.Pipeline` or `Transactions.Pipeline` at one router. */
@@ -31,9 +49,12 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
   private readonly waiting = new Map<number, PendingCall<Request, Answer>>();
   private readonly inFlight = new Map<number, PendingCall<Request, Answer>>();
   private lastId = 0;
-  private stream?: ClientDuplexStream<Buffer, { answers: Answer[] }>;
-  private isOpening = false;
+  private readonly streams = new Set<Stream>();
+  /** The stream that takes new calls. */
+  private current?: Stream;
+  private isConnecting = false;
   private sweeper?: NodeJS.Timeout;
+  private tokenCheckedAt = 0;
 
   constructor(
     private readonly connection: Connection,
@@ -42,70 +63,53 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
 
   /** Makes one attempt of a call. */
   send(request: Request, deadline: Deadline): Promise<Answer> {
+    const trace = traceBytes();
+    if (trace) request.trace = trace;
+
     return new Promise((resolve, reject) => {
       const id = ++this.lastId;
       const stopListening = deadline.signal && onAbort(deadline.signal, () => this.expire(id));
-      this.waiting.set(id, { request, deadline, resolve, reject, stopListening });
+      this.waiting.set(id, { request, deadline, resolve, reject, stopListening, stream: undefined });
 
       this.sweeper ??= setInterval(() => this.sweep(), SWEEP_MS);
-      if (!this.stream && !this.isOpening) void this.open();
-      if (this.waiting.size === 1) setImmediate(() => this.flush());
+      if (this.waiting.size === 1) this.flushSoon();
     });
   }
 
-  private async open(): Promise<void> {
-    this.isOpening = true;
-    try {
-      await this.connection.connect();
-      const stream = this.connection.start(this.method, {});
-      this.stream = stream;
-
-      let isAccepted = false;
-      stream.on('metadata', () => (isAccepted = true));
-      stream.on('drain', () => this.flush());
-      stream.on('data', ({ answers }) => this.deliver(answers));
-      stream.on('status', (status) => {
-        if (this.stream === stream) this.onStreamEnd(status, isAccepted);
-      });
-
-      this.sweeper ??= setInterval(() => this.sweep(), SWEEP_MS);
-      this.flush();
-    } catch (error) {
-      this.rejectAll(this.waiting, error);
-    }
-    this.isOpening = false;
-  }
-
-  private deliver(answers: Answer[]): void {
-    for (const answer of answers) {
-      const call = this.take(numberOf(answer.id));
-      if (answer.error) call?.reject(errorOf(answer.error));
-      else call?.resolve(answer);
-    }
-  }
-
-  /** The status of a stream does not show which calls the router executed, unless the router rejected the stream. */
-  private onStreamEnd(status: StatusObject, wasAccepted: boolean): void {
-    const error = errorOfStatus(status);
-    const isRejected = !wasAccepted && error instanceof InvalidError;
-
-    this.stream = undefined;
-    this.rejectAll(this.inFlight, isRejected ? error : new UnknownOutcomeError(error.message));
-    this.rejectAll(this.waiting, isRejected ? error : notSent(error.message));
+  private flushSoon(): void {
+    setImmediate(() => this.flush());
   }
 
   private flush(): void {
-    while (this.waiting.size > 0 && this.stream?.writableNeedDrain === false) {
-      this.stream.write(this.takeMessage());
+    while (this.waiting.size > 0 && !this.current?.call.isFull && this.streams.size < MAX_STREAMS) {
+      if (!this.connection.isReady) return this.connect();
+
+      const { message, ids } = this.encodeMessage();
+      try {
+        if (ids.length > 0) this.markSent(ids, this.write(message));
+      } catch (error) {
+        this.rejectAll(ids, error);
+      }
     }
   }
 
+  private connect(): void {
+    if (this.isConnecting) return;
+    this.isConnecting = true;
+
+    const connecting = this.connection.connect().finally(() => (this.isConnecting = false));
+    connecting.then(
+      () => this.flush(),
+      (error) => this.rejectAll([...this.waiting.keys()], error),
+    );
+  }
+
   /** Encodes waiting calls one by one, so that an oversized call fails alone. */
-  private takeMessage(): Buffer {
+  private encodeMessage(): { message: Uint8Array; ids: number[] } {
     const writer = protobuf.Writer.create();
     const time = now();
-    let count = 0;
-    let bytes = 0;
+    const ids: number[] = [];
+    let bytes = PREFIX_BYTES;
 
     for (const [id, call] of this.waiting) {
       call.request.id = id;
@@ -114,48 +118,124 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
       try {
         if (call.deadline.at <= time) throw call.deadline.error();
         const encoded = encode(this.method, call.request);
+        bytes += CALL_OVERHEAD_BYTES + encoded.length;
+        if (bytes > STREAM_BYTES && ids.length > 0) break;
         writer.uint32(CALLS_TAG).bytes(encoded);
-        bytes += encoded.length;
-        this.waiting.delete(id);
-        this.inFlight.set(id, call);
+        ids.push(id);
       } catch (error) {
         this.take(id)?.reject(error);
       }
-
-      count++;
-      if (count === MESSAGE_CALLS || bytes >= MESSAGE_BYTES) break;
+      if (ids.length === MESSAGE_CALLS || bytes >= MESSAGE_BYTES) break;
     }
-    return writer.finish() as Buffer;
+    return { message: writer.finish(), ids };
+  }
+
+  /** Sends a message on a stream that has room for it, and returns that stream. */
+  private write(message: Uint8Array): Stream {
+    const bytes = PREFIX_BYTES + message.length;
+    if (this.current && this.current.call.bytes + bytes > STREAM_BYTES) this.retire();
+    if (bytes > STREAM_BYTES) return this.follow(this.connection.startWith(this.method.path, message));
+
+    const stream = this.current ?? this.follow(this.connection.start(this.method.path));
+    stream.call.write(message, { isLast: false });
+    return stream;
+  }
+
+  private markSent(ids: number[], stream: Stream): void {
+    for (const id of ids) {
+      const call = this.waiting.get(id)!;
+      call.stream = stream;
+      this.waiting.delete(id);
+      this.inFlight.set(id, call);
+    }
+    stream.inFlight += ids.length;
+  }
+
+  /** Makes a new call the current stream, and receives its responses. */
+  private follow(call: Call): Stream {
+    const stream = { call, inFlight: 0 };
+    this.streams.add(stream);
+    this.current = stream;
+    call.onDrain = () => this.flush();
+    this.receive(stream).catch((error) => this.onStreamEnd(stream, error));
+    return stream;
+  }
+
+  private async receive(stream: Stream): Promise<void> {
+    for await (const { answers } of stream.call.responses(this.method.decode)) {
+      for (const answer of answers) {
+        const call = this.take(numberOf(answer.id));
+        if (!answer.error) call?.resolve(answer);
+        else call?.reject(this.connection.allowNewToken(errorOf(answer.error), stream.call));
+
+        if (answer.error?.code === 'UNAUTHENTICATED' && stream === this.current) this.retire();
+      }
+    }
+  }
+
+  /** The end of a stream does not show which calls the router executed, unless the stream was rejected. */
+  private onStreamEnd(stream: Stream, end: FulcrumError): void {
+    if (!this.streams.has(stream)) return;
+    this.close(stream);
+
+    const isRejected = !stream.call.wasAccepted && end.nothingApplied;
+    const error = isRejected ? this.connection.allowNewToken(end, stream.call) : new UnknownOutcomeError(end.message);
+    for (const [id, call] of this.inFlight) {
+      if (call.stream === stream) this.take(id)?.reject(error);
+    }
+  }
+
+  /** Sends no further calls on the current stream. */
+  private retire(): void {
+    if (this.current?.inFlight === 0) this.close(this.current);
+    this.current = undefined;
+  }
+
+  private close(stream: Stream): void {
+    if (!this.streams.delete(stream)) return;
+    if (stream === this.current) this.current = undefined;
+    stream.call.cancel();
+    if (this.waiting.size > 0) this.flushSoon();
   }
 
   private take(id: number): PendingCall<Request, Answer> | undefined {
     const call = this.inFlight.get(id) ?? this.waiting.get(id);
     if (!this.inFlight.delete(id)) this.waiting.delete(id);
     call?.stopListening?.();
+    if (!call?.stream) return call;
+
+    call.stream.inFlight--;
+    if (call.stream.inFlight === 0 && call.stream !== this.current) this.close(call.stream);
     return call;
   }
 
-  private rejectAll(calls: Map<number, unknown>, error: unknown): void {
-    for (const id of calls.keys()) this.take(id)?.reject(error);
+  private rejectAll(ids: number[], error: unknown): void {
+    for (const id of ids) this.take(id)?.reject(error);
   }
 
   private expire(id: number): void {
-    const wasSent = this.inFlight.has(id);
     const call = this.take(id);
-    call?.reject(wasSent ? noResponse() : call.deadline.error());
+    if (call?.stream) call.reject(this.connection.noResponse());
+    else call?.reject(this.isConnecting ? this.connection.notConnected(call.deadline) : call.deadline.error());
   }
 
-  /** Fails the calls whose deadline has passed. Closes an idle stream, because it would keep the process alive. */
+  /** Fails the calls whose deadline has passed. Closes an idle stream, because a proxy would end it at any moment. */
   private sweep(): void {
     const time = now();
     for (const [id, call] of [...this.inFlight, ...this.waiting]) {
       if (call.deadline.at <= time) this.expire(id);
     }
+
+    // The revocation of the old token would leave the calls in flight with an unknown outcome.
+    if (this.current && time >= this.tokenCheckedAt + TOKEN_CHECK_MS) {
+      this.tokenCheckedAt = time;
+      if (this.connection.hasOldToken(this.current.call)) this.retire();
+      this.flush();
+    }
     if (this.inFlight.size + this.waiting.size > 0) return;
 
     clearInterval(this.sweeper);
-    this.stream?.cancel();
     this.sweeper = undefined;
-    this.stream = undefined;
+    this.retire();
   }
 }

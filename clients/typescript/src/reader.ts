@@ -2,7 +2,8 @@
 
 import { type Core, Retries } from './core.js';
 import { Deadline } from './deadline.js';
-import { toBinary, v1 } from './wire.js';
+import { toBinary } from './keys.js';
+import { v1 } from './wire.js';
 
 /** Time limit for releasing read locks. They also expire. */
 const RELEASE_MS = 1000;

@@ -4,39 +4,34 @@
 import { type CallOptions, type Core, Retries } from './core.js';
 import type { Deadline } from './deadline.js';
 import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import { toBinary } from './keys.js';
+import { levelToWire, type ReadOptions } from './options.js';
 import { Session } from './session.js';
+import { Written } from './values.js';
 import * as wire from './wire.js';
-import { type Bytes, hasCode, type Level, toBytes, v1 } from './wire.js';
+import { hasCode, v1 } from './wire.js';
 
-/** Options of reads. */
-export interface ReadOptions extends CallOptions {
-  /** Default: the level of the keyspace. */
-  level?: Level;
-  /** Weaker levels for when `level` cannot arrive in time, best first. The receipt names the achieved one. */
-  accept?: Level[];
-  /** With `accept`: the read gets the strongest level that can arrive in this time. Default: the timeout. */
-  withinMs?: number;
-}
-
-export type Write = v1.IWrite & { key: Uint8Array };
+export type Write = v1.IWrite & { key: Buffer };
+/** The result of a read of one key. */
+export type Found = { values: v1.Value[]; context: Uint8Array; receipt: wire.Receipt };
 type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
 const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
 
-/** The requests of one keyspace. Its handle, leases and transactions share this object and its session. */
+/** The requests of one session in one keyspace. Its handles, leases and transactions share this object. */
 export class Requests {
-  readonly session = new Session();
-  readonly describe: (deadline: Deadline) => Promise<v1.Keyspace>;
-
   constructor(
     readonly core: Core,
     readonly keyspace: string,
-  ) {
-    core.sessions.set(keyspace, this.session);
-    this.describe = core.shared((deadline) =>
-      core.unary(wire.rpc.getKeyspace, { name: keyspace }, new Retries(deadline)),
-    );
+    readonly describe = core.shared((retries) => core.unary(wire.rpc.getKeyspace, { name: keyspace }, retries)),
+    readonly session = new Session(),
+    /** Replaces the default level of the keyspace. */
+    private readonly level?: 'session',
+  ) {}
+
+  withSession(token: string): Requests {
+    return new Requests(this.core, this.keyspace, this.describe, this.session.import(token), 'session');
   }
 
   /** Returns the mode in the last receipt. Before the first one, it asks for the mode. */
@@ -49,20 +44,30 @@ export class Requests {
   }
 
   /** Only `session` reads carry the session token, because other levels do not need it. */
-  readOptions({ level, accept, withinMs }: ReadOptions): v1.IReadOptions | undefined {
+  readOptions({ level = this.level, accept, withinMs }: ReadOptions): v1.IReadOptions | undefined {
+    if (withinMs && !accept) throw new TypeError("withinMs needs weaker levels, such as accept: ['eventual']");
+    const consistency = level === undefined ? undefined : levelToWire(level);
     const asksForSession = level ? level === 'session' : this.session.isDefaultLevel;
     const inSession = asksForSession || accept?.includes('session');
     if (!level && !accept && !inSession) return undefined;
 
     const session = inSession ? this.session.token() : undefined;
-    const acceptable = accept?.map(wire.levelToWire);
-    const withinUs = withinMs === undefined ? undefined : Math.max(1, wire.toUnsigned(Math.round(withinMs * 1000)));
-    return { consistency: level && wire.levelToWire(level), acceptable, withinUs, session };
+    const acceptable = accept?.map(levelToWire);
+    const withinUs = withinMs === undefined ? undefined : Math.ceil(withinMs * 1000);
+    return { consistency, acceptable, withinUs, session };
   }
 
-  async get(key: Bytes, deadline: Deadline, options: ReadOptions) {
-    const get = { keyspace: this.keyspace, key: toBytes(key), options: this.readOptions(options) };
-    const answer = await this.core.callKeys({ get }, new Retries(deadline));
+  /** Reads a key at the strongest level of the keyspace. Without a token, a `session` read goes to the primary. */
+  async getNewest(key: Buffer, deadline: Deadline, { onReceipt }: CallOptions): Promise<Found> {
+    const mode = await this.mode(deadline);
+    const options: ReadOptions = { level: this.session.isWeak ? 'session' : 'linearizable', onReceipt };
+    if (mode === v1.Mode.MODE_ASYNC) return this.get(key, deadline, options, { consistency: { session: {} } });
+    return this.get(key, deadline, options);
+  }
+
+  async get(key: Buffer, deadline: Deadline, options: ReadOptions, read = this.readOptions(options)): Promise<Found> {
+    const get = { keyspace: this.keyspace, key, options: read };
+    const answer = await this.core.callKeys({ get }, new Retries(deadline, this));
     const { value, siblings, context } = answer.get!;
     const receipt = this.observeRead(answer.get!.receipt, options);
 
@@ -74,11 +79,11 @@ export class Requests {
   }
 
   /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
-  async getMany(keys: readonly Bytes[], deadline: Deadline, options: ReadOptions) {
+  async getMany(keys: Buffer[], deadline: Deadline, options: ReadOptions) {
     if (keys.length === 0) return [];
 
-    const batchGet = { keyspace: this.keyspace, keys: keys.map(toBytes), options: this.readOptions(options) };
-    const answer = await this.core.callKeys({ batchGet }, new Retries(deadline));
+    const batchGet = { keyspace: this.keyspace, keys, options: this.readOptions(options) };
+    const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this));
     for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
 
     const values = answer.batchGet!.items.map(({ value, siblings, error }, index) => {
@@ -122,7 +127,12 @@ export class Requests {
       return;
     }
 
-    const { items, retries } = await this.batch(writes, deadline, options);
+    const response = await this.batch(writes, deadline, options).catch((error: FulcrumError) => {
+      if (!error.isTooLarge || writes.length === 1) throw error;
+    });
+    if (!response) return this.writeInHalves(writes, deadline, options);
+
+    const { items, retries } = response;
     if (items.some((item) => item.outcome?.stored)) throw recreatedError();
     if (!items.some((item) => item.error)) return;
 
@@ -138,6 +148,17 @@ export class Requests {
     throwIfAny(await Promise.all(failures));
   }
 
+  /** Splits a batch that a proxy has rejected for its size. The halves take turns, to keep the order of each key. */
+  private async writeInHalves(writes: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
+    const middle = writes.length >> 1;
+    const failures: (FulcrumError | undefined)[] = [];
+    for (const half of [writes.slice(0, middle), writes.slice(middle)]) {
+      const error = await this.writeMany(half, deadline, options).catch((error) => error);
+      failures.push(...(error instanceof BatchError ? error.errors : half.map(() => error)));
+    }
+    throwIfAny(failures);
+  }
+
   /**
    * Returns a function that sends a write of a batch alone, and resolves to its error, if any.
    * A key's writes must not become siblings or overtake each other, so it sends only the last one, and only once.
@@ -146,8 +167,8 @@ export class Requests {
     let lastWrites: Map<string, { write: Write; result?: Promise<FulcrumError | undefined> }> | undefined;
 
     return ({ key }: Write) => {
-      lastWrites ??= new Map(writes.map((write) => [wire.toBinary(write.key), { write }]));
-      const last = lastWrites.get(wire.toBinary(key))!;
+      lastWrites ??= new Map(writes.map((write) => [toBinary(write.key), { write }]));
+      const last = lastWrites.get(toBinary(key))!;
       last.result ??= this.write(last.write, deadline, options).then(
         () => undefined,
         (error: FulcrumError) => error,
@@ -171,7 +192,7 @@ export class Requests {
   ) {
     // A range delete is a write, and is always safe to repeat.
     const mayRepeat = method.path === wire.rpc.scan.path ? undefined : () => true;
-    const retries = new Retries(this.core.deadline(options), mayRepeat);
+    const retries = new Retries(this.core.deadline(options), { mayRepeat, session: this.session });
 
     for await (const page of this.core.stream(method, request, retries)) {
       for (const receipt of page.receipts) this.session.observe(receipt, options);
@@ -192,7 +213,8 @@ export class Requests {
     const operation: Operation = ({ keyspace, idempotency, session }) => {
       if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
       if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
-      return { put: { keyspace, key, value: put.value, ttlMs: put.ttlMs, condition, context, idempotency, session } };
+      const { value, ttlMs, expiresAtMs } = put;
+      return { put: { keyspace, key, value, ttlMs, expiresAtMs, condition, context, idempotency, session } };
     };
     const { answer } = await this.send(operation, deadline);
 
@@ -203,7 +225,7 @@ export class Requests {
     // After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
     const ownValues = put ? 1 : 0;
     if (outcome.stored?.siblings === ownValues) this.session.rememberContext(key, outcome.stored.context);
-    return { outcome, written: { version: wire.bigintOf(outcome.applied?.version ?? 0), receipt } };
+    return { outcome, written: new Written(key, wire.bigintOf(outcome.applied?.version ?? 0), receipt) };
   }
 
   /** Sends all attempts of a write under one idempotency key. */
@@ -215,10 +237,11 @@ export class Requests {
       const request = operation({ keyspace: this.keyspace, idempotency, session });
 
       // The response is not cached, because a keyspace can be dropped and created again with other options.
-      const retries = new Retries(deadline, async () => {
+      const mayRepeat = async () => {
         const found = await this.describe(deadline).catch(() => undefined);
         return Boolean(request.increment ? found?.mayRepeatIncrements : found?.mayRepeatPuts);
-      });
+      };
+      const retries = new Retries(deadline, { mayRepeat, session: this.session });
 
       try {
         const answer = await this.core.callKeys(request, retries);

@@ -1,7 +1,9 @@
 // What a client remembers between calls: its client id, and the session and causal contexts of each keyspace.
 
+import protobuf from 'protobufjs/minimal.js';
 import { now } from './deadline.js';
-import { bigintOf, type Bytes, numberOf, type Receipt, receiptOf, toBinary, v1 } from './wire.js';
+import { toBinary } from './keys.js';
+import { bigintOf, decodeToken, encodeToken, invalid, numberOf, type Receipt, receiptOf, v1 } from './wire.js';
 
 /** Groups accept a client id for at least 30 minutes. */
 const RENEW_ID_AFTER_MS = 60_000;
@@ -9,6 +11,8 @@ const RENEW_ID_AFTER_MS = 60_000;
 const CONTEXTS_MAX_BYTES = 16 << 20;
 /** Approximate memory for one context, in addition to its bytes. */
 const CONTEXT_OVERHEAD_BYTES = 200;
+/** A session token is untrusted input, and its requests share their messages with those of other sessions. */
+const TOKEN_MAX_LENGTH = 64 << 10;
 
 /** A client id and its sequence numbers. Groups keep the outcomes of all writes from the lowest unfinished one. */
 export class ClientId {
@@ -23,8 +27,13 @@ export class ClientId {
     return now() - this.receivedAt < RENEW_ID_AFTER_MS;
   }
 
+  /** The cluster's time in milliseconds since the Unix epoch. It lags by the latency of one response. */
+  get clusterTimeMs(): number {
+    return numberOf(this.issued.issuedAtMs) + Math.floor(now() - this.receivedAt);
+  }
+
   /** Returns the idempotency key of a new write. Its number holds back the low-water mark while it is `unfinished`. */
-  beginWrite() {
+  beginWrite(): v1.IIdempotencyKey & { sequence: number } {
     this.lastSequence++;
     this.unfinished.add(this.lastSequence);
     while (!this.unfinished.has(this.lowWater)) this.lowWater++;
@@ -34,15 +43,22 @@ export class ClientId {
   }
 
   beginTransaction(): v1.ITransactionId {
-    const begunAtMs = numberOf(this.issued.issuedAtMs) + Math.floor(now() - this.receivedAt);
-    return { begunAtMs, client: this.issued.client, sequence: ++this.lastSequence };
+    return { begunAtMs: this.clusterTimeMs, client: this.issued.client, sequence: ++this.lastSequence };
   }
 }
 
+function safeNumber(value: v1.SessionToken['mapVersion']): number {
+  if (Number.isSafeInteger(numberOf(value))) return numberOf(value);
+  throw invalid('the session token has an impossible number; nothing was sent; start without it');
+}
+
+/** The decoder names the entries of a map by the hash of their 64-bit keys. */
+const groupOf = (hash: string) => safeNumber(protobuf.util.longFromHash(hash, true) as v1.SessionToken['mapVersion']);
+
 /** What this client has seen of one keyspace. A `session` read returns nothing older. */
 export class Session {
-  /** The mode in the last receipt. */
-  mode = v1.Mode.MODE_UNSPECIFIED;
+  /** All sessions of a keyspace share its mode, so that a new session need not ask for it. */
+  private keyspace = { mode: v1.Mode.MODE_UNSPECIFIED };
   /** Whether `session` may be the default level of the keyspace. */
   isDefaultLevel = true;
   /** Groups that have committed a write of this client at an unknown position. */
@@ -53,6 +69,43 @@ export class Session {
   /** The last causal contexts of leaderless keys. Forgetting one only costs a read. */
   private readonly contexts = new Map<string, Buffer>();
   private contextBytes = 0;
+
+  /** The mode in the last receipt. */
+  get mode(): v1.Mode {
+    return this.keyspace.mode;
+  }
+
+  set mode(mode: v1.Mode) {
+    this.keyspace.mode = mode;
+  }
+
+  /** Returns another session of the same keyspace, with the state of an exported token. */
+  import(text: string): Session {
+    if (text.length > TOKEN_MAX_LENGTH) throw invalid('the text is too long for a session token; start without it');
+    const token = decodeToken('session token', text, v1.SessionToken);
+    const isEmpty = Object.keys(token.groups).length === 0 && numberOf(token.mapVersion) === 0;
+    if (text && isEmpty) throw invalid('the text is not a session token; nothing was sent; start without it');
+
+    const session = new Session();
+    session.keyspace = this.keyspace;
+    session.mapVersion = safeNumber(token.mapVersion);
+    for (const [key, { epoch, index }] of Object.entries(token.groups)) {
+      const position = { epoch: safeNumber(epoch ?? 0), index: safeNumber(index ?? 0) };
+      if (position.epoch === 0 && position.index === 0) session.unknownGroups.add(groupOf(key));
+      else session.groups[groupOf(key)] = position;
+    }
+    for (const [key, { dots }] of Object.entries(token.clocks)) {
+      session.clocks[groupOf(key)] = { dots: (dots ?? []).map(({ actor, counter }) => new v1.Dot({ actor, counter })) };
+    }
+    return session;
+  }
+
+  /** Returns the token as text. The position 0.0 marks a group whose position is unknown. */
+  export(): string {
+    const groups = { ...this.groups };
+    for (const group of this.unknownGroups) groups[group] = { epoch: 0, index: 0 };
+    return encodeToken(v1.SessionToken.encode({ mapVersion: this.mapVersion, groups, clocks: this.clocks }));
+  }
 
   /** Whether a replica can lack acknowledged writes. Writes then carry the token, and leases are not available. */
   get isWeak(): boolean {
@@ -98,13 +151,13 @@ export class Session {
   }
 
   /** Removes and returns the context of a key. */
-  takeContext(key: Bytes): Buffer | undefined {
+  takeContext(key: Uint8Array): Buffer | undefined {
     const context = this.contexts.size > 0 ? this.contexts.get(toBinary(key)) : undefined;
     if (context) this.contexts.delete(toBinary(key));
     return context;
   }
 
-  rememberContext(key: Bytes, context: Uint8Array): void {
+  rememberContext(key: Uint8Array, context: Uint8Array): void {
     this.contextBytes += key.length + context.length + CONTEXT_OVERHEAD_BYTES;
     if (this.contextBytes > CONTEXTS_MAX_BYTES) {
       this.contexts.clear();

@@ -1,9 +1,13 @@
-// A cluster for the tests of an application.
+/**
+ * A cluster for the tests of an application.
+ * @module fulcrum-client/testing
+ */
 
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import type { Socket } from 'node:net';
 import { createInterface } from 'node:readline';
+import * as check from './arguments.js';
 
 /** The error of a failed start shows this many characters from the end of the log. */
 const LOG_TAIL_LENGTH = 4096;
@@ -26,11 +30,14 @@ export interface DevCluster extends AsyncDisposable {
 
 /**
  * Starts `fulcrum dev` on free ports. The cluster stops at the latest when this process exits.
+ * @throws `Error` with the end of the program's log if the cluster does not start in time.
  * @example
  * const cluster = await startDevCluster();
  * after(() => cluster.stop());
  */
 export async function startDevCluster(options: DevClusterOptions = {}): Promise<DevCluster> {
+  const list = check.is('an array of strings', Array.isArray);
+  check.checkOptions('startDevCluster', options, { program: check.nonEmpty, args: list, timeoutMs: check.duration });
   const { program = process.env['FULCRUM_PROGRAM'] || 'fulcrum', args = [], timeoutMs = 60_000 } = options;
   const ports = ['--listen', '127.0.0.1:0', '--console-listen', '127.0.0.1:0'];
   const child = spawn(program, ['-o', 'json', 'dev', ...ports, ...args], { stdio: ['ignore', 'pipe', 'pipe'] });

@@ -1,15 +1,26 @@
 // Transactions. The client buffers the writes, and the commit checks that no read has changed.
 
 import { AsyncLocalStorage } from 'node:async_hooks';
+import * as check from './arguments.js';
+import { checkOptions, NO_OPTIONS } from './arguments.js';
 import { type CallOptions, type Core, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
-import { ConditionFailedError, InvalidError, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
-import type { IncrementOptions, Keyspace, Row } from './keyspace.js';
-import type { Lock } from './lease.js';
+import {
+  ConditionFailedError,
+  InvalidError,
+  reasonOf,
+  TransactionAbortedError,
+  UnknownOutcomeError,
+} from './errors.js';
+import { copyKey, type Key, showKey, toBinary } from './keys.js';
+import type { Keyspace } from './keyspace.js';
+import { Lock } from './lease.js';
+import * as option from './options.js';
 import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
+import { encodeValue, type Input, Row, type Stored } from './values.js';
 import * as wire from './wire.js';
-import { type Bytes, hasCode, toBinary, toBuffer, toUnsigned, v1, type Value } from './wire.js';
+import { hasCode, v1 } from './wire.js';
 
 const RANGE_MAX_ROWS = 1024;
 /** Groups reject attempts above this age. */
@@ -29,13 +40,15 @@ const scopes = new AsyncLocalStorage<Scope[]>();
 /** Innermost first. A timer inherits the scopes of its creator. After a failed attempt, it must not commit alone. */
 const uncommittedScopes = () => scopes.getStore()?.filter(({ transaction }) => !transaction.hasCommitted) ?? [];
 
-export interface RangeOptions extends wire.KeyRange {
-  /** It must contain a whole partition key, such as `order/{1001}/`. */
-  prefix: Bytes;
+export interface RangeOptions extends option.KeyRange {
+  /** It must contain a whole partition key, such as `['order', partition(1001)]`. */
+  prefix: Key;
   /** Maximum number of rows, at most 1,024. Without it, a range with more rows is an error. */
   limit?: number;
   reverse?: boolean;
 }
+
+const RANGE = { ...check.RANGE, limit: check.count, reverse: check.flag };
 
 /** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
 type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number };
@@ -48,7 +61,7 @@ const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[
 
 /** Applies the writes of a key to its stored value, like a group does. */
 function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undefined): Step {
-  let current: Step = stored ? wire.valueOf(stored) : {};
+  let current: Step = stored ? { value: wire.bufferOf(stored.value) } : {};
   for (const step of steps) {
     if (step.by === undefined) {
       current = step;
@@ -58,7 +71,10 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
     const text = `${current.value ?? 0}`;
     const sum = /^-?\d{1,19}$/.test(text) ? BigInt(text) + step.by : undefined;
     if (sum === undefined || BigInt.asIntN(64, sum) !== sum) {
-      throw new InvalidError('NOT_INCREMENTED', `'${key}' is not a counter, or would overflow; nothing was applied`);
+      throw new InvalidError(
+        'NOT_INCREMENTED',
+        `${showKey(key)} is not a counter, or would overflow; nothing was applied`,
+      );
     }
     if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
 
@@ -68,27 +84,27 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
 }
 
 /** The value that the transaction sees. A value that it has written has no version and no expiry yet. */
-function overlay(state: KeyState, stored: v1.Value | undefined): Value | undefined {
-  if (state.steps.length === 0) return stored ? wire.valueOf(stored) : undefined;
+function overlay(state: KeyState, stored: v1.Value | undefined): Stored | undefined {
+  if (state.steps.length === 0) return stored ?? undefined;
   const { value } = applySteps(state, stored);
-  return value && { value, version: 0n, expiresAtMs: 0 };
+  return value && { value, version: 0, expiresAtMs: 0 };
 }
 
 /** Applies the buffered writes of a range to its stored rows. The result is not sorted. */
-function overlayRows(keyspace: string, rows: v1.RangeRows['rows'], buffered: KeyState[]): Row[] {
+function overlayRows(keyspace: string, rows: v1.RangeRows['rows'], buffered: KeyState[]) {
   const stored = new Map(rows.map(({ key, value }) => [toBinary(key), value]));
   const unwritten = rows.map(({ key }) => ({ keyspace, key: wire.bufferOf(key), steps: [] }));
   const states = new Map([...unwritten, ...buffered].map((state) => [toBinary(state.key), state]));
 
-  const visible: Row[] = [];
+  const visible: { key: Buffer; value: Stored }[] = [];
   for (const [binaryKey, state] of states) {
     const value = overlay(state, stored.get(binaryKey));
-    if (value) visible.push({ key: state.key, ...value });
+    if (value) visible.push({ key: state.key, value });
   }
   return visible;
 }
 
-function contains({ prefix, start, end }: ReturnType<typeof wire.rangeToWire>, key: Buffer): boolean {
+function contains({ prefix, start, end }: ReturnType<typeof option.rangeToWire>, key: Buffer): boolean {
   const isBeforeEnd = end.length === 0 || key.compare(end) < 0;
   return key.indexOf(prefix) === 0 && key.compare(start) >= 0 && isBeforeEnd;
 }
@@ -109,7 +125,7 @@ function combineSteps(state: KeyState): v1.IWrite {
     if (bound !== undefined) bound += by;
     if (atLeast !== undefined && atLeast >= (bound ?? atLeast)) bound = atLeast;
   }
-  return { key, increment: wire.incrementToWire(sum, steps[0]!.ttlMs, bound) };
+  return { key, increment: option.incrementToWire(sum, steps[0]!.ttlMs, bound) };
 }
 
 /** Whether a new attempt can commit after this error. The abort of an operator is final. */
@@ -128,7 +144,11 @@ function incrementsWithoutReads({ reads, ranges, writes }: v1.ICommitRequest): b
   return !reads?.length && !ranges?.length && Boolean(writes?.some(({ write }) => write?.increment));
 }
 
-/** The handle that the function of a transaction receives. Reads see the transaction's own writes. */
+/**
+ * The handle that the function of a transaction receives. Reads see the transaction's own writes. Each method throws a
+ * `TypeError` or `RangeError` for a wrong argument, and an {@link InvalidError} after the function has returned. Let
+ * the errors of reads leave the function, so that {@link Client.transact} can run it again.
+ */
 export class Transaction {
   private readonly begunAt = now();
   private readonly keyspaces = new Set<Requests>();
@@ -154,26 +174,41 @@ export class Transaction {
     private readonly limits: { deadline: Deadline; lookUp: Deadline; options: CallOptions },
   ) {}
 
-  /** Returns the value of a key. The commit checks that the key is unchanged. */
-  async get(keyspace: Keyspace, key: Bytes): Promise<Value | undefined> {
+  /**
+   * Returns the row of a key, or undefined if it has no value. The commit checks that the key is unchanged.
+   * @throws {@link DecodeError} if the codec rejects the value, and the errors of {@link Client.transact}.
+   */
+  async get<V>(keyspace: Keyspace<V>, key: Key): Promise<Row<V> | undefined> {
     return (await this.getMany(keyspace, [key]))[0];
   }
 
-  /** Reads several keys in one request. */
-  async getMany(keyspace: Keyspace, keys: readonly Bytes[]): Promise<(Value | undefined)[]> {
-    const states = keys.map((key) => this.state(keyspace, key));
+  /**
+   * Reads several keys in one request.
+   * @throws The errors of {@link get}.
+   */
+  async getMany<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
+    this.use(keyspace);
+    check.list(keys, 'the keys of getMany');
+    const states = [...keys].map((key) => this.state(keyspace, key));
+
     await this.observe(states.filter(dependsOnStored));
-    return states.map((state) => overlay(state, state.observed?.value));
+    return states.map((state) => {
+      const value = overlay(state, state.observed?.value);
+      return value && new Row(keyspace.codec, state.key, value);
+    });
   }
 
   /**
    * Returns the rows of a range within one partition key. The commit checks that no key of the range was written,
    * created or deleted. If `limit` ends the read, the check ends at the last row.
-   * @example const open = await t.scan(shop, { prefix: `open/{${customer}}/`, limit: 3 });
+   * @throws The errors of {@link get}, and an {@link InvalidError} if the range is too large or lacks a partition key.
+   * @example const open = await t.scan(shop, { prefix: ['open', partition(customer)], limit: 3 });
    */
-  async scan(keyspace: Keyspace, { limit = Infinity, reverse, ...bounds }: RangeOptions): Promise<Row[]> {
-    const name = this.use(keyspace.requests);
-    const range = wire.rangeToWire(bounds);
+  async scan<V>(keyspace: Keyspace<V>, options: RangeOptions): Promise<Row<V>[]> {
+    const name = this.use(keyspace);
+    checkOptions('scan of a transaction', options, RANGE);
+    const { limit = Infinity, reverse } = options;
+    const range = option.rangeToWire(options);
     if (limit === 0) return [];
 
     // Copies, because a write during the read would invalidate the number of rows to request.
@@ -183,44 +218,72 @@ export class Transaction {
 
     // Each buffered delete can remove a row of the response. The limit 0 asks for the whole range.
     const neededRows = limit + buffered.filter(({ steps }) => steps.some(isDelete)).length;
-    const readLimit = neededRows > RANGE_MAX_ROWS ? 0 : toUnsigned(neededRows);
+    const readLimit = neededRows > RANGE_MAX_ROWS ? 0 : neededRows;
     const results = await this.read([], [{ keyspace: name, ...range, reverse, limit: readLimit }]);
-    const { rows, check } = results.ranges[0]!;
-    this.ranges.push({ keyspace: name, check });
+    const found = results.ranges[0]!;
+    this.ranges.push({ keyspace: name, check: found.check });
 
     // If the limit ended the read, at least `limit` rows lie before any buffered write beyond the checked range.
-    const visible = overlayRows(name, rows, buffered);
+    const visible = overlayRows(name, found.rows, buffered);
     const direction = reverse ? -1 : 1;
-    return visible.sort((a, b) => direction * a.key.compare(b.key)).slice(0, limit);
+    visible.sort((a, b) => direction * a.key.compare(b.key));
+    return visible.slice(0, limit).map(({ key, value }) => new Row(keyspace.codec, key, value));
   }
 
-  /** Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. */
-  put(keyspace: Keyspace, key: Bytes, value: Bytes, options?: { ttlMs?: number }): void {
-    this.write(keyspace, key, { value: toBuffer(value), ttlMs: toUnsigned(options?.ttlMs) });
+  /**
+   * Sets the value of a key at the commit. `ttlMs` is its time to live in milliseconds. For a condition, use `require`.
+   * @throws The error of the codec's `encode`.
+   */
+  put<V>(keyspace: Keyspace<V>, key: Key, value: Input<NoInfer<V>>, options: { ttlMs?: number } = NO_OPTIONS): void {
+    this.use(keyspace);
+    checkOptions('put of a transaction', options, { ttlMs: check.duration });
+    const encoded = Buffer.from(encodeValue<V>(keyspace.codec, value));
+    this.write(keyspace, key, { value: encoded, ttlMs: option.ttlToWire(options.ttlMs) });
   }
 
-  /** Deletes a key at the commit. */
-  delete(keyspace: Keyspace, key: Bytes): void {
+  /**
+   * Deletes a key at the commit. For a condition, use `require`.
+   * @throws Only the errors of every method.
+   */
+  delete<V>(keyspace: Keyspace<V>, key: Key): void {
+    if (arguments.length > 2) throw new TypeError('delete of a transaction has one key and no options; see `require`');
     this.write(keyspace, key, {});
   }
 
   /**
    * Adds to a counter at the commit. It needs no read, so concurrent increments do not invalidate each other.
-   * @example t.increment(shop, 'stock/tea', -1, { atLeast: 0 });
+   * @throws Only the errors of every method. The commit checks `atLeast`.
+   * @example t.increment(shop, ['stock', 'tea'], -1, { atLeast: 0 });
    */
-  increment(keyspace: Keyspace, key: Bytes, by: number | bigint = 1, options?: IncrementOptions): void {
-    const atLeast = options?.atLeast === undefined ? undefined : BigInt(options.atLeast);
-    this.write(keyspace, key, { by: BigInt(by), ttlMs: toUnsigned(options?.ttlMs), atLeast });
+  increment<V>(
+    keyspace: Keyspace<V>,
+    key: Key,
+    by: number | bigint = 1,
+    options: option.IncrementOptions = NO_OPTIONS,
+  ): void {
+    this.use(keyspace);
+    check.integer(by, 'the amount in increment(keyspace, key, by, options)');
+    checkOptions('increment of a transaction', options, option.BUFFERED_INCREMENT);
+    const atLeast = options.atLeast === undefined ? undefined : BigInt(options.atLeast);
+    this.write(keyspace, key, { by: BigInt(by), ttlMs: option.ttlToWire(options.ttlMs), atLeast });
   }
 
-  /** Commits only if the condition holds before the transaction's writes. Otherwise `transact` throws. */
-  require(keyspace: Keyspace | Lock, key: Bytes, must: wire.Condition): void {
-    const name = this.use(keyspace.requests);
-    this.conditions.push({ keyspace: name, key: toBuffer(key), condition: wire.conditionToWire(must) });
+  /**
+   * Commits only if the condition holds before the transaction's writes.
+   * @throws Only the errors of every method. The commit checks the condition.
+   */
+  require<V>(keyspace: Keyspace<V> | Lock<V>, key: Key, must: option.Condition<NoInfer<V>>): void {
+    const name = this.use(keyspace);
+    const condition = option.conditionToWire<V>(keyspace.codec, must);
+    this.conditions.push({ keyspace: name, key: copyKey(key), condition });
   }
 
-  /** Commits only while the lock is held. The commit then precedes every action of the next holder. */
-  fence(lock: Lock): void {
+  /**
+   * Commits only while the lock is held. The commit then precedes every action of the next holder.
+   * @throws Only the errors of every method. The commit checks the lock.
+   */
+  fence<V>(lock: Lock<V>): void {
+    if (!(lock instanceof Lock)) throw check.wrongType('the argument of fence', 'an acquired lock', lock);
     this.require(lock, lock.key, { version: lock.token });
   }
 
@@ -278,19 +341,24 @@ export class Transaction {
   }
 
   /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */
-  private use(requests: Requests): string {
+  private use(handle: { requests: Requests }): string {
+    const requests = handle?.requests;
+    if (!requests) throw check.wrongType('the first argument', 'a keyspace handle, as in t.get(keyspace, key)', handle);
+    if (requests.core !== this.core) throw new TypeError('the handle must belong to the client of the transaction');
     if (this.hasEnded) throw wire.invalid('the function of the transaction has returned; await every call inside it');
     this.keyspaces.add(requests);
     return requests.keyspace;
   }
 
-  private state(keyspace: Keyspace, key: Bytes): KeyState {
-    const name = `${this.use(keyspace.requests)}\0${toBinary(key)}`;
-    if (!this.keys.has(name)) this.keys.set(name, { keyspace: keyspace.name, key: toBuffer(key), steps: [] });
+  private state(handle: { requests: Requests }, key: Key): KeyState {
+    const keyspace = this.use(handle);
+    const encoded = copyKey(key);
+    const name = `${keyspace}\0${toBinary(encoded)}`;
+    if (!this.keys.has(name)) this.keys.set(name, { keyspace, key: encoded, steps: [] });
     return this.keys.get(name)!;
   }
 
-  private write(keyspace: Keyspace, key: Bytes, step: Step): void {
+  private write(keyspace: { requests: Requests }, key: Key, step: Step): void {
     const state = this.state(keyspace, key);
     const needsEarlier = isIncrement(step) || state.steps.some(({ atLeast }) => atLeast !== undefined);
     state.steps = needsEarlier ? [...state.steps, step] : [step];
@@ -319,7 +387,7 @@ export class Transaction {
   }
 
   private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
-    const retries = new Retries(this.limits.deadline, commit.writes?.length ? () => true : undefined);
+    const retries = new Retries(this.limits.deadline, { mayRepeat: commit.writes?.length ? () => true : undefined });
     const answer = await this.core.call((router) => router.transactions.send({ commit }, retries.deadline), retries);
 
     this.addToSessions(answer.commit!.receipts);
@@ -392,13 +460,14 @@ export class Transaction {
     if (isCommitted) return;
     if (isCommitted === false) throw new TransactionAbortedError('ABORTED', 'the commit had no response', { cause });
 
-    const message = 'the transaction may have committed; call `lookUp` of this error before you run it again';
+    const advice = 'call `lookUp` of this error before you run it again';
+    const message = `the transaction may have committed: ${reasonOf(cause)}; ${advice}`;
     throw Object.assign(new UnknownOutcomeError(message, { cause }), { lookUp });
   }
 }
 
 /** Runs attempts of `work` until one commits. Inside another transaction of the client, it joins that one. */
-export async function transact<T>(core: Core, work: Work<T>, options: CallOptions = {}) {
+export async function transact<T>(core: Core, work: Work<T>, options: CallOptions) {
   const outer = uncommittedScopes().find((scope) => scope.core === core);
   if (outer) return outer.transaction.join(outer, work);
 
@@ -427,8 +496,11 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
 
       await deadline.sleep(backoffMs(count));
       if (deadline.signal?.aborted) throw deadline.error();
-      const message = `gave up after ${count} attempts; the transaction was not applied; retry with a longer timeout`;
-      if (deadline.isOver) throw new TransactionAbortedError('ABORTED', message, { cause });
+      if (!deadline.isOver) continue;
+
+      const reason = `gave up after ${count} attempts (${reasonOf(cause as Error)})`;
+      const message = `${reason}; the transaction was not applied; retry with a longer timeout`;
+      throw new TransactionAbortedError('ABORTED', message, { cause });
     }
   }
 }

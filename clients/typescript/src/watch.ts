@@ -1,17 +1,20 @@
 // Watches. A broken stream resumes from its token, so each change arrives once.
 
 import protobuf from 'protobufjs/minimal.js';
+import * as check from './arguments.js';
 import { type Core, Retries } from './core.js';
 import { Deadline } from './deadline.js';
 import { AbortError } from './errors.js';
+import { copyKey, type Key } from './keys.js';
 import type { Requests } from './requests.js';
-import { bigintOf, bufferOf, type Bytes, numberOf, rpc, toBuffer, v1, type Value, valueOf } from './wire.js';
+import { type Codec, KeyVersion, Row } from './values.js';
+import { bigintOf, bufferOf, decodeToken, encodeToken, invalid, numberOf, rpc, v1 } from './wire.js';
 
 export interface WatchOptions {
   /** Watches only this key. */
-  key?: Bytes;
+  key?: Key;
   /** Watches only the keys with this prefix. */
-  prefix?: Bytes;
+  prefix?: Key;
   /** Reports the current values first, and then one event `current_complete`. */
   includeCurrent?: boolean;
   /** Continues an earlier watch of the same keys. */
@@ -22,36 +25,51 @@ export interface WatchOptions {
   signal?: AbortSignal;
 }
 
+const WATCH = {
+  ...{ prefix: check.converted, key: check.converted, includeCurrent: check.flag, resumeToken: check.string },
+  ...{ timeoutMs: check.timeout, signal: check.signal },
+};
+
 /** An event of a watch. The changes of each key arrive in order. */
-export type WatchEvent =
-  | ({ kind: 'current' | 'put'; key: Buffer } & Value)
-  | { kind: 'deleted' | 'expired'; key: Buffer; version: bigint }
+export type WatchEvent<V = Buffer> =
+  | ({ kind: 'current' | 'put' } & Row<V>)
+  | ({ kind: 'deleted' | 'expired' } & KeyVersion)
   | { kind: 'current_complete' };
 
-function eventOf({ key, put, deleted, expired }: v1.Change): WatchEvent {
-  if (put) return { kind: 'put', key: bufferOf(key), ...valueOf(put) };
-  return { kind: deleted === null ? 'expired' : 'deleted', key: bufferOf(key), version: bigintOf(deleted ?? expired!) };
+function eventOf<V>(codec: Codec<V>, { key, put, deleted, expired }: v1.Change): WatchEvent<V> {
+  if (put) return Object.assign(new Row(codec, bufferOf(key), put), { kind: 'put' } as const);
+  const kind = deleted === null ? 'expired' : 'deleted';
+  return Object.assign(new KeyVersion(bufferOf(key), bigintOf(deleted ?? expired!)), { kind } as const);
 }
 
 /**
- * The events of a watch. Leaving the loop closes it. If the loop throws an error with the code `COMPACTED` or
- * `HISTORY_LOST`, start a new watch with `includeCurrent`.
+ * The events of a watch. Leaving the loop closes it. The loop throws these errors:
+ * - {@link InvalidError}. After the codes `COMPACTED` and `HISTORY_LOST`, start a new watch with `includeCurrent`.
+ * - {@link DecodeError} if the codec rejects a value. `resumeToken` then lies before that value.
+ * - {@link UnavailableError} after `timeoutMs` without progress, and {@link AbortError} after `signal`.
  */
-export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
+export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDisposable {
   private readonly closing = new AbortController();
   private readonly signal: AbortSignal;
   /** The token is part of the request, so a new stream continues after the last event. */
   private readonly request: v1.IWatchRequest;
   private readonly responses: AsyncGenerator<v1.WatchResponse, void>;
-  private readonly events: AsyncGenerator<WatchEvent, void>;
+  private readonly events: AsyncGenerator<WatchEvent<V>, void>;
   private first?: Promise<IteratorResult<v1.WatchResponse, void>>;
 
   /** @internal */
-  constructor({ core, keyspace }: Requests, options: WatchOptions) {
-    const key = options.key === undefined ? undefined : toBuffer(options.key);
-    const prefix = options.prefix === undefined ? undefined : toBuffer(options.prefix);
+  constructor(
+    { core, keyspace }: Requests,
+    private readonly codec: Codec<V>,
+    options: WatchOptions,
+  ) {
+    check.checkOptions('watch', options, WATCH);
+    if (options.key !== undefined && options.prefix !== undefined) throw invalid('watch either a key or a prefix');
+
+    const key = options.key === undefined ? undefined : copyKey(options.key);
+    const prefix = options.prefix === undefined ? undefined : copyKey(options.prefix);
     const { includeCurrent, resumeToken, timeoutMs = 60_000, signal } = options;
-    const from = resumeToken ? v1.WatchToken.decode(Buffer.from(resumeToken, 'base64url')) : undefined;
+    const from = resumeToken ? decodeToken('watch token', resumeToken, v1.WatchToken) : undefined;
     this.request = { keyspace, key, prefix, from, includeCurrent: includeCurrent && !from };
 
     this.signal = AbortSignal.any(signal ? [signal, this.closing.signal] : [this.closing.signal]);
@@ -64,10 +82,13 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
   /** The position after the events so far. A watch that resumes during the current values can repeat some of them. */
   get resumeToken(): string | undefined {
     const { from } = this.request;
-    return from ? toBuffer(v1.WatchToken.encode(from).finish()).toString('base64url') : undefined;
+    return from ? encodeToken(v1.WatchToken.encode(from)) : undefined;
   }
 
-  /** Starts the watch now, instead of in the loop. It reports every write that begins after this call has returned. */
+  /**
+   * Starts the watch now, instead of in the loop. It reports every write that begins after this call has returned.
+   * @throws {@link InvalidError}, {@link UnavailableError} or {@link AbortError}, like the loop.
+   */
   async start(): Promise<this> {
     await this.firstResponse();
     return this;
@@ -79,11 +100,12 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     this.closing.abort(this);
   }
 
+  /** See {@link close}. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }
 
-  [Symbol.asyncIterator](): AsyncIterator<WatchEvent> {
+  [Symbol.asyncIterator](): AsyncIterator<WatchEvent<V>> {
     return this.events;
   }
 
@@ -106,7 +128,7 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
     }
   }
 
-  private async *run(awaitsCurrent: boolean | undefined): AsyncGenerator<WatchEvent, void> {
+  private async *run(awaitsCurrent: boolean | undefined): AsyncGenerator<WatchEvent<V>, void> {
     try {
       for (let next = await this.firstResponse(); !next.done; next = await this.responses.next()) {
         const response = next.value;
@@ -126,7 +148,7 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
   }
 
   /** Yields the events of a message, and advances the token with them. */
-  private *eventsOf({ group, current, changes, position, mapVersion }: v1.WatchResponse): Generator<WatchEvent> {
+  private *eventsOf({ group, current, changes, position, mapVersion }: v1.WatchResponse): Generator<WatchEvent<V>> {
     // The decoder names the entries of a map by the hash of their 64-bit keys.
     const id = protobuf.util.longToHash(group);
     const token = this.request.from!;
@@ -134,14 +156,15 @@ export class Watch implements AsyncIterable<WatchEvent>, AsyncDisposable {
 
     for (const { key, value } of current) {
       if (this.signal.aborted) return;
-      yield { kind: 'current', key: bufferOf(key), ...valueOf(value) };
+      yield Object.assign(new Row(this.codec, bufferOf(key), value), { kind: 'current' } as const);
     }
 
     for (const change of changes) {
       if (this.signal.aborted) return;
+      const event = eventOf(this.codec, change);
       // A message with current values advances the token only as a whole.
       if (!current.length) token.groups![id] = { ...position, position: change.position, part: change.ordinal + 1 };
-      yield eventOf(change);
+      yield event;
     }
     token.groups![id] = position;
   }

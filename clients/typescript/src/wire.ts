@@ -2,21 +2,18 @@
 //
 // An absent message field is null at run time, although the generated types do not say so.
 
+import { isUint8Array } from 'node:util/types';
 import Long from 'long';
-import type { Writer } from 'protobufjs/minimal.js';
+import protobuf from 'protobufjs/minimal.js';
 import { fulcrum } from '../generated/wire.js';
+import { wrongType } from './arguments.js';
 import * as errors from './errors.js';
+import { type Bytes, copyKey } from './keys.js';
 
 export import v1 = fulcrum.v1;
 
-/** A key or a value. A string stands for its UTF-8 encoding. */
-export type Bytes = string | Uint8Array;
-
 /** Consistency level of a read. `{ boundedMs }` allows a value that is at most this many milliseconds stale. */
 export type Level = 'linearizable' | 'session' | 'eventual' | { boundedMs: number };
-
-/** What must hold for a key: it has no value, it has any value, or it has this version or this value. */
-export type Condition = 'absent' | 'exists' | { version: bigint } | { value: Bytes };
 
 /** The names of enum values, by their numbers. */
 const MODES = ['unspecified', 'sync', 'async', 'raft', 'paxos', 'leaderless'] as const;
@@ -24,21 +21,8 @@ const ROLES = ['unspecified', 'primary', 'backup', 'learner', 'peer'] as const;
 const LOWERED_BY = [undefined, 'distance', 'lag', 'silence'] as const;
 const BASES = ['unspecified', 'lease', 'confirming_round', 'heartbeat_ack', 'quorum', 'repair'] as const;
 
+/** Replication mode of a keyspace. */
 export type Mode = (typeof MODES)[number];
-
-export interface Value {
-  value: Buffer;
-  /** Increases with every write of the key. 0 in leaderless keyspaces. */
-  version: bigint;
-  /** Milliseconds since the Unix epoch. 0 means never. */
-  expiresAtMs: number;
-}
-
-/** The result of a put or delete. `version` is 0 in a leaderless keyspace. */
-export interface Written {
-  version: bigint;
-  receipt: Receipt;
-}
 
 /** States which consistency level a response achieved, and how. See `Receipt` in the API reference. */
 export type Receipt = ReturnType<typeof receiptOf>;
@@ -50,10 +34,6 @@ export const bigintOf = (value: number | Long): bigint =>
 
 /** Empty bytes are decoded as an array, and all others as a `Buffer`. */
 export const bufferOf = (bytes: Uint8Array): Buffer => (bytes.length > 0 ? (bytes as Buffer) : Buffer.alloc(0));
-
-export function valueOf({ value, version, expiresAtMs }: v1.Value): Value {
-  return { value: bufferOf(value), version: bigintOf(version), expiresAtMs: numberOf(expiresAtMs) };
-}
 
 function levelOf(level: v1.Consistency | null): Level {
   if (level?.linearizable) return 'linearizable';
@@ -85,50 +65,13 @@ export function receiptOf(receipt: v1.Receipt) {
 
 export function toBytes(bytes: Bytes): Uint8Array {
   if (typeof bytes === 'string') return Buffer.from(bytes);
-  if (bytes instanceof Uint8Array) return bytes;
-  throw new TypeError('a key or value must be a string or a Uint8Array');
-}
-
-/** Returns a copy. */
-export const toBuffer = (bytes: Bytes): Buffer => Buffer.from(toBytes(bytes));
-
-/** Returns a string with one character per byte. Such strings are keys of maps, and sort like their bytes. */
-export const toBinary = (bytes: Bytes): string => toBuffer(bytes).toString('latin1');
-
-export function toUnsigned(value = 0): number {
-  if (Number.isSafeInteger(value) && value >= 0) return value;
-  throw new RangeError(`${value} is not a non-negative integer`);
+  if (isUint8Array(bytes)) return bytes;
+  throw wrongType('a value', 'a string or bytes, unless the keyspace handle has a codec such as json()', bytes);
 }
 
 export function toLong(value: bigint | number): Long {
   if (BigInt.asIntN(64, BigInt(value)) === BigInt(value)) return Long.fromBigInt(BigInt(value));
   throw new RangeError(`${value} does not fit into 64 bits`);
-}
-
-export function levelToWire(level: Level): v1.IConsistency {
-  if (typeof level === 'object') return { boundedMs: toUnsigned(level.boundedMs) };
-  if (level === 'linearizable' || level === 'session' || level === 'eventual') return { [level]: {} };
-  throw new RangeError(`unknown consistency level '${level}'`);
-}
-
-export function conditionToWire(condition: Condition): v1.ICondition {
-  if (condition === 'absent' || condition === 'exists') return { [condition]: {} };
-  return 'value' in condition ? { value: toBuffer(condition.value) } : { version: toLong(condition.version) };
-}
-
-/** The keys that have the prefix, from `start` up to but not including `end`. Each field narrows the range. */
-export interface KeyRange {
-  prefix?: Bytes;
-  start?: Bytes;
-  end?: Bytes;
-}
-
-export function rangeToWire({ prefix = '', start = '', end = '' }: KeyRange) {
-  return { prefix: toBuffer(prefix), start: toBuffer(start), end: toBuffer(end) };
-}
-
-export function incrementToWire(by: number | bigint, ttlMs: number | undefined, atLeast: number | bigint | undefined) {
-  return { by: toLong(by), ttlMs: toUnsigned(ttlMs), atLeast: atLeast === undefined ? null : toLong(atLeast) };
 }
 
 export function errorOf(details: v1.Error): errors.FulcrumError {
@@ -142,9 +85,13 @@ export function errorOf(details: v1.Error): errors.FulcrumError {
   return Object.assign(error, { code, details });
 }
 
-export function failedCondition(keyspace: string, key: Bytes, { currentVersion }: v1.WriteOutcome.IConditionFailed) {
+export function failedCondition(
+  keyspace: string,
+  key: Uint8Array,
+  { currentVersion }: v1.WriteOutcome.IConditionFailed,
+) {
   const version = currentVersion == null ? undefined : bigintOf(currentVersion);
-  return new errors.ConditionFailedError(keyspace, toBuffer(key), version);
+  return new errors.ConditionFailedError(keyspace, copyKey(key), version);
 }
 
 /** The error of an attempt that did not leave the client. */
@@ -154,6 +101,24 @@ export function notSent(reason: string): errors.FulcrumError {
 }
 
 export const invalid = (reason: string) => new errors.InvalidError('INVALID', reason);
+
+/** A watch token must keep the fields that a newer router has added. */
+function keepingUnknownFields(bytes: Uint8Array): protobuf.Reader {
+  return Object.assign(protobuf.Reader.create(bytes), { discardUnknown: false });
+}
+
+/** Decodes a token that has left the process as text. */
+export function decodeToken<T>(what: string, text: string, type: { decode(reader: protobuf.Reader): T }): T {
+  try {
+    const bytes = Buffer.from(text, 'base64url');
+    if (bytes.toString('base64url') !== text) throw new TypeError('it is not base64url');
+    return type.decode(keepingUnknownFields(bytes));
+  } catch (error) {
+    throw invalid(`the text is not a ${what} (${(error as Error).message}); nothing was sent; start without it`);
+  }
+}
+
+export const encodeToken = (message: protobuf.Writer): string => Buffer.from(message.finish()).toString('base64url');
 
 export function hasCode(error: unknown, ...codes: string[]): error is errors.FulcrumError {
   return error instanceof errors.FulcrumError && codes.includes(error.code);
@@ -170,7 +135,7 @@ export interface Method<Request, Response> {
 
 function method<Request, Response>(
   name: string,
-  request: { encode(request: Request): Writer },
+  request: { encode(request: Request): protobuf.Writer },
   response: { new (): Response; decode(bytes: Uint8Array): NoInfer<Response> },
 ): Method<Request, Response> {
   const encode = (message: Request) => request.encode(message).finish() as Buffer;
@@ -184,7 +149,11 @@ export const rpc = {
   scan: method('Kv/Scan', v1.ScanRequest, v1.ScanPage),
   deleteRange: { ...method('Kv/DeleteRange', v1.DeleteRangeRequest, v1.DeleteRangeProgress), isEndless: true },
   awaitLock: { ...method('Kv/AwaitLock', v1.AwaitLockRequest, v1.AwaitLockResponse), isEndless: true },
-  watch: { ...method('Kv/Watch', v1.WatchRequest, v1.WatchResponse), isEndless: true },
+  watch: {
+    ...method('Kv/Watch', v1.WatchRequest, v1.WatchResponse),
+    decode: (bytes: Buffer): v1.WatchResponse => v1.WatchResponse.decode(keepingUnknownFields(bytes)),
+    isEndless: true,
+  },
   transactionPipeline: method('Transactions/Pipeline', v1.TransactionCall, v1.TransactionPipelineResponse),
   transactionOutcome: method('Transactions/GetOutcome', v1.TransactionOutcomeRequest, v1.TransactionOutcomeResponse),
   createKeyspace: method('Admin/CreateKeyspace', v1.CreateKeyspaceRequest, v1.Keyspace),

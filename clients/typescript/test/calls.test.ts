@@ -56,7 +56,7 @@ describe('keys', () => {
   });
 
   it('follows a keyspace that is created again in another mode', async () => {
-    const other = (await connect(cluster.router, PATIENT)).keyspace('again');
+    const other = connect(cluster.router, PATIENT).keyspace('again');
     await db.createKeyspace('again', { groups: 1 });
     await assert.rejects(db.createKeyspace('again'), { code: 'INVALID' });
     await other.put('key', 'ordered');
@@ -217,10 +217,26 @@ describe('leases and locks', { concurrency: true }, () => {
     assert.equal(await read('stolen'), 'thief');
   });
 
+  it('makes one real attempt with a timeout of 0', async () => {
+    const lock = await plain.lock('at-once', { timeoutMs: 0 });
+    await assert.rejects(plain.lock('at-once', { timeoutMs: 0 }), { code: 'LOCK_TIMEOUT' });
+    await lock.release();
+    await (await plain.tryLock('at-once', { timeoutMs: 0 }))!.release();
+  });
+
+  it('releases a lock whose call is cancelled during its put, even if the client closes at once', async () => {
+    const client = connect(cluster.router, PATIENT);
+    const controller = new AbortController();
+    const options = { signal: controller.signal, onReceipt: () => controller.abort(), ttlMs: 600_000 };
+    await assert.rejects(client.keyspace('plain').lock('cancelled', options), AbortError);
+    await client.close();
+    assert.equal(await read('cancelled'), undefined);
+  });
+
   it('stops waiting for a lock, and releases it when the client closes', async () => {
-    const holder = await connect(cluster.router, PATIENT);
+    const holder = connect(cluster.router, PATIENT);
     await holder.keyspace('plain').lock('held', { value: 'holder', ttlMs: 600_000 });
-    await assert.rejects(plain.lock('held', { timeoutMs: 100 }), { code: 'LOCK_TIMEOUT' });
+    await assert.rejects(plain.lock('held', { timeoutMs: 1000 }), { code: 'LOCK_TIMEOUT' });
     await assert.rejects(plain.lock('held', { signal: AbortSignal.timeout(100) }), AbortError);
     await assert.rejects(plain.lock('held', { ttlMs: 10 }), { code: 'INVALID' });
     const next = plain.withLock('held', () => read('held'), { value: 'next', ...PATIENT });

@@ -3,21 +3,24 @@
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import http2 from 'node:http2';
 import type { AddressInfo } from 'node:net';
 import { tmpdir } from 'node:os';
 import { describe, it } from 'node:test';
+import { rootCertificates } from 'node:tls';
 import { connect } from 'fulcrum-client';
 import { startDevCluster } from 'fulcrum-client/testing';
 import { cluster, PATIENT, PROGRAM } from './support.js';
 
 describe('connecting', { concurrency: true }, () => {
   it('rejects invalid and unsafe addresses', async () => {
-    await assert.rejects(connect('localhost'), /use HOST:PORT/);
-    await assert.rejects(connect('http://localhost:1', { tls: {} }), /is not encrypted/);
-    await assert.rejects(connect('127.0.0.1.example.com:1', { token: 'secret' }), /refusing to send the token/);
-    await assert.rejects(connect('127.0.0.1:1', { timeoutMs: 500 }), { code: 'UNREACHABLE', message: /ECONNREFUSED/ });
+    assert.throws(() => connect('localhost'), /use HOST:PORT/);
+    assert.throws(() => connect('http://localhost:1', { tls: {} }), /is not encrypted/);
+    assert.throws(() => connect('127.0.0.1.example.com:1', { token: 'secret' }), /refusing to send the token/);
+    const absent = connect('127.0.0.1:1', PATIENT).keyspace('any');
+    await assert.rejects(absent.put('key', '', { timeoutMs: 2000 }), { code: 'UNREACHABLE', message: /ECONNREFUSED/ });
+    await assert.rejects(connect(cluster.router, { tokenFile: 'no-such-file' }).ready(), /cannot load the token/);
     await assert.rejects(startDevCluster({ program: 'no-such-program' }), /set FULCRUM_PROGRAM/);
   });
 
@@ -27,14 +30,24 @@ describe('connecting', { concurrency: true }, () => {
     const secured = await startDevCluster({ args: ['--nodes', '1', '--tls', folder] });
     t.after(() => secured.stop().then(() => rmSync(folder, { recursive: true })));
     const [ca, cert, key] = ['ca.pem', 'client.pem', 'client.key'].map((name) => readFileSync(`${folder}/${name}`));
-    const db = await connect(secured.router, { ...PATIENT, tls: { ca, cert, key } });
+    const db = connect(secured.router, { ...PATIENT, tls: { ca, cert, key } });
     assert.equal(await (await db.createKeyspace('secret', { groups: 1, replicationFactor: 1 })).increment('n'), 1n);
     const refused = [
       connect(secured.router, { timeoutMs: 1000, tls: { cert, key } }),
       connect(secured.router, { timeoutMs: 1000, tls: { ca, cert, key, servername: 'other' } }),
       connect(cluster.router, { timeoutMs: 1000, tls: { ca, cert, key } }),
     ];
-    await Promise.all(refused.map((connecting) => assert.rejects(connecting, { name: 'UnavailableError' })));
+    await Promise.all(refused.map((client) => assert.rejects(client.ready(), { name: 'UnavailableError' })));
+
+    // The first authority is the wrong one. The next connection reads the replaced file.
+    const files = { CA: `${folder}/trusted.pem`, CERT: `${folder}/client.pem`, KEY: `${folder}/client.key` };
+    for (const [name, path] of Object.entries(files)) process.env[`FULCRUM_TLS_${name}`] = path;
+    const fromEnvironment = connect(secured.router, PATIENT);
+    for (const name in files) delete process.env[`FULCRUM_TLS_${name}`];
+    writeFileSync(files.CA, rootCertificates[0]!);
+    await assert.rejects(fromEnvironment.ready({ timeoutMs: 300 }), { code: 'UNREACHABLE' });
+    writeFileSync(files.CA, ca!);
+    await fromEnvironment.ready();
   });
 
   it('sends the current token, and knows that a rejected pipeline applied nothing', async (t) => {
@@ -51,9 +64,8 @@ describe('connecting', { concurrency: true }, () => {
       stream.resume().respond({ 'grpc-status': 16, 'grpc-message': 'bad%20token' }, { endStream: true });
     });
     await once(server, 'listening');
-    let count = 0;
     const address = `127.0.0.1:${(server.address() as AddressInfo).port}`;
-    const db = await connect(address, { ...PATIENT, token: () => `secret${++count}\n` });
+    const db = connect(address, { ...PATIENT, token: () => `secret${Math.min(tokens.length, 1) + 1}\n` });
     t.after(() => db.close().then(() => server.close()));
     await assert.rejects(db.keyspace('any').increment('n'), { nothingApplied: true, message: /bad token/ });
     assert.deepEqual(tokens, ['Bearer secret1', 'Bearer secret2']);

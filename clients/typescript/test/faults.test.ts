@@ -77,7 +77,7 @@ describe('a broken connection', { concurrency: true }, () => {
   it('leaves a router that is down, and one that has gone silent', async (t) => {
     const [down, silent] = [await Proxy.start(t), await Proxy.start(t)];
     down.isDown = true;
-    const keyspace = (await connect([down.address, silent.address, cluster.router], PATIENT)).keyspace('plain');
+    const keyspace = connect([down.address, silent.address, cluster.router], PATIENT).keyspace('plain');
     await keyspace.increment('silent');
     silent.isMuted = true;
     assert.deepEqual([await keyspace.increment('silent'), silent.connections], [2n, 1]);

@@ -1,7 +1,10 @@
 // Runs all tests in one process, so that they share one cluster.
 
+import './arguments.test.js';
 import './connection.test.js';
+import './links.test.js';
 import './scenarios.test.js';
 import './calls.test.js';
+import './values.test.js';
 import './faults.test.js';
 import './programs.test.js';

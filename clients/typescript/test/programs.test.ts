@@ -5,20 +5,28 @@ import { execFile } from 'node:child_process';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { describe, it } from 'node:test';
 import { promisify } from 'node:util';
+import { build } from 'esbuild';
 import { cluster, db, PACKAGE } from './support.js';
 
-async function run(file: string): Promise<string> {
+async function run(file: string, ...flags: string[]): Promise<string> {
   const options = { env: { ...process.env, FULCRUM_ROUTER: cluster.router }, timeout: 120_000 };
-  const { stdout, stderr } = await promisify(execFile)(process.execPath, [`${PACKAGE}/build/${file}`], options);
+  const { stdout, stderr } = await promisify(execFile)(
+    process.execPath,
+    [...flags, `${PACKAGE}/build/${file}`],
+    options,
+  );
   assert.equal(stderr, '');
   return stdout;
 }
 
 describe('programs', { concurrency: true }, () => {
   it('concurrent orders keep the limit per customer and the stock', async () => {
-    assert.match(await run('examples/typescript/orders.js'), /alice: 3 of 8.*\nbob: 2 of 8.*\nnewest order: open/);
+    assert.match(await run('examples/typescript/orders.js'), /alice: 3 of 8.*\nbob: 2 of 8.*\nnewest order: tea/);
     const shop = db.keyspace('ts-shop');
-    assert.deepEqual([await shop.count({ prefix: 'open/' }), `${(await shop.get('stock/tea'))?.value}`], [5, '0']);
+    assert.deepEqual(
+      [await shop.count({ prefix: ['open'] }), `${(await shop.get(['stock', 'tea']))?.value}`],
+      [5, '0'],
+    );
   });
 
   it('the workers of two processes hold the lock one at a time, with growing tokens', async (t) => {
@@ -33,6 +41,18 @@ describe('programs', { concurrency: true }, () => {
     const failures = turns.reduce((sum, [, , failed]) => sum + failed, 0);
     t.diagnostic(`${failures} failed attempts for 20 acquisitions`);
     assert.ok(failures < 20);
+  });
+
+  it('the package loads as CommonJS, and from an ES-module bundle', async () => {
+    const call = "connect().keyspace('plain').increment('loaded').then((count) => console.log(count > 0))";
+    writeFileSync(`${PACKAGE}/build/required.cjs`, `const { connect } = require('fulcrum-client'); ${call}`);
+    const stdin = { contents: `import { connect } from 'fulcrum-client'; ${call}`, resolveDir: PACKAGE };
+    const outfile = `${PACKAGE}/build/bundle.mjs`;
+    await build({ stdin, outfile, bundle: true, platform: 'node', format: 'esm', minify: true });
+
+    // Newer versions of Node would require the ES module.
+    const flags = ['--no-experimental-require-module'].filter((flag) => process.allowedNodeEnvironmentFlags.has(flag));
+    assert.deepEqual(await Promise.all([run('required.cjs', ...flags), run('bundle.mjs')]), ['true\n', 'true\n']);
   });
 
   it('the code of the README prints what its comments say', async () => {

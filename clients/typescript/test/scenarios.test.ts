@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConditionFailedError, connect, FulcrumError } from 'fulcrum-client';
-import type { Keyspace, Lock, Row, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
+import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
 import { cluster, db, PACKAGE, PATIENT } from './support.js';
 
 type Json = Record<string, any>;
@@ -13,7 +13,7 @@ type Json = Record<string, any>;
 const file = JSON.parse(readFileSync(`${PACKAGE}/../scenarios.json`, 'utf8'));
 const clients = [db];
 
-const text = (found: { value: Buffer } | undefined) => found?.value.toString() ?? null;
+const text = (found: { value?: Buffer } | undefined) => (found ? `${found.value ?? ''}` : null);
 const rowsOf = (rows: Row[]) => ({ keys: rows.map(({ key }) => `${key}`), values: rows.map(text) });
 const lockOf = (lock: Lock | undefined) => ({ acquired: lock !== undefined, token: lock?.token });
 
@@ -26,14 +26,15 @@ function eventText(event: WatchEvent): string {
   return 'value' in event ? `${event.kind} ${event.key} ${event.value}` : `${event.kind} ${event.key}`;
 }
 
-/** The options of all calls. Each call ignores those of the others. */
-function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }: Json) {
-  return {
+/** The options of a step, under the names of this package. */
+function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }: Json): any {
+  const options = {
     ...{ prefix, start, end, limit, reverse, blind, keysOnly: step.keys_only },
     ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
   };
+  return Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined));
 }
 
 class Scenario {
@@ -99,7 +100,8 @@ class Scenario {
       count: async () => ({ count: await keyspace.count(options) }),
       delete_range: () => keyspace.deleteRange(options),
       siblings: async () => ({ values: (await keyspace.siblings(key)).values.map(text).sort() }),
-      update: () => keyspace.update(key, merge),
+      update: () => keyspace.update(key, merge, options),
+      touch: async () => ({ exists: await keyspace.touch(key, step.ttl_ms) }),
       lock: async () => lockOf(this.locks.set(name, await keyspace.lock(key, PATIENT)).get(name)),
       try_lock: async () => lockOf(this.locks.set(name, await keyspace.tryLock(key)).get(name)),
       unlock: () => this.locks.get(name)!.release(),
@@ -115,7 +117,7 @@ class Scenario {
       },
       scan: async () => {
         const rows = [];
-        for await (const row of keyspace.scan(options)) rows.push(row);
+        for await (const row of keyspace.scan(options as ScanOptions)) rows.push(row);
         return rowsOf(rows);
       },
       events: async () => {
@@ -138,13 +140,14 @@ class Scenario {
 
 function failure(error: unknown): Json {
   if (error instanceof ConditionFailedError) return { applied: false, version: error.currentVersion ?? null };
+  if (error instanceof RangeError) return { error: 'INVALID', nothing_applied: true, message: error.message };
   if (!(error instanceof FulcrumError)) throw error;
   return { error: error.code, nothing_applied: error.nothingApplied, message: error.message };
 }
 
 describe('the shared scenarios', { concurrency: true }, () => {
   before(async () => {
-    clients.push(await connect(cluster.router, PATIENT));
+    clients.push(connect(cluster.router, PATIENT));
     for (const [name, spec] of Object.entries<Json>(file.keyspaces)) await db.createKeyspace(name, spec);
   });
 

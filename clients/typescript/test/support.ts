@@ -16,7 +16,7 @@ export const PROGRAM = process.env['FULCRUM_PROGRAM'] || 'fulcrum';
 export const PATIENT = { timeoutMs: 30_000 };
 
 export const cluster = await startDevCluster();
-export const db = await connect(cluster.router, PATIENT);
+export const db = connect(cluster.router, PATIENT);
 export const plain = await db.createKeyspace('plain', { groups: 2 });
 after(async () => {
   await db.close();
@@ -94,7 +94,7 @@ export class Proxy {
 /** Returns a proxy, a client that uses it, and that client's handle of the keyspace `plain`. */
 export async function proxied(t: TestContext, options: ConnectOptions = {}) {
   const proxy = await Proxy.start(t);
-  const client = await connect(proxy.address, { ...PATIENT, ...options });
+  const client = connect(proxy.address, { ...PATIENT, ...options });
   t.after(() => client.close());
   const keyspace = client.keyspace('plain');
   // Opens both pipelines, and learns the mode.

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { connect } from 'fulcrum-client';
 
-const db = await connect(undefined, { timeoutMs: 30_000 });
+const db = connect(undefined, { timeoutMs: 30_000 });
 const keyspace = db.keyspace('survival');
 
 async function work(prefix: string): Promise<number> {

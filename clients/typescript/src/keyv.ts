@@ -1,0 +1,67 @@
+/**
+ * A storage adapter for Keyv 5, and thus for cache-manager, NestJS and other libraries that use Keyv.
+ * @module fulcrum-client/keyv
+ */
+
+import { EventEmitter } from 'node:events';
+import type { Keyspace } from './keyspace.js';
+import { text } from './values.js';
+import { hasCode } from './wire.js';
+
+/**
+ * Stores each item under the tuple key `['keyv', namespace, key]`. The keyspace must not be leaderless. Use one store
+ * for each namespace. The methods throw the errors of the calls of {@link fulcrum-client!Keyspace | Keyspace}.
+ * @example const cache = new Keyv({ store: new KeyvFulcrum(db.keyspace('cache')) });
+ */
+export class KeyvFulcrum extends EventEmitter {
+  /** Keyv offers `iterator()` only for the dialects of its own adapters. */
+  readonly opts = { dialect: 'etcd' };
+  /** Keyv sets this field. */
+  namespace?: string;
+  private readonly items: Keyspace<string>;
+
+  constructor(keyspace: Keyspace<any>) {
+    super();
+    this.items = keyspace.withCodec(text);
+  }
+
+  async get<Value>(key: string): Promise<Value | undefined> {
+    return (await this.items.get([...this.prefix, key]))?.value as Value | undefined;
+  }
+
+  /** Concurrent gets share their messages, and have no limit on the number of keys. */
+  getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
+    return Promise.all(keys.map((key) => this.get<Value>(key)));
+  }
+
+  async set(key: string, value: string, ttlMs?: number): Promise<void> {
+    if (ttlMs && ttlMs < 0) await this.delete(key);
+    else await this.items.put([...this.prefix, key], value, { ttlMs: ttlMs && ttlMs < Infinity ? ttlMs : undefined });
+  }
+
+  /** Returns whether the key had a value. */
+  async delete(key: string): Promise<boolean> {
+    try {
+      await this.items.delete([...this.prefix, key], { if: 'exists' });
+      return true;
+    } catch (error) {
+      if (hasCode(error, 'CONDITION_FAILED')) return false;
+      throw error;
+    }
+  }
+
+  /** Deletes the items of this namespace. */
+  async clear(): Promise<void> {
+    await this.items.deletePrefix(this.prefix);
+  }
+
+  async *iterator<Value>(): AsyncGenerator<[string, Awaited<Value>], void> {
+    for await (const { parts, value } of this.items.scan({ prefix: this.prefix })) {
+      yield [parts![2] as string, value as Awaited<Value>];
+    }
+  }
+
+  private get prefix(): string[] {
+    return ['keyv', this.namespace ?? ''];
+  }
+}

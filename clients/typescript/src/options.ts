@@ -1,0 +1,138 @@
+// The options of the calls on keys, their checks, and their conversion to the wire.
+
+import * as check from './arguments.js';
+import type { CallOptions } from './core.js';
+import { copyKey, type Key } from './keys.js';
+import { type Codec, encodeValue, type Input, KeyVersion } from './values.js';
+import { invalid, type Level, toLong, type v1 } from './wire.js';
+
+/** Options of reads. */
+export interface ReadOptions extends CallOptions {
+  /** Default: the level of the keyspace. */
+  level?: Level;
+  /** Weaker levels for when `level` cannot arrive in time, best first. The receipt names the achieved one. */
+  accept?: Level[];
+  /** With `accept`: the read gets the strongest level that can arrive in this time. Default: the timeout. */
+  withinMs?: number;
+}
+
+/**
+ * What must hold for a key: it has no value, it has any value, or it has this version or this value. A version can be a
+ * decimal string, as in JSON. Values are compared by their encoded bytes.
+ */
+export type Condition<V = Buffer> = 'absent' | 'exists' | { version: bigint | string } | { value: Input<V> };
+
+export interface DeleteOptions<V = Buffer> extends CallOptions {
+  /** Throws a `ConditionFailedError` instead of writing, unless this holds. Not in leaderless keyspaces. */
+  if?: Condition<V>;
+  /** Leaderless: replaces only the values that this context covers. Default: those that the client has read. */
+  context?: Uint8Array;
+  /** Leaderless: replaces nothing, so that a put adds a sibling. */
+  blind?: boolean;
+}
+
+export interface WriteOptions extends CallOptions {
+  /** Time to live in milliseconds. Default: the value never expires, but `update` keeps its expiry. */
+  ttlMs?: number;
+}
+
+export interface PutOptions<V = Buffer> extends DeleteOptions<V>, WriteOptions {}
+
+export interface IncrementOptions {
+  /** Time to live in milliseconds, if the increment creates the key. */
+  ttlMs?: number;
+  /** Throws a `ConditionFailedError` instead of writing if the result would be lower. */
+  atLeast?: number | bigint;
+}
+
+/** The keys that have the prefix, from `start` up to but not including `end`. Each field narrows the range. */
+export interface KeyRange {
+  prefix?: Key;
+  start?: Key;
+  end?: Key;
+}
+
+export interface ScanOptions extends KeyRange, ReadOptions {
+  /** Maximum number of keys. */
+  limit?: number;
+  reverse?: boolean;
+  /** Reads no values. The `value` of each row is undefined. */
+  keysOnly?: boolean;
+}
+
+/** Progress of a range delete. `skipped` counts keys that stay, because they were written during the call. */
+export interface Deleted {
+  deleted: number;
+  skipped: number;
+}
+
+export interface DeleteRangeOptions extends KeyRange, CallOptions {
+  /** Allows a range without bounds, which deletes every key. */
+  all?: boolean;
+  /** Receives the totals after each page. */
+  onProgress?: (progress: Deleted) => void;
+}
+
+const { CALL, converted, duration, flag, RANGE } = check;
+const context = check.is('the context that `siblings` returned', ArrayBuffer.isView);
+const accept = check.is("an array of levels, such as ['eventual']", Array.isArray);
+
+export const READ = { level: converted, accept, withinMs: duration, ...CALL };
+export const WRITE = { ttlMs: duration, ...CALL };
+export const DELETE = { if: converted, context, blind: flag, ...CALL };
+export const PUT = { ...WRITE, ...DELETE };
+export const BUFFERED_INCREMENT = { ttlMs: duration, atLeast: check.integer };
+export const INCREMENT = { ...BUFFERED_INCREMENT, ...CALL };
+export const COUNT = { ...RANGE, ...READ };
+export const SCAN = { ...RANGE, limit: check.count, reverse: flag, keysOnly: flag, ...READ };
+export const DELETE_PREFIX = { onProgress: check.callback, ...CALL };
+export const DELETE_RANGE = { ...RANGE, all: flag, ...DELETE_PREFIX };
+
+/** 0 means no time to live. */
+export const ttlToWire = (ttlMs = 0): number => Math.ceil(ttlMs);
+
+export function levelToWire(level: Level): v1.IConsistency {
+  if (level === 'linearizable' || level === 'session' || level === 'eventual') return { [level]: {} };
+  if (!check.isObject(level) || `${Object.keys(level)}` !== 'boundedMs') {
+    throw new TypeError("a level must be 'linearizable', 'session', 'eventual' or { boundedMs }");
+  }
+
+  check.count(level.boundedMs, 'boundedMs');
+  return { boundedMs: level.boundedMs };
+}
+
+export function conditionToWire<V>(codec: Codec<V>, condition: Condition<V>): v1.ICondition {
+  if (condition === 'absent' || condition === 'exists') return { [condition]: {} };
+  if (condition instanceof KeyVersion) return { version: toLong(condition.version) };
+  if (!check.isObject(condition) || !['version', 'value'].includes(`${Object.keys(condition)}`)) {
+    throw new TypeError("a condition must be 'absent', 'exists', { version } or { value }");
+  }
+  if ('value' in condition) return { value: Buffer.from(encodeValue(codec, condition.value)) };
+
+  const isDecimal = typeof condition.version === 'string' && /^\d+$/.test(condition.version);
+  const version = isDecimal ? BigInt(condition.version) : condition.version;
+  check.integer(version, 'a version');
+  return { version: toLong(version as bigint) };
+}
+
+export function incrementToWire(
+  by: number | bigint,
+  ttlMs: number | undefined,
+  atLeast: number | bigint | undefined,
+): v1.Write.IIncrement {
+  return { by: toLong(by), ttlMs: ttlToWire(ttlMs), atLeast: atLeast === undefined ? null : toLong(atLeast) };
+}
+
+export function rangeToWire({ prefix = '', start = '', end = '' }: KeyRange) {
+  return { prefix: copyKey(prefix), start: copyKey(start), end: copyKey(end) };
+}
+
+/** An empty or undefined bound limits nothing. A missing variable would thus widen a range delete. */
+export function checkBounds(range: KeyRange): void {
+  for (const name of ['prefix', 'start', 'end'] as const) {
+    if (name in range && copyKey(range[name] ?? '').length === 0) {
+      const advice = 'omit a bound that is not meant, and delete all keys with deleteRange({ all: true })';
+      throw invalid(`the ${name} of a range delete is empty or undefined; nothing was deleted; ${advice}`);
+    }
+  }
+}

@@ -1,0 +1,137 @@
+// Codecs, and the results that contain keys and values.
+
+import { isUtf8 } from 'node:buffer';
+import { isUint8Array } from 'node:util/types';
+import { callback, is, wrongType } from './arguments.js';
+import { DecodeError } from './errors.js';
+import { asBuffer, type Bytes, decodeKey, type Tuple } from './keys.js';
+import { bigintOf, bufferOf, numberOf, type Receipt, toBytes, type v1 } from './wire.js';
+
+/** Converts the values of a keyspace handle. Both functions are synchronous, and throw if they reject a value. */
+export interface Codec<V> {
+  encode(value: V): Bytes;
+  decode(bytes: Buffer): V;
+}
+
+/** What a write accepts. The codec `bytes` also accepts strings. */
+export type Input<V> = V | ([V] extends [Buffer] ? Bytes : never);
+
+/** The default codec. It writes strings and bytes, and reads a `Buffer`. */
+export const bytes: Codec<Buffer> = { encode: toBytes, decode: (stored) => stored };
+
+/** Strings in UTF-8. */
+export const text: Codec<string> = {
+  encode(value) {
+    if (typeof value !== 'string') throw wrongType('a value of the codec text', 'a string', value);
+    return value;
+  },
+  decode(stored) {
+    if (!isUtf8(stored)) throw new TypeError('it is not UTF-8');
+    return stored.toString();
+  },
+};
+
+/**
+ * Returns a codec for JSON. `validate` receives each parsed value, and can be the `parse` of a schema.
+ * @throws `TypeError` if `validate` is not a function.
+ * @example const orders = db.keyspace('shop', { codec: json<Order>() });
+ */
+export function json<V = unknown>(validate: (parsed: unknown) => V = (parsed) => parsed as V): Codec<V> {
+  callback(validate, 'the argument of json');
+  return {
+    encode(value) {
+      const encoded = value instanceof Promise ? undefined : JSON.stringify(value);
+      if (encoded === undefined) throw wrongType('a value of the codec json', 'JSON data', value);
+      return encoded;
+    },
+    decode: (stored) => validate(JSON.parse(text.decode(stored))),
+  };
+}
+
+export const checkCodec = is(
+  'text, json() or an object { encode, decode }',
+  (codec) => typeof codec?.encode === 'function' && typeof codec.decode === 'function',
+);
+
+export function encodeValue<V>(codec: Codec<V>, value: Input<V>): Uint8Array {
+  const encoded = codec.encode(value as V);
+  if (typeof encoded === 'string') return Buffer.from(encoded);
+  if (isUint8Array(encoded)) return encoded;
+  throw wrongType("the result of the codec's encode", 'a string or bytes', encoded);
+}
+
+export function decodeValue<V>(codec: Codec<V>, key: Buffer, stored: Uint8Array): V {
+  try {
+    return codec.decode(asBuffer(bufferOf(stored)));
+  } catch (cause) {
+    throw new DecodeError(key, cause);
+  }
+}
+
+/** JSON has no 64-bit integers. */
+const toJsonPart = (part: unknown) => (typeof part === 'bigint' ? `${part}` : part);
+
+/** A key at one of its versions. In JSON, the version is a decimal string, which conditions accept. */
+export class KeyVersion {
+  /** @internal */
+  constructor(key: Buffer, version: bigint) {
+    this.key = key;
+    this.version = version;
+  }
+
+  declare readonly key: Buffer;
+  /** Increases with every write of the key. 0 in leaderless keyspaces. */
+  declare readonly version: bigint;
+
+  /** The parts of the key, or undefined if it is no tuple. */
+  get parts(): Tuple | undefined {
+    return decodeKey(this.key);
+  }
+
+  /** Returns the fields for `JSON.stringify`. */
+  toJSON(): object {
+    const parts = this.parts?.map((part) =>
+      typeof part === 'object' && 'partition' in part ? { partition: toJsonPart(part.partition) } : toJsonPart(part),
+    );
+    return { ...this, parts, version: `${this.version}` };
+  }
+}
+
+/** A key with its value. */
+export class Row<V = Buffer> extends KeyVersion {
+  declare readonly value: V;
+  /** Milliseconds since the Unix epoch. 0 means never. */
+  declare readonly expiresAtMs: number;
+
+  /** @internal */
+  constructor(codec: Codec<V>, key: Buffer, stored: Stored) {
+    super(key, bigintOf(stored.version));
+    this.value = decodeValue(codec, key, stored.value);
+    this.expiresAtMs = numberOf(stored.expiresAtMs);
+  }
+}
+
+/** A value as the servers send it. */
+export type Stored = Pick<v1.Value, 'value' | 'version' | 'expiresAtMs'>;
+
+/** A key with its value, and the receipt of its read. */
+export class Entry<V = Buffer> extends Row<V> {
+  declare readonly receipt: Receipt;
+
+  /** @internal */
+  constructor(codec: Codec<V>, key: Buffer, stored: Stored, receipt: Receipt) {
+    super(codec, key, stored);
+    this.receipt = receipt;
+  }
+}
+
+/** The result of a put or delete. */
+export class Written extends KeyVersion {
+  declare readonly receipt: Receipt;
+
+  /** @internal */
+  constructor(key: Buffer, version: bigint, receipt: Receipt) {
+    super(key, version);
+    this.receipt = receipt;
+  }
+}

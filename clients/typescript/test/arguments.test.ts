@@ -1,0 +1,101 @@
+// Wrong arguments, and the encoding of keys. These tests need no cluster.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { describe, it } from 'node:test';
+import { connect, decodeKey, encodeKey, json, type KeyPart, partition, text, type Tuple } from 'fulcrum-client';
+import { db, PACKAGE, plain } from './support.js';
+
+describe('tuple keys', () => {
+  const vectors = JSON.parse(readFileSync(`${PACKAGE}/../keys.json`, 'utf8'));
+
+  function partOf(part: any): Tuple[number] {
+    if ('partition' in part) return partition(partOf(part.partition) as KeyPart);
+    if ('int' in part) return Number.isSafeInteger(Number(part.int)) ? Number(part.int) : BigInt(part.int);
+    return part.text ?? Buffer.from(part.bytes, 'hex');
+  }
+
+  it('match the shared vectors, in their order', () => {
+    let previous: Buffer = Buffer.alloc(0);
+    for (const { parts, hex } of vectors.ascending) {
+      const key = encodeKey(parts.map(partOf));
+      assert.equal(key.toString('hex'), hex);
+      assert.deepEqual(decodeKey(key), parts.map(partOf));
+      assert.ok(previous.compare(key) < 0, hex);
+      previous = key;
+    }
+    for (const hex of vectors.not_tuples) assert.equal(decodeKey(Buffer.from(hex, 'hex')), undefined, hex);
+  });
+
+  it('reject parts that have no exact encoding', () => {
+    const parts = [1.5, NaN, 2 ** 53, 2n ** 63n, true, null, undefined, {}, [], new Date(), '\ud800', partition(2)];
+    for (const part of parts) assert.throws(() => encodeKey([partition(1), part as never]), /key/, `${part}`);
+  });
+});
+
+describe('a wrong argument', () => {
+  // No router has this address. A call that tried to send would fail with another error.
+  const offline: any = connect('127.0.0.1:1', { timeoutMs: 1 });
+  const keys = offline.keyspace('any');
+  const inTransaction = (work: (t: any) => unknown) => () => db.transact(work);
+
+  const mistakes: [() => unknown, RegExp][] = [
+    [() => keys.scan('alice/'), /such as \{ prefix \}, not a string/],
+    [() => keys.count(['alice']), /such as \{ prefix \}, not an array/],
+    [() => keys.watch(Buffer.from('alice/')), /such as \{ prefix \}, not bytes/],
+    [() => keys.scan({ limit: -1 }), /limit must be a whole number/],
+    [() => keys.scan({ reverse: 'false' }), /true or false/],
+    [() => keys.get(undefined), /a key must be/],
+    [() => keys.get('k', { level: 'strong' }), /a level must be/],
+    [() => keys.get('k', { accept: 'eventual' }), /an array of levels/],
+    [() => keys.get('k', { withinMs: 5 }), /needs weaker levels/],
+    [() => keys.get('k', { timeoutMs: 0 }), /above 0/],
+    [() => keys.get('k', { signal: new AbortController() }), /an AbortSignal/],
+    [() => keys.put('k', 'v', { ifAbsent: true }), /use \{ if: 'absent' \}/],
+    [() => keys.put('k', 'v', { ttl: 60 }), /use \{ ttlMs \}/],
+    [() => keys.put('k', 'v', 60), /such as \{ ttlMs \}/],
+    [() => keys.put('k', 'v', { ttlMs: 0 }), /above 0/],
+    [() => keys.put('k', 'v', { if: null }), /a condition must be/],
+    [() => keys.put('k', 'v', { if: { version: 1n, value: 'v' } }), /a condition must be/],
+    [() => keys.put('k', { item: 'tea' }), /a codec such as json/],
+    [() => keys.withCodec(text).put('k', 7), /must be a string/],
+    [() => keys.withCodec(json()).put('k', undefined), /JSON data/],
+    [() => keys.withCodec({ encode: async () => '', decode: String }).put('k', ''), /codec's encode/],
+    [() => keys.delete('a', 'b'), /the options of delete/],
+    [() => keys.increment('k', { ttlMs: 5 }), /increment\(key, by, options\)/],
+    [() => keys.touch('k', { ttlMs: 5 }), /touch\(key, ttlMs\)/],
+    [() => keys.update('k', 'v'), /must be a function/],
+    [() => keys.getMany('42'), /an array/],
+    [() => keys.deleteMany('42'), /an array/],
+    [() => keys.deleteMany(['order', 7]), /a key must be/],
+    [() => keys.putMany({ a: '1' }), /Object.entries/],
+    [() => keys.putMany(['ab', 'cd']), /a pair/],
+    [() => keys.putMany([['k', 'v']], { if: 'absent' }), /no option 'if'/],
+    [() => keys.deletePrefix(undefined), /empty or undefined/],
+    [() => keys.deletePrefix([]), /empty or undefined/],
+    [() => keys.deletePrefix('a', { all: true }), /no option 'all'/],
+    [() => keys.deleteRange({ start: 'a', end: undefined }), /the end of a range delete/],
+    [() => keys.deleteRange({ prefix: '', end: 'z' }), /the prefix of a range delete/],
+    [() => keys.lock('k', { timeout: 5 }), /use \{ timeoutMs \}/],
+    [() => keys.lock('k', { timeoutMs: -1 }), /0 or more/],
+    [() => keys.withLock('k', {}, () => {}), /withLock\(key, work, options\)/],
+    [() => keys.lease().put('k', 'v', { ttlMs: 5000 }), /no option 'ttlMs'/],
+    [() => keys.watch({ resumeToken: 'no token' }), /not a watch token/],
+    [() => offline.keyspace('any', { codec: json }), /json\(\)/],
+    [() => offline.keyspace('any', text), /no option 'encode'/],
+    [() => offline.createKeyspace('any', { replication_factor: 1 }), /use \{ replicationFactor \}/],
+    [() => offline.dropKeyspace(keys), /the name of a keyspace/],
+    [() => connect({ token: 'secret' } as never), /connect\(routers, options\)/],
+    [() => connect(undefined, { tls: { ca: 'ca.pem' } }), /tls.caFile/],
+    [inTransaction((t) => t.get('key')), /t.get\(keyspace, key\)/],
+    [inTransaction((t) => t.put(keys, 'k', 'v')), /the client of the transaction/],
+    [inTransaction((t) => t.put(plain, 'k', 'v', { if: 'absent' })), /no option 'if'/],
+    [inTransaction((t) => t.delete(plain, 'k', { if: 'exists' })), /no options/],
+    [inTransaction((t) => t.scan(plain, '{a}')), /such as \{ prefix \}/],
+    [inTransaction((t) => t.fence(undefined)), /an acquired lock/],
+  ];
+
+  it('fails before anything is sent, and names the right form', async () => {
+    for (const [call, message] of mistakes) await assert.rejects(async () => call(), { message }, `${call}`);
+  });
+});
