@@ -87,7 +87,7 @@ def measure(workload: Workload, seconds: float) -> tuple[float, float]:
 def fulcrum_workloads(router: str, runner: asyncio.Runner) -> list[Workload]:
     """One workload for each of the `TARGETS`."""
     keyspace = fulcrum.connect(router).create_keyspace("bench")
-    concurrent = runner.run(fulcrum.aio.connect(router).start()).keyspace("bench")
+    concurrent = fulcrum.aio.connect(router).keyspace("bench")
     for keys in BATCHES:
         keyspace.put_many(dict.fromkeys(keys, VALUE))
 

@@ -1,27 +1,21 @@
 """A shopping cart in a `leaderless` keyspace. Concurrent changes from several devices are merged, and none is lost."""
 
-import json
-
 import fulcrum
 
-carts = fulcrum.connect().create_keyspace("carts", exist_ok=True, mode="leaderless")
+carts = fulcrum.connect().create_keyspace("carts", exist_ok=True, mode="leaderless", codec=fulcrum.JSON)
 
 
-def merge(siblings: list[bytes]) -> dict[str, int]:
+def merge(siblings: list[dict[str, int]]) -> dict[str, int]:
     """A cart counts how often each item was added or removed. An odd count means that the item is in the cart."""
-    cart: dict[str, int] = {}
-    for sibling in siblings:
-        for item, count in json.loads(sibling).items():
-            cart[item] = max(count, cart.get(item, 0))
-    return cart
+    return {item: max(other.get(item, 0) for other in siblings) for cart in siblings for item in cart}
 
 
 def set_item(user: str, item: str, wanted: bool) -> None:
-    def change(siblings: list[bytes]) -> str:
+    def change(siblings: list[dict[str, int]]) -> dict[str, int]:
         cart = merge(siblings)
         if cart.setdefault(item, 0) % 2 != wanted:
             cart[item] += 1
-        return json.dumps(cart)
+        return cart
 
     carts.update(user, change)
 

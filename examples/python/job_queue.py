@@ -7,19 +7,20 @@ from collections.abc import Callable
 import fulcrum
 
 db = fulcrum.connect()
-queue = db.create_keyspace("jobs", exist_ok=True)
+queue = db.create_keyspace("jobs", exist_ok=True, codec=fulcrum.TEXT)
+Q = fulcrum.partition("q")  # keeps the queue in one group
 
 
 def submit(payload: str) -> None:
-    queue.put(f"{{q}}/job/{queue.increment('last'):020}", payload)
+    queue.put((Q, "job", queue.increment("last")), payload)
 
 
-def claim() -> tuple[fulcrum.Row, fulcrum.Lock] | None:
+def claim() -> tuple[fulcrum.Row[str], fulcrum.Lock] | None:
     turn = queue.lock("turn", ttl=5)  # workers choose one after another, so their claims do not collide
     try:
-        claimed = {row.value for row in queue.scan("{q}/claim/")}
-        for job in queue.scan("{q}/job/", limit=len(claimed) + 1):
-            if job.key not in claimed and (held := queue.try_lock(b"{q}/claim/" + job.key, value=job.key, ttl=5)):
+        claimed = {row.parts[2] for row in queue.scan((Q, "claim"))}
+        for job in queue.scan((Q, "job"), limit=len(claimed) + 1):
+            if job.parts[2] not in claimed and (held := queue.try_lock((Q, "claim", job.parts[2]), ttl=5)):
                 return job, held
         time.sleep(0.1)  # the other idle workers wait for the turn
         return None
@@ -28,13 +29,13 @@ def claim() -> tuple[fulcrum.Row, fulcrum.Lock] | None:
 
 
 @db.transactional
-def finish(t: fulcrum.Transaction, job: fulcrum.Row, held: fulcrum.Lock, result: bytes) -> None:
+def finish(t: fulcrum.Transaction, job: fulcrum.Row[str], held: fulcrum.Lock, result: str) -> None:
     t.fence(held)
     t.delete(queue, job.key)
-    t.put(queue, job.key.replace(b"/job/", b"/result/"), result)
+    t.put(queue, (Q, "result", job.parts[2]), result)
 
 
-def work(handle: Callable[[bytes], bytes]) -> None:
+def work(handle: Callable[[str], str]) -> None:
     """Runs one job, if there is one. Each worker calls this in a loop."""
     if found := claim():
         job, held = found
@@ -44,5 +45,5 @@ def work(handle: Callable[[bytes], bytes]) -> None:
 
 if __name__ == "__main__":
     submit("tea")
-    work(bytes.upper)
-    print([row.value for row in queue.scan("{q}/result/")])
+    work(str.upper)
+    print([row.value for row in queue.scan((Q, "result"))])

@@ -3,36 +3,33 @@
 import time
 
 import fulcrum
+from fulcrum import partition
 
 db = fulcrum.connect()
-shop = db.create_keyspace("orders", exist_ok=True)
-
-
-class TooManyOrders(Exception):
-    pass
+shop = db.create_keyspace("orders", exist_ok=True, codec=fulcrum.JSON)
 
 
 @db.transactional  # runs again after a conflict
-def place(t: fulcrum.Transaction, customer: str, order: str, item: str) -> None:
-    """Raises `TooManyOrders`, or `ConditionFailedError` if the item is sold out."""
-    if len(t.scan(shop, f"open/{{{customer}}}/", limit=3)) == 3:  # the commit checks this range
-        raise TooManyOrders
-    t.increment(shop, f"stock/{item}", -1, at_least=0)  # no read, so no conflict
-    t.put(shop, f"open/{{{customer}}}/{order}", item)
-    t.put(shop, f"history/{{{customer}}}/{time.time_ns():020}/{order}", order)
+def place(t: fulcrum.Transaction, customer: str, order: int, item: str) -> None:
+    """Raises `ValueError` for a fourth order, and `ConditionFailedError` if the item is sold out."""
+    if len(t.scan(shop, ("open", partition(customer)), limit=3)) == 3:  # the commit checks this range
+        raise ValueError("too many open orders")
+    t.increment(shop, ("stock", item), -1, at_least=0)  # no read, so no conflict
+    t.put(shop, ("open", partition(customer), order), {"item": item})
+    t.put(shop, ("history", partition(customer), time.time_ns(), order), order)
 
 
-def ship(customer: str, order: str) -> None:
-    shop.delete(f"open/{{{customer}}}/{order}")
+def ship(customer: str, order: int) -> None:
+    shop.delete(("open", partition(customer), order))
 
 
-def newest(customer: str) -> list[str]:
-    return [row.value.decode() for row in shop.scan(f"history/{{{customer}}}/", reverse=True, limit=20)]
+def newest(customer: str) -> list[int]:
+    return [row.value for row in shop.scan(("history", partition(customer)), reverse=True, limit=20)]
 
 
 if __name__ == "__main__":
-    shop.increment("stock/tea", 2)
-    for order in ("1001", "1002"):
+    shop.increment(("stock", "tea"), 2)
+    for order in (1001, 1002):
         place("alice", order, "tea")
         ship("alice", order)
     print(newest("alice"))

@@ -156,9 +156,9 @@ def test_the_code_of_the_readme_runs(start):
     run(sys.executable, "-c", code[: code.index("written = ")])
     wait_for_replicas()
     program = start(sys.executable, "-c", code)
-    program.expect(r"\d, \d, \d.\nb'9'\n\d+\ncurrent b'order/1001'\n")
-    run("fulcrum", "put", "shop", "order/1002", "milk")
-    program.expect("put b'order/1002'")
+    program.expect(r"\d, \d, \d.\n9\n\d+\ncurrent \('order', 1001\) {'item': 'tea'}\n")
+    run(sys.executable, "-c", code[: code.index("written = ")] + "shop.put(('order', 1002), 'milk')")
+    program.expect(r"put \('order', 1002\) milk")
 
 
 def test_a_generic_client_can_follow_the_guide(start, monkeypatch):

@@ -99,5 +99,6 @@ def test_a_call_above_the_stream_limit_is_refused_alone(router, connection):
     refusal = connection.receive(frames.RstStreamFrame)
     assert (limit, refusal.stream_id, refusal.error_code) == (20_000, streams[-1], REFUSED_STREAM)
     # The full connection delays no other one, and its own calls continue.
-    fulcrum.connect(router, timeout=60).close()
+    with fulcrum.connect(router, timeout=60) as db:
+        pytest.raises(fulcrum.InvalidError, db.keyspace("missing").get, "key")
     assert connection.finish(streams[0], b"")["grpc-status"] == "0"

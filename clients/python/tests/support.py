@@ -2,12 +2,15 @@
 
 import contextlib
 import inspect
+import re
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
+
+import pytest
 
 import fulcrum
 
@@ -33,6 +36,17 @@ async def done(result: Any) -> Any:
     if isinstance(result, fulcrum.Scan):
         return list(result)
     return await result if inspect.isawaitable(result) else result
+
+
+async def fails_with(cause: str, keyspace: Any) -> fulcrum.UnavailableError:
+    """Waits for an error that names the cause. On a busy machine, a call can time out before its connection fails."""
+    deadline = time.monotonic() + 30
+    while True:
+        with pytest.raises(fulcrum.UnavailableError) as raised:
+            await done(keyspace.get("key", timeout=0.2))
+        if re.search(cause, str(raised.value)):
+            return raised.value
+        assert time.monotonic() < deadline, raised.value
 
 
 async def transact(db: Any, function: Any, **options: Any) -> Any:
@@ -67,6 +81,8 @@ class Proxy:
         self.break_after_bytes = 1 << 60
         """Breaks a connection after this many bytes of responses, and then doubles."""
         self.freezes_after_fault = False
+        self.bytes_per_second = 0
+        """Limits each direction, unless it is 0."""
         self.faults = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -84,7 +100,9 @@ class Proxy:
     def _forward(self, source: socket.socket, target: socket.socket, is_request: bool, doomed: threading.Event) -> None:
         total = 0
         with contextlib.suppress(OSError):
-            while data := source.recv(65536):
+            while data := source.recv(4096 if self.bytes_per_second else 65536):
+                if self.bytes_per_second:
+                    time.sleep(len(data) / self.bytes_per_second)
                 total += len(data)
                 if self.is_frozen:
                     continue

@@ -4,6 +4,7 @@ import gc
 import os
 import pickle
 import re
+import shutil
 import signal
 import subprocess
 import threading
@@ -13,7 +14,7 @@ from typing import Any
 
 import pytest
 from grpclib.client import Channel
-from support import Proxy, concurrently, done, transact
+from support import Proxy, concurrently, done, fails_with, transact
 
 import fulcrum
 from fulcrum._session import ClientId
@@ -58,7 +59,7 @@ async def test_more_tasks_than_fit_into_a_message_share_a_client(
 ) -> None:
     async with fulcrum.aio.connect(timeout=30) as db:
         keyspace = db.keyspace(shared.name)
-        await keyspace.get(prefix)
+        await keyspace.delete(prefix)
         cancelled = asyncio.create_task(keyspace.increment(prefix))
         asyncio.get_running_loop().call_soon(cancelled.cancel)
         counts = await asyncio.gather(*(keyspace.increment(prefix) for _ in range(1500)))
@@ -68,7 +69,7 @@ async def test_more_tasks_than_fit_into_a_message_share_a_client(
 def test_a_forked_child_uses_the_client_while_the_parent_is_busy(shared: fulcrum.Keyspace, prefix: str) -> None:
     stop, counts = threading.Event(), []
     inherited = asyncio.new_event_loop()
-    tasks = inherited.run_until_complete(fulcrum.aio.connect(timeout=30).start())
+    tasks = fulcrum.aio.connect(timeout=30)
     inherited.run_until_complete(tasks.keyspace(shared.name).get(prefix))
 
     def parent() -> None:
@@ -158,16 +159,6 @@ def test_writes_of_one_key_keep_the_bounds_of_its_increments(
     assert shared.siblings(prefix).values == [b"5"]
 
 
-def test_wrong_arguments_are_rejected_before_anything_is_sent(shared: Any, fulcrum_db: Any, prefix: str) -> None:
-    for options in ({"if_absnet": True}, {"if_version": None}):
-        pytest.raises(TypeError, shared.put, prefix, "", **options)
-    pytest.raises(fulcrum.InvalidError, shared.put, prefix, "", ttl=0)
-    pytest.raises(fulcrum.InvalidError, shared.lock, prefix, ttl=1)
-    pytest.raises(fulcrum.InvalidError, fulcrum.connect, "localhost")
-    pytest.raises(TypeError, fulcrum_db.transact, done).match("fulcrum.aio")
-    assert shared.get(prefix) is None
-
-
 def test_the_garbage_collector_ends_an_abandoned_watch_without_errors(
     shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
 ) -> None:
@@ -221,9 +212,25 @@ async def test_tls_checks_both_certificates_and_leaves_a_silent_router(runner: a
             db.create_keyspace("secret", replication_factor=1, groups=1).put("key", "x" * 200_000)
         with contextlib.closing(Proxy(router)) as proxy:
             async with fulcrum.aio.connect([proxy.address, router], tls=fulcrum.Tls(*files), timeout=20) as tasks:
+                assert await tasks.keyspace("secret").get("other") is None
                 # A silent router does not answer the end of TLS either.
                 proxy.is_frozen = True
                 assert (await tasks.keyspace("secret").siblings("key")).value == b"x" * 200_000
-        mistakes: Any = [{}, {"tls": fulcrum.Tls(files[0])}, {"tls": fulcrum.Tls(*files, *["other"])}]
-        for wrong in mistakes:
-            pytest.raises(fulcrum.UnavailableError, fulcrum.connect, router, timeout=0.05, **wrong)
+
+        mistakes: Any = {
+            "instead of HTTP/2|closed the connection|reset by peer": None,
+            "CERTIFICATE_REQUIRED|closed the connection|reset by peer|Broken pipe": fulcrum.Tls(files[0]),
+            "Hostname mismatch": fulcrum.Tls(*files, *["other"]),
+        }
+        for cause, tls in mistakes.items():
+            await fails_with(cause, fulcrum.connect(router, tls=tls).keyspace("secret"))
+
+        # A client starts with the files of another authority. Then they are replaced.
+        other = tmp_path / "other"
+        await asyncio.to_thread(subprocess.run, ["fulcrum", "cert", "dev", "--dir", str(other)], check=True)
+        keyspace = fulcrum.connect(router, tls=fulcrum.Tls(*[other / file.name for file in files])).keyspace("secret")
+        await fails_with("CERTIFICATE_VERIFY_FAILED", keyspace)
+        for file in files:
+            (other / file.name).unlink()
+            shutil.copy(file, other)
+        assert keyspace.get("key", timeout=30)

@@ -13,7 +13,7 @@ import pytest
 from support import concurrently, until
 
 import fulcrum
-from fulcrum import _lease
+from fulcrum import _lease, partition
 
 pytestmark = pytest.mark.usefixtures("fulcrum_router")
 
@@ -27,7 +27,7 @@ def load(name: str, output: str, capsys: pytest.CaptureFixture[str]) -> Any:
 @pytest.fixture
 def attempts(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """Whether each put of a lock key succeeded."""
-    results, put = [], _lease.Lock.put
+    results, put = [], _lease.Lock._put
 
     async def counted(*arguments: Any, **options: Any) -> Any:
         try:
@@ -38,26 +38,26 @@ def attempts(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
         results.append(True)
         return written
 
-    monkeypatch.setattr(_lease.Lock, "put", counted)
+    monkeypatch.setattr(_lease.Lock, "_put", counted)
     return results
 
 
 def test_orders_keep_the_limit_and_the_stock(capsys: pytest.CaptureFixture[str]) -> None:
-    orders = load("orders", "['1002', '1001']", capsys)
+    orders = load("orders", "[1002, 1001]", capsys)
 
     def place(customer: str, number: int, item: str) -> str:
         try:
-            orders.place(customer, str(number), item)
-        except (orders.TooManyOrders, fulcrum.ConditionFailedError) as error:
+            orders.place(customer, number, item)
+        except (ValueError, fulcrum.ConditionFailedError) as error:
             return type(error).__name__
         return "placed"
 
-    orders.shop.put_many({"stock/jam": "100", "stock/milk": "4"})
-    assert Counter(concurrently(lambda n: place("bob", n, "jam"), range(10))) == {"placed": 3, "TooManyOrders": 7}
+    orders.shop.put_many({("stock", "jam"): 100, ("stock", "milk"): 4})
+    assert Counter(concurrently(lambda n: place("bob", n, "jam"), range(10))) == {"placed": 3, "ValueError": 7}
     sold = Counter(concurrently(lambda n: place(f"customer-{n}", n, "milk"), range(10)))
     assert sold == {"placed": 4, "ConditionFailedError": 6}
-    assert [row.value for row in orders.shop.get_many(["stock/jam", "stock/milk"])] == [b"97", b"0"]
-    assert len(orders.newest("bob")) == orders.shop.count("open/{bob}/") == 3
+    assert [row.value for row in orders.shop.get_many([("stock", "jam"), ("stock", "milk")])] == [97, 0]
+    assert len(orders.newest("bob")) == orders.shop.count(("open", partition("bob"))) == 3
 
 
 def test_the_lock_admits_one_holder_and_fences_a_former_one(
@@ -75,13 +75,13 @@ def test_the_lock_admits_one_holder_and_fences_a_former_one(
 
     with pytest.raises(fulcrum.LeaseLostError):
         lock.issue_invoice(pause_until_replaced)
-    assert lock.billing.get("invoice/52").value == b"new holder"
+    assert lock.billing.get(("invoice", 52)).value == "new holder"
 
 
 def test_the_queue_runs_each_job_and_survives_a_dead_worker(
     capsys: pytest.CaptureFixture[str], attempts: list[bool]
 ) -> None:
-    jobs = load("job_queue", "[b'TEA']", capsys)
+    jobs = load("job_queue", "['TEA']", capsys)
     payloads = [f"job {number}" for number in range(50)]
     concurrently(lambda number: jobs.submit(payloads[number]), range(50))
     if (pid := os.fork()) == 0:
@@ -89,20 +89,20 @@ def test_the_queue_runs_each_job_and_survives_a_dead_worker(
             jobs.work(lambda _: os.kill(os.getpid(), signal.SIGKILL))
         finally:
             os._exit(1)
-    assert os.waitpid(pid, 0)[1] == signal.SIGKILL and jobs.queue.count("{q}/claim/") == 1
+    assert os.waitpid(pid, 0)[1] == signal.SIGKILL and jobs.queue.count((jobs.Q, "claim")) == 1
     handled: list[str] = []
 
-    def handle(payload: bytes) -> bytes:
-        handled.append(payload.decode())
+    def handle(payload: str) -> str:
+        handled.append(payload)
         return payload
 
     def worker(_: int) -> None:
-        while jobs.queue.count("{q}/job/"):
+        while jobs.queue.count((jobs.Q, "job")):
             jobs.work(handle)
 
     concurrently(worker, range(10))
     assert sorted(handled) == sorted(payloads)
-    assert sorted(row.value.decode() for row in jobs.queue.scan("{q}/result/")) == sorted(["TEA", *payloads])
+    assert sorted(row.value for row in jobs.queue.scan((jobs.Q, "result"))) == sorted(["TEA", *payloads])
     print(f"failed claims and turns per job: {attempts.count(False)} / {len(payloads)}")
     assert attempts.count(False) < len(payloads)
 
@@ -116,16 +116,16 @@ def test_the_rate_limiter_admits_exactly_its_limit(capsys: pytest.CaptureFixture
 
 
 def test_the_cache_starts_complete_and_follows_changes(capsys: pytest.CaptureFixture[str]) -> None:
-    example = load("config_cache", "{b'app/colour': b'green'}", capsys)
-    keys = [f"service/{number}".encode() for number in range(200)]
+    example = load("config_cache", "{'colours': ['green', 'white']}", capsys)
+    keys = [("service", str(number)) for number in range(200)]
     example.config.put_many(dict.fromkeys(keys, "0"))
     writer = threading.Thread(target=concurrently, args=(lambda n: example.config.put(keys[n % 7], str(n)), range(70)))
     writer.start()
-    cache = example.Cache("service/")
+    cache = example.Cache("service")
     assert len(cache.values) == 200
     writer.join()
     example.config.delete(keys[-1])
-    expected = {row.key: row.value for row in example.config.scan("service/")}
+    expected = {row.parts[1]: row.value for row in example.config.scan(("service",))}
     until(lambda: cache.values == expected)
 
 
@@ -138,16 +138,18 @@ def test_the_cart_loses_no_concurrent_change(capsys: pytest.CaptureFixture[str])
 
 def test_a_deleted_tenant_leaves_no_key_despite_writers(capsys: pytest.CaptureFixture[str]) -> None:
     tenants = load("delete_tenant", "1", capsys)
-    tenants.create("gone")
-    tenants.data.put_many({f"tenant/{{{name}}}/{number}": "" for name in ("gone", "gone2") for number in range(300)})
+    tenants.data.put(("active", partition("gone")), True)
+    tenants.data.put_many(
+        {("data", partition(name), number): "" for name in ("gone", "gone2") for number in range(300)}
+    )
 
     def write_or_delete(worker: int) -> None:
         if worker == 0:
-            until(lambda: tenants.data.count("tenant/{gone}/") > 320)
+            until(lambda: tenants.data.count(("data", partition("gone"))) > 320)
             assert tenants.delete("gone") > 320
         with contextlib.suppress(fulcrum.ConditionFailedError):
             for number in range(10_000):
                 tenants.store("gone", f"{worker}/{number}", "")
 
     concurrently(write_or_delete, range(6))
-    assert (tenants.data.count("tenant/{gone}/"), tenants.data.count("tenant/{gone2}/")) == (0, 300)
+    assert [tenants.data.count(("data", partition(name))) for name in ("gone", "gone2")] == [0, 300]

@@ -5,7 +5,7 @@ import time
 from typing import Any
 
 import pytest
-from support import Proxy, done, transact
+from support import Proxy, done, fails_with, transact
 
 import fulcrum
 from fulcrum import _pipeline, _session
@@ -47,7 +47,7 @@ async def test_an_unknown_outcome_is_reported_and_a_transaction_can_be_looked_up
 
     proxy.freezes_after_fault = True
     for write in (lambda: done(keyspace.put(prefix + "lost/1", "", timeout=1)), lambda: transact(db, put, timeout=1)):
-        await done(keyspace.get(prefix))
+        await done(keyspace.delete(prefix))
         proxy.lose_response_to = b"lost/"
         with pytest.raises(fulcrum.UnknownOutcomeError) as raised:
             await write()  # type: ignore[no-untyped-call]
@@ -95,9 +95,10 @@ async def test_a_leaderless_increment_is_not_repeated(connect: Any, proxy: Proxy
 async def test_a_dead_or_silent_router_is_left(
     connect: Any, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str, impatient: None
 ) -> None:
-    with pytest.raises(fulcrum.UnavailableError, match="fulcrum dev") as raised:
-        await connect("127.0.0.1:1", timeout=0.05)
-    assert raised.value.nothing_applied
+    error = await fails_with(
+        "ConnectionRefusedError.*fulcrum dev", (await connect("127.0.0.1:1")).keyspace(shared.name)
+    )
+    assert error.nothing_applied
     keyspace = (await connect(f"127.0.0.1:1,{proxy.address},{fulcrum_router}")).keyspace(shared.name)
     assert await done(keyspace.increment(prefix)) == 1
     proxy.is_frozen = True
@@ -225,11 +226,12 @@ async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(
     keyspace, core, ids = db.keyspace(shared.name), getattr(db, "_inner", db)._core, set()
     for count in (1, 2, 3):
         assert await done(keyspace.increment(prefix)) == count
-        ids.add(core._client_id.client)
+        (state,) = core._loops.values()
+        ids.add(state.client_id.client)
     assert len(ids) == 3
     for write in (lambda: keyspace.increment(prefix), lambda: keyspace.put_many({prefix + "batch": ""})):
-        expired = core._client_id
+        expired = state.client_id
         expired.renew_at, expired._issued_at_ms = float("inf"), int(time.time() - 86400) * 1000
         await done(write())  # type: ignore[no-untyped-call]
-        assert core._client_id is not expired
+        assert state.client_id is not expired
     assert await done(keyspace.increment(prefix)) == 5

@@ -138,6 +138,8 @@ class Scenario:
                 return {"values": [text(row) for row in result]}
             case "scan":
                 return {"keys": [row.key.decode() for row in result], "values": [text(row) for row in result]}
+            case "touch":
+                return {"exists": result}
             case "count":
                 return {"count": result}
             case "delete_range":

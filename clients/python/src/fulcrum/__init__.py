@@ -1,7 +1,36 @@
-"""Client for Fulcrum, a distributed key-value store. Start with `connect`, or with `fulcrum.aio` for asyncio."""
+"""Client for Fulcrum, a distributed key-value store. Start with `connect`, or with `fulcrum.aio` for asyncio.
 
-from fulcrum import aio as aio
-from fulcrum._connection import Tls as Tls
-from fulcrum._results import *
-from fulcrum._sync import *
-from fulcrum.errors import *
+Each call names the errors that are special to it. `fulcrum.errors` has those that every call raises.
+"""
+
+from fulcrum import aio, errors
+from fulcrum._codecs import BYTES, JSON, TEXT, Codec
+from fulcrum._keys import Key, Partition, decode_key, encode_key, partition
+from fulcrum._results import Batch, Change, Counter, Deleted, Entry, Receipt, Row, Written
+from fulcrum._settings import Tls
+from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Transaction, Watch, connect
+from fulcrum._wire import Condition, Range, ReadOptions, ScanOptions, WriteOptions
+from fulcrum.errors import (
+    BatchError,
+    CompactedError,
+    ConditionFailedError,
+    ConflictError,
+    DecodeError,
+    FulcrumError,
+    InvalidError,
+    LeaseLostError,
+    TransactionAbortedError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
+
+# The reference lists the names in this order.
+# fmt: off
+__all__ = [  # noqa: RUF022
+    "aio", "errors", "connect", "Tls", "Client", "Keyspace", "Transaction", "Scan", "Watch", "Lease", "Lock",
+    "Key", "partition", "Partition", "encode_key", "decode_key", "Codec", "BYTES", "TEXT", "JSON",
+    "ReadOptions", "Range", "ScanOptions", "Condition", "WriteOptions",
+    "Row", "Entry", "Written", "Counter", "Batch", "Deleted", "Change", "Receipt",
+    "FulcrumError", "InvalidError", "CompactedError", "UnavailableError", "UnknownOutcomeError",
+    "TransactionAbortedError", "ConditionFailedError", "ConflictError", "DecodeError", "BatchError", "LeaseLostError",
+]

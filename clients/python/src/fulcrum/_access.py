@@ -2,19 +2,31 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Sequence
-from typing import TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, TypeVar
 
 from fulcrum import _wire as wire
-from fulcrum._core import Core, Retries
+from fulcrum._codecs import BYTES, Codec
+from fulcrum._core import Core, Retries, backoff
+from fulcrum._keys import shown
 from fulcrum._results import Batch, Entry, Row, Written, values_of
 from fulcrum._runtime import Closing, now
-from fulcrum._wire import BATCH_MAX, Method, R, ReadOptions, ScanOptions, WriteOptions
-from fulcrum.errors import BatchError, FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
+from fulcrum._session import Session
+from fulcrum._wire import Method, R, ReadOptions, ScanOptions, WriteOptions
+from fulcrum.errors import (
+    BatchError,
+    ConditionFailedError,
+    FulcrumError,
+    InvalidError,
+    TransactionAbortedError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
 from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, types_pb2 as pb
 
 # The read before a write accepts `eventual`, because the write may need fewer replicas than a `session` read.
 CONTEXT_READ: ReadOptions = {"level": "session", "accept": ["eventual"]}
+T = TypeVar("T")
 Page = TypeVar("Page", kv.ScanPage, kv.DeleteRangeProgress)
 OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 
@@ -22,14 +34,18 @@ OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 class Access:
     """The requests of one keyspace. Its handle, scans and leases share this object."""
 
-    def __init__(self, core: Core, name: str) -> None:
+    def __init__(self, core: Core, name: str, codec: Codec[Any] = BYTES, own_session: Session | None = None) -> None:
         self.core = core
         self.name = name
-        self.session = core.sessions[name]
+        self.codec = codec
+        self.own_session = own_session
+        """The session of a handle from `with_session`. Other handles share the session of the client."""
+        self.session = own_session or core.sessions[name]
 
     async def describe(self, deadline: float) -> admin.Keyspace:
         found = await self.core.call(wire.GET_KEYSPACE, admin.GetKeyspaceRequest(name=self.name), Retries(deadline))
         self.session.mode = found.options.mode
+        self.core.sessions[self.name].mode = found.options.mode
         return found
 
     async def mode(self, deadline: float) -> int:
@@ -39,15 +55,19 @@ class Access:
         self, options: ReadOptions, names: frozenset[str] = ReadOptions.__optional_keys__
     ) -> kv.ReadOptions | None:
         """Only `session` reads carry the session token, because other levels do not need it."""
-        if not options and not self.session.is_default_level:
+        if not (options or self.session.is_default_level or self.own_session):
             return None
 
         wire.check_names(options, names)
         if "level" in options and "max_stale" in options:
             raise InvalidError("a read has either `level` or `max_stale`; it was not sent; omit one")
+        accept = options.get("accept", ())
+        if isinstance(accept, str | int | float):
+            raise TypeError(f"`accept` must be a list of levels; write [{accept!r}]")
 
         level = options.get("level", options.get("max_stale"))
-        accept = options.get("accept", ())
+        if level is None and self.own_session:
+            level = "session"
         in_session = "session" in (level, *accept) or (level is None and self.session.is_default_level)
         return kv.ReadOptions(
             consistency=None if level is None else wire.consistency(level),
@@ -61,10 +81,12 @@ class Access:
         if receipts and "level" not in options and "max_stale" not in options:
             self.session.is_default_level = receipts[0].asked.HasField("session")
 
-    async def get(self, key: bytes, options: ReadOptions, deadline: float) -> Entry:
+    async def get(self, key: bytes, options: ReadOptions, deadline: float, *, at_primary: bool = False) -> Entry[Any]:
         request = kv.GetRequest(keyspace=self.name, key=key, options=self.read_options(options))
-        response = await self.core.call(wire.GET, request, Retries(deadline))
-        entry = Entry(key, values_of(response), response.context)
+        if at_primary:
+            request.options.ClearField("session")
+        response = await self.core.call(wire.GET, request, Retries(deadline, None, self.session))
+        entry: Entry[Any] = Entry(key, values_of(response), self.codec, response.context)
         receipt = response.receipt
         entry._receipt = receipt
         self._observe_read((receipt,), options)
@@ -76,23 +98,24 @@ class Access:
             self.session.contexts.pop(key, None)
         return entry
 
-    async def get_many(self, keys: list[bytes], options: ReadOptions, deadline: float) -> Batch[Row]:
+    async def get_many(self, keys: list[bytes], options: ReadOptions, deadline: float) -> Batch[Row[Any]]:
         """Keys that fail in a batch, for example because its response is full, are read singly."""
-        rows = Batch[Row]()
+        rows: Batch[Row[Any]] = Batch()
+        codec = self.codec
         failed: list[int] = []
-        for start in range(0, len(keys), BATCH_MAX):
-            asked = keys[start : start + BATCH_MAX]
+        for part in wire.batches(list(map(len, keys))):
+            asked = keys[part]
             request = kv.BatchGetRequest(keyspace=self.name, keys=asked, options=self.read_options(options))
-            response = await self.core.call(wire.BATCH_GET, request, Retries(deadline))
+            response = await self.core.call(wire.BATCH_GET, request, Retries(deadline, None, self.session))
             rows._receipts += response.receipts
 
             for key, item in zip(asked, response.items, strict=True):
                 if item.HasField("value"):
-                    rows.append(Row(key, (item.value,), item.context))
+                    rows.append(Row(key, (item.value,), codec, item.context))
                     continue
                 if item.HasField("error"):
                     failed.append(len(rows))
-                rows.append(Row(key, item.siblings.values, item.context))
+                rows.append(Row(key, item.siblings.values, codec, item.context))
 
         self._observe_read(rows._receipts, options)
         self.session.forget_contexts(keys)
@@ -104,14 +127,16 @@ class Access:
                 rows._receipts.append(entry._receipt)
         return rows
 
-    async def replace(self, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions) -> Written:
+    async def replace(
+        self, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions, deadline: float
+    ) -> Written:
         """Sends a put or delete. In a `leaderless` keyspace, it replaces the values that this client has last seen."""
-        deadline = self.core.deadline(options.get("timeout"))
         is_put = isinstance(request, kv.PutRequest)
         if options:
             wire.check_names(options, WriteOptions.__optional_keys__)
-            request.context = options.get("context", b"")
-            if condition := wire.condition(options):
+            wire.flag("blind", options.get("blind", False))
+            request.context = wire.opaque("context", options.get("context", b""))
+            if condition := wire.condition(options, self.codec.encode):
                 request.condition.CopyFrom(condition)
 
         needs_context = not (request.HasField("condition") or "context" in options or options.get("blind"))
@@ -127,7 +152,7 @@ class Access:
             # The known context is outdated, or the keyspace was created again in another mode.
             if not known or error.code not in ("TOO_MANY_SIBLINGS", "NOT_IN_MODE"):
                 raise
-            return await self.replace(request, {"timeout": deadline - now()})
+            return await self.replace(request, {}, deadline)
         if needs_context and not is_leaderless:
             self._check_still_ordered()
 
@@ -137,6 +162,31 @@ class Access:
         if outcome.HasField("stored") and outcome.stored.siblings == own_values:
             self.session.remember_context(request.key, outcome.stored.context)
         return Written(outcome.applied.version, outcome.applied.existed, response.receipt)
+
+    async def rewrite(self, entry: Entry[Any], value: bytes | None, expiry: dict[str, Any], deadline: float) -> Written:
+        """Replaces exactly the values of `entry`. Raises `ConditionFailedError` if an ordered key has changed."""
+        options: WriteOptions = {"context": entry.context}
+        if entry._receipt.mode != pb.MODE_LEADERLESS:
+            options = {"if_version": entry.version} if entry._values else {"if_absent": True}
+
+        if value is None:
+            return await self.replace(kv.DeleteRequest(keyspace=self.name, key=entry.key), options, deadline)
+        request = kv.PutRequest(keyspace=self.name, key=entry.key, value=value, **expiry)
+        return await self.replace(request, options, deadline)
+
+    async def touch(self, key: bytes, ttl_ms: int, deadline: float) -> bool:
+        # Without a token, the primary serves a `session` read. In `leaderless`, a quorum does.
+        mode = await self.mode(deadline)
+        level: ReadOptions = {"level": "session" if mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS) else "linearizable"}
+        entry = await self.get(key, level, deadline, at_primary=mode == pb.MODE_ASYNC)
+        if not entry._values:
+            return False
+
+        stored = entry._only()
+        wanted_ms = (await self.core.client_id(deadline)).time_ms() + ttl_ms
+        if 0 < stored.expires_at_ms < wanted_ms:
+            await self.rewrite(entry, stored.value, {"ttl_ms": ttl_ms}, deadline)
+        return True
 
     async def write(self, method: Method[kv.WriteResponse], request: OneWrite, deadline: float) -> kv.WriteResponse:
         # The write makes the known context obsolete, even if its response is lost.
@@ -148,10 +198,36 @@ class Access:
         return response
 
     async def write_many(self, request: kv.BatchWriteRequest, deadline: float) -> Batch[int]:
-        """Sends puts or deletes, and returns their versions. Writes that were certainly not applied are sent singly."""
-        if not request.writes:
-            return Batch()
+        """Sends puts or deletes in as many requests as they need, and returns their versions."""
+        writes = request.writes
+        requests = [request] if writes else []
+        if len(writes) > wire.BATCH_MAX or request.ByteSize() > wire.CALL_BYTES_MAX:
+            parts = wire.batches([write.ByteSize() for write in writes])
+            requests = [kv.BatchWriteRequest(keyspace=self.name, writes=writes[part]) for part in parts]
 
+        versions: Batch[int] = Batch()
+        errors: dict[bytes, FulcrumError] = {}
+        for batch in requests:
+            try:
+                written = await self._write_batch(batch, errors, deadline)
+            except FulcrumError as error:
+                if len(requests) == 1 or (batch is requests[0] and error.nothing_applied):
+                    raise
+                errors |= {write.key: error for write in batch.writes}
+                continue
+            versions += written
+            versions._receipts += written._receipts
+
+        if errors:
+            reason = f"{len(errors)} of {len(writes)} writes failed ({next(iter(errors.values()))}); see `errors`"
+            nothing_applied = len(errors) == len(writes) and all(error.nothing_applied for error in errors.values())
+            raise BatchError(reason, errors=errors, nothing_applied=nothing_applied)
+        return versions
+
+    async def _write_batch(
+        self, request: kv.BatchWriteRequest, errors: dict[bytes, FulcrumError], deadline: float
+    ) -> Batch[int]:
+        """Adds failed writes to `errors`. Writes that were certainly not applied are sent singly first."""
         is_leaderless = await self.mode(deadline) == pb.MODE_LEADERLESS
         if is_leaderless:
             rows = await self.get_many([write.key for write in request.writes], CONTEXT_READ, deadline)
@@ -164,16 +240,15 @@ class Access:
         if not is_leaderless:
             self._check_still_ordered()
 
-        errors: dict[bytes, FulcrumError] = {}
-
         async def repeat(index: int, write: pb.Write, error: FulcrumError) -> None:
+            self.session.observe_error(error)
             is_transient = isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"
             if retries.is_in_doubt or not is_transient:
                 errors[write.key] = retries.final(error) if error.nothing_applied else error
                 return
 
             try:
-                written = await self.replace(self._single_request(write), {"timeout": deadline - now()})
+                written = await self.replace(self._single_request(write), {}, deadline)
                 versions[index] = written.version
                 versions._receipts.append(written._receipt)
             except FulcrumError as failure:
@@ -187,11 +262,6 @@ class Access:
                 if item.HasField("error")
             ]
             await asyncio.gather(*repeats)
-
-        if errors:
-            reason = f"{len(errors)} of {len(versions)} writes failed ({next(iter(errors.values()))}); see `errors`"
-            nothing_applied = len(errors) == len(versions) and all(error.nothing_applied for error in errors.values())
-            raise BatchError(reason, errors=errors, nothing_applied=nothing_applied)
         return versions
 
     def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
@@ -216,7 +286,7 @@ class Access:
             request.session.CopyFrom(token)
 
         client_id = await self.core.client_id(deadline)
-        retries = Retries(deadline, may_repeat)
+        retries = Retries(deadline, may_repeat, self.session)
         sequence = client_id.begin_write(request.idempotency)
         try:
             return await self.core.call(method, request, retries), retries
@@ -233,17 +303,21 @@ class Access:
             reason = "the keyspace was created again as leaderless; the write was stored without a causal context"
             raise UnknownOutcomeError(f"{reason}, so it may have replaced nothing; repeat the write", code="UNFINISHED")
 
+    def scan_request(self, prefix: bytes, options: ScanOptions) -> kv.ScanRequest:
+        """Checks the options of a scan."""
+        read = self.read_options(options, ScanOptions.__optional_keys__)
+        start, end, reverse, limit = wire.bounds(options)
+        request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
+        request.reverse = reverse
+        request.keys_only = wire.flag("keys_only", options.get("keys_only", False))
+        return request
+
     async def scan(self, prefix: bytes, options: ScanOptions, count_only: bool = False) -> AsyncGenerator[kv.ScanPage]:
-        start, end, reverse = wire.bounds(options)
+        request = self.scan_request(prefix, options)
+        request.count_only = count_only
         limit = options.get("limit")
         if limit == 0:
             return
-
-        read = self.read_options(options, ScanOptions.__optional_keys__)
-        request = kv.ScanRequest(keyspace=self.name, prefix=prefix, start=start, end=end, limit=limit, options=read)
-        request.reverse = reverse
-        request.keys_only = options.get("keys_only", False)
-        request.count_only = count_only
 
         async for page in self.pages(wire.SCAN, request, options.get("timeout")):
             self.session.forget_contexts(row.key for row in page.rows)
@@ -260,7 +334,7 @@ class Access:
         """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
         # A range delete is a write, and is always safe to repeat.
         may_repeat = True if isinstance(request, kv.DeleteRangeRequest) else None
-        retries = Retries(self.core.deadline(timeout), may_repeat)
+        retries = Retries(self.core.deadline(timeout), may_repeat, self.session)
 
         async with Closing(self.core.stream(method, request, retries)) as pages:
             async for page in pages:
@@ -270,3 +344,21 @@ class Access:
                     return
                 request.resume_token = page.resume_token
                 retries.restart(self.core.deadline(timeout))
+
+
+async def until_unchanged(key: bytes, attempt: Callable[[], Awaitable[T]], deadline: float) -> T:
+    """Repeats a read and its conditional write until no other write comes between them."""
+    failures = 0
+    while True:
+        try:
+            return await attempt()
+        except ConditionFailedError as error:
+            # The function of an update can raise this error for another key.
+            if error.key != key:
+                raise
+
+        failures += 1
+        pause = backoff(failures)
+        if now() + 2 * pause >= deadline:
+            raise TransactionAbortedError(f"{shown(key)} kept changing; nothing was applied; retry later")
+        await asyncio.sleep(pause)

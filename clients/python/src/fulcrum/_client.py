@@ -3,46 +3,68 @@
 import asyncio
 import contextlib
 import functools
-import os
-import re
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+import inspect
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
-from fulcrum._connection import Credentials, Tls
+from fulcrum import _wire as wire
+from fulcrum._access import Access
+from fulcrum._codecs import BYTES, Codec, M, V, codec_of
 from fulcrum._core import Core, Retries
 from fulcrum._keyspace import Keyspace
-from fulcrum._pipeline import Router
-from fulcrum._runtime import Opening, Pending
+from fulcrum._runtime import Pending
+from fulcrum._settings import Credentials, File, Tls, addresses_of
 from fulcrum._transaction import Transaction, look_up, transact
-from fulcrum._wire import CREATE_KEYSPACE, DROP_KEYSPACE
+from fulcrum._wire import Seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
 
 P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
-
-DEFAULT_ROUTER = "127.0.0.1:7400"
-ADDRESS = re.compile(r"(?P<scheme>https?://)?\[?(?P<host>[^/\]]+)]?:(?P<port>\d{1,5})")
-LOOPBACK_HOST = re.compile(r"localhost|127(\.\d+){3}|::1")
-PORT_MAX = 65535
 
 
 class Client:
-    """Connections to the routers of one cluster. Use one client for a whole process, in one event loop at a time."""
+    """Connections to the routers of one cluster. Use one client for a whole process.
+
+    Event loops in any threads can share it. Each loop opens its own connection.
+    """
 
     def __init__(self, core: Core) -> None:
         self._core = core
 
-    def keyspace(self, name: str) -> Keyspace:
-        """Returns a handle. Its first call fails if the keyspace does not exist."""
-        return Keyspace(self._core, name)
+    @overload
+    def keyspace(self, name: str, *, codec: Codec[V] = ...) -> Keyspace[V]: ...
+    @overload
+    def keyspace(self, name: str, *, codec: type[M]) -> Keyspace[M]: ...
+    def keyspace(self, name: str, *, codec: Any = BYTES) -> Keyspace[Any]:
+        """Returns a handle without a request. `codec` is `TEXT`, `JSON`, a `Codec`, or the class of a Pydantic model.
 
-    async def create_keyspace(self, /, name: str, *, exist_ok: bool = False, **options: Any) -> Keyspace:
+        The calls of the handle raise `InvalidError` with `UNKNOWN_KEYSPACE` while the keyspace does not exist.
+        """
+        if not isinstance(name, str):
+            raise TypeError(f"the name of a keyspace must be str, not {type(name).__name__}")
+        return Keyspace(Access(self._core, name, codec_of(codec)))
+
+    @overload
+    async def create_keyspace(
+        self, /, name: str, *, codec: type[M], exist_ok: bool = False, **options: Any
+    ) -> Keyspace[M]: ...
+    @overload
+    async def create_keyspace(
+        self, /, name: str, *, codec: Codec[V] = ..., exist_ok: bool = False, **options: Any
+    ) -> Keyspace[V]: ...
+    async def create_keyspace(
+        self, /, name: str, *, codec: Any = BYTES, exist_ok: bool = False, **options: Any
+    ) -> Keyspace[Any]:
         """Creates a keyspace. `options` are the fields of `KeyspaceSpec`, such as `mode="raft"` and `groups=4`.
 
-        With `exist_ok`, an existing keyspace is returned with the options that it has.
+        With `exist_ok`, an existing keyspace is returned with the options that it has. Otherwise the call raises
+        `InvalidError` for it. After the timeout, it raises `UnavailableError` or `UnknownOutcomeError`.
         """
-        keyspace = self.keyspace(name)
+        wire.flag("exist_ok", exist_ok)
+        wire.check_names(options, frozenset(admin.KeyspaceSpec.DESCRIPTOR.fields_by_name))
+        keyspace: Keyspace[Any] = self.keyspace(name, codec=codec)
         request = admin.CreateKeyspaceRequest(name=name, spec=options)
 
         async def may_use_existing() -> bool:
@@ -50,52 +72,72 @@ class Client:
                 return exist_ok and not (await keyspace._access.describe(self._core.deadline())).dropping
             return False
 
+        if await may_use_existing():
+            return keyspace
         try:
-            if not await may_use_existing():
-                retries = Retries(self._core.deadline(), may_repeat=False)
-                created = await self._core.call(CREATE_KEYSPACE, request, retries)
-                keyspace._access.session.mode = created.options.mode
+            retries = Retries(self._core.deadline(), may_repeat=False)
+            created = await self._core.call(wire.CREATE_KEYSPACE, request, retries)
+            keyspace._access.session.mode = created.options.mode
         except FulcrumError:
             if not await may_use_existing():
                 raise
         return keyspace
 
     async def drop_keyspace(self, name: str) -> None:
-        """Drops a keyspace with all its data."""
-        retries = Retries(self._core.deadline(), may_repeat=False)
-        await self._core.call(DROP_KEYSPACE, admin.DropKeyspaceRequest(name=name), retries)
+        """Drops a keyspace with all its data. After the timeout, raises `UnavailableError` or `UnknownOutcomeError`."""
+        request = admin.DropKeyspaceRequest(name=self.keyspace(name).name)
+        await self._core.call(wire.DROP_KEYSPACE, request, Retries(self._core.deadline(), may_repeat=False))
 
-    async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
+    async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Seconds = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
 
-        After a conflict, the function runs again, so it should have no other effects. If it raises an exception,
-        nothing is applied. After `timeout`, the call raises `TransactionAbortedError` or `UnknownOutcomeError`.
+        After a conflict, the function runs again, so it should have no other effects. Inside another transaction of
+        this client, the call joins that one, which commits both or neither.
 
-        Inside another transaction of this client, the call joins that one, which commits both or neither.
+        Raises the exceptions of `function`, `ConditionFailedError` and `LeaseLostError`. Nothing is applied then.
+        After the timeout, raises `TransactionAbortedError`, `UnavailableError` or `UnknownOutcomeError`.
         """
         return await transact(self._core, function, timeout)
 
-    def transactional(self, function: Callable[Concatenate[Transaction, P], Awaitable[T]]) -> Callable[P, Pending[T]]:
-        """Decorates a function whose first parameter is the transaction. Each call runs it with `transact`."""
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[Transaction, P], Awaitable[T]]
+    ) -> Callable[P, Pending[T]]: ...
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[S, Transaction, P], Awaitable[T]]
+    ) -> Callable[Concatenate[S, P], Pending[T]]: ...
+    def transactional(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Decorates a function whose first parameter is the transaction. In a method, it follows `self` or `cls`.
 
-        @functools.wraps(function)
-        async def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            return await self.transact(lambda t: function(t, *args, **kwargs))
+        Each call runs the function with `transact`, and raises its errors.
+        """
 
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            return await self.transact(lambda t: function(*args[:place], t, *args[place:], **kwargs))
+
+        place = wrap_transactional(call, function)
         return call
 
     async def outcome(self, error: UnknownOutcomeError) -> bool | None:
         """Returns whether the transaction of `error` has committed, or `None` if that is still unknown.
 
-        The lookup aborts a transaction that is undecided. Other writes have no lookup.
+        The lookup aborts a transaction that is undecided. Other writes have no lookup. Raises `UnavailableError` after
+        the timeout.
         """
-        return await look_up(self._core, error._commit, self._core.deadline()) if error._commit else None
+        if not error._commit:
+            return None
+        return await look_up(self._core, error._commit, error._sessions, self._core.deadline())
 
     async def close(self) -> None:
-        """Closes the connections. Leases and locks that were not released expire."""
+        """Closes the connections. Leases and locks that were not released expire. Raises nothing."""
         self._core.close()
         # The event loop closes the sockets in its next iterations.
         await asyncio.sleep(0.001)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """`await connect()` is the same as `connect()`."""
+        return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
         return self
@@ -104,26 +146,19 @@ class Client:
         await self.close()
 
 
-def _tls_from_environment() -> Tls | None:
-    ca = os.environ.get("FULCRUM_TLS_CA")
-    if not ca:
-        return None
-    return Tls(
-        ca=ca,
-        cert=os.environ.get("FULCRUM_TLS_CERT"),
-        key=os.environ.get("FULCRUM_TLS_KEY"),
-        server_name=os.environ.get("FULCRUM_TLS_SERVER_NAME"),
-    )
+def wrap_transactional(wrapper: Any, function: Callable[..., Any]) -> int:
+    """Gives `wrapper` the signature of `function` without the transaction. Returns the index of that parameter."""
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    place = 1 if parameters and parameters[0].name in ("self", "cls") else 0
+    if len(parameters) <= place:
+        raise TypeError("a transactional function needs a parameter for the transaction: (t, ...) or (self, t, ...)")
 
-
-def _parse_address(address: str, tls: Tls | None) -> tuple[str, int]:
-    """Returns the host and the port."""
-    parts = ADDRESS.fullmatch(address.strip())
-    if not parts or int(parts["port"]) > PORT_MAX:
-        raise InvalidError(f"the router address '{address}' lacks a host or port; use for example 127.0.0.1:7400")
-    if not tls and parts["scheme"] == "https://":
-        raise InvalidError("an https address needs certificates; pass `tls`")
-    return parts["host"], int(parts["port"])
+    functools.update_wrapper(wrapper, function)
+    if parameters[place].kind is not inspect.Parameter.VAR_POSITIONAL:
+        del parameters[place]
+    wrapper.__signature__ = signature.replace(parameters=parameters)
+    return place
 
 
 def connect(
@@ -132,32 +167,20 @@ def connect(
     timeout: float = 10,
     tls: Tls | None = None,
     token: str | Callable[[], str] = "",
+    token_file: File | None = None,
     token_in_clear: bool = False,
-) -> Opening[Client]:
-    """Connects to routers, such as `"r1:7400,r2:7400"`. Raises `UnavailableError` if none answers in time.
+) -> Client:
+    """Creates a client of routers such as `"r1:7400,r2:7400"`. Its first call connects, so it needs no cluster yet.
 
     `timeout` is the default time limit of each call with its retries, in seconds. `token` can be a cheap function that
-    returns the current token. Without `tls`, sending it to other machines needs `token_in_clear`. The defaults are in
-    `FULCRUM_ROUTER` (or else `127.0.0.1:7400`), `FULCRUM_TOKEN`, and `FULCRUM_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`.
+    returns the current token. The client notices a changed `token_file`. Without `tls`, sending a token to other
+    machines needs `token_in_clear`.
+
+    The defaults are in `FULCRUM_ROUTER` (or else `127.0.0.1:7400`), `FULCRUM_TOKEN_FILE` (or else `FULCRUM_TOKEN`), and
+    `FULCRUM_TLS_CA`, `_CERT`, `_KEY` and `_SERVER_NAME`.
+
+    Raises `InvalidError` for a malformed address, and for a file that it cannot load.
     """
-    tls = tls or _tls_from_environment()
-    token = token or os.environ.get("FULCRUM_TOKEN", "")
-    routers = routers or os.environ.get("FULCRUM_ROUTER") or DEFAULT_ROUTER
-    if isinstance(routers, str):
-        routers = routers.split(",")
-
-    addresses = []
-    for address in routers:
-        host, port = _parse_address(address, tls)
-        may_send_token = tls or token_in_clear or LOOPBACK_HOST.fullmatch(host)
-        if token and not may_send_token:
-            raise InvalidError("the token would be sent without encryption; pass `tls`, or `token_in_clear=True`")
-        addresses.append((host, port))
-    credentials = Credentials(tls, token)
-
-    async def start() -> Client:
-        core = Core(lambda: [Router(host, port, credentials) for host, port in addresses], timeout)
-        await core.client_id(core.deadline())
-        return Client(core)
-
-    return Opening(start)
+    credentials = Credentials(tls, token, token_file)
+    addresses = addresses_of(routers, credentials, wire.flag("token_in_clear", token_in_clear))
+    return Client(Core(addresses, credentials, wire.seconds("timeout", timeout)))

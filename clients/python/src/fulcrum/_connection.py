@@ -1,70 +1,33 @@
-"""The connection to one router. Each gRPC call is one attempt.
-
-An attempt fails with `UnavailableError` if it was certainly not sent, and with `UnknownOutcomeError` if its response
-is lost. Callers wait for a response in a separate task, because grpclib reports a failure by cancelling the task.
-"""
+"""One HTTP/2 connection: how it is opened, and how the client notices that it is dead."""
 
 import asyncio
-import math
-import os
-import ssl
-from collections.abc import AsyncGenerator, Callable
-from dataclasses import dataclass
+import contextlib
+import socket
 from typing import Any
 
 import grpclib.client
 from google.protobuf import any_pb2, empty_pb2, unknown_fields
-from google.protobuf.message import Message
 from grpclib.config import Configuration
-from grpclib.const import Cardinality, Status
+from grpclib.const import Status
 from grpclib.encoding.base import StatusDetailsCodecBase
 from grpclib.protocol import H2Protocol
 
-from fulcrum._runtime import now
-from fulcrum._wire import Method, R, error_of
-from fulcrum.errors import InvalidError, UnavailableError, UnknownOutcomeError
+from fulcrum._runtime import detach, now, spawn
+from fulcrum._settings import Address, Credentials
+from fulcrum._threads import in_thread, unpatched
 from fulcrum.v1 import types_pb2 as pb
 
-CONNECT_TIMEOUT = 2.0
-PING_EVERY = 1.0
+# Seconds for resolving a name and connecting, and the head start of each address of the name.
+OPEN_TIMEOUT = 10.0
+NEXT_ADDRESS_AFTER = 0.25
+PING_EVERY = 0.5
 PING_TIMEOUT = 2.0
-CALL_TIMEOUT_MIN = 0.001
-CALL_TIMEOUT_MAX = 86400
+# A ping waits behind the bytes that were sent before it. Pings within an upload show that a slow link still works.
+PING_AFTER_BYTES = 16 << 10
+# nginx ends a connection after 1,000 calls. grpclib would then fail the calls in flight.
+CALLS_MAX = 900
 # The number of the field `details` of `google.rpc.Status`.
 STATUS_DETAILS_FIELD = 3
-NOT_APPLIED = (Status.INVALID_ARGUMENT, Status.UNIMPLEMENTED, Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
-Call = grpclib.client.Stream[Any, Any]
-
-
-@dataclass(frozen=True)
-class Tls:
-    """PEM files: the authority that signed the routers' certificates, and the client's certificate with its key."""
-
-    ca: str | os.PathLike[str]
-    cert: str | os.PathLike[str] | None = None
-    key: str | os.PathLike[str] | None = None
-    server_name: str | None = None
-    """The name in the routers' certificates. Default: the host of each address."""
-
-
-class Credentials:
-    """The files are loaded once, because a forked child may lack the right to read them."""
-
-    def __init__(self, tls: Tls | None, token: str | Callable[[], str]) -> None:
-        self.token = token if callable(token) else lambda: token
-        self.context = None
-        self.server_name = None
-
-        if tls:
-            self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            self.server_name = tls.server_name
-            self.context.set_alpn_protocols(["h2"])
-            try:
-                self.context.load_verify_locations(tls.ca)
-                if tls.cert:
-                    self.context.load_cert_chain(tls.cert, tls.key)
-            except OSError as error:
-                raise InvalidError(f"cannot load {tls}: {error}; check the files") from error
 
 
 class _ErrorDetails(StatusDetailsCodecBase):
@@ -84,82 +47,182 @@ class _ErrorDetails(StatusDetailsCodecBase):
         return None
 
 
+class _Protocol(H2Protocol):
+    """Adds a keepalive for which any received byte counts as an answer."""
+
+    def __init__(self, *settings: Any) -> None:
+        super().__init__(*settings)
+        self.greeted = asyncio.Event()
+        """Set when the peer has sent its first bytes, or the connection has failed."""
+        self.failure = ""
+        self._silent_ticks = 0
+        self._sent_at_last_sign = 0
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self._transport = transport
+        self.h2 = self.connection._connection
+        self.connection.data_send_process = self._after_data_frame  # type: ignore[method-assign]
+
+    def data_received(self, data: bytes) -> None:
+        self._silent_ticks = -1
+        self._sent_at_last_sign = self.connection.data_sent
+        if not self.greeted.is_set():
+            self.greeted.set()
+            # The fourth byte of a frame is its type. A server starts with SETTINGS.
+            if data[3:4] not in (b"", b"\x04"):
+                self.fail(f"it answered {data[:12]!r} instead of HTTP/2")
+                return
+
+        super().data_received(data)
+        if self.connection.is_closing():
+            self.fail("the peer ended the connection")
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self.fail(str(exc or "the peer closed the connection"))
+
+    def fail(self, reason: str) -> None:
+        """Ends all calls at once. A regular close would wait for unsent bytes and the end of TLS."""
+        if self.failure:
+            return
+        self.failure = reason
+        self.greeted.set()
+        self.processor.close(reason)
+        self._transport.abort()
+        # grpclib does not wake calls that have not sent their headers yet.
+        self.connection.write_ready.set()
+        self.connection.stream_close_waiter.set()
+
+    def _after_data_frame(self) -> None:
+        if self.connection.data_sent >= self._sent_at_last_sign + PING_AFTER_BYTES:
+            self._ping()
+
+    def _ping(self) -> None:
+        self._sent_at_last_sign = self.connection.data_sent
+        if not self.connection.is_closing():
+            self.h2.ping(bytes(8))
+            self.connection.flush()
+
+    async def keep_alive(self) -> None:
+        """Counts ticks instead of time, so that a stalled event loop does not blame the peer."""
+        try:
+            while not self.failure:
+                await asyncio.sleep(PING_EVERY)
+                self._silent_ticks += 1
+                if self._silent_ticks * PING_EVERY > PING_TIMEOUT:
+                    self.fail(f"a ping was not answered within {PING_TIMEOUT:g} s")
+                elif self._silent_ticks:
+                    self._ping()
+        except asyncio.CancelledError:
+            self.fail("the event loop has ended")
+            raise
+
+
 class Connection(grpclib.client.Channel):
-    def __init__(self, host: str, port: int, credentials: Credentials) -> None:
-        self.address = f"{host}:{port}"
-        self._token = credentials.token
-        self._watched: H2Protocol | None = None
+    """A channel that connects only once."""
 
-        settings = Configuration(
-            _keepalive_time=PING_EVERY,
-            _keepalive_timeout=PING_TIMEOUT,
-            _http2_max_pings_without_data=0,
-            _http2_min_sent_ping_interval_without_data=PING_EVERY / 2,
-            # A slow reader of one stream must not use up the window of the whole connection.
-            http2_connection_window_size=2**31 - 1,
-            ssl_target_name_override=credentials.server_name,
+    def __init__(self, address: Address, credentials: Credentials) -> None:
+        # A slow reader of one stream must not use up the window of the whole connection.
+        settings = Configuration(http2_connection_window_size=2**31 - 1)
+        super().__init__(*address, ssl=credentials.context(), config=settings, status_details_codec=_ErrorDetails())
+        self._server_name = (credentials.tls.server_name or address.host) if credentials.tls else None
+        self._open_calls = 0
+        self._all_calls = 0
+
+    async def open(self, target: tuple[Any, ...]) -> "Connection":
+        """Connects to one result of `getaddrinfo`, and waits for the peer's first frame."""
+        family, kind, protocol, _, peer = target
+        self._socket = socket.socket(family, kind, protocol)
+        try:
+            self._socket.setblocking(False)
+            await self._loop.sock_connect(self._socket, peer)
+        except BaseException:
+            self._socket.close()
+            raise
+
+        _, self.protocol = await self._loop.create_connection(
+            lambda: _Protocol(grpclib.client.Handler(), self._config, self._h2_config),
+            sock=self._socket,
+            ssl=self._ssl,
+            server_hostname=self._server_name,
         )
-        super().__init__(host, port, ssl=credentials.context, config=settings, status_details_codec=_ErrorDetails())
-
-    async def responses(
-        self, method: Method[R], request: Message | Callable[[Call], object], deadline: float = math.inf
-    ) -> AsyncGenerator[R]:
-        """Yields the responses of a call. Its end is an error, because callers know which response is the last.
-
-        Instead of a request, a pipeline passes a function. It receives the call when the router has accepted it.
-        """
-        await self._connect(deadline)
-
-        path = f"/fulcrum.v1.{method.name}"
-        token = self._token().strip()
-        timeout = None if deadline == math.inf else min(max(deadline - now(), CALL_TIMEOUT_MIN), CALL_TIMEOUT_MAX)
-        header = {"authorization": f"Bearer {token}"} if token else None
-        call = self.request(path, Cardinality.STREAM_STREAM, Message, method.response, timeout=timeout, metadata=header)
-
         try:
-            async with call:
-                await call.send_request()
-                if isinstance(request, Message):
-                    await call.send_message(request, end=True)
-                else:
-                    await call.recv_initial_metadata()
-                    request(call)
-                async for response in call:
-                    yield response
-        except grpclib.GRPCError as error:
-            if error.details:
-                raise error_of(error.details) from None
-            reason = f"{error.status.name}: {error.message}"
-            if error.status in NOT_APPLIED:
-                raise InvalidError(reason) from None
-            raise self.lost(reason) from None
-        except Exception as error:
-            raise self.lost(str(error) or type(error).__name__) from error
-        raise self.lost("the call has ended")
+            await self.protocol.greeted.wait()
+        except asyncio.CancelledError:
+            self.close()
+            raise
+        if self.protocol.failure:
+            raise ConnectionError(self.protocol.failure)
 
-    def lost(self, reason: str) -> UnknownOutcomeError:
-        return UnknownOutcomeError(f"no response from the router {self.address} ({reason})")
+        detach(self.protocol.keep_alive())
+        return self
 
-    async def _connect(self, deadline: float) -> None:
-        try:
-            async with asyncio.timeout(min(deadline - now(), CONNECT_TIMEOUT)):
-                protocol = await self.__connect__()
-        except OSError as error:
-            reason = f"cannot reach the router {self.address} ({str(error) or 'timed out'}); nothing was applied"
-            advice = "check the address and the TLS settings, or start a local cluster with `fulcrum dev`"
-            raise UnavailableError(f"{reason}; {advice}") from error
+    async def __connect__(self) -> H2Protocol:
+        return self.protocol
 
-        if protocol is not self._watched:
-            self._watched = protocol
-            _end_calls_when_closed(protocol)
+    def reserve_call(self) -> bool:
+        """Returns whether the peer accepts another call. If so, the caller must call `end_call`."""
+        is_full = self._open_calls >= self.protocol.h2.remote_settings.max_concurrent_streams
+        if is_full or self.protocol.failure or self._all_calls >= CALLS_MAX:
+            return False
+        self._open_calls += 1
+        self._all_calls += 1
+        return True
+
+    def end_call(self) -> None:
+        self._open_calls -= 1
+        if self._all_calls >= CALLS_MAX and not self._open_calls:
+            self.close()
+
+    def close(self) -> None:
+        if self._loop.is_closed():
+            self._socket.close()
+        else:
+            self.protocol.fail("the client closed the connection")
 
     def __del__(self) -> None:
         """grpclib would log an error for each client that is open when the process ends. `Core` closes connections."""
 
 
-def _end_calls_when_closed(protocol: H2Protocol) -> None:
-    """After an unanswered ping, grpclib waits for unsent bytes and the end of TLS before it ends the calls."""
-    if protocol.connection.is_closing():
-        protocol.processor.close("the connection was closed, or a ping was not answered")
-    else:
-        asyncio.get_running_loop().call_later(PING_EVERY / 2, _end_calls_when_closed, protocol)
+async def open_connection(address: Address, credentials: Credentials) -> Connection | str:
+    """Connects to the first address of a name that answers. Otherwise returns the reasons."""
+    deadline = now() + OPEN_TIMEOUT
+    try:
+        targets = await asyncio.wait_for(_resolve(address), OPEN_TIMEOUT)
+    except (OSError, UnicodeError) as error:
+        return f"cannot resolve the name: {str(error) or 'timed out'}"
+
+    reasons: list[str] = []
+
+    async def attempt(target: tuple[Any, ...]) -> Connection | None:
+        try:
+            return await Connection(address, credentials).open(target)
+        except OSError as error:
+            reasons.append(f"{type(error).__name__}: {error}")
+            return None
+
+    running: set[asyncio.Future[Connection | None]] = set()
+    try:
+        while (targets or running) and now() < deadline:
+            if targets:
+                running.add(spawn(attempt(targets.pop(0))))
+            patience = NEXT_ADDRESS_AFTER if targets else deadline - now()
+            done, _ = await asyncio.wait(running, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                running.remove(task)
+                if connection := task.result():
+                    return connection
+        return "; ".join(reasons) or "timed out"
+    finally:
+        for task in running:
+            if not task.cancel() and not task.cancelled() and (unused := task.result()):
+                unused.close()
+
+
+async def _resolve(address: Address) -> list[tuple[Any, ...]]:
+    resolve = unpatched(socket, "getaddrinfo")
+    # Text would load the codec `idna`, which fails while the interpreter ends.
+    host = address.host.encode("ascii" if address.host.isascii() else "idna")
+    with contextlib.suppress(socket.gaierror):
+        return list(resolve(host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
+    return list(await in_thread(lambda: resolve(host, address.port, type=socket.SOCK_STREAM)))

@@ -4,15 +4,17 @@ import asyncio
 import math
 import os
 import random
+import sys
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from google.protobuf.message import Message
 
 from fulcrum._pipeline import Router
-from fulcrum._runtime import Closing, now, spawn
+from fulcrum._runtime import Closing, forget_closed_loops, now, spawn
 from fulcrum._session import ClientId, Session
-from fulcrum._wire import AWAIT_LOCK, OPEN_SESSION, SCAN, Method, R
+from fulcrum._settings import Address, Credentials
+from fulcrum._wire import AWAIT_LOCK, OPEN_SESSION, SCAN, Method, R, Seconds, seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv
 
@@ -48,7 +50,7 @@ TIMEOUT_MARGIN = 0.05
 AVOID_TIME = 30
 
 # The connections of the parent process. Closing them in a child would unregister the parent's sockets.
-_inherited: list[Router] = []
+_inherited: list["LoopState"] = []
 
 
 def backoff(failures: int) -> float:
@@ -63,18 +65,29 @@ class Retries:
     until an attempt succeeds, whatever errors follow.
     """
 
-    def __init__(self, deadline: float, may_repeat: Callable[[], Awaitable[bool]] | bool | None = None) -> None:
+    def __init__(
+        self,
+        deadline: float,
+        may_repeat: Callable[[], Awaitable[bool]] | bool | None = None,
+        session: Session | None = None,
+    ) -> None:
         self._may_repeat = may_repeat
+        self._session = session
         self.restart(deadline)
 
     def restart(self, deadline: float) -> None:
         self.deadline = deadline
         self.is_in_doubt = False
         self._failures = 0
+        self._first_cause = ""
 
     async def after(self, error: FulcrumError) -> None:
         """Pauses before the next attempt, or raises the final error."""
         self._failures += 1
+        self._first_cause = self._first_cause or str(error)
+        if self._session:
+            self._session.observe_error(error)
+
         is_lost = isinstance(error, UnknownOutcomeError)
         pause = backoff(self._failures)
         self.is_in_doubt |= is_lost and self._may_repeat is not None
@@ -96,61 +109,92 @@ class Retries:
         """The error for the caller. It states what all attempts together may have applied."""
         if self.is_in_doubt and error.code not in OUTCOME_CODES:
             reason = str(error) if error.code == "UNKNOWN" else f"a response was lost, and a retry failed: {error.code}"
-            return UnknownOutcomeError(f"the request may have been applied ({reason}); check that before a retry")
-        if error.code == "UNKNOWN":
-            return UnavailableError(f"{error}; nothing was applied; retry the request")
+            error = UnknownOutcomeError(f"the request may have been applied ({reason}); check that before a retry")
+        elif error.code == "UNKNOWN":
+            error = UnavailableError(f"{error}; nothing was applied; retry the request")
+
+        # The last attempt often only runs out of time.
+        if isinstance(error, UnavailableError | UnknownOutcomeError) and self._first_cause not in str(error):
+            error.args = (f"{error} [first attempt: {self._first_cause}]",)
         return error
 
 
-class Core:
-    """The state that all calls of a client share."""
+class LoopState:
+    """The connections and the client id of one event loop. A forked child has other loops than its parent."""
 
-    def __init__(self, new_routers: Callable[[], list[Router]], timeout: float) -> None:
-        self.sessions: defaultdict[str, Session] = defaultdict(Session)
-        self._new_routers = new_routers
-        self._timeout = timeout
-        self._is_closed = False
+    def __init__(self, addresses: list[Address], credentials: Credentials) -> None:
+        self.routers = {address: Router(address, credentials) for address in addresses}
+        self.client_id: ClientId | None = None
+        self.opening_id: asyncio.Future[None] | None = None
+        """Ends with the request for a client id."""
+        self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._client_id: ClientId | None = None
-        self._routers: list[Router] = []
-        self._switched_at = -math.inf
 
-    def deadline(self, timeout: float | None = None) -> float:
-        return now() + (self._timeout if timeout is None else timeout)
-
-    def _router(self) -> Router:
-        """The router in use. The client keeps it until it fails."""
-        if self._is_closed:
-            raise InvalidError("the client is closed; the request was not sent; connect again")
-
-        # Connections belong to one event loop. A forked child has another loop, and also needs its own client id.
-        if self._loop is not asyncio.get_running_loop():
-            self._close_routers()
-            self._routers = self._new_routers()
-            self._loop = asyncio.get_running_loop()
-            self._pid = os.getpid()
-            self._client_id = None
-        return self._routers[0]
-
-    def _switch_if_at_fault(self, router: Router | None, code: str, deadline: float) -> None:
-        lacked_time = deadline <= now() + TIMEOUT_MARGIN and deadline < self._switched_at + TRIAL_TIME
-        # A concurrent call may have switched already.
-        if lacked_time or self._routers[:1] != [router]:
+    def close(self) -> None:
+        """Closes the connections from any thread, and does not wait."""
+        if self._pid != os.getpid():
+            _inherited.append(self)
             return
 
-        if code in ROUTER_FAILURE_CODES:
-            self._routers[0].failed_at = now()
-            self._advance(1)
-        elif code in GROUP_UNAVAILABLE_CODES:
-            for steps in range(1, len(self._routers)):
-                if now() >= self._routers[steps].failed_at + AVOID_TIME:
-                    self._advance(steps)
-                    break
+        for router in self.routers.values():
+            try:
+                self._loop.call_soon_threadsafe(router.close)
+            except RuntimeError:
+                router.close()
 
-    def _advance(self, steps: int) -> None:
-        self._routers = self._routers[steps:] + self._routers[:steps]
-        self._switched_at = now()
+
+class Core:
+    """The state that all calls of a client share, in all threads."""
+
+    def __init__(self, addresses: list[Address], credentials: Credentials, timeout: float) -> None:
+        self.sessions: defaultdict[str, Session] = defaultdict(Session)
+        self._credentials = credentials
+        self._timeout = timeout
+        self._is_closed = False
+        self._loops: dict[asyncio.AbstractEventLoop, LoopState] = {}
+
+        # The client uses the first router until it fails.
+        self._addresses = addresses
+        self._failed_at = dict.fromkeys(addresses, -math.inf)
+        self._switched_at = -math.inf
+
+    def deadline(self, timeout: Seconds = None) -> float:
+        return now() + (self._timeout if timeout is None else seconds("timeout", timeout))
+
+    def _state(self) -> LoopState:
+        if self._is_closed:
+            raise InvalidError("the client is closed; the request was not sent; connect again")
+        if state := self._loops.get(asyncio.get_running_loop()):
+            return state
+
+        # Some frameworks create a loop for each request.
+        for loop in list(self._loops):
+            if loop.is_closed() and (ended := self._loops.pop(loop, None)):
+                ended.close()
+        forget_closed_loops()
+        return self._loops.setdefault(asyncio.get_running_loop(), LoopState(self._addresses, self._credentials))
+
+    def _router(self) -> Router:
+        return self._state().routers[self._addresses[0]]
+
+    def _switch_if_at_fault(self, router: Router | None, code: str, deadline: float) -> None:
+        addresses = self._addresses
+        lacked_time = deadline <= now() + TIMEOUT_MARGIN and deadline < self._switched_at + TRIAL_TIME
+        # A concurrent call may have switched already.
+        if lacked_time or not router or router.target != addresses[0]:
+            return
+
+        steps = 0
+        if code in ROUTER_FAILURE_CODES:
+            self._failed_at[router.target] = now()
+            steps = 1
+        elif code in GROUP_UNAVAILABLE_CODES:
+            usable = (n for n in range(1, len(addresses)) if now() >= self._failed_at[addresses[n]] + AVOID_TIME)
+            steps = next(usable, 0)
+
+        if steps:
+            self._addresses = addresses[steps:] + addresses[:steps]
+            self._switched_at = now()
 
     def _observe_items(self, response: Message, router: Router, deadline: float) -> None:
         """The response to a batch reports its failures per item."""
@@ -160,14 +204,10 @@ class Core:
                     self._switch_if_at_fault(router, item.error.code, deadline)
 
     def observe_error(self, error: FulcrumError, router: Router | None, deadline: float) -> FulcrumError:
-        """Stops using the router, the client id or the session position that caused the error, and returns it."""
+        """Stops using the router or the client id that caused the error, and returns it."""
         self._switch_if_at_fault(router, error.code, deadline)
-        if error.code == "OUTCOME_EXPIRED":
-            self._client_id = None
-        elif error.code == "HISTORY_LOST" and error.details:
-            # The caller learns of the loss once. Otherwise, all later requests to the group would fail.
-            for session in list(self.sessions.values()):
-                session.seen.groups.pop(error.details.group, None)
+        if error.code == "OUTCOME_EXPIRED" and not self._is_closed:
+            self._state().client_id = None
         return error
 
     async def call(self, method: Method[R], request: Message, retries: Retries) -> R:
@@ -204,35 +244,41 @@ class Core:
                         yield response
             except TimeoutError:
                 # The wait for a lock can time out at a healthy router.
-                if method is not AWAIT_LOCK:
-                    self._switch_if_at_fault(router, "UNKNOWN", retries.deadline)
+                if method is AWAIT_LOCK and router and router.is_connected():
+                    raise UnavailableError("the lock is held", code="LOCK_TIMEOUT") from None
+                self._switch_if_at_fault(router, "UNKNOWN", retries.deadline)
                 await retries.after(UnknownOutcomeError("no response from the router (timed out)"))
             except FulcrumError as error:
                 await retries.after(self.observe_error(error, router, retries.deadline))
 
     async def client_id(self, deadline: float) -> ClientId:
-        # After a fork, this call drops the id of the parent.
-        self._router()
-        if current := self._client_id:
+        state = self._state()
+        if current := state.client_id:
             if now() < current.renew_at:
                 return current
             current.renew_at = min(deadline, now() + ID_RENEWAL_GRACE)
+        elif state.opening_id and not state.opening_id.done():
+            # The first writes of a client share one request. After its failure, each gets its own error.
+            await asyncio.wait([state.opening_id], timeout=(deadline - now()) / 2)
+            if state.client_id:
+                return state.client_id
 
-        response = await self.call(OPEN_SESSION, kv.OpenSessionRequest(), Retries(deadline))
-        issued = ClientId(response)
-        self._client_id = issued
-        return issued
+        opening = asyncio.get_running_loop().create_future()
+        state.opening_id = opening
+        try:
+            state.client_id = ClientId(await self.call(OPEN_SESSION, kv.OpenSessionRequest(), Retries(deadline)))
+            return state.client_id
+        finally:
+            opening.cancel()
 
     def close(self) -> None:
+        """Never waits, so a finalizer can call it."""
         self._is_closed = True
-        self._close_routers()
+        states, self._loops = self._loops, {}
+        for state in list(states.values()):
+            state.close()
 
-    def _close_routers(self) -> None:
-        if self._pid != os.getpid():
-            _inherited.extend(self._routers)
-        elif self._loop and not self._loop.is_closed():
-            for router in self._routers:
-                self._loop.call_soon_threadsafe(router.close)
-        self._routers = []
-
-    __del__ = close
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # While the interpreter ends, the modules may be gone. The system then closes the sockets.
+        if not is_finalizing():
+            self.close()

@@ -1,154 +1,270 @@
 """The calls on one keyspace. `_sync` derives the synchronous calls from these."""
 
-import asyncio
-import contextlib
 import inspect
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from typing import Unpack
+from typing import Any, Generic, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire, errors
-from fulcrum._access import Access
-from fulcrum._core import Core, backoff
+from fulcrum._access import Access, until_unchanged
+from fulcrum._codecs import Codec, M, V, codec_of
+from fulcrum._keys import Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Lease, Lock, acquire, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, Row, Written, receipt_of, values_of
-from fulcrum._runtime import Opening, now
+from fulcrum._runtime import Opening
+from fulcrum._session import Session
 from fulcrum._watch import Watch
-from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, to_bytes, ttl_ms
+from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
-Merge = Callable[[list[bytes]], Data | Awaitable[Data | None] | None]
-Values = Mapping[str, Data] | Mapping[bytes, Data]
+K = TypeVar("K", bound=Key)
+W = TypeVar("W")
+# The default of a parameter for which `None` is a mistake or a value.
+OMITTED: Any = ...
 
 
-class Keyspace:
-    """A handle of a keyspace. Keys and values are bytes, or text that is encoded as UTF-8. Times are in seconds."""
+class Keyspace(Generic[V]):
+    """A handle of a keyspace, whose `codec` converts the values. Times are in seconds.
 
-    def __init__(self, core: Core, name: str) -> None:
-        self.name = name
-        self._core = core
-        self._access = Access(core, name)
+    A key is a tuple such as `("order", partition(customer), 7)`, bytes, or text that is encoded as UTF-8.
+    """
 
-    async def get(self, key: Data, **options: Unpack[ReadOptions]) -> Entry | None:
-        """Reads a key. Returns `None` if it has no value, and raises `ConflictError` if it has siblings."""
-        entry = await self.siblings(key, **options)
+    def __init__(self, access: Access) -> None:
+        self.name = access.name
+        self.codec: Codec[V] = access.codec
+        self._core = access.core
+        self._access = access
+
+    @overload
+    def with_codec(self, codec: Codec[W]) -> "Keyspace[W]": ...
+    @overload
+    def with_codec(self, codec: type[M]) -> "Keyspace[M]": ...
+    def with_codec(self, codec: Any) -> "Keyspace[Any]":
+        """Returns a handle with another codec and the same session. Raises `TypeError` if `codec` is none."""
+        return Keyspace(Access(self._core, self.name, codec_of(codec), self._access.own_session))
+
+    def with_session(self, token: str | None) -> "Keyspace[V]":
+        """Returns a handle that continues the session of a `session_token`. `None` or `""` starts a new session.
+
+        Its reads default to the level `session`. The token affects no other handle, so it can come from a cookie.
+        Raises `InvalidError` if the text is no token.
+        """
+        if not isinstance(token, str | None):
+            raise TypeError(f"a session token must be str or None, not {type(token).__name__}")
+
+        session = Session.parse(token or "")
+        session.mode = self._core.sessions[self.name].mode
+        return Keyspace(Access(self._core, self.name, self.codec, session))
+
+    def session_token(self) -> str:
+        """Returns what this handle has read and written, as text for `with_session` in any package. Raises nothing."""
+        return self._access.session.export()
+
+    async def get(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V] | None:
+        """Reads a key. Returns `None` if it has no value.
+
+        Raises `ConflictError` if the key has siblings, and `UnavailableError` after the timeout.
+        """
+        entry = await self._access.get(encode_key(key), options, self._core.deadline(options.get("timeout")))
         if not entry._values:
             return None
         entry._only()  # Raises if the key has siblings.
         return entry
 
-    async def siblings(self, key: Data, **options: Unpack[ReadOptions]) -> Entry:
-        """Reads all `values` of a key: none, one, or in a `leaderless` keyspace several."""
-        return await self._access.get(to_bytes(key), options, self._core.deadline(options.get("timeout")))
+    async def siblings(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V]:
+        """Reads all `values` of a key: none, one, or in a `leaderless` keyspace several.
 
-    async def put(self, key: Data, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
+        Raises `UnavailableError` after the timeout.
+        """
+        return await self._access.get(encode_key(key), options, self._core.deadline(options.get("timeout")))
+
+    @overload
+    async def put(
+        self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
+    ) -> Written: ...
+    @overload
+    async def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
+    async def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
         """Sets the value of a key. With `ttl`, the value expires.
 
         In a `leaderless` keyspace, the put replaces what this client has read. It reads first if it has read nothing.
-        """
-        request = kv.PutRequest(keyspace=self.name, key=to_bytes(key), value=to_bytes(value), ttl_ms=ttl_ms(ttl))
-        return await self._access.replace(request, options)
 
-    async def delete(self, key: Data, **options: Unpack[WriteOptions]) -> Written:
-        """Deletes a key. In a `leaderless` keyspace, it removes the values that `put` would replace."""
-        return await self._access.replace(kv.DeleteRequest(keyspace=self.name, key=to_bytes(key)), options)
+        Raises `ConditionFailedError` if the condition does not hold. After the timeout, raises `UnavailableError`, or
+        `UnknownOutcomeError` if the write may have been applied.
+        """
+        request = self._put_request(key, value, ttl)
+        return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
+
+    def _put_request(self, key: Key, value: V, ttl: Seconds) -> kv.PutRequest:
+        data = self.codec.encode(value)
+        return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, ttl_ms=ttl_ms(ttl))
+
+    async def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Written:
+        """Deletes a key. In a `leaderless` keyspace, it removes the values that `put` would replace.
+
+        Raises the errors of `put`.
+        """
+        request = kv.DeleteRequest(keyspace=self.name, key=encode_key(key))
+        return await self._access.replace(request, options, self._core.deadline(options.get("timeout")))
 
     async def increment(
-        self, key: Data, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None, timeout: Seconds = None
+        self, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None, timeout: Seconds = None
     ) -> Counter:
         """Adds to a counter, and returns its new value. A key without a value counts as 0.
 
-        `ttl` applies only if the increment creates the key. A result below `at_least` raises `ConditionFailedError`.
+        `ttl` applies only if the increment creates the key. Raises `ConditionFailedError` for a result below
+        `at_least`, `InvalidError` with `NOT_INCREMENTED` if the value is no counter, and the errors of `put`.
         """
-        request = kv.IncrementRequest(
-            keyspace=self.name, key=to_bytes(key), by=by, ttl_ms=ttl_ms(ttl), at_least=at_least
-        )
+        request = kv.IncrementRequest(keyspace=self.name, key=encode_key(key), **wire.increment(by, ttl, at_least))
         response = await self._access.write(wire.INCREMENT, request, self._core.deadline(timeout))
 
         counter = Counter(response.outcome.incremented.value)
         counter._receipt = response.receipt
         return counter
 
-    async def update(self, key: Data, merge: Merge, *, ttl: Seconds = None, timeout: Seconds = None) -> Written:
-        """Replaces the values of a key with `merge(values)`. A result of `None` deletes the key.
+    async def touch(self, key: Key, ttl: float, *, timeout: Seconds = None) -> bool:
+        """Makes a value live for at least `ttl` more, and returns whether the key has a value.
+
+        It never shortens an expiry, and leaves a value without one alone. It writes the value again, so the version
+        grows. Raises `ConflictError` if the key has siblings, and the errors of `update`.
+        """
+        encoded = encode_key(key)
+        extension_ms = ttl_ms(wire.seconds("ttl", ttl))
+        deadline = self._core.deadline(timeout)
+        return await until_unchanged(encoded, lambda: self._access.touch(encoded, extension_ms, deadline), deadline)
+
+    async def update(
+        self,
+        key: Key,
+        merge: Callable[[list[V]], V | Awaitable[V | None] | None],
+        *,
+        ttl: Seconds = None,
+        timeout: Seconds = None,
+    ) -> Written:
+        """Replaces the values of a key with `merge(values)`. `None` deletes the key. Without `ttl`, the expiry stays.
 
         A concurrent update is not lost. A `leaderless` keyspace keeps it as a sibling, which the next update merges.
         In other modes, the client calls `merge` again.
+
+        Raises `TransactionAbortedError` if the key keeps changing until the timeout, `DecodeError`, the exceptions of
+        `merge`, and the errors of `put`.
         """
-        deadline = self._core.deadline(timeout)
-        failures = 0
-        while True:
-            entry = await self.siblings(key, timeout=deadline - now())
+
+        async def change(entry: Entry[V]) -> bytes | None:
             merged = merge(entry.values)
-            value = await merged if inspect.isawaitable(merged) else merged
+            value: Any = await merged if inspect.isawaitable(merged) else merged
+            return None if value is None else self.codec.encode(value)
 
-            # The write must replace only the values that `merge` has seen.
-            options: WriteOptions = {"context": entry.context}
-            if entry._receipt.mode != pb.MODE_LEADERLESS:
-                options = {"if_version": entry.version} if entry.values else {"if_absent": True}
-            options["timeout"] = deadline - now()
+        return await self._update(key, change, ttl, timeout)
 
-            write = self.delete(key, **options) if value is None else self.put(key, value, ttl=ttl, **options)
-            with contextlib.suppress(errors.ConditionFailedError):
-                return await write
+    async def _update(
+        self, key: Key, change: Callable[[Entry[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds
+    ) -> Written:
+        encoded = encode_key(key)
+        new_ttl_ms = ttl_ms(ttl)
+        deadline = self._core.deadline(timeout)
 
-            failures += 1
-            pause = backoff(failures)
-            if now() + 2 * pause >= deadline:
-                raise errors.TransactionAbortedError(f"{key!r} kept changing; nothing was applied; retry later")
-            await asyncio.sleep(pause)
+        async def attempt() -> Written:
+            entry = await self._access.get(encoded, {}, deadline)
+            # Merged siblings live as long as the last of them. 0 means forever.
+            expiries = [stored.expires_at_ms for stored in entry._values]
+            kept = {"expires_at_ms": max(expiries, default=0) if all(expiries) else 0}
+            expiry = {"ttl_ms": new_ttl_ms} if new_ttl_ms else kept
+            return await self._access.rewrite(entry, await change(entry), expiry, deadline)
 
-    async def get_many(self, keys: Iterable[Data], **options: Unpack[ReadOptions]) -> Batch[Row | None]:
-        """Reads keys in batches, and returns a row or `None` for each. The rows are not from one moment."""
-        deadline = self._core.deadline(options.get("timeout"))
-        rows = await self._access.get_many([to_bytes(key) for key in keys], options, deadline)
+        return await until_unchanged(encoded, attempt, deadline)
+
+    async def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
+        """Reads a list of keys, and returns a row or `None` for each. The rows are not from one moment.
+
+        Raises `TypeError` for a string or tuple, which is one key. Raises `UnavailableError` after the timeout.
+        """
+        return await self._get_many(encode_keys(keys), options)
+
+    async def _get_many(self, keys: list[bytes], options: ReadOptions) -> Batch[Row[V] | None]:
+        rows = await self._access.get_many(keys, options, self._core.deadline(options.get("timeout")))
         return Batch([row if row._values else None for row in rows], rows._receipts)
 
-    async def put_many(self, values: Values, *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
-        """Puts up to 1,024 keys and 8 MiB, and returns their versions. It is not atomic, and can raise `BatchError`."""
+    @overload
+    async def put_many(
+        self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Batch[int]: ...
+    @overload
+    async def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
+    async def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
+        """Puts any number of keys, and returns their versions. It is not atomic.
+
+        Raises `BatchError` if some writes fail, and the errors of `put`.
+        """
+        return await self._access.write_many(self._puts_request(values, ttl), self._core.deadline(timeout))
+
+    def _puts_request(self, values: Mapping[K, V], ttl: Seconds) -> kv.BatchWriteRequest:
+        if not isinstance(values, Mapping):
+            raise TypeError(f"`values` must be a dict of keys and values, not {type(values).__name__}")
+
         request = kv.BatchWriteRequest(keyspace=self.name)
         add = request.writes.add
+        encode = self.codec.encode
         expiry = ttl_ms(ttl)
         for key, value in values.items():
             write = add()
-            write.key = to_bytes(key)
-            write.put.value = to_bytes(value)
+            write.key = key if isinstance(key, bytes) else encode_key(key)
+            write.put.value = encode(value)
             if expiry:
                 write.put.ttl_ms = expiry
-        return await self._access.write_many(request, self._core.deadline(timeout))
+        return request
 
-    async def delete_many(self, keys: Iterable[Data], *, timeout: Seconds = None) -> Batch[int]:
-        """Deletes up to 1,024 keys. See `put_many`."""
-        writes = [pb.Write(key=to_bytes(key), delete={}) for key in keys]
+    async def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
+        """Deletes a list of keys. Raises `TypeError` for a string or tuple, and the errors of `put_many`."""
+        writes = [pb.Write(key=key, delete={}) for key in encode_keys(keys)]
         request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
         return await self._access.write_many(request, self._core.deadline(timeout))
 
-    def scan(self, prefix: Data = b"", **options: Unpack[ScanOptions]) -> "Scan":
-        """Yields the keys with a prefix, in order. A scan is not a snapshot.
+    def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> "Scan[V]":
+        """Yields the keys with a prefix, in order. A scan is not a snapshot. `start` and `end` are whole keys.
 
-        A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
+        A prefix with a partition key, such as `("order", partition(7))`, needs only one group. The iteration raises
+        `UnavailableError` if a page does not arrive in time.
         """
-        return Scan(self._access, to_bytes(prefix), options)
+        encoded = encode_key(prefix)
+        self._access.scan_request(encoded, options)
+        return Scan(self._access, encoded, options)
 
-    async def count(self, prefix: Data = b"", **options: Unpack[ScanOptions]) -> int:
-        """Counts the keys that `scan` would yield."""
-        return sum([page.count async for page in self._access.scan(to_bytes(prefix), options, count_only=True)])
+    async def count(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> int:
+        """Counts the keys that `scan` would yield. Raises the errors of `scan`."""
+        return sum([page.count async for page in self._access.scan(encode_key(prefix), options, count_only=True)])
 
-    async def delete_prefix(self, prefix: Data) -> Deleted:
-        """Deletes all keys with a prefix, which must not be empty. See `delete_range`."""
-        return await self.delete_range(prefix)
+    async def delete_prefix(self, prefix: Key, *, timeout: Seconds = None) -> Deleted:
+        """Deletes all keys with a prefix. It works like `delete_range`, and raises its errors."""
+        return await self.delete_range(prefix, timeout=timeout)
 
     async def delete_range(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all: bool = False, timeout: Seconds = None
+        self,
+        prefix: Key = OMITTED,
+        *,
+        start: Key = OMITTED,
+        end: Key = OMITTED,
+        all: bool = False,
+        timeout: Seconds = None,
     ) -> Deleted:
         """Deletes each key of a range that existed at the start of the call and was not written since.
 
         The call is not atomic, and is safe to repeat. The whole keyspace needs `all`. `timeout` applies to each page.
-        """
-        prefix, start, end = map(to_bytes, (prefix, start, end))
-        token = self._access.session.token()
-        total = Deleted(0, 0, [])
-        request = kv.DeleteRangeRequest(keyspace=self.name, prefix=prefix, start=start, end=end, all=all, session=token)
 
+        Raises `InvalidError` for an empty prefix or bound. After the timeout, raises `UnavailableError`, or
+        `UnknownOutcomeError` if some keys may have been deleted.
+        """
+        request = kv.DeleteRangeRequest(keyspace=self.name, session=self._access.session.token())
+        request.all = wire.flag("all", all)
+        for name, key in ("prefix", prefix), ("start", start), ("end", end):
+            if key is OMITTED:
+                continue
+            if not (encoded := encode_key(key)):
+                advice = "omit a bound to leave that side open, or pass `all=True` for the whole keyspace"
+                raise errors.InvalidError(f"`{name}` is empty; nothing was deleted; {advice}")
+            setattr(request, name, encoded)
+
+        total = Deleted(0, 0, [])
         try:
             async for page in self._access.pages(wire.DELETE_RANGE, request, timeout):
                 receipts = [receipt_of(receipt) for receipt in page.receipts]
@@ -161,41 +277,64 @@ class Keyspace:
         return total
 
     def watch(
-        self, prefix: Data = b"", *, key: Data | None = None, include_current: bool = False, resume_token: bytes = b""
-    ) -> Watch:
+        self,
+        prefix: Key = b"",
+        *,
+        key: Key = OMITTED,
+        include_current: bool = False,
+        resume_token: bytes | None = None,
+    ) -> Watch[V]:
         """Yields each change of a prefix or of one key once, and resumes after failures.
 
         With `include_current`, the current values come first, followed by the event `current_complete`. With the
-        `resume_token` of an earlier watch, the watch continues from there.
+        `resume_token` of an earlier watch, the watch continues from there. Raises the errors of `Watch.poll`.
         """
-        if key is not None and prefix:
+        if key is not OMITTED and prefix:
             raise errors.InvalidError("a watch has either a prefix or a key; omit one")
 
         request = kv.WatchRequest(
             keyspace=self.name,
-            key=None if key is None else to_bytes(key),
-            prefix=to_bytes(prefix) or None,
-            include_current=include_current,
+            key=None if key is OMITTED else encode_key(key),
+            prefix=encode_key(prefix) or None,
+            include_current=wire.flag("include_current", include_current),
         )
-        return Watch(self._core, request, resume_token)
+        return Watch(self._core, request, wire.opaque("resume_token", resume_token or b""), self.codec)
 
     def lease(self, ttl: float = DEFAULT_TTL) -> Lease:
-        """Returns a lease: keys that the client renews, and that expire `ttl` (5 to 600 s) after it stops."""
+        """Returns a lease: keys that the client renews, and that expire `ttl` after it stops.
+
+        Raises `InvalidError` unless `ttl` is between 5 and 600 s.
+        """
         return Lease(self._access, ttl)
 
-    def lock(self, key: Data, *, value: Data = b"", ttl: float = DEFAULT_TTL, timeout: Seconds = None) -> Opening[Lock]:
-        """Waits for a lock, and renews it until its release. After `timeout`, raises `UnavailableError`.
+    def lock(
+        self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL, timeout: Seconds = None
+    ) -> Opening[Lock]:
+        """Waits for a lock, and renews it until its release. A `timeout` of 0 makes one attempt.
 
-        An election is a lock whose `value` names the leader. Other clients `get` or `watch` the key.
+        An election is a lock whose `value` names the leader. Other clients `get` or `watch` the key. The codec encodes
+        `value`. Without it, the key has no bytes.
+
+        Raises `UnavailableError` with `LOCK_TIMEOUT` after `timeout`, and the errors of `try_lock`.
         """
-        return Opening(lambda: acquire(self._access, to_bytes(key), value, ttl, timeout))
+        limit = math.inf if timeout is None else wire.seconds("timeout", timeout, may_be_zero=True)
+        encoded = encode_key(key)
+        data = self._lock_value(value)
+        return Opening(lambda: acquire(self._access, encoded, data, ttl, limit))
 
-    async def try_lock(self, key: Data, *, value: Data = b"", ttl: float = DEFAULT_TTL) -> Lock | None:
-        """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`."""
-        return await try_acquire(Lock(self._access, ttl), to_bytes(key), value)
+    async def try_lock(self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL) -> Lock | None:
+        """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`.
+
+        Raises `InvalidError` in the modes `async` and `leaderless`, and the errors of `lease` and `put`. After
+        `UnknownOutcomeError`, the lock may be taken until `ttl` has passed.
+        """
+        return await try_acquire(Lock(self._access, ttl), encode_key(key), self._lock_value(value))
+
+    def _lock_value(self, value: Any) -> bytes:
+        return b"" if value is OMITTED else self.codec.encode(value)
 
 
-class Scan:
+class Scan(Generic[V]):
     """The rows of a range. Each iteration reads them again, and resumes after failures."""
 
     def __init__(self, access: Access, prefix: bytes, options: ScanOptions) -> None:
@@ -203,10 +342,11 @@ class Scan:
         self._prefix = prefix
         self._options = options
 
-    def __aiter__(self) -> AsyncGenerator[Row]:
+    def __aiter__(self) -> AsyncGenerator[Row[V]]:
         return (row async for page in self.pages() for row in page)
 
-    async def pages(self) -> AsyncGenerator[Batch[Row]]:
-        """Yields lists of rows with their receipts. A page can be empty."""
+    async def pages(self) -> AsyncGenerator[Batch[Row[V]]]:
+        """Yields lists of rows with their receipts. A page can be empty. Raises the errors of `Keyspace.scan`."""
+        codec = self._access.codec
         async for page in self._access.scan(self._prefix, self._options):
-            yield Batch((Row(row.key, values_of(row), row.context) for row in page.rows), page.receipts)
+            yield Batch((Row(row.key, values_of(row), codec, row.context) for row in page.rows), page.receipts)

@@ -7,11 +7,13 @@ import math
 import os
 from typing import Any, Self, Unpack, cast
 
+from fulcrum import _wire as wire
 from fulcrum._access import Access
 from fulcrum._core import Retries, backoff
+from fulcrum._keys import Key, encode_key, shown
 from fulcrum._results import Written
-from fulcrum._runtime import now, spawn
-from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Data, WriteOptions, to_bytes, ttl_ms
+from fulcrum._runtime import cancel, detach, now, spawn
+from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, WriteOptions, ttl_ms
 from fulcrum.errors import ConditionFailedError, FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
@@ -20,6 +22,12 @@ TTL_MIN = 5.0
 TTL_MAX = 600.0
 VERSION_MAX = 2**64 - 1
 PAUSE_AFTER_FAILURE = 0.1
+# Seconds between two checks of `wait_lost`. An event of asyncio would serve only one event loop.
+LOSS_CHECK_EVERY = 0.05
+# A cancelled attempt waits this many seconds for its release, because its event loop may end next.
+CLEANUP_TIME = 1.0
+# A lock with a shorter timeout starts with an attempt, because the queue may not even answer in time.
+QUEUE_TIME_MIN = 1.0
 
 # Shares of the time to live.
 RENEW_AFTER = 1 / 3
@@ -30,10 +38,13 @@ log = logging.getLogger("fulcrum")
 
 
 class Lease:
-    """Keys that exist while the client renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
+    """Keys that exist while the client renews them. A `with` block raises `LeaseLostError` at its end after a loss.
+
+    The event loop of the first put renews the keys. The lease is lost if that loop ends.
+    """
 
     def __init__(self, access: Access, ttl: float) -> None:
-        if ttl < TTL_MIN:
+        if wire.seconds("ttl", ttl) < TTL_MIN:
             raise InvalidError(f"a lease of {ttl:g} s would not outlast a failover; use at least {TTL_MIN:g} s")
         if ttl > TTL_MAX:
             raise InvalidError(f"a lease of {ttl:g} s is too long; use at most {TTL_MAX:g} s")
@@ -48,7 +59,7 @@ class Lease:
         self._renewed_at = math.inf
         # Puts, renewals and the release take turns, so that each has the current versions.
         self._turn = asyncio.Lock()
-        self._ended = asyncio.Event()
+        self._renewals: asyncio.Future[None] | None = None
         self._is_lost = False
         self._is_released = False
 
@@ -59,17 +70,23 @@ class Lease:
             self._is_lost = True
         return self._is_lost
 
-    async def wait_lost(self, timeout: float | None = None) -> bool:
-        """Waits for the loss, the release or the timeout, and returns `lost`."""
-        if not self.lost:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._ended.wait(), timeout)
-        return self.lost
+    async def wait_lost(self, timeout: Seconds = None) -> bool:
+        """Waits for the loss, the release or the timeout, and returns `lost`. Raises no error of the cluster."""
+        deadline = now() + wire.patience(timeout)
+        while True:
+            if self.lost or self._is_released or now() >= deadline:
+                return self.lost
+            await asyncio.sleep(min(LOSS_CHECK_EVERY, deadline - now()))
 
-    async def put(self, key: Data, value: Data, **condition: Unpack[Condition]) -> Written:
-        """Puts a key that lives as long as the lease. A lease has at most 1,024 keys."""
-        key = to_bytes(key)
-        value = to_bytes(value)
+    async def put(self, key: Key, value: Any, **condition: Unpack[Condition]) -> Written:
+        """Puts a key that lives as long as the lease, with the codec of the handle. A lease has at most 1,024 keys.
+
+        Raises `LeaseLostError` if the lease has ended, and the errors of `Keyspace.put`.
+        """
+        wire.check_names(condition, Condition.__optional_keys__)
+        return await self._put(encode_key(key), self._access.codec.encode(value), condition)
+
+    async def _put(self, key: bytes, value: bytes, condition: Condition) -> Written:
         request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
         # Groups protect a put against steps of wall clocks only if it has a condition. This default always holds.
         request.condition.unchanged_since = VERSION_MAX
@@ -78,9 +95,9 @@ class Lease:
             await self._check_can_add(key)
 
             sent = now()
-            written = await self._access.replace(request, cast(WriteOptions, condition))
-            if not self._versions:
-                spawn(self._keep_alive())
+            written = await self._access.replace(request, cast(WriteOptions, condition), self._access.core.deadline())
+            if not (self._renewals or self._is_released):
+                self._renewals = detach(self._keep_alive())
             self._versions[key] = written.version
             await self._renew_if_due(sent)
 
@@ -89,19 +106,28 @@ class Lease:
         return written
 
     async def release(self) -> None:
-        """Stops the renewals and deletes the keys. If a delete fails, its key expires. A forked child does nothing."""
+        """Stops the renewals and deletes the keys. A forked child does nothing.
+
+        Raises nothing: if a delete fails, its key expires. After a cancellation, the deletes continue.
+        """
         if self._is_released or os.getpid() != self._pid:
             return
 
         # Whether the lease was lost is final from now on.
         self._is_lost = self.lost
         self._is_released = True
-        self._ended.set()
+        if self._renewals:
+            cancel(self._renewals)
+        await asyncio.shield(spawn(self._delete_keys()))
 
-        async with self._turn:
+    async def _delete_keys(self) -> None:
+        # The lease's own event loop may be paused or gone, so a release from another loop does not wait for its turn.
+        is_elsewhere = self._renewals and self._renewals.get_loop() is not asyncio.get_running_loop()
+        async with contextlib.nullcontext() if is_elsewhere else self._turn:
             if not self._versions:
                 return
-            is_deleted = await self._write_all({"delete": {}}, now() + self._ttl)
+            deadline = min(now() + self._ttl, self._access.core.deadline())
+            is_deleted = await self._write_all({"delete": {}}, deadline)
             if not is_deleted:
                 log.warning("cannot release all keys of a lease in '%s'; they expire by themselves", self.keyspace)
 
@@ -125,8 +151,8 @@ class Lease:
     async def _keep_alive(self) -> None:
         while True:
             pause = min(max(self._due(RENEW_AFTER) - now(), PAUSE_AFTER_FAILURE), self._ttl * RENEW_AFTER)
-            is_lost = await self.wait_lost(pause)
-            if is_lost or self._is_released:
+            await asyncio.sleep(pause)
+            if self.lost or self._is_released:
                 break
 
             with contextlib.suppress(TimeoutError):
@@ -135,7 +161,6 @@ class Lease:
 
         if not self._is_released:
             log.warning("lost a lease in '%s': a key was replaced, or no renewal succeeded in time", self.keyspace)
-        self._ended.set()
 
     async def _renew_if_due(self, put_sent_at: float) -> None:
         """After a late response, the key may have expired already. Waiting puts must not delay a renewal either."""
@@ -170,7 +195,9 @@ class Lease:
             return False
 
         self._access.session.observe(response.receipts)
-        self._is_lost |= any(item.outcome.HasField("condition_failed") for item in response.items)
+        # A renewal that the release has overtaken fails its condition too.
+        if "delete" in mutation or not self._is_released:
+            self._is_lost |= any(item.outcome.HasField("condition_failed") for item in response.items)
         return all(item.HasField("outcome") for item in response.items)
 
     async def __aenter__(self) -> Self:
@@ -194,13 +221,13 @@ class Lock(Lease):
     """The fencing token. Each holder of the key has a higher one than the holder before."""
 
 
-async def try_acquire(lock: Lock, key: bytes, value: Data) -> Lock | None:
+async def try_acquire(lock: Lock, key: bytes, value: bytes) -> Lock | None:
     """Makes one attempt to take the lock. Returns `None` if another client may hold it."""
     try:
-        written = await asyncio.shield(spawn(lock.put(key, value, if_absent=True)))
-    except BaseException as error:
+        written = await asyncio.shield(spawn(lock._put(key, value, {"if_absent": True})))
+    except (Exception, asyncio.CancelledError) as error:
         # After a cancellation, the put may still take the lock. The release waits for it.
-        spawn(lock.release())
+        await asyncio.wait([spawn(lock.release())], timeout=CLEANUP_TIME)
         if isinstance(error, ConditionFailedError | LeaseLostError):
             return None
         raise
@@ -210,12 +237,15 @@ async def try_acquire(lock: Lock, key: bytes, value: Data) -> Lock | None:
     return lock
 
 
-async def acquire(access: Access, key: bytes, value: Data, ttl: float, timeout: float | None) -> Lock:
+async def acquire(access: Access, key: bytes, value: bytes, ttl: float, timeout: float) -> Lock:
     """Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again."""
     request = kv.AwaitLockRequest(keyspace=access.name, key=key)
-    deadline = math.inf if timeout is None else now() + timeout
+    deadline = now() + timeout
     failures = 0
     cause = None
+
+    if timeout < QUEUE_TIME_MIN and (acquired := await try_acquire(Lock(access, ttl), key, value)):
+        return acquired
 
     while now() < deadline:
         lock = Lock(access, ttl)
@@ -230,10 +260,10 @@ async def acquire(access: Access, key: bytes, value: Data, ttl: float, timeout: 
             # A put with an unknown outcome expires by itself.
             if error.nothing_applied and not isinstance(error, UnavailableError):
                 raise
-            cause = error
+            cause = cause or error
 
         failures += 1
-        await asyncio.sleep(backoff(failures))
+        await asyncio.sleep(min(backoff(failures), deadline - now()))
 
-    reason = f"the lock {key!r} was not acquired within {timeout:g} s; wait longer"
+    reason = f"the lock {shown(key)} was not acquired within {timeout:g} s ({cause or 'the lock is held'}); wait longer"
     raise UnavailableError(reason, code="LOCK_TIMEOUT") from cause

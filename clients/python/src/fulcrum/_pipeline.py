@@ -2,15 +2,15 @@
 
 import asyncio
 import contextlib
-import math
 from dataclasses import dataclass
 from typing import Any, cast
 
 from google.protobuf.message import Message
 
-from fulcrum._connection import Call, Connection, Credentials
-from fulcrum._runtime import now, spawn
-from fulcrum._wire import BATCH_MAX, KV_PIPELINE, Method, R, error_of
+from fulcrum._endpoint import Call, Endpoint
+from fulcrum._runtime import cancel, current_trace, detach, now, spawn
+from fulcrum._settings import Address, Credentials
+from fulcrum._wire import BATCH_MAX, CALL_BYTES_MAX, KV_PIPELINE, Method, R, error_of
 from fulcrum.errors import FulcrumError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv, transactions_pb2 as txn
 
@@ -20,14 +20,17 @@ PIPELINED_BYTES_MAX = 64 << 10
 MESSAGE_BYTES_MAX = 256 << 10
 # The longest deadline that a router allows, in seconds.
 DEADLINE_MAX = 60
+# The id, deadline, trace and framing of a call need at most this many bytes.
+CALL_OVERHEAD_BYTES = 64
+# Seconds between two checks whether the token has changed.
+TOKEN_CHECK_EVERY = 1.0
 
 
-class Router(Connection):
-    """The connection to one router, with its pipelines."""
+class Router(Endpoint):
+    """The connections to one router, with their pipelines."""
 
-    def __init__(self, host: str, port: int, credentials: Credentials) -> None:
-        super().__init__(host, port, credentials)
-        self.failed_at = -math.inf
+    def __init__(self, address: Address, credentials: Credentials) -> None:
+        super().__init__(address, credentials)
         self._pipelines: dict[Method[Any], Pipeline] = {}
 
     async def call(self, method: Method[R], request: Message, deadline: float) -> R:
@@ -38,19 +41,19 @@ class Router(Connection):
                 return await spawn(anext(responses))
 
         pipeline = self._pipelines.get(method.pipeline)
-        if pipeline is None or not pipeline.is_open:
+        if pipeline is None or not pipeline.accepts_calls():
             pipeline = Pipeline(self, method.pipeline)
             self._pipelines[method.pipeline] = pipeline
 
         answer = await pipeline.call(method.field, request, size, deadline)
         field = answer.WhichOneof("answer")
         if field in ("error", None):
-            raise error_of(answer.error)
+            raise self.unless_token_changed(error_of(answer.error), pipeline.token)
         return cast(R, getattr(answer, field))
 
     def close(self) -> None:
         for pipeline in self._pipelines.values():
-            pipeline.reader.cancel()
+            cancel(pipeline.reader)
         super().close()
 
 
@@ -61,17 +64,23 @@ class _UnsentCall:
     request: Message
     size: int
     deadline: float
+    trace: bytes
 
 
 class Pipeline:
     """One stream. Each unsent call has a caller that waits for it, and leaves the queue at its deadline.
 
-    The stream keeps the token that opened it. The router ends the stream when that token expires or changes its rights.
+    The stream keeps the token that opened it. After a change of the token, or before a proxy's limit of bytes, it
+    completes its calls and ends. A new stream takes the later calls.
     """
 
-    def __init__(self, connection: Connection, method: Method[Any]) -> None:
-        self.is_open = True
-        self._connection = connection
+    def __init__(self, endpoint: Endpoint, method: Method[Any]) -> None:
+        self.token = endpoint.credentials.token()
+        self._token_checked_at = now()
+        self._bytes_left = CALL_BYTES_MAX
+        self._is_open = True
+        self._is_retired = False
+        self._endpoint = endpoint
         self._method = method
         self._loop = asyncio.get_running_loop()
 
@@ -80,12 +89,23 @@ class Pipeline:
         self._has_unsent = asyncio.Event()
         self._callers: dict[int, asyncio.Future[Any]] = {}
         self._writer: asyncio.Future[None] | None = None
-        self.reader = spawn(self._read())
+        self.reader = detach(self._read())
+
+    def accepts_calls(self) -> bool:
+        if self.token and now() >= self._token_checked_at + TOKEN_CHECK_EVERY:
+            self._token_checked_at = now()
+            self._is_retired |= self._endpoint.credentials.token() != self.token
+
+        if self._is_retired or self._bytes_left <= 0:
+            self._is_retired = True
+            self._has_unsent.set()
+        return self._is_open and not self._is_retired
 
     async def call(self, field: str, request: Message, size: int, deadline: float) -> Any:
         self._last_id += 1
         call_id = self._last_id
-        self._unsent[call_id] = _UnsentCall(field, request, size, deadline)
+        self._unsent[call_id] = _UnsentCall(field, request, size, deadline, current_trace())
+        self._bytes_left -= size + CALL_OVERHEAD_BYTES
         self._has_unsent.set()
 
         answer = self._loop.create_future()
@@ -104,18 +124,19 @@ class Pipeline:
 
         failure = None
         try:
-            async for message in self._connection.responses(self._method, start_writing):
+            async for message in self._endpoint.responses(self._method, start_writing):
                 for answer in message.answers:
                     if (caller := self._callers.get(answer.id)) and not caller.done():
                         caller.set_result(answer)
         except FulcrumError as error:
             failure = error
         finally:
-            self.is_open = False
-            if self._writer:
-                self._writer.cancel()
-            for call_id in self._callers:
-                self._fail(call_id, failure)
+            self._is_open = False
+            if not self._loop.is_closed():
+                if self._writer:
+                    self._writer.cancel()
+                for call_id in self._callers:
+                    self._fail(call_id, failure)
 
     async def _write(self, call: Call) -> None:
         try:
@@ -123,6 +144,8 @@ class Pipeline:
                 self._has_unsent.clear()
                 while self._unsent:
                     await call.send_message(self._take_message())
+                if self._is_retired:
+                    return await call.end()
         except Exception:
             self.reader.cancel()
 
@@ -138,7 +161,9 @@ class Pipeline:
                 time_left = min(call.deadline - sent_at, DEADLINE_MAX)
                 # 0 would select the router's default.
                 deadline_ms = max(int(time_left * 1000), 1)
-                add(id=call_id, deadline_ms=deadline_ms, **{call.field: call.request})
+                sent = add(id=call_id, deadline_ms=deadline_ms, **{call.field: call.request})
+                if call.trace:
+                    sent.trace = call.trace
 
             total_size += call.size
             if total_size > MESSAGE_BYTES_MAX:
@@ -149,7 +174,7 @@ class Pipeline:
         caller = self._callers[call_id]
         if caller.done():
             return
-        failure = failure or self._connection.lost("timed out" if self.is_open else "the stream was closed")
+        failure = failure or self._endpoint.lost("timed out" if self._is_open else "the stream was closed")
 
         # The status of a stream does not show which of the calls that were sent have been applied.
         if call_id not in self._unsent:

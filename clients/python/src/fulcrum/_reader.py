@@ -1,10 +1,12 @@
 """The reads of one attempt. After an abort, they use a snapshot or read locks, so the transaction cannot starve."""
 
 import contextlib
+from collections import defaultdict
 
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
 from fulcrum._runtime import spawn
+from fulcrum._session import Session
 from fulcrum.errors import FulcrumError
 from fulcrum.v1 import transactions_pb2 as txn
 
@@ -18,6 +20,8 @@ class Reader:
     def __init__(self, core: Core, commit: txn.CommitRequest, deadline: float, takes_locks: bool) -> None:
         self.is_snapshot = False
         """Whether all results came from one consistent read."""
+        self.sessions: defaultdict[str, set[Session]] = defaultdict(set)
+        """The sessions of the client and of the handles that the attempt has used, by keyspace."""
         self._core = core
         self._commit = commit
         self._deadline = deadline
@@ -35,6 +39,7 @@ class Reader:
         if not (keys or aborted._ranges):
             return
 
+        self.sessions = aborted.sessions
         with contextlib.suppress(FulcrumError):
             response = await self._send(keys, aborted._ranges, consistent=consistent)
             self._prefetched_keys = dict(zip(keys, response.observed, strict=True))
@@ -78,5 +83,6 @@ class Reader:
 
         response = await self._core.call(wire.READ, request, Retries(self._deadline))
         for name in {name for name, _ in keys} | {read.keyspace for read in ranges}:
-            self._core.sessions[name].observe(response.receipts)
+            for session in list(self.sessions[name]):
+                session.observe(response.receipts)
         return response

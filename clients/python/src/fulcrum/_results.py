@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
-from fulcrum.errors import ConflictError
+from fulcrum._codecs import BYTES, Codec, V
+from fulcrum._keys import decode_key, shown
+from fulcrum.errors import ConflictError, DecodeError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
-__all__ = ["Batch", "Change", "Counter", "Deleted", "Entry", "Receipt", "Row", "Written"]
 T = TypeVar("T")
 
 
@@ -58,43 +59,67 @@ def receipt_of(message: pb.Receipt) -> Receipt:
     )
 
 
+def _decode(codec: Codec[V], key: bytes, data: bytes) -> V:
+    try:
+        return codec.decode(data)
+    except Exception as error:
+        reason = f"cannot decode the value of {shown(key)} ({type(error).__name__}: {error})"
+        raise DecodeError(f"{reason}; read it with another codec, or replace it", key=key) from error
+
+
 @dataclass(slots=True, repr=False)
-class Row:
+class Row(Generic[V]):
     """A key with its value. In a `leaderless` keyspace, a key can have several values, called siblings."""
 
     key: bytes
     _values: Sequence[pb.Value]
+    _codec: Codec[Any] = field(compare=False)
     context: bytes = b""
     """In a `leaderless` keyspace, a write with this causal context replaces exactly these values."""
+    _decoded: list[V] | None = field(default=None, compare=False)
 
     @property
-    def value(self) -> bytes:
-        """The value. Raises `ConflictError` if the key has siblings."""
-        return self._only().value
+    def parts(self) -> tuple[Any, ...]:
+        """The parts of a tuple key. Raises `InvalidError` for any other key."""
+        return decode_key(self.key)
 
     @property
-    def values(self) -> list[bytes]:
-        """All values, oldest first."""
-        return [value.value for value in self._values]
+    def value(self) -> V:
+        """The value. Raises `ConflictError` if the key has siblings, and `DecodeError` if the codec fails."""
+        stored = self._only()
+        return stored.value if self._codec is BYTES else self.values[0]  # type: ignore[return-value]
+
+    @property
+    def values(self) -> list[V]:
+        """All values, oldest first. Raises `DecodeError` if the codec fails."""
+        if self._decoded is None:
+            self._decoded = [_decode(self._codec, self.key, stored.value) for stored in self._values]
+        return list(self._decoded)
 
     @property
     def version(self) -> int:
-        """Grows with each write of the key. 0 in `leaderless` keyspaces, and for uncommitted writes."""
+        """Grows with each write of the key. 0 in `leaderless` keyspaces, and for uncommitted writes.
+
+        Raises `ConflictError` if the key has siblings.
+        """
         return self._only().version
 
     @property
     def expires_at_ms(self) -> int | None:
-        """The expiry in milliseconds since the Unix epoch, or `None` if the value has no time to live."""
+        """The expiry in milliseconds since the Unix epoch, or `None` if the value has no time to live.
+
+        Raises `ConflictError` if the key has siblings.
+        """
         return self._only().expires_at_ms or None
 
     def _only(self) -> pb.Value:
         if len(self._values) != 1:
             advice = "read them with `siblings`, or merge them with `update`"
-            raise ConflictError(f"{self.key!r} has {len(self._values)} siblings; {advice}")
+            raise ConflictError(f"{shown(self.key)} has {len(self._values)} siblings; {advice}")
         return self._values[0]
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}(key={self.key!r}, values={self.values!r})"
+        return f"{type(self).__name__}(key={shown(self.key)}, values={[one.value for one in self._values]})"
 
 
 def values_of(found: kv.GetResponse | kv.ScanPage.Row) -> Sequence[pb.Value]:
@@ -110,7 +135,7 @@ class _WithReceipt:
         return receipt_of(self._receipt)
 
 
-class Entry(Row, _WithReceipt):
+class Entry(Row[V], _WithReceipt):
     """The result of reading one key."""
 
 
@@ -153,11 +178,29 @@ class Deleted:
     """The receipts of the last page."""
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+@dataclass(slots=True, unsafe_hash=True)
+class Change(Generic[V]):
     """An event of a watch. `current_complete` follows the last `current` value, and has no key."""
 
     kind: Literal["current", "current_complete", "put", "deleted", "expired"]
-    key: bytes = b""
-    value: bytes = b""
-    version: int = 0
+    key: bytes
+    version: int
+    _data: bytes
+    _codec: Codec[V] = field(compare=False, repr=False)
+    _decoded: tuple[V] | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def parts(self) -> tuple[Any, ...]:
+        """The parts of a tuple key, or `()` for `current_complete`. Raises `InvalidError` for any other key."""
+        return decode_key(self.key) if self.key else ()
+
+    @property
+    def value(self) -> V | Any:
+        """The value of `current` and `put`. Other events have `None`, or `b""` without a codec.
+
+        Raises `DecodeError` if the codec fails. The watch can continue.
+        """
+        if self.kind not in ("current", "put"):
+            return b"" if self._codec is BYTES else None
+        self._decoded = self._decoded or (_decode(self._codec, self.key, self._data),)
+        return self._decoded[0]

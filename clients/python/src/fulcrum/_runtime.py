@@ -1,14 +1,10 @@
-"""The clock, background tasks, and the thread whose event loop serves all synchronous clients of a process."""
+"""The clock, background tasks, and the trace of the caller."""
 
 import asyncio
-import concurrent.futures
 import contextlib
 import contextvars
 import functools
-import os
-import queue
 import sys
-import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
@@ -30,10 +26,6 @@ elif sys.platform == "darwin":
 _tasks: set[asyncio.Future[Any]] = set()
 # The generators in `Closing` blocks.
 _generators: set[object] = set()
-# The loop of each process. A child keeps that of its parent, whose destructors would unregister the parent's sockets.
-_loops: dict[int, asyncio.AbstractEventLoop] = {}
-# The jobs of the thread that waits for the current task. `None` ends the wait.
-_caller: contextvars.ContextVar[queue.SimpleQueue[Callable[[], None] | None]] = contextvars.ContextVar("caller")
 
 
 def spawn(work: Awaitable[T]) -> asyncio.Future[T]:
@@ -44,63 +36,47 @@ def spawn(work: Awaitable[T]) -> asyncio.Future[T]:
     return task
 
 
+def detach(work: Awaitable[T]) -> asyncio.Future[T]:
+    """Like `spawn`, for a task that outlives the call. It joins neither the trace nor the transaction of the caller."""
+    return contextvars.Context().run(spawn, work)
+
+
 def _forget(task: asyncio.Future[Any]) -> None:
     _tasks.discard(task)
     with contextlib.suppress(FulcrumError, asyncio.CancelledError):
         task.result()
 
 
-def _background_loop() -> asyncio.AbstractEventLoop:
-    """Returns the loop of this process. The first call starts its thread."""
-    pid = os.getpid()
-    if pid not in _loops:
-        created = asyncio.new_event_loop()
-        # Threads can race here. `setdefault` is atomic, so only one of them starts its loop.
-        chosen = _loops.setdefault(pid, created)
-        if chosen is created:
-            threading.Thread(target=created.run_forever, name="fulcrum", daemon=True).start()
-    return _loops[pid]
+def cancel(task: asyncio.Future[Any]) -> None:
+    """Cancels a task from any thread. Its event loop may be closed."""
+    with contextlib.suppress(RuntimeError):
+        task.get_loop().call_soon_threadsafe(task.cancel)
 
 
-def run(work: Pending[T]) -> T:
-    """Completes a coroutine on the background loop. Meanwhile, this thread runs the functions of `in_caller`."""
-    loop = _background_loop()
-    tasks: list[asyncio.Task[T]] = []
-    jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-
-    def start() -> None:
-        _caller.set(jobs)
-        tasks.append(loop.create_task(work))
-        tasks[0].add_done_callback(lambda _: jobs.put(None))
-
-    # `run_coroutine_threadsafe` would add a second future with its locks to every call.
-    loop.call_soon_threadsafe(start, context=contextvars.Context())
-    try:
-        while job := jobs.get():
-            job()
-    except BaseException:
-        loop.call_soon_threadsafe(lambda: tasks[0].cancel())
-        raise
-    return tasks[0].result()
+def forget_closed_loops() -> None:
+    """Frees the tasks of event loops that the application has closed without cancelling them."""
+    task: Any
+    for task in list(_tasks):
+        if not task.get_loop().is_closed():
+            continue
+        # Another thread may be first. The cleanup of a task fails without its loop, which a destructor would log.
+        with contextlib.suppress(Exception, asyncio.CancelledError):
+            _tasks.remove(task)
+            task._log_destroy_pending = False
+            task.get_coro().throw(asyncio.CancelledError())
 
 
-async def in_caller(function: Callable[..., T], *arguments: object) -> T:
-    """Runs a function of the application in the thread that waits in `run`. There it may block and call the client."""
-    # The outcome travels as a result, because a future of asyncio cannot carry `StopIteration`.
-    outcome: concurrent.futures.Future[tuple[T] | Exception] = concurrent.futures.Future()
+def current_trace() -> bytes:
+    """The ids and flags of the current OpenTelemetry span, as in `PipelineOp.trace`. Empty unless it is sampled."""
+    # An application that has not imported OpenTelemetry has no spans.
+    api = sys.modules.get("opentelemetry.trace")
+    if not (api and hasattr(api, "get_current_span")):
+        return b""
 
-    def job() -> None:
-        if outcome.set_running_or_notify_cancel():
-            try:
-                outcome.set_result((function(*arguments),))
-            except Exception as error:
-                outcome.set_result(error)
-
-    _caller.get().put(job)
-    result = await asyncio.wrap_future(outcome)
-    if isinstance(result, Exception):
-        raise result
-    return result[0]
+    span = api.get_current_span().get_span_context()
+    if not (span.is_valid and span.trace_flags.sampled):
+        return b""
+    return b"".join((span.trace_id.to_bytes(16), span.span_id.to_bytes(8), span.trace_flags.to_bytes(1)))
 
 
 class Closing(Generic[T]):

@@ -1,14 +1,21 @@
 """What a client remembers between calls: its client id, and the session and causal contexts of each keyspace."""
 
+import base64
+import contextlib
+import re
 from collections.abc import Iterable
 
+from google.protobuf.message import DecodeError
+
 from fulcrum._runtime import now
+from fulcrum.errors import FulcrumError, InvalidError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 # Groups accept a client id for at least 30 minutes.
 RENEW_ID_AFTER = 60.0
 CONTEXT_BYTES_MAX = 8 << 20
 CONTEXT_OVERHEAD_BYTES = 200
+BASE64URL = re.compile(r"[A-Za-z0-9_-]*")
 
 
 class ClientId:
@@ -39,12 +46,19 @@ class ClientId:
 
     def begin_transaction(self) -> pb.TransactionId:
         self._last_sequence += 1
-        begun_at_ms = self._issued_at_ms + int((now() - self._opened) * 1000)
-        return pb.TransactionId(begun_at_ms=begun_at_ms, client=self.client, sequence=self._last_sequence)
+        return pb.TransactionId(begun_at_ms=self.time_ms(), client=self.client, sequence=self._last_sequence)
+
+    def time_ms(self) -> int:
+        """An estimate of the cluster's time. It does not depend on the wall clock of this machine."""
+        return self._issued_at_ms + int((now() - self._opened) * 1000)
 
 
 class Session:
-    """What this client has seen of one keyspace. A `session` read returns nothing older."""
+    """What a client or one of its users has seen of one keyspace. A `session` read returns nothing older.
+
+    Event loops in several threads share a session without a lock, which a fork or a finalizer could find held. No call
+    stands between a comparison and its assignment, so the interpreter does not switch threads there.
+    """
 
     def __init__(self) -> None:
         self.mode: int | None = None
@@ -62,10 +76,40 @@ class Session:
         """Without a token, the primaries serve the session."""
         return self.seen if self.seen.map_version and not self.unknown_groups else None
 
+    def export(self) -> str:
+        """The text form that all packages share. The position 0.0 marks a group whose position is unknown."""
+        token = pb.SessionToken()
+        token.CopyFrom(self.seen)
+        for group in list(self.unknown_groups):
+            token.groups[group].Clear()
+        return base64.urlsafe_b64encode(token.SerializeToString(deterministic=True)).rstrip(b"=").decode()
+
+    @staticmethod
+    def parse(text: str) -> "Session":
+        session = Session()
+        seen = session.seen
+        is_valid = False
+        with contextlib.suppress(ValueError, DecodeError):
+            if BASE64URL.fullmatch(text):
+                seen.ParseFromString(base64.urlsafe_b64decode(text + "=="))
+                seen.DiscardUnknownFields()
+                is_valid = bool(seen.ByteSize()) or not text
+        if not is_valid:
+            raise InvalidError("the session token is malformed; pass the result of `session_token`, or None")
+
+        session.unknown_groups = {group for group, position in seen.groups.items() if not position.ByteSize()}
+        return session
+
+    def observe_error(self, error: FulcrumError) -> None:
+        """The caller learns of lost writes once. Otherwise, all later requests to the group would fail."""
+        if error.code == "HISTORY_LOST" and error.details:
+            self.seen.groups.pop(error.details.group, None)
+
     def observe(self, receipts: Iterable[pb.Receipt]) -> None:
         for receipt in receipts:
             self.mode = receipt.mode
-            self.seen.map_version = max(self.seen.map_version, receipt.map_version)
+            if receipt.map_version > self.seen.map_version:
+                self.seen.map_version = receipt.map_version
             if self.unknown_groups and receipt.role == pb.ROLE_PRIMARY:
                 self.unknown_groups.discard(receipt.group)
 
@@ -80,7 +124,8 @@ class Session:
             known = next((own for own in dots if own.actor == dot.actor), None)
             if known is None:
                 known = dots.add(actor=dot.actor)
-            known.counter = max(known.counter, dot.counter)
+            if dot.counter > known.counter:
+                known.counter = dot.counter
 
     def _advance_position(self, receipt: pb.Receipt) -> None:
         position = self.seen.groups[receipt.group]

@@ -1,19 +1,25 @@
-"""The synchronous client. Each call runs its asyncio counterpart on the background loop, and shares its docs."""
+"""The synchronous client. Each call runs its asyncio counterpart on the background loop, and shares its docs.
+
+Iterators, codecs and functions of the application run in the caller's thread, because they may block or query a
+database. Calls whose type depends on the codec have their own signature, which a type checker cannot derive.
+"""
 
 import functools
 import inspect
-import math
-from collections.abc import Callable, Iterator
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
 from fulcrum import aio
-from fulcrum._keyspace import Merge
-from fulcrum._results import Batch, Change, Row, Written
-from fulcrum._runtime import Opening, Pending, in_caller, run
-from fulcrum._transaction import Scope
-from fulcrum._wire import Data, Seconds
+from fulcrum._client import wrap_transactional
+from fulcrum._codecs import BYTES, Codec, M, V
+from fulcrum._keys import Key, encode_keys
+from fulcrum._keyspace import OMITTED, K
+from fulcrum._results import Batch, Change, Entry, Row, Written
+from fulcrum._runtime import Pending
+from fulcrum._threads import in_caller, run
+from fulcrum._transaction import Handle, Scope
+from fulcrum._wire import Data, Range, ReadOptions, ScanOptions, Seconds, WriteOptions
 
-__all__ = ["Client", "Keyspace", "Lease", "Lock", "Scan", "Transaction", "Watch", "connect"]
 P = ParamSpec("P")
 T = TypeVar("T")
 U = TypeVar("U")
@@ -22,7 +28,7 @@ U = TypeVar("U")
 def _derive(method: Callable[Concatenate[Any, P], T], convert: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
     """Returns a method that calls `method` on the wrapped asyncio object, and converts its result."""
 
-    @functools.wraps(method)
+    @functools.wraps(method, assigned=("__name__", "__qualname__", "__doc__"))
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> U:
         return convert(method(self._inner, *args, **kwargs))
 
@@ -37,43 +43,53 @@ def _blocking(method: Callable[Concatenate[Any, P], Pending[T]]) -> Callable[Con
     return _derive(method, run)
 
 
-class _Wrapper(Generic[T]):
-    def __init__(self, inner: T) -> None:
+class _Wrapper:
+    def __init_subclass__(cls) -> None:
+        """Copies missing docs from the asyncio class of the same name."""
+        super().__init_subclass__()
+        model = getattr(aio, cls.__name__)
+        cls.__doc__ = cls.__doc__ or model.__doc__
+        for name, member in vars(cls).items():
+            if not name.startswith("_") and not member.__doc__:
+                member.__doc__ = getattr(model, name).__doc__
+
+
+class Scan(_Wrapper, Generic[V]):
+    def __init__(self, inner: aio.Scan[V]) -> None:
         self._inner = inner
 
-
-class Scan(_Wrapper[aio.Scan]):
-    """The rows of a range. Each iteration reads them again, and resumes after failures."""
-
-    def __iter__(self) -> Iterator[Row]:
+    def __iter__(self) -> Iterator[Row[V]]:
         return (row for page in self.pages() for row in page)
 
-    def pages(self) -> Iterator[Batch[Row]]:
-        """Yields lists of rows with their receipts. A page can be empty."""
+    def pages(self) -> Iterator[Batch[Row[V]]]:
         pages = self._inner.pages()
 
-        async def advance() -> Batch[Row] | None:
+        async def advance() -> Batch[Row[V]] | None:
             return await anext(pages, None)
 
         return iter(lambda: run(advance()), None)
 
 
-class Watch(_Wrapper[aio.Watch]):
-    """An iterator of changes, which has already started."""
+class Watch(_Wrapper, Generic[V]):
+    """An iterator of changes, which has already started. It raises the errors of `poll`."""
 
-    poll = _blocking(aio.Watch.poll)
+    def __init__(self, inner: aio.Watch[V]) -> None:
+        self._inner = inner
+
+    def poll(self, timeout: Seconds) -> Change[V] | None:
+        return run(self._inner.poll(timeout))
+
     close = _plain(aio.Watch.close)
 
     @property
     def resume_token(self) -> bytes:
-        """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
         return self._inner.resume_token
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Change:
-        if change := self.poll(math.inf):
+    def __next__(self) -> Change[V]:
+        if change := self.poll(None):
             return change
         raise StopIteration
 
@@ -84,8 +100,11 @@ class Watch(_Wrapper[aio.Watch]):
         self.close()
 
 
-class Lease(_Wrapper[aio.Lease]):
+class Lease(_Wrapper):
     """Keys that exist while the client renews them. A `with` block raises `LeaseLostError` at its end after a loss."""
+
+    def __init__(self, inner: aio.Lease) -> None:
+        self._inner = inner
 
     put = _blocking(aio.Lease.put)
     wait_lost = _blocking(aio.Lease.wait_lost)
@@ -94,7 +113,6 @@ class Lease(_Wrapper[aio.Lease]):
 
     @property
     def lost(self) -> bool:
-        """Whether a key was replaced, or could expire soon. It never becomes false again. A forked child sees true."""
         return self._inner.lost
 
     def __enter__(self) -> Self:
@@ -102,8 +120,6 @@ class Lease(_Wrapper[aio.Lease]):
 
 
 class Lock(Lease):
-    """A lock that this client has acquired. A paused client can lose it unnoticed, so use `Transaction.fence`."""
-
     def __init__(self, inner: aio.Lock) -> None:
         self._inner = inner
         self.keyspace = inner.keyspace
@@ -112,39 +128,95 @@ class Lock(Lease):
         """The fencing token. Each holder of the key has a higher one than the holder before."""
 
 
-class Keyspace:
-    """A handle of a keyspace. Keys and values are bytes, or text that is encoded as UTF-8. Times are in seconds."""
+async def _release(lock: aio.Lock | None) -> None:
+    if lock:
+        await lock.release()
 
-    def __init__(self, inner: aio.Keyspace) -> None:
+
+class Keyspace(_Wrapper, Generic[V]):
+    def __init__(self, inner: aio.Keyspace[V]) -> None:
         self._inner = inner
+        self._access = inner._access
         self.name = inner.name
+        self.codec: Codec[V] = inner.codec
 
-    get = _blocking(aio.Keyspace.get)
-    siblings = _blocking(aio.Keyspace.siblings)
-    put = _blocking(aio.Keyspace.put)
+    @overload
+    def with_codec(self, codec: Codec[T]) -> "Keyspace[T]": ...
+    @overload
+    def with_codec(self, codec: type[M]) -> "Keyspace[M]": ...
+    def with_codec(self, codec: Any) -> "Keyspace[Any]":
+        return Keyspace(self._inner.with_codec(codec))
+
+    def with_session(self, token: str | None) -> "Keyspace[V]":
+        return Keyspace(self._inner.with_session(token))
+
+    def get(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V] | None:
+        return run(self._inner.get(key, **options))
+
+    def siblings(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[V]:
+        return run(self._inner.siblings(key, **options))
+
+    @overload
+    def put(
+        self: "Keyspace[bytes]", key: Key, value: Data, *, ttl: Seconds = None, **options: Unpack[WriteOptions]
+    ) -> Written: ...
+    @overload
+    def put(self, key: Key, value: V, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written: ...
+    def put(self, key: Key, value: Any, *, ttl: Seconds = None, **options: Unpack[WriteOptions]) -> Written:
+        request = self._inner._put_request(key, value, ttl)
+        return run(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
+
+    def update(
+        self, key: Key, merge: Callable[[list[V]], V | None], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Written:
+        def change(entry: Entry[V]) -> bytes | None:
+            value = merge(entry.values)
+            return None if value is None else self.codec.encode(value)
+
+        return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
+
+    def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> Batch[Row[V] | None]:
+        return run(self._inner._get_many(encode_keys(keys), options))
+
+    @overload
+    def put_many(
+        self: "Keyspace[bytes]", values: Mapping[K, Data], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Batch[int]: ...
+    @overload
+    def put_many(self, values: Mapping[K, V], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]: ...
+    def put_many(self, values: Mapping[K, Any], *, ttl: Seconds = None, timeout: Seconds = None) -> Batch[int]:
+        return run(self._access.write_many(self._inner._puts_request(values, ttl), self._access.core.deadline(timeout)))
+
+    def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
+        return run(self._inner.delete_many(encode_keys(keys), timeout=timeout))
+
+    def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
+        return Scan(self._inner.scan(prefix, **options))
+
+    def watch(
+        self,
+        prefix: Key = b"",
+        *,
+        key: Key = OMITTED,
+        include_current: bool = False,
+        resume_token: bytes | None = None,
+    ) -> Watch[V]:
+        watch = self._inner.watch(prefix, key=key, include_current=include_current, resume_token=resume_token)
+        return Watch(run(watch.__aenter__()))
+
+    session_token = _plain(aio.Keyspace.session_token)
     delete = _blocking(aio.Keyspace.delete)
     increment = _blocking(aio.Keyspace.increment)
-    get_many = _blocking(aio.Keyspace.get_many)
-    put_many = _blocking(aio.Keyspace.put_many)
-    delete_many = _blocking(aio.Keyspace.delete_many)
-    scan = _derive(aio.Keyspace.scan, Scan)
+    touch = _blocking(aio.Keyspace.touch)
     count = _blocking(aio.Keyspace.count)
     delete_prefix = _blocking(aio.Keyspace.delete_prefix)
     delete_range = _blocking(aio.Keyspace.delete_range)
-    watch = _derive(aio.Keyspace.watch, lambda watch: Watch(run(watch.__aenter__())))
     lease = _derive(aio.Keyspace.lease, Lease)
-    lock = _derive(aio.Keyspace.lock, lambda opening: Lock(run(opening.start())))
-    try_lock = _derive(aio.Keyspace.try_lock, lambda attempt: Lock(lock) if (lock := run(attempt)) else None)
-
-    def update(self, key: Data, merge: Merge, *, ttl: Seconds = None, timeout: Seconds = None) -> Written:
-        """Replaces the values of a key with `merge(values)`, without losing a concurrent update. `None` deletes it."""
-        call: Callable[..., Any] = merge
-        return run(self._inner.update(key, lambda values: in_caller(call, values), ttl=ttl, timeout=timeout))
+    lock = _derive(aio.Keyspace.lock, lambda opening: Lock(run(opening.start(), _release)))
+    try_lock = _derive(aio.Keyspace.try_lock, lambda attempt: Lock(lock) if (lock := run(attempt, _release)) else None)
 
 
-class Transaction:
-    """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name."""
-
+class Transaction(_Wrapper):
     def __init__(self, inner: aio.Transaction) -> None:
         self._inner = inner
         self.attempt = inner.attempt
@@ -152,35 +224,58 @@ class Transaction:
         self.receipts = inner.receipts
         """The receipts of the commit, after it has succeeded."""
 
-    get = _blocking(aio.Transaction.get)
-    get_many = _blocking(aio.Transaction.get_many)
-    scan = _blocking(aio.Transaction.scan)
-    put = _plain(aio.Transaction.put)
+    def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
+        return run(self._inner.get(keyspace, key))
+
+    def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+        return run(self._inner.get_many(keyspace, encode_keys(keys)))
+
+    def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[Range]) -> list[Row[V]]:
+        return run(self._inner.scan(keyspace, prefix, **options))
+
+    @overload
+    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    @overload
+    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
+    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
+        self._inner.put(keyspace, key, value, ttl=ttl)
+
     delete = _plain(aio.Transaction.delete)
     increment = _plain(aio.Transaction.increment)
     require = _plain(aio.Transaction.require)
     fence = _plain(aio.Transaction.fence)
 
 
-class Client(_Wrapper[aio.Client]):
-    """Connections to the routers of one cluster. Threads and forked children can share a client."""
+class Client(_Wrapper):
+    """Connections to the routers of one cluster. Threads, greenlets and forked children can share a client."""
 
-    keyspace = _derive(aio.Client.keyspace, Keyspace)
-    create_keyspace = _derive(aio.Client.create_keyspace, lambda creation: Keyspace(run(creation)))
+    def __init__(self, inner: aio.Client) -> None:
+        self._inner = inner
+
+    @overload
+    def keyspace(self, name: str, *, codec: Codec[V] = ...) -> Keyspace[V]: ...
+    @overload
+    def keyspace(self, name: str, *, codec: type[M]) -> Keyspace[M]: ...
+    def keyspace(self, name: str, *, codec: Any = BYTES) -> Keyspace[Any]:
+        return Keyspace(self._inner.keyspace(name, codec=codec))
+
+    @overload
+    def create_keyspace(
+        self, /, name: str, *, codec: type[M], exist_ok: bool = False, **options: Any
+    ) -> Keyspace[M]: ...
+    @overload
+    def create_keyspace(
+        self, /, name: str, *, codec: Codec[V] = ..., exist_ok: bool = False, **options: Any
+    ) -> Keyspace[V]: ...
+    def create_keyspace(
+        self, /, name: str, *, codec: Any = BYTES, exist_ok: bool = False, **options: Any
+    ) -> Keyspace[Any]:
+        return Keyspace(run(self._inner.create_keyspace(name, codec=codec, exist_ok=exist_ok, **options)))
+
     drop_keyspace = _blocking(aio.Client.drop_keyspace)
     outcome = _blocking(aio.Client.outcome)
-    close = _blocking(aio.Client.close)
-    __exit__ = _blocking(aio.Client.__aexit__)
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: Seconds = None) -> T:
-        """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
-
-        After a conflict, the function runs again, so it should have no other effects. If it raises an exception,
-        nothing is applied. After `timeout`, the call raises `TransactionAbortedError` or `UnknownOutcomeError`.
-
-        Inside another transaction of this client, the call joins that one, which commits both or neither.
-        """
-
         def attempt(t: aio.Transaction) -> T:
             with Scope(t).entered():
                 result = function(Transaction(t))
@@ -194,21 +289,31 @@ class Client(_Wrapper[aio.Client]):
                 return attempt(t)
         return run(self._inner.transact(lambda t: in_caller(attempt, t), timeout=timeout))
 
-    def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]:
-        """Decorates a function whose first parameter is the transaction. Each call runs it with `transact`."""
+    @overload
+    def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]: ...
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[U, Transaction, P], T]
+    ) -> Callable[Concatenate[U, P], T]: ...
+    def transactional(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return self.transact(lambda t: function(*args[:place], t, *args[place:], **kwargs))
 
-        @functools.wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            return self.transact(lambda t: function(t, *args, **kwargs))
-
+        place = wrap_transactional(call, function)
         return call
+
+    def close(self) -> None:
+        self._inner._core.close()
 
     def __enter__(self) -> Self:
         return self
 
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
-def _connecting(connect: Callable[P, Opening[aio.Client]]) -> Callable[P, Client]:
-    return functools.wraps(connect)(lambda *args, **kwargs: Client(run(connect(*args, **kwargs).start())))
+
+def _connecting(connect: Callable[P, aio.Client]) -> Callable[P, Client]:
+    return functools.wraps(connect)(lambda *args, **kwargs: Client(connect(*args, **kwargs)))
 
 
 connect = _connecting(aio.connect)

@@ -7,14 +7,18 @@ import copy
 import itertools
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Protocol, TypeVar, Unpack
+from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
+from fulcrum._access import Access
+from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
+from fulcrum._keys import Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, receipt_of
 from fulcrum._runtime import now
-from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, to_bytes, ttl_ms
+from fulcrum._session import Session
+from fulcrum._wire import BATCH_MAX, Condition, Data, Seconds, ttl_ms
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
@@ -31,10 +35,11 @@ TIME_WITHOUT_LOCKS = 0.1
 _scopes: contextvars.ContextVar[tuple["Scope", ...]] = contextvars.ContextVar("scopes", default=())
 
 
-class Named(Protocol):
+class Handle(Protocol[V]):
     """A synchronous or asyncio handle of a keyspace."""
 
-    name: str
+    codec: Codec[V]
+    _access: Access
 
 
 class Fence(Protocol):
@@ -46,7 +51,10 @@ class Fence(Protocol):
 
 
 class Transaction:
-    """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name."""
+    """One attempt of a transaction. Its reads include its own writes. A keyspace is a handle or a name.
+
+    A handle supplies its codec and its session. After the function has ended, all calls raise `InvalidError`.
+    """
 
     def __init__(self, core: Core, request: txn.CommitRequest, reader: Reader, attempt: int, deadline: float) -> None:
         self.attempt = attempt
@@ -72,30 +80,32 @@ class Transaction:
         # Inner calls that are running, or have failed after a write. A commit would apply a part of them.
         self._incomplete_calls = 0
 
-    async def get(self, keyspace: Named | str, key: Data) -> Row | None:
-        """Reads a key. The commit checks that it has not changed."""
+    async def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
+        """Reads a key. The commit checks that it has not changed.
+
+        Raises `TransactionAbortedError`, or `UnavailableError` after the timeout. The attempt cannot commit then.
+        """
         return (await self.get_many(keyspace, [key]))[0]
 
-    async def get_many(self, keyspace: Named | str, keys: Iterable[Data]) -> list[Row | None]:
-        """Reads several keys in one round."""
-        places = [self._place(keyspace, key) for key in keys]
+    async def get_many(self, keyspace: Handle[V] | str, keys: Iterable[Key]) -> list[Row[V] | None]:
+        """Reads a list of keys in one round. Raises the errors of `get`."""
+        places = [self._place(keyspace, key) for key in encode_keys(keys)]
         missing = [place for place in dict.fromkeys(places) if self._needs_read(place)]
         if missing:
             observed = await self._read(self._reader.get(missing))
             # Of two concurrent reads of a key, the first response counts.
             self._reads = dict(zip(missing, observed, strict=True)) | self._reads
-        return [self._overlay(place, self._reads.get(place)) for place in places]
+        return [self._overlay(place, self._reads.get(place), _codec_of(keyspace)) for place in places]
 
-    async def scan(self, keyspace: Named | str, prefix: Data, **options: Unpack[wire.Range]) -> list[Row]:
-        """Reads up to 1,024 rows. The prefix must contain a whole partition key, such as `order/{1001}/`.
+    async def scan(self, keyspace: Handle[V] | str, prefix: Key, **options: Unpack[wire.Range]) -> list[Row[V]]:
+        """Reads up to 1,024 rows. The prefix must contain a partition key, such as `("order", partition(7))`.
 
         The commit checks that no key of the range was written, created or deleted. If `limit` ends the read, the range
-        ends at the last row.
+        ends at the last row. Raises the errors of `get`, and `InvalidError` for too many rows or no partition key.
         """
         wire.check_names(options, wire.Range.__optional_keys__)
         name, prefix = self._place(keyspace, prefix)
-        start, end, reverse = wire.bounds(options)
-        limit = options.get("limit")
+        start, end, reverse, limit = wire.bounds(options)
         if limit == 0:
             return []
 
@@ -117,26 +127,35 @@ class Transaction:
 
         stored = {row.key: row for row in found.rows}
         keys = sorted({*stored, *written}, reverse=reverse)
-        rows = (self._overlay((name, key), stored.get(key)) for key in keys)
+        rows = (self._overlay((name, key), stored.get(key), _codec_of(keyspace)) for key in keys)
         return list(itertools.islice(filter(None, rows), limit))
 
-    def put(self, keyspace: Named | str, key: Data, value: Data, *, ttl: Seconds = None) -> None:
-        """Sets the value of a key at the commit."""
-        self._overwrite(self._place(keyspace, key), pb.Write(put={"value": to_bytes(value), "ttl_ms": ttl_ms(ttl)}))
+    @overload
+    def put(self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    @overload
+    def put(self, keyspace: Handle[V], key: Key, value: V, *, ttl: Seconds = None) -> None: ...
+    def put(self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None) -> None:
+        """Sets the value of a key at the commit.
 
-    def delete(self, keyspace: Named | str, key: Data) -> None:
-        """Deletes a key at the commit."""
+        Raises `InvalidError` if it replaces an increment with `at_least` of a key that the transaction has not read.
+        """
+        place = self._place(keyspace, key)
+        self._overwrite(place, pb.Write(put={"value": _codec_of(keyspace).encode(value), "ttl_ms": ttl_ms(ttl)}))
+
+    def delete(self, keyspace: Handle[Any] | str, key: Key) -> None:
+        """Deletes a key at the commit. Raises the errors of `put`."""
         self._overwrite(self._place(keyspace, key), pb.Write(delete={}))
 
     def increment(
-        self, keyspace: Named | str, key: Data, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None
+        self, keyspace: Handle[Any] | str, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None
     ) -> None:
         """Adds to a counter at the commit, without a read that could cause a conflict.
 
-        `ttl` applies only if the key is created. A result below `at_least` raises `ConditionFailedError`.
+        `ttl` applies only if the key is created. This call or the commit raises `ConditionFailedError` for a result
+        below `at_least`, and `InvalidError` if the value is no counter.
         """
         place = self._place(keyspace, key)
-        step = pb.Write.Increment(by=by, ttl_ms=ttl_ms(ttl), at_least=at_least)
+        step = pb.Write.Increment(**wire.increment(by, ttl, at_least))
 
         # A commit has one write per key, so the client combines them.
         earlier = self._writes.get(place)
@@ -151,34 +170,53 @@ class Transaction:
             )
         self._write_count += 1
 
-    def require(self, keyspace: Named | str, key: Data, **must: Unpack[Condition]) -> None:
-        """Commits only if the condition holds before the writes. Otherwise raises `ConditionFailedError`."""
+    def require(self, keyspace: Handle[Any] | str, key: Key, **must: Unpack[Condition]) -> None:
+        """Commits only if the condition holds before the writes. Otherwise the commit raises `ConditionFailedError`."""
         wire.check_names(must, Condition.__optional_keys__)
         name, key = self._place(keyspace, key)
-        self._request.conditions.add(keyspace=name, key=key, condition=wire.condition(must))
+        condition = wire.condition(must, _codec_of(keyspace).encode)
+        if not condition:
+            raise TypeError("`require` needs a condition, such as if_exists=True")
+        self._request.conditions.add(keyspace=name, key=key, condition=condition)
 
     def fence(self, lock: Fence) -> None:
-        """Commits only before the next holder gets the lock. Otherwise raises `LeaseLostError`."""
+        """Commits only before the next holder gets the lock. Otherwise the commit raises `LeaseLostError`."""
+        if not hasattr(lock, "token"):
+            raise TypeError(f"`fence` needs an acquired lock, not {type(lock).__name__}")
         self.require(lock.keyspace, lock.key, if_version=lock.token)
         self._fences.add((lock.keyspace, lock.key))
 
-    def _place(self, keyspace: Named | str, key: Data) -> Place:
+    def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
         if self._has_ended:
             raise InvalidError("the transaction has ended; nothing was applied; use it only inside its function")
-        return keyspace if isinstance(keyspace, str) else keyspace.name, to_bytes(key)
+
+        if isinstance(keyspace, str):
+            name = keyspace
+        elif hasattr(keyspace, "_access"):
+            name = keyspace._access.name
+            self._reader.sessions[name].add(keyspace._access.session)
+        else:
+            raise TypeError(f"the first argument must be a keyspace or its name, not {type(keyspace).__name__}")
+        self._reader.sessions[name].add(self._core.sessions[name])
+        return name, encode_key(key)
+
+    def _written_sessions(self) -> list[Session]:
+        return [session for name in {name for name, _ in self._writes} for session in self._reader.sessions[name]]
 
     def _needs_read(self, place: Place) -> bool:
         if place in self._reads:
             return False
         return place not in self._writes or self._writes[place].HasField("increment")
 
-    def _overlay(self, place: Place, found: txn.Observed | txn.RangeRows.Row | None) -> Row | None:
+    def _overlay(
+        self, place: Place, found: txn.Observed | txn.RangeRows.Row | None, codec: Codec[Any]
+    ) -> Row[Any] | None:
         """Applies the transaction's write of a key to what it has read."""
         stored = found.value if found and found.HasField("value") else None
         _, key = place
         write = self._writes.get(place)
         if write is None:
-            return Row(key, (stored,)) if stored else None
+            return Row(key, (stored,), codec) if stored else None
 
         if write.HasField("increment"):
             value = _apply_increment(place, stored.value if stored else b"0", write.increment)
@@ -186,15 +224,15 @@ class Transaction:
             value = write.put.value
         else:
             return None
-        return Row(key, (pb.Value(value=value),))
+        return Row(key, (pb.Value(value=value),), codec)
 
     def _overwrite(self, place: Place, write: pb.Write) -> None:
         earlier = self._writes.get(place)
         if earlier and earlier.increment.HasField("at_least"):
             if place not in self._reads:
-                raise InvalidError(f"a write would drop the bound of an increment; read {place[1]!r} first")
+                raise InvalidError(f"a write would drop the bound of an increment; read {shown(place[1])} first")
             # The group will not see the increment, so the client checks its bound.
-            self._overlay(place, self._reads[place])
+            self._overlay(place, self._reads[place], BYTES)
 
         self._writes[place] = write
         self._write_count += 1
@@ -258,13 +296,13 @@ class Transaction:
             response = await self._settle(error, lookup_deadline)
 
         self.receipts += map(receipt_of, response.receipts)
-        for name in {name for name, _ in self._writes}:
-            self._core.sessions[name].observe(response.receipts)
+        for session in self._written_sessions():
+            session.observe(response.receipts)
 
         if response.HasField("condition_failed"):
             failed = response.condition_failed.key
             if (failed.keyspace, failed.key) in self._fences:
-                raise LeaseLostError(f"the lock {failed.key!r} was lost; the transaction was not applied")
+                raise LeaseLostError(f"the lock {shown(failed.key)} was lost; the transaction was not applied")
             raise wire.condition_failed(failed.keyspace, failed.key, response.condition_failed.current_version)
 
     async def _send_commit(self) -> txn.CommitResponse:
@@ -291,11 +329,11 @@ class Transaction:
         """Looks up the outcome of a commit that has no response."""
         is_committed = None
         with contextlib.suppress(FulcrumError):
-            is_committed = await look_up(self._core, self._request, deadline)
+            is_committed = await look_up(self._core, self._request, self._written_sessions(), deadline)
 
         if is_committed is None:
-            reason = "the transaction may have committed; call `outcome` before you run it again"
-            raise UnknownOutcomeError(reason, _commit=self._request) from cause
+            reason = f"the transaction may have committed ({cause}); call `outcome` before you run it again"
+            raise UnknownOutcomeError(reason, _commit=self._request, _sessions=self._written_sessions()) from cause
         if not is_committed:
             raise TransactionAbortedError("the commit had no response, and was aborted") from cause
         return txn.CommitResponse(committed={})
@@ -341,6 +379,10 @@ class Scope:
         transaction._incomplete_calls -= 1
 
 
+def _codec_of(keyspace: Handle[Any] | str) -> Codec[Any]:
+    return BYTES if isinstance(keyspace, str) else keyspace.codec
+
+
 def _combine_increments(first: pb.Write.Increment, second: pb.Write.Increment) -> pb.Write.Increment:
     """Returns one increment with the effect of both. Its bound holds only if both bounds would."""
     bounds = []
@@ -354,7 +396,9 @@ def _combine_increments(first: pb.Write.Increment, second: pb.Write.Increment) -
 def _apply_increment(place: Place, counter: bytes, increment: pb.Write.Increment) -> bytes:
     """Applies an increment like a group does."""
     if not counter.removeprefix(b"-").isdigit():
-        raise InvalidError(f"the value of {place[1]!r} is not a counter; nothing was applied", code="NOT_INCREMENTED")
+        raise InvalidError(
+            f"the value of {shown(place[1])} is not a counter; nothing was applied", code="NOT_INCREMENTED"
+        )
     if increment.HasField("at_least") and int(counter) + increment.by < increment.at_least:
         raise wire.condition_failed(*place, 0)
     return b"%d" % (int(counter) + increment.by)
@@ -374,14 +418,14 @@ def _may_run_again(error: FulcrumError) -> bool:
     return error.code in ("ABORTED", "OUTCOME_EXPIRED") and not is_by_operator
 
 
-async def look_up(core: Core, commit: txn.CommitRequest, deadline: float) -> bool | None:
+async def look_up(core: Core, commit: txn.CommitRequest, sessions: Iterable[Session], deadline: float) -> bool | None:
     """Asks the home group whether a transaction has committed. The group aborts it if it is undecided."""
     home = txn.KeyRef(keyspace=commit.writes[0].keyspace, key=commit.writes[0].write.key)
     lookup = txn.TransactionOutcomeRequest(id=commit.id, first_written=home, first_written_verified=True, settle=True)
     outcome = await core.call(wire.TRANSACTION_OUTCOME, lookup, Retries(deadline))
 
-    for written in commit.writes:
-        core.sessions[written.keyspace].unknown_groups.update(part.group for part in outcome.parts)
+    for session in {*sessions, *(core.sessions[written.keyspace] for written in commit.writes)}:
+        session.unknown_groups.update(part.group for part in outcome.parts)
     return {outcome.STATE_COMMITTED: True, outcome.STATE_ABORTED: False}.get(outcome.state)
 
 

@@ -1,17 +1,17 @@
 """Watches that resume after a broken stream, without missing or repeating a change."""
 
 import asyncio
-import contextlib
 import math
 from collections.abc import AsyncGenerator, Iterator
-from typing import Any, Self
+from typing import Any, Generic, Self
 
 from google.protobuf.message import DecodeError
 
+from fulcrum._codecs import Codec, V
 from fulcrum._core import Core, Retries
 from fulcrum._results import Change
-from fulcrum._runtime import Closing, now, spawn
-from fulcrum._wire import WATCH
+from fulcrum._runtime import Closing, cancel, now, spawn
+from fulcrum._wire import WATCH, Seconds, patience
 from fulcrum.errors import InvalidError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
@@ -19,10 +19,14 @@ from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 STALL_TIMEOUT = 60.0
 
 
-class Watch:
-    """An iterator of changes. `async with` starts the watch at once. Otherwise, the first iteration starts it."""
+class Watch(Generic[V]):
+    """An iterator of changes. `async with` starts the watch at once. Otherwise, the first iteration starts it.
 
-    def __init__(self, core: Core, request: kv.WatchRequest, resume_token: bytes) -> None:
+    Both raise the errors of `poll`.
+    """
+
+    def __init__(self, core: Core, request: kv.WatchRequest, resume_token: bytes, codec: Codec[V]) -> None:
+        self._codec = codec
         self._core = core
         self._request = request
         self._owes_complete = request.include_current
@@ -36,7 +40,7 @@ class Watch:
                 raise InvalidError("the resume token is malformed; use the `resume_token` of a watch") from None
             request.include_current = False
 
-        self._changes: Iterator[Change] = iter(())
+        self._changes: Iterator[Change[V]] = iter(())
         self._responses: AsyncGenerator[kv.WatchResponse] | None = None
         self._next: asyncio.Future[kv.WatchResponse] | None = None
         # Whether the result of `_next` has moved to `_changes`.
@@ -48,9 +52,13 @@ class Watch:
         """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
         return self._token.SerializeToString()
 
-    async def poll(self, timeout: float) -> Change | None:
-        """Returns the next change, or `None` after the timeout or if the watch is closed."""
-        deadline = now() + timeout
+    async def poll(self, timeout: Seconds) -> Change[V] | None:
+        """Returns the next change, or `None` after the timeout or if the watch is closed.
+
+        Raises `UnavailableError` after 60 s without progress. Continue with `resume_token` then. After
+        `CompactedError`, or `InvalidError` with `HISTORY_LOST`, start a new watch with `include_current`.
+        """
+        deadline = now() + patience(timeout)
         while not self._is_closed:
             change = next(self._changes, None)
             if change:
@@ -64,7 +72,7 @@ class Watch:
     async def _receive(self, deadline: float) -> bool:
         """Waits for the next message. At the deadline, the read continues in the background."""
         responses = self._responses
-        # A forked child needs its own stream.
+        # Another event loop, such as that of a forked child, needs its own stream.
         is_on_this_loop = self._next is not None and self._next.get_loop() is asyncio.get_running_loop()
         if not responses or not is_on_this_loop:
             responses = _responses(self._core, self._request)
@@ -84,13 +92,13 @@ class Watch:
             self._is_taken = True
         return True
 
-    def _changes_of(self, response: kv.WatchResponse) -> Iterator[Change]:
+    def _changes_of(self, response: kv.WatchResponse) -> Iterator[Change[V]]:
         """Yields the changes of a message, and advances the token with them."""
         if response.HasField("position"):
             self._token.map_version = max(self._token.map_version, response.map_version)
             position = self._token.groups[response.group]
             for row in response.current:
-                yield Change("current", row.key, row.value.value, row.value.version)
+                yield Change("current", row.key, row.value.version, row.value.value, self._codec)
 
             for change in response.changes:
                 # With current values, the position advances only after the whole message.
@@ -99,21 +107,21 @@ class Watch:
                     position.position.CopyFrom(change.position)
                     position.part = change.ordinal + 1
                 kind: Any = change.WhichOneof("kind")
-                yield Change(kind, change.key, change.put.value, change.put.version or change.deleted or change.expired)
+                version = change.put.version or change.deleted or change.expired
+                yield Change(kind, change.key, version, change.put.value, self._codec)
             position.CopyFrom(response.position)
 
         if response.current_complete and self._owes_complete:
             self._owes_complete = False
-            yield Change("current_complete")
+            yield Change("current_complete", b"", 0, b"", self._codec)
 
     def close(self) -> None:
-        """Ends the watch, and any iteration in another thread or task."""
+        """Ends the watch, and any iteration in another thread or task. Raises nothing."""
         # The event loop closes a generator that has no references.
         self._is_closed = True
         self._responses = None
         if self._next:
-            with contextlib.suppress(RuntimeError):
-                self._next.get_loop().call_soon_threadsafe(self._next.cancel)
+            cancel(self._next)
 
     async def __aenter__(self) -> Self:
         if not self._next:
@@ -126,7 +134,7 @@ class Watch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Change:
+    async def __anext__(self) -> Change[V]:
         if change := await self.poll(math.inf):
             return change
         raise StopAsyncIteration

@@ -1,23 +1,28 @@
 """The methods of the gRPC API, the options of calls, and the conversion of options and errors."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, Literal, TypedDict, TypeVar
+from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from google.protobuf.message import Message
 
 from fulcrum import errors
+from fulcrum._keys import Key, encode_key, shown
 from fulcrum.errors import InvalidError
 from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, transactions_pb2 as txn, types_pb2 as pb
 
 R = TypeVar("R", bound=Message)
 Data = str | bytes
-"""A key or value. Text is encoded as UTF-8."""
+"""A value of a handle without a codec. Text is encoded as UTF-8."""
 Seconds = float | None
 """A time. `None` selects the default."""
 Level = Literal["linearizable", "session", "eventual"]
 BATCH_MAX = 1024
+# nginx accepts 1 MiB in all requests of a call.
+CALL_BYTES_MAX = 900 << 10
+# About 3,000 years.
+SECONDS_MAX = 1e11
 
 
 @dataclass(frozen=True, eq=False)
@@ -66,9 +71,9 @@ class ReadOptions(TypedDict, total=False):
 
 
 class Range(TypedDict, total=False):
-    start: Data
+    start: Key
     """The first key."""
-    end: Data
+    end: Key
     """The end of the range, which is excluded."""
     reverse: bool
     limit: int | None
@@ -86,7 +91,8 @@ class Condition(TypedDict, total=False):
     if_absent: bool
     if_exists: bool
     if_version: int
-    if_value: Data
+    if_value: Any
+    """Compares the encoded bytes."""
 
 
 class WriteOptions(Condition, total=False):
@@ -98,60 +104,111 @@ class WriteOptions(Condition, total=False):
     """Seconds for the call with all its retries."""
 
 
-def to_bytes(data: Data) -> bytes:
-    if isinstance(data, bytes):
-        return data
-    if isinstance(data, str):
-        return data.encode()
-    raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
+def seconds(name: str, value: float, *, may_be_zero: bool = False) -> float:
+    """Checks a duration. It can be infinite."""
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise TypeError(f"`{name}` must be a number of seconds, not {type(value).__name__}")
+    if not (value > 0 or (may_be_zero and value == 0)):
+        raise InvalidError(f"`{name}` is {value}; nothing was sent; pass a positive number of seconds")
+    return value
+
+
+def patience(timeout: Seconds) -> float:
+    """Checks the timeout of a wait that raises no error at its end. As for `threading.Event`, it can be negative."""
+    if timeout is None:
+        return math.inf
+    return 0 if isinstance(timeout, int | float) and timeout <= 0 else seconds("timeout", timeout)
+
+
+def integer(name: str, value: int, lowest: int = 0) -> int:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise TypeError(f"`{name}` must be an int, not {type(value).__name__}")
+    if not lowest <= value < lowest + 2**64:
+        raise InvalidError(f"`{name}` is {value}; nothing was sent; pass a 64-bit integer of at least {lowest}")
+    return value
+
+
+def flag(name: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"`{name}` must be True or False, not {type(value).__name__}")
+    return value
+
+
+def opaque(name: str, value: object) -> bytes:
+    if not isinstance(value, bytes):
+        raise TypeError(f"`{name}` must be the bytes that the client has returned, not {type(value).__name__}")
+    return value
 
 
 def ttl_ms(ttl: Seconds) -> int:
-    if ttl is not None and ttl <= 0:
-        raise InvalidError(f"the time to live is {ttl} s; the write was not sent; use a positive time or None")
-    return math.ceil((ttl or 0) * 1000)
+    if ttl is None:
+        return 0
+    if seconds("ttl", ttl) > SECONDS_MAX:
+        raise InvalidError(f"`ttl` is {ttl} s; nothing was sent; pass None for a value that never expires")
+    return math.ceil(ttl * 1000)
 
 
 def check_names(options: Mapping[str, object], allowed: frozenset[str]) -> None:
     """A misspelled condition must not turn into an unconditional write."""
     if unknown := options.keys() - allowed:
-        raise TypeError(f"unknown options: {', '.join(sorted(unknown))}")
+        raise TypeError(f"unknown options: {', '.join(sorted(unknown))}; expected {', '.join(sorted(allowed))}")
 
 
-def bounds(options: Range) -> tuple[bytes, bytes, bool]:
-    return to_bytes(options.get("start", b"")), to_bytes(options.get("end", b"")), options.get("reverse", False)
+def bounds(options: Range) -> tuple[bytes, bytes, bool, int | None]:
+    """Returns `start`, `end`, `reverse` and `limit`."""
+    limit = options.get("limit")
+    return (
+        encode_key(options.get("start", b"")),
+        encode_key(options.get("end", b"")),
+        flag("reverse", options.get("reverse", False)),
+        None if limit is None else integer("limit", limit),
+    )
 
 
-def condition(options: Condition) -> pb.Condition | None:
+def increment(by: int, ttl: Seconds, at_least: int | None) -> dict[str, Any]:
+    """Returns the fields of an increment."""
+    bound = None if at_least is None else integer("at_least", at_least, -(2**63))
+    return {"by": integer("by", by, -(2**63)), "ttl_ms": ttl_ms(ttl), "at_least": bound}
+
+
+def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Condition | None:
     conditions = []
-    if options.get("if_absent"):
+    if flag("if_absent", options.get("if_absent", False)):
         conditions.append(pb.Condition(absent={}))
-    if options.get("if_exists"):
+    if flag("if_exists", options.get("if_exists", False)):
         conditions.append(pb.Condition(exists={}))
     if "if_version" in options:
-        conditions.append(pb.Condition(version=int(options["if_version"])))
+        conditions.append(pb.Condition(version=integer("if_version", options["if_version"])))
     if "if_value" in options:
-        conditions.append(pb.Condition(value=to_bytes(options["if_value"])))
+        conditions.append(pb.Condition(value=encode(options["if_value"])))
 
     if len(conditions) > 1:
         raise InvalidError("a write has at most one condition; it was not sent; use a transaction")
     return conditions[0] if conditions else None
 
 
-def within_us(seconds: float | None) -> int:
-    if seconds is None:
-        return 0
-    if not 0 < seconds < 1e9:
-        raise InvalidError(f"`within` is {seconds}; the read was not sent; pass a positive number of seconds")
-    return max(1, round(seconds * 1e6))
+def within_us(within: Seconds) -> int:
+    return 0 if within is None else max(1, round(min(seconds("within", within), SECONDS_MAX) * 1e6))
 
 
 def consistency(level: Level | float) -> pb.Consistency:
     if not isinstance(level, str):
-        return pb.Consistency(bounded_ms=int(level * 1000))
+        bound = min(seconds("max_stale", level, may_be_zero=True), SECONDS_MAX)
+        return pb.Consistency(bounded_ms=int(bound * 1000))
     if level not in _LEVELS:
-        raise InvalidError(f"'{level}' is not a level; use linearizable, session, eventual, or `max_stale`")
+        raise InvalidError(f"'{level}' is not a level; use linearizable, session, eventual, or `max_stale` in seconds")
     return _LEVELS[level]
+
+
+def batches(sizes: Sequence[int]) -> Iterator[slice]:
+    """Divides items with these sizes in bytes into requests."""
+    start = 0
+    while start < len(sizes):
+        end = min(start + BATCH_MAX, len(sizes))
+        while end > start + 1 and sum(sizes[start:end]) > CALL_BYTES_MAX:
+            end = (start + end) // 2
+        yield slice(start, end)
+        start = end
 
 
 _LEVELS = {
@@ -175,5 +232,5 @@ def error_of(details: pb.Error) -> errors.FulcrumError:
 
 
 def condition_failed(keyspace: str, key: bytes, version: int) -> errors.ConditionFailedError:
-    reason = f"the condition on {key!r} in '{keyspace}' does not hold; nothing was applied"
+    reason = f"the condition on {shown(key)} in '{keyspace}' does not hold; nothing was applied"
     return errors.ConditionFailedError(reason, keyspace=keyspace, key=key, current_version=version or None)

@@ -1,4 +1,14 @@
-"""Errors. The client has already repeated every attempt that was safe to repeat, until the timeout."""
+"""Errors. The client has already repeated every attempt that was safe to repeat, until the timeout.
+
+The documentation of each call names the errors that are special to it. Every call also raises:
+
+- `TypeError` for an unknown option or an argument of the wrong type, and `InvalidError` for a wrong value. The client
+  sends nothing then.
+- `InvalidError` if the cluster rejects the request, for example with `UNKNOWN_KEYSPACE` or `PERMISSION_DENIED`.
+"""
+
+from collections.abc import Sequence
+from typing import Any
 
 from fulcrum.v1 import transactions_pb2 as _txn, types_pb2 as _pb
 
@@ -40,6 +50,7 @@ class UnknownOutcomeError(FulcrumError):
     code = "UNKNOWN"
     nothing_applied = False
     _commit: _txn.CommitRequest | None = None
+    _sessions: Sequence[Any] = ()
 
 
 class TransactionAbortedError(FulcrumError):
@@ -62,6 +73,13 @@ class ConflictError(FulcrumError):
     """A key of a `leaderless` keyspace has siblings: several values that were written concurrently."""
 
     code = "CONFLICT"
+
+
+class DecodeError(FulcrumError):
+    """The codec of the handle cannot decode the value of `key`. The exception of the codec is the cause."""
+
+    code = "DECODE"
+    key: bytes
 
 
 class BatchError(FulcrumError):

@@ -14,7 +14,10 @@ import fulcrum
 
 @contextlib.contextmanager
 def dev_cluster(*arguments: str, program: str = "fulcrum") -> Iterator[str]:
-    """Runs `fulcrum dev` with temporary data on free ports, and yields the address of its router."""
+    """Runs `fulcrum dev` with temporary data on free ports, and yields the address of its router.
+
+    Raises `FileNotFoundError` if the program is missing, and `RuntimeError` if the cluster does not start.
+    """
     command = [program, "dev", "-o", "json", "--listen", "127.0.0.1:0", "--console-listen", "127.0.0.1:0", *arguments]
     with (
         tempfile.TemporaryDirectory(prefix="fulcrum-") as data,
@@ -35,8 +38,8 @@ def fulcrum_router() -> Iterator[str]:
     """The address of a cluster that all tests share. It is also in `FULCRUM_ROUTER`, so `connect()` finds it."""
     with dev_cluster() as router, pytest.MonkeyPatch.context() as environment:
         environment.setenv("FULCRUM_ROUTER", router)
-        for name in ("FULCRUM_TOKEN", "FULCRUM_TLS_CA"):
-            environment.delenv(name, raising=False)
+        for name in ("TOKEN", "TOKEN_FILE", "TLS_CA", "TLS_CERT", "TLS_KEY", "TLS_SERVER_NAME"):
+            environment.delenv(f"FULCRUM_{name}", raising=False)
         yield router
 
 
