@@ -26,6 +26,7 @@ mod dataset;
 mod debian_fetch;
 mod deploy;
 mod etcd;
+mod go;
 mod image;
 mod k8s;
 mod npm;

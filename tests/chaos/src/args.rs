@@ -86,6 +86,10 @@ pub struct Options {
     /// Path of the etcd program
     #[arg(long, value_name = "FILE")]
     pub etcd: Option<PathBuf>,
+    /// Path of the program from tests/porcupine, which then also checks linearizability. `cargo xtask chaos` builds it
+    /// if Go is installed
+    #[arg(long, value_name = "FILE")]
+    pub porcupine: Option<PathBuf>,
     /// Directory for reports
     #[arg(long, value_name = "DIR", default_value = "target/chaos")]
     pub output: PathBuf,

@@ -160,7 +160,7 @@ async fn one(
                 cluster = Some(started);
             }
             let cluster = cluster.as_mut().context("the cluster is not running")?;
-            anyhow::Ok(run(cluster, scenario, &parameters, seed).await)
+            anyhow::Ok(run(cluster, scenario, &parameters, seed, options.porcupine.as_deref()).await)
         };
         let done = tokio::select! {
             done = doing => done.context("cannot set up the cluster; no further scenario was run")?,

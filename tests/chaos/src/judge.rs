@@ -1,4 +1,4 @@
-//! The checks that only chaos runs need: loss certificates, lists and leaderless keys. The others are in
+//! The checks that only chaos runs need: loss certificates, lists, leaderless keys and Porcupine. The others are in
 //! [`fulcrum_lab::recorded::judge`].
 
 mod certificates;
@@ -8,8 +8,13 @@ mod tests;
 
 pub use certificates::certified;
 
-use fulcrum_checker::{TransactionHistory, serializability};
+use anyhow::{Context, Result, bail};
+use fulcrum_checker::{History, TransactionHistory, serializability};
 use fulcrum_lab::recorded::judge::Check;
+use std::path::Path;
+use std::process::Stdio;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
 
 /// Adds the verdict on one item to a check.
 pub fn note(check: &mut Check, verdict: Result<(), String>) {
@@ -26,4 +31,36 @@ pub fn lists(history: &TransactionHistory) -> Check {
         .with_undecided(report.undecided);
     check.violations = check.violations.max(report.counts.values().sum());
     check
+}
+
+/// Formats a history with one operation per line. `tests/porcupine` parses this text.
+#[must_use]
+pub fn text_of(history: &History) -> String {
+    let lines = history.operations().iter().map(|one| format!("{} {one}", one.key.escape_ascii()));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Checks with the program from `tests/porcupine` that a history is linearizable.
+///
+/// # Errors
+/// The program cannot be started, or has not checked the history.
+pub async fn porcupine(program: &Path, history: &History) -> Result<Check> {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+
+    // The program prints nothing before the end of its input.
+    let mut input = child.stdin.take().context("Porcupine has no standard input")?;
+    input.write_all(text_of(history).as_bytes()).await.context("cannot pass the history to Porcupine")?;
+    drop(input);
+    let output = child.wait_with_output().await.context("cannot read the verdict of Porcupine")?;
+
+    let text = String::from_utf8_lossy(&output.stdout);
+    let lines_of =
+        |kind| text.lines().filter_map(|line| line.strip_prefix(kind)).map(str::to_owned).collect::<Vec<_>>();
+    let Some(operations) = lines_of("checked operations: ").first().and_then(|number| number.parse().ok()) else {
+        bail!("Porcupine gave no verdict ({}); see its error above", output.status);
+    };
+    let check = Check::new("linearizable according to Porcupine", operations, "operations");
+    Ok(check.with_violations(lines_of("violation: ").into_iter()).with_undecided(lines_of("undecided: ")))
 }

@@ -18,6 +18,7 @@ use fulcrum_lab::recorded::{ClientRecords, DEADLINE, LoadContext, between, nanos
 use fulcrum_types::{ClientId, GroupId, Mode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -122,6 +123,7 @@ pub async fn run(
     scenario: &Scenario,
     parameters: &PlanParameters,
     seed: u64,
+    porcupine: Option<&Path>,
 ) -> Result<(RunResult, Evidence)> {
     let healed = heal::all(&mut *cluster.backend).await;
     healed.context("cannot start a run, because faults of an earlier run are still present")?;
@@ -194,10 +196,9 @@ pub async fn run(
         outcome.failovers = changes.sum();
         for ground in &grounds.all {
             let history = records.take_history(&ground.name);
-            let (judged, history) = judge_keyspace(cluster, ground, history, &injected, health).await?;
+            let (judged, history) = judge_keyspace(cluster, ground, history, &injected, health, porcupine).await?;
             if !judged.checks.iter().all(Check::holds) {
-                let lines = history.operations().iter().map(|one| format!("{} {one}", one.key.escape_ascii()));
-                evidence.histories.insert(ground.name.clone(), lines.collect::<Vec<_>>().join("\n"));
+                evidence.histories.insert(ground.name.clone(), judge::text_of(&history));
             }
             let lost = if ground.mode.may_lose_writes() { &mut outcome.lost_async } else { &mut outcome.lost_sync };
             *lost += judged.lost.len();
@@ -380,6 +381,7 @@ async fn judge_keyspace(
     history: History,
     injected: &[InjectedFault],
     health: &ClusterHealth,
+    porcupine: Option<&Path>,
 ) -> Result<(KeyspaceChecks, History)> {
     let (name, mode, health) = (ground.name.clone(), ground.mode, health.clone());
     let finals = final_reads(&cluster.client, &name, mode).await.context(Stall)?;
@@ -391,7 +393,14 @@ async fn judge_keyspace(
         }
         (judged, history)
     });
-    judging.await.context("a checker stopped unexpectedly")
+    let (mut judged, history) = judging.await.context("a checker stopped unexpectedly")?;
+
+    if let Some(program) = porcupine
+        && !mode.may_lose_writes()
+    {
+        judged.checks.push(judge::porcupine(program, &history).await?);
+    }
+    Ok((judged, history))
 }
 
 /// Returns the groups of keyspace `name` in which the primary has lost its disk.
