@@ -1,0 +1,164 @@
+// Package fulcrum is the client of Fulcrum, a sharded, replicated, transactional key-value store.
+//
+// A [Client] retries failed requests, applies each write once, changes routers, and resumes scans and watches. Share one
+// client in a process. The concurrent calls of all goroutines share messages, and are applied in any order.
+//
+// Keys are strings of any bytes. [Key] builds them from tuples. Values are bytes, or have the type of a [Codec].
+//
+// # Errors
+//
+// Every error is an [*Error], and matches one of the Err variables with [errors.Is]. Every call that takes a context can
+// fail with [ErrInvalid] and [ErrUnavailable]. Every write can also fail with [ErrUnknownOutcome]. The documentation of
+// a call names its further errors.
+package fulcrum
+
+//go:generate sh generate.sh
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+// Receipt states which consistency level a response achieved, and which replica answered.
+type Receipt = pb.Receipt
+
+// KeyspaceSpec has the settings of a new keyspace. Nil fields have their defaults.
+type KeyspaceSpec = pb.KeyspaceSpec
+
+// Client is a client of one cluster. It is safe for concurrent use.
+type Client struct {
+	timeout     time.Duration
+	traceParent func(context.Context) string
+	token       *secret[string]
+	transport   credentials.TransportCredentials
+
+	routers routerChoice
+	id      *cached[*clientID]
+	// keyspaces has a *keyspace for each name, and leases is the set of unreleased *lease.
+	keyspaces, leases sync.Map
+
+	lifetime context.Context
+	end      context.CancelFunc
+}
+
+// New returns a client. It needs no cluster, because the first call connects. It fails with [ErrInvalid] if a setting is
+// wrong, or if a file with credentials cannot be read.
+func New(config Config) (*Client, error) {
+	config = config.withDefaults()
+	if err := config.check(); err != nil {
+		return nil, err
+	}
+	c := &Client{timeout: config.Timeout, traceParent: config.TraceParent, id: newCached[*clientID]()}
+	if c.traceParent == nil {
+		c.traceParent = func(context.Context) string { return "" }
+	}
+
+	var err error
+	if c.token, err = newSecret(config.readToken); err != nil {
+		return nil, invalid("cannot read the token: %v", err)
+	}
+	c.transport = insecure.NewCredentials()
+	if config.CAFile != "" {
+		files, err := newSecret(config.readTLS)
+		if err != nil {
+			return nil, invalid("cannot read the files for encryption: %v", err)
+		}
+		c.transport = reloadingTLS{credentials.NewTLS(nil), files, config.ServerName}
+	}
+
+	for _, listed := range config.Routers {
+		address, err := config.hostPort(listed)
+		if err != nil {
+			return nil, err
+		}
+		c.routers.all = append(c.routers.all, newRouter(c, address))
+	}
+	c.routers.current.Store(c.routers.all[0])
+	c.routers.failedAt = map[*router]time.Time{}
+	c.lifetime, c.end = context.WithCancel(context.Background())
+	return c, nil
+}
+
+// Close releases the client's leases and locks, and closes its connections. Unfinished calls and watches fail. It always
+// returns nil, because keys that it cannot delete expire by themselves.
+func (c *Client) Close() error {
+	var releases sync.WaitGroup
+	for each := range c.leases.Range {
+		releases.Go(func() { _ = each.(*lease).release(context.Background()) })
+	}
+	releases.Wait()
+	c.end()
+	return nil
+}
+
+// Keyspace returns a handle whose values are bytes. It does not check that the keyspace exists. See also [Typed].
+func (c *Client) Keyspace(name string) *Keyspace[[]byte] {
+	shared, ok := c.keyspaces.Load(name)
+	if !ok {
+		shared, _ = c.keyspaces.LoadOrStore(name, newKeyspace(c, name))
+	}
+	state := shared.(*keyspace)
+	return &Keyspace[[]byte]{requests: requests{state, state.defaultSession}, codec: Bytes}
+}
+
+// CreateKeyspace creates a keyspace, and returns its handle. The spec can be nil. It fails with [ErrInvalid] if the
+// keyspace exists.
+func (c *Client) CreateKeyspace(ctx context.Context, name string, spec *KeyspaceSpec) (*Keyspace[[]byte], error) {
+	return c.createKeyspace(ctx, name, spec, never)
+}
+
+// EnsureKeyspace is like [Client.CreateKeyspace], but accepts an existing keyspace, whatever its settings are.
+func (c *Client) EnsureKeyspace(ctx context.Context, name string, spec *KeyspaceSpec) (*Keyspace[[]byte], error) {
+	ctx, cancel := c.limit(ctx)
+	defer cancel()
+	handle, err := c.createKeyspace(ctx, name, spec, always)
+	if !hasCode(err, "INVALID", "UNKNOWN", "PERMISSION_DENIED") {
+		return handle, err
+	}
+
+	// The keyspace may exist despite these errors. If it does not, the first error tells more.
+	handle = c.Keyspace(name)
+	if _, missing := handle.describe(ctx); missing != nil {
+		return nil, err
+	}
+	return handle, nil
+}
+
+func (c *Client) createKeyspace(
+	ctx context.Context, name string, spec *KeyspaceSpec, mayRepeat func(context.Context) bool,
+) (*Keyspace[[]byte], error) {
+	ctx, cancel := c.limit(ctx)
+	defer cancel()
+	if spec == nil {
+		spec = &KeyspaceSpec{}
+	}
+
+	request, created := &pb.CreateKeyspaceRequest{Name: name, Spec: spec}, &pb.Keyspace{}
+	if err := c.unary(ctx, &retries{mayRepeat: mayRepeat}, "Admin/CreateKeyspace", request, created); err != nil {
+		return nil, err
+	}
+	handle := c.Keyspace(name)
+	handle.setMode(created.GetOptions().GetMode())
+	return handle, nil
+}
+
+// DropKeyspace drops a keyspace with all its data.
+func (c *Client) DropKeyspace(ctx context.Context, name string) error {
+	ctx, cancel := c.limit(ctx)
+	defer cancel()
+	request := &pb.DropKeyspaceRequest{Name: name}
+	return c.unary(ctx, &retries{mayRepeat: never}, "Admin/DropKeyspace", request, &pb.DropKeyspaceResponse{})
+}
+
+// limit applies the client's timeout to a context without a deadline.
+func (c *Client) limit(ctx context.Context) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, c.timeout)
+}

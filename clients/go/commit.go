@@ -1,0 +1,321 @@
+package fulcrum
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+)
+
+const (
+	// Groups reject attempts above this age.
+	attemptMaxAge = 30 * time.Second
+	// The end of the time limit is reserved for looking up an unknown outcome: a quarter of it, and at most this much.
+	lookUpReserve = time.Second
+	// A transaction takes read locks after this many attempts and this much time. Writers thus keep most of the time.
+	attemptsWithoutLocks = 2
+	timeWithoutLocks     = 100 * time.Millisecond
+)
+
+// scope is a running function of a transaction. It is a value of that function's context.
+type scope struct {
+	tx *Tx
+	// Inner transactions run one at a time. Two that read and write one key would otherwise lose an update.
+	turn sync.Mutex
+}
+
+type scopeKey struct{ client *Client }
+
+// Transact runs work as a strictly serializable transaction, across any keyspaces except async and leaderless ones. It
+// runs work again after a conflict, so work must have no other effects. If work fails, Transact returns that error and
+// writes nothing. Only calls through [Keyspace.In] belong to the transaction.
+//
+// With the context of another transaction's function, Transact joins that transaction, which commits both or neither.
+//
+// It fails with [ErrConditionFailed] if a condition, a bound or a fence does not hold, and with [ErrAborted] if conflicts
+// last until the time limit. After [ErrUnknownOutcome], [Error.LookUp] tells whether the transaction has committed.
+func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx *Tx) error) error {
+	if outer, ok := ctx.Value(scopeKey{c}).(*scope); ok && !outer.tx.isCommitted() {
+		return outer.join(ctx, work)
+	}
+
+	lookUpCtx, cancel := c.limit(ctx)
+	defer cancel()
+	deadline, _ := lookUpCtx.Deadline()
+	ctx, cancel = context.WithDeadline(lookUpCtx, deadline.Add(-min(time.Until(deadline)/4, lookUpReserve)))
+	defer cancel()
+
+	began := time.Now()
+	var aborted *Tx
+	for count := 1; ; count++ {
+		tx, err := c.begin(ctx, aborted, count > attemptsWithoutLocks && time.Since(began) >= timeWithoutLocks)
+		if err != nil {
+			return err
+		}
+		if err = tx.run(ctx, lookUpCtx, work); !canRestart(err) {
+			return err
+		}
+
+		aborted = tx
+		if backOff(ctx, count) {
+			continue
+		}
+		if ctx.Err() == context.Canceled {
+			return interrupted(ctx)
+		}
+		const format = "gave up after %d attempts (%s); the transaction was not applied; retry with a longer timeout"
+		return newError(ErrAborted, "ABORTED", format, count, summary(asError(err))).causedBy(ctx.Err())
+	}
+}
+
+// begin starts an attempt, which follows the aborted one unless that is nil.
+func (c *Client) begin(ctx context.Context, aborted *Tx, takesLocks bool) (*Tx, error) {
+	id, err := c.newTransactionID(ctx)
+	if err != nil {
+		return nil, err
+	}
+	reads := &reader{client: c, id: id, begunAt: time.Now(), takesLocks: takesLocks}
+
+	if aborted != nil {
+		// Older transactions win conflicts, so every attempt keeps the age of the first one.
+		reads.firstAttempt = cmp.Or(aborted.reader.firstAttempt, aborted.reader.id)
+		isReadOnly := len(aborted.written)+len(aborted.conditions) == 0
+		if takesLocks || isReadOnly {
+			reads.prefetch(ctx, aborted.reader, isReadOnly)
+		}
+	}
+	return &Tx{client: c, reader: reads, sessions: map[*session]bool{}, keys: map[keyName]*keyState{}}, nil
+}
+
+// canRestart reports whether a new attempt can commit after this error. The abort of an operator is final.
+func canRestart(err error) bool {
+	return hasCode(err, "ABORTED", "OUTCOME_EXPIRED") && abortKind(err) != pb.AbortCause_KIND_OPERATOR
+}
+
+func abortKind(err error) pb.AbortCause_Kind { return asError(err).details.GetAbort().GetKind() }
+
+func (tx *Tx) isCommitted() bool {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	return tx.hasCommitted
+}
+
+func (tx *Tx) enter(ctx context.Context, work func(context.Context, *Tx) error) error {
+	return work(context.WithValue(ctx, scopeKey{tx.client}, &scope{tx: tx}), tx)
+}
+
+// join runs an inner transaction. It stays incomplete if it panics, or fails after a write.
+func (s *scope) join(ctx context.Context, work func(context.Context, *Tx) error) error {
+	tx := s.tx
+	tx.mu.Lock()
+	tx.incompleteCalls++
+	hasEnded := tx.hasEnded
+	tx.mu.Unlock()
+	if hasEnded {
+		return invalid("the outer transaction has ended; wait for its goroutines inside its function")
+	}
+
+	s.turn.Lock()
+	defer s.turn.Unlock()
+	tx.mu.Lock()
+	writesBefore := tx.writeCount
+	tx.mu.Unlock()
+
+	err := tx.enter(ctx, work)
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if err == nil || tx.writeCount == writesBefore {
+		tx.incompleteCalls--
+	}
+	return err
+}
+
+// end rejects further calls, so the state no longer needs the mutex. It returns the reason not to commit, if any.
+func (tx *Tx) end() error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.hasEnded = true
+	if tx.failure == nil && tx.incompleteCalls > 0 {
+		return invalid("an inner transaction is still running, or failed after a write; return its error")
+	}
+	return tx.failure
+}
+
+// run runs the function and commits.
+func (tx *Tx) run(ctx, lookUpCtx context.Context, work func(context.Context, *Tx) error) error {
+	defer tx.reader.releaseLocks()
+	defer tx.end()
+	workErr := tx.enter(ctx, work)
+	endErr := tx.end()
+	if canRestart(endErr) {
+		return endErr
+	}
+
+	var writes []*pb.CommitRequest_KeyWrite
+	err := cmp.Or(workErr, endErr)
+	if err == nil {
+		writes, err = tx.combineWrites(ctx)
+	}
+	if err != nil {
+		// Reads from different moments can have caused the error. It counts only if they were consistent.
+		if failure := tx.commit(ctx, lookUpCtx, nil, nil); canRestart(failure) {
+			return failure
+		}
+		return err
+	}
+
+	err = tx.commit(ctx, lookUpCtx, writes, tx.conditions)
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.hasCommitted = err == nil
+	return err
+}
+
+func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, error) {
+	// The client checks the bounds of increments that a put or delete has replaced.
+	replaced := slices.DeleteFunc(slices.Clone(tx.written), (*keyState).onlyIncrements)
+	if err := tx.observe(ctx, replaced); err != nil {
+		return nil, err
+	}
+
+	var writes []*pb.CommitRequest_KeyWrite
+	for _, state := range tx.written {
+		write, err := state.combineSteps()
+		if err != nil {
+			return nil, err
+		}
+		writes = append(writes, &pb.CommitRequest_KeyWrite{Keyspace: state.keyspace, Write: write})
+	}
+	return writes, nil
+}
+
+func (tx *Tx) commit(
+	ctx, lookUpCtx context.Context, writes []*pb.CommitRequest_KeyWrite, conditions []*pb.CommitRequest_KeyCondition,
+) error {
+	request := &pb.CommitRequest{
+		Id: tx.reader.id, FirstAttempt: tx.reader.firstAttempt, Ranges: tx.ranges, Conditions: conditions, Writes: writes,
+	}
+	for name, state := range tx.keys {
+		if seen := state.observed; seen != nil {
+			request.Reads = append(request.Reads, &pb.CommitRequest_CheckedRead{
+				Keyspace: name.keyspace, Key: []byte(name.key), Version: seen.Version, Exists: seen.Value != nil,
+			})
+		}
+	}
+
+	// A single read is consistent by itself.
+	isConsistent := tx.reader.isSnapshot || (len(request.Ranges) == 0 && len(request.Reads) <= 1)
+	if len(writes)+len(conditions) == 0 && isConsistent {
+		return nil
+	}
+	if time.Since(tx.reader.begunAt) > attemptMaxAge {
+		return newError(ErrAborted, "ABORTED", "the attempt took over 30 s")
+	}
+
+	// OUTCOME_EXPIRED can also mean that the transaction has committed, and that its record has expired since.
+	response, err := tx.sendPastConflicts(ctx, request)
+	if len(writes) > 0 && hasCode(err, "UNKNOWN", "OUTCOME_EXPIRED") {
+		return tx.settle(lookUpCtx, request, asError(err))
+	}
+	if err != nil {
+		return err
+	}
+
+	tx.addToSessions(response.GetReceipts())
+	if failed := response.GetConditionFailed(); failed != nil {
+		return conditionFailed(failed.Key.GetKeyspace(), string(failed.Key.GetKey()), failed.GetCurrentVersion())
+	}
+	if response.GetCommitted() == nil {
+		return malformedResponse()
+	}
+	return nil
+}
+
+// sendPastConflicts sends a commit. Increments without reads stay valid after a lock conflict, so it repeats their commit
+// under a new id.
+func (tx *Tx) sendPastConflicts(ctx context.Context, request *pb.CommitRequest) (*pb.CommitResponse, error) {
+	hasIncrement := func(each *pb.CommitRequest_KeyWrite) bool { return isIncrement(each.Write) }
+	staysValid := len(request.Reads)+len(request.Ranges) == 0 && slices.ContainsFunc(request.Writes, hasIncrement)
+
+	for failures := 1; ; failures++ {
+		r := &retries{}
+		if len(request.Writes) > 0 {
+			r.mayRepeat = always
+		}
+		call := &pb.TransactionCall{Call: &pb.TransactionCall_Commit{Commit: request}}
+		answer, err := tx.client.callTransactions(ctx, r, call)
+		if !staysValid || !hasCode(err, "ABORTED") {
+			return answer.GetCommit(), err
+		}
+		kind := abortKind(err)
+		if (kind != pb.AbortCause_KIND_CONFLICT && kind != pb.AbortCause_KIND_LOCK_TIMEOUT) || !backOff(ctx, failures) {
+			return nil, err
+		}
+
+		request.FirstAttempt = cmp.Or(request.FirstAttempt, request.Id)
+		if request.Id, err = tx.client.newTransactionID(ctx); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// settle returns nil if the transaction has committed although its commit has no response.
+func (tx *Tx) settle(ctx context.Context, commit *pb.CommitRequest, cause *Error) error {
+	// The home group aborts the transaction if it is still undecided.
+	home := &pb.KeyRef{Keyspace: commit.Writes[0].Keyspace, Key: commit.Writes[0].Write.Key}
+	request := &pb.TransactionOutcomeRequest{Id: commit.Id, FirstWritten: home, FirstWrittenVerified: true, Settle: true}
+	lookUp := func(ctx context.Context) (bool, error) { return tx.lookUp(ctx, request) }
+
+	isCommitted, err := lookUp(ctx)
+	switch {
+	case err != nil:
+		const format = "the transaction may have committed (%s); call LookUp of this error before you run it again"
+		failure := unknownOutcome(format, summary(cause)).causedBy(cause.cause)
+		failure.lookUp = lookUp
+		return failure
+	case isCommitted:
+		return nil
+	default:
+		return newError(ErrAborted, "ABORTED", "the commit had no response")
+	}
+}
+
+func (tx *Tx) lookUp(ctx context.Context, request *pb.TransactionOutcomeRequest) (bool, error) {
+	ctx, cancel := tx.client.limit(ctx)
+	defer cancel()
+	outcome := &pb.TransactionOutcomeResponse{}
+	if err := tx.client.unary(ctx, &retries{}, "Transactions/GetOutcome", request, outcome); err != nil {
+		return false, unknownOutcome("the outcome is still unknown (%s); look it up again", summary(asError(err)))
+	}
+
+	for each := range tx.sessions {
+		for _, part := range outcome.Parts {
+			each.markUnknown(part.Group)
+		}
+	}
+	isCommitted := outcome.State == pb.TransactionOutcomeResponse_STATE_COMMITTED
+	if !isCommitted && outcome.State != pb.TransactionOutcomeResponse_STATE_ABORTED {
+		return false, unknownOutcome("the outcome is unknown (%v); read the keys of the transaction", outcome.State)
+	}
+	return isCommitted, nil
+}
+
+func (c *Client) callTransactions(
+	ctx context.Context, r *retries, call *pb.TransactionCall,
+) (*pb.TransactionAnswer, error) {
+	call.Trace = traceOf(c.traceParent(ctx))
+	request, err := encode(call)
+	if err != nil {
+		return nil, err
+	}
+
+	var answer *pb.TransactionAnswer
+	err = c.call(ctx, r, func(current *router) (err error) {
+		answer, err = current.transactions.send(ctx, request)
+		return err
+	})
+	return answer, err
+}

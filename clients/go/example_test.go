@@ -1,0 +1,138 @@
+package fulcrum_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"slices"
+	"time"
+
+	"fulcrum.example/fulcrum"
+)
+
+type Order struct {
+	Item  string
+	Count int
+}
+
+func Example() {
+	ctx := context.Background()
+	db, err := fulcrum.New(fulcrum.Config{}) // FULCRUM_ROUTER, or else 127.0.0.1:7400
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer db.Close()
+
+	shop, err := db.EnsureKeyspace(ctx, "shop", nil) // or db.Keyspace("shop")
+	if err != nil {
+		log.Fatal(err)
+	}
+	orders := fulcrum.Typed(shop, fulcrum.JSON[Order]())
+
+	key := fulcrum.Key("order", fulcrum.Partition("alice"), 7)
+	if _, err := orders.Put(ctx, key, Order{"tea", 2}, fulcrum.IfAbsent(), fulcrum.TTL(time.Hour)); err != nil {
+		log.Fatal(err)
+	}
+	for entry, err := range orders.Scan(ctx, fulcrum.Range{Prefix: fulcrum.Key("order", fulcrum.Partition("alice"))}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		parts, _ := entry.Parts()
+		fmt.Println(parts[2], entry.Value.Item)
+	}
+	// Output: 7 tea
+}
+
+func ExampleClient_Transact() {
+	orders := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[Order]())
+	stock := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[int64]())
+
+	err := db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+		open, err := orders.In(tx).Scan(ctx, fulcrum.Range{Prefix: fulcrum.Key("order", fulcrum.Partition("bob"))})
+		if err != nil {
+			return err
+		}
+		stock.In(tx).Increment(fulcrum.Key("stock", "jam"), -1, fulcrum.AtLeast(0)) // needs no read
+		return orders.In(tx).Put(fulcrum.Key("order", fulcrum.Partition("bob"), len(open)), Order{"jam", 1})
+	})
+	if errors.Is(err, fulcrum.ErrConditionFailed) {
+		fmt.Println("sold out")
+	}
+	// Output: sold out
+}
+
+func ExampleKeyspace_Watch() {
+	config := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
+	if _, err := config.Put(ctx, "app/colour", "green"); err != nil {
+		log.Fatal(err)
+	}
+
+	watch, err := config.Watch(ctx, fulcrum.WatchOptions{Prefix: "app/", IncludeCurrent: true})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer watch.Close()
+	for event, err := range watch.Events() {
+		if err != nil {
+			log.Fatal(err)
+		}
+		if event.Kind == fulcrum.EventCurrentComplete {
+			break // a cache would start serving here, and stay in the loop
+		}
+		fmt.Println(event.Kind, event.Key, event.Value)
+	}
+	// Output: current app/colour green
+}
+
+func ExampleKeyspace_Lock() {
+	shop := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
+
+	lock, err := shop.Lock(ctx, "billing")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer lock.Unlock(ctx)
+
+	err = db.Transact(lock.Context(), func(ctx context.Context, tx *fulcrum.Tx) error {
+		tx.Fence(lock)
+		return shop.In(tx).Put("invoice/1", "sent")
+	})
+	fmt.Println(err)
+	// Output: <nil>
+}
+
+func ExampleKeyspace_Update() {
+	carts := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[[]string]())
+	for _, item := range []string{"tea", "jam"} {
+		_, err := carts.Update(ctx, "cart/alice", func(values [][]string) ([]string, error) {
+			return append(slices.Concat(values...), item), nil
+		})
+		if err != nil {
+			log.Fatal(err)
+		}
+	}
+	cart, err := carts.Get(ctx, "cart/alice")
+	fmt.Println(cart.Value, err)
+	// Output: [tea jam] <nil>
+}
+
+func ExampleKeyspace_WithSession() {
+	profiles := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
+
+	// One web worker writes, and stores the token in a cookie.
+	first, _ := profiles.WithSession("")
+	if _, err := first.Put(ctx, "name/alice", "Alice"); err != nil {
+		log.Fatal(err)
+	}
+	cookie := first.SessionToken()
+
+	// Another worker reads from the nearest replica that has the write.
+	second, err := profiles.WithSession(cookie)
+	if err != nil {
+		log.Fatal(err)
+	}
+	name, err := second.Get(ctx, "name/alice")
+	fmt.Println(name.Value, err)
+	// Output: Alice <nil>
+}

@@ -1,0 +1,73 @@
+package fulcrum_test
+
+import (
+	"encoding/hex"
+	"encoding/json"
+	"os"
+	"strconv"
+	"testing"
+
+	"fulcrum.example/fulcrum"
+)
+
+type vectorPart struct {
+	Bytes, Text, Int *string
+	Partition        *vectorPart
+}
+
+func (p vectorPart) value() any {
+	switch {
+	case p.Bytes != nil:
+		return must(hex.DecodeString(*p.Bytes))
+	case p.Text != nil:
+		return *p.Text
+	case p.Int != nil:
+		return must(strconv.ParseInt(*p.Int, 10, 64))
+	default:
+		return fulcrum.Partition(p.Partition.value())
+	}
+}
+
+func TestKeysMatchTheSharedVectors(t *testing.T) {
+	var vectors struct {
+		Ascending []struct {
+			Parts []vectorPart
+			Hex   string
+		}
+		NotTuples []string `json:"not_tuples"`
+	}
+	check(json.Unmarshal(must(os.ReadFile("../keys.json")), &vectors))
+	equal(t, len(vectors.Ascending) > 0 && len(vectors.NotTuples) > 0, true)
+
+	previous := ""
+	for _, vector := range vectors.Ascending {
+		var parts []any
+		for _, part := range vector.Parts {
+			parts = append(parts, part.value())
+		}
+		key := fulcrum.Key(parts...)
+		equal(t, hex.EncodeToString([]byte(key)), vector.Hex)
+		equal(t, must(fulcrum.Parts(key)), parts)
+		equal(t, previous < key, true)
+		previous = key
+	}
+	for _, other := range vectors.NotTuples {
+		fails(t, errOf(fulcrum.Parts(string(must(hex.DecodeString(other))))), fulcrum.ErrInvalid)
+	}
+}
+
+func TestKeysAcceptNamedTypesAndAnyString(t *testing.T) {
+	type name string
+	key := fulcrum.Key(name("a"), uint8(7), [2]byte{1, 2}, "\xff")
+	equal(t, must(fulcrum.Parts(key)), []any{"a", int64(7), []byte{1, 2}, []byte{0xff}})
+}
+
+func TestKeysRejectOtherTypes(t *testing.T) {
+	one := fulcrum.Partition(1)
+	for _, parts := range [][]any{{1.5}, {true}, {nil}, {uint64(1)}, {[]string{"a"}}, {one, one}, {fulcrum.Partition(one)}} {
+		func() {
+			defer func() { equal(t, recover() != nil, true) }()
+			fulcrum.Key(parts...)
+		}()
+	}
+}

@@ -1,0 +1,313 @@
+package fulcrum
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+)
+
+const (
+	batchMaxKeys = 1024
+	// clockToleranceMs is how far the client's estimate of the cluster's time may be ahead.
+	clockToleranceMs = 1000
+)
+
+// DeleteKey is returned by the function of [Keyspace.Update] to delete the key. No call returns it as an error.
+var DeleteKey = errors.New("delete the key")
+
+// Keyspace is a handle of a keyspace whose values have the type V. It is safe for concurrent use.
+type Keyspace[V any] struct {
+	requests
+	codec Codec[V]
+}
+
+// Written is the result of a put or delete.
+type Written struct {
+	// Version is 0 in leaderless keyspaces.
+	Version uint64
+	Receipt *Receipt
+}
+
+// Siblings has all values of a key, oldest first. Only a leaderless key can have more than one.
+type Siblings[V any] struct {
+	Entries []Entry[V]
+	// Context is the causal context for [Replacing].
+	Context []byte
+}
+
+// Name returns the name of the keyspace.
+func (k *Keyspace[V]) Name() string { return k.name }
+
+// SessionToken returns the state of the handle's session as text for a cookie. All packages share its format.
+func (k *Keyspace[V]) SessionToken() string { return k.session.text() }
+
+// WithSession returns a handle that continues the session of a token, or starts one for "". Its reads default to the
+// level [Session]. The token does not affect other handles. It fails with [ErrInvalid] if the text is no token.
+func (k *Keyspace[V]) WithSession(token string) (*Keyspace[V], error) {
+	own, err := parseSession(token)
+	if err != nil {
+		return nil, err
+	}
+	return &Keyspace[V]{requests: requests{k.keyspace, own}, codec: k.codec}, nil
+}
+
+// Get returns the value of a key. It fails with [ErrNotFound] if the key has none, and with [ErrConflict] if it has
+// siblings. The entry has a receipt in both cases.
+func (k *Keyspace[V]) Get(ctx context.Context, key string, options ...ReadOption) (Entry[V], error) {
+	found, err := k.read(ctx, key, options)
+	if err != nil {
+		return Entry[V]{}, err
+	}
+	entry, err := k.codec.decodeOnly(key, valuesOf(found.Value, found.Siblings))
+	entry.Receipt = found.Receipt
+	return entry, err
+}
+
+// Siblings returns all values of a key. A key without a value is no error.
+func (k *Keyspace[V]) Siblings(ctx context.Context, key string, options ...ReadOption) (Siblings[V], error) {
+	found, err := k.read(ctx, key, options)
+	if err != nil {
+		return Siblings[V]{}, err
+	}
+
+	siblings := Siblings[V]{Context: found.Context}
+	for _, value := range valuesOf(found.Value, found.Siblings) {
+		entry, err := k.codec.decode(key, value)
+		if err != nil {
+			return Siblings[V]{}, err
+		}
+		entry.Receipt = found.Receipt
+		siblings.Entries = append(siblings.Entries, entry)
+	}
+	return siblings, nil
+}
+
+func (k *Keyspace[V]) read(ctx context.Context, key string, given []ReadOption) (*pb.GetResponse, error) {
+	options, err := k.readOptions(given)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := k.client.limit(ctx)
+	defer cancel()
+	return k.get(ctx, []byte(key), options)
+}
+
+// Put sets the value of a key. Its options are [TTL], a condition, and [Blind] or [Replacing]. Without TTL, the value
+// never expires. It fails with [ErrConditionFailed] if the condition does not hold.
+func (k *Keyspace[V]) Put(ctx context.Context, key string, value V, options ...WriteOption) (Written, error) {
+	parsed, err := parseOptions("Put", options, ttlOption, conditionOption, contextOption)
+	if err != nil {
+		return Written{}, err
+	}
+	encoded, err := k.codec.encode(key, value)
+	if err != nil {
+		return Written{}, err
+	}
+	return k.apply(ctx, parsed.put(key, encoded))
+}
+
+// Delete deletes a key. A key without a value is no error. Its options are a condition and [Replacing]. It fails with
+// [ErrConditionFailed] if the condition does not hold.
+func (k *Keyspace[V]) Delete(ctx context.Context, key string, options ...WriteOption) (Written, error) {
+	parsed, err := parseOptions("Delete", options, conditionOption, contextOption)
+	if err != nil {
+		return Written{}, err
+	}
+	return k.apply(ctx, parsed.delete(key))
+}
+
+func (q requests) apply(ctx context.Context, write *pb.Write) (Written, error) {
+	ctx, cancel := q.client.limit(ctx)
+	defer cancel()
+	written, err := q.write(ctx, write)
+	return Written{Version: written.GetOutcome().GetApplied().GetVersion(), Receipt: written.GetReceipt()}, err
+}
+
+// Increment adds to a counter, and returns its new value. A counter is an int64 in decimal, and starts at 0. The options
+// are [AtLeast], and a [TTL] for the case that the increment creates the key. It fails with [ErrConditionFailed] if the
+// result would be below the bound, and with [ErrInvalid] if the value is no counter or would overflow.
+func (k *Keyspace[V]) Increment(ctx context.Context, key string, by int64, options ...WriteOption) (int64, error) {
+	parsed, err := parseOptions("Increment", options, ttlOption, boundOption)
+	if err != nil {
+		return 0, err
+	}
+	ctx, cancel := k.client.limit(ctx)
+	defer cancel()
+	written, err := k.write(ctx, parsed.increment(key, by))
+	return written.GetOutcome().GetIncremented().GetValue(), err
+}
+
+// Update replaces the values of a key with the result of merge. The slice is empty if the key has no value, and has
+// several only in a leaderless keyspace. No concurrent update is lost: a leaderless keyspace keeps it as a sibling, and
+// in other keyspaces merge runs again. The key keeps its expiry, unless the option [TTL] sets a new one.
+//
+// If merge returns [DeleteKey], Update deletes the key. It returns any other error of merge, and writes nothing.
+func (k *Keyspace[V]) Update(
+	ctx context.Context, key string, merge func(values []V) (V, error), options ...WriteOption,
+) (Written, error) {
+	parsed, err := parseOptions("Update", options, ttlOption)
+	if err != nil {
+		return Written{}, err
+	}
+
+	return k.rewrite(ctx, key, func(_ context.Context, stored []*pb.Value) (*pb.Write, error) {
+		values := make([]V, len(stored))
+		for index, each := range stored {
+			entry, err := k.codec.decode(key, each)
+			if err != nil {
+				return nil, err
+			}
+			values[index] = entry.Value
+		}
+
+		merged, err := merge(values)
+		if errors.Is(err, DeleteKey) {
+			return parsed.delete(key), nil
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		encoded, err := k.codec.encode(key, merged)
+		write := parsed.put(key, encoded)
+		if parsed.ttlMs == 0 {
+			write.GetPut().ExpiresAtMs = latestExpiry(stored)
+		}
+		return write, err
+	})
+}
+
+// latestExpiry is 0 if a value never expires.
+func latestExpiry(values []*pb.Value) (latest uint64) {
+	for _, value := range values {
+		if value.ExpiresAtMs == 0 {
+			return 0
+		}
+		latest = max(latest, value.ExpiresAtMs)
+	}
+	return latest
+}
+
+// Touch makes a value live for at least ttl more, and reports whether the key has a value. It never shortens the expiry,
+// and leaves a value without expiry alone. An extension is a write with a new version. It fails with [ErrConflict] if
+// the key has siblings.
+func (k *Keyspace[V]) Touch(ctx context.Context, key string, ttl time.Duration) (exists bool, err error) {
+	parsed, err := parseOptions("Touch", []WriteOption{TTL(ttl)}, ttlOption)
+	if err != nil {
+		return false, err
+	}
+
+	_, err = k.rewrite(ctx, key, func(ctx context.Context, stored []*pb.Value) (*pb.Write, error) {
+		exists = len(stored) > 0
+		if len(stored) > 1 {
+			return nil, conflict(key, stored)
+		}
+		expiry := latestExpiry(stored)
+		if expiry == 0 {
+			return nil, nil
+		}
+
+		id, err := k.client.clientID(ctx)
+		if err != nil {
+			return nil, err
+		}
+		wanted := id.nowMs() + parsed.ttlMs
+		if expiry >= wanted {
+			return nil, nil
+		}
+
+		// Close to the old expiry, the group's own clock could shorten it.
+		write := parsed.put(key, stored[0].Value)
+		if wanted-expiry < clockToleranceMs {
+			write.GetPut().TtlMs, write.GetPut().ExpiresAtMs = 0, wanted
+		}
+		return write, nil
+	})
+	return exists && err == nil, err
+}
+
+// rewrite reads a key, and applies the write of change to exactly the values that it has read. A nil write ends it.
+func (q requests) rewrite(
+	ctx context.Context, key string, change func(context.Context, []*pb.Value) (*pb.Write, error),
+) (Written, error) {
+	ctx, cancel := q.client.limit(ctx)
+	defer cancel()
+
+	for failures := 1; ; failures++ {
+		found, err := q.getLatest(ctx, key)
+		if err != nil {
+			return Written{}, err
+		}
+		write, err := change(ctx, valuesOf(found.Value, found.Siblings))
+		if err != nil || write == nil {
+			return Written{}, err
+		}
+
+		switch {
+		case found.Receipt.GetMode() == pb.Mode_MODE_LEADERLESS:
+			write.Context = append([]byte{}, found.Context...)
+		case found.Value == nil:
+			write.Condition = isAbsent
+		default:
+			write.Condition = versionIs(found.Value.Version)
+		}
+		if written, err := q.apply(ctx, write); !errors.Is(err, ErrConditionFailed) {
+			return written, err
+		}
+		backOff(ctx, failures)
+	}
+}
+
+// GetMany reads up to 1,024 keys in one request. The entries are in the order of the keys, and are not a snapshot. A key
+// without a value has a nil entry. It fails with [ErrConflict] if a key has siblings.
+func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Entry[V], error) {
+	parsed, err := k.readOptions(options)
+	if err != nil || len(keys) == 0 {
+		return nil, err
+	}
+	ctx, cancel := k.client.limit(ctx)
+	defer cancel()
+
+	values, err := k.getMany(ctx, keys, parsed)
+	if err != nil {
+		return nil, err
+	}
+	return k.codec.decodeMany(keys, values)
+}
+
+// PutMany sets up to 1,024 keys, with up to 8 MiB, in one request. Its option is [TTL]. It is not atomic: after
+// [ErrIncomplete], [Error.Failures] names the failed writes.
+func (k *Keyspace[V]) PutMany(ctx context.Context, values map[string]V, options ...WriteOption) error {
+	parsed, err := parseOptions("PutMany", options, ttlOption)
+	if err != nil {
+		return err
+	}
+
+	writes := make([]*pb.Write, 0, len(values))
+	for key, value := range values {
+		encoded, err := k.codec.encode(key, value)
+		if err != nil {
+			return err
+		}
+		writes = append(writes, parsed.put(key, encoded))
+	}
+
+	ctx, cancel := k.client.limit(ctx)
+	defer cancel()
+	return k.writeMany(ctx, writes)
+}
+
+// DeleteMany deletes up to 1,024 keys in one request. It fails like [Keyspace.PutMany].
+func (k *Keyspace[V]) DeleteMany(ctx context.Context, keys []string) error {
+	var writes []*pb.Write
+	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {
+		writes = append(writes, writeOptions{}.delete(key))
+	}
+
+	ctx, cancel := k.client.limit(ctx)
+	defer cancel()
+	return k.writeMany(ctx, writes)
+}

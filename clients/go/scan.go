@@ -1,0 +1,184 @@
+package fulcrum
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"strings"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/protobuf/proto"
+)
+
+// Range selects keys. Each field narrows it, so the zero value is the whole keyspace.
+type Range struct {
+	// Prefix needs only one shard group if it contains a whole partition key.
+	Prefix string
+	// Start is the first key, and End is the first key after the range.
+	Start, End string
+
+	// Limit is the maximum number of keys of a scan or count. 0 means no limit.
+	Limit int
+	// Reverse makes a scan return the keys in descending order.
+	Reverse bool
+	// KeysOnly makes a scan leave each Value zero.
+	KeysOnly bool
+}
+
+func (r Range) check() error {
+	if r.Limit < 0 {
+		return invalid("Range.Limit is %d; use a positive number, or 0 for no limit", r.Limit)
+	}
+	return nil
+}
+
+func (r Range) contains(key string) bool {
+	return strings.HasPrefix(key, r.Prefix) && key >= r.Start && (r.End == "" || key < r.End)
+}
+
+func decodeRow[V any](codec Codec[V], keys Range, key string, value *pb.Value) (Entry[V], error) {
+	if keys.KeysOnly {
+		return entryWithoutValue[V](key, value), nil
+	}
+	return codec.decode(key, value)
+}
+
+// Scan yields the keys of a range in order, with one entry per sibling. A scan is not a snapshot. It continues at
+// another router after a failure. The client's timeout applies to each page. After [ErrCodec], the loop can continue with
+// the next key. Any other error is the last item.
+func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Entry[V], error] {
+	return func(yield func(Entry[V], error) bool) {
+		err := k.scan(ctx, keys, options, false, func(page *pb.ScanPage) bool {
+			for _, row := range page.Rows {
+				k.contexts.take(row.Key)
+				for _, value := range valuesOf(row.Value, row.Siblings) {
+					if !yield(decodeRow(k.codec, keys, string(row.Key), value)) {
+						return false
+					}
+				}
+			}
+			return true
+		})
+		if err != nil {
+			yield(Entry[V]{}, err)
+		}
+	}
+}
+
+// Count returns the number of keys in a range. Like a scan, it is not a snapshot.
+func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOption) (int, error) {
+	count := 0
+	err := k.scan(ctx, keys, options, true, func(page *pb.ScanPage) bool {
+		count += int(page.Count)
+		return true
+	})
+	return count, err
+}
+
+// scan passes pages to consume until that returns false.
+func (q requests) scan(
+	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*pb.ScanPage) bool,
+) error {
+	options, err := q.readOptions(given)
+	if err := cmp.Or(err, keys.check()); err != nil {
+		return err
+	}
+	request := &pb.ScanRequest{
+		Keyspace: q.name, Prefix: []byte(keys.Prefix), Start: []byte(keys.Start), End: []byte(keys.End),
+		Limit: uint64(keys.Limit), Reverse: keys.Reverse, KeysOnly: keys.KeysOnly, CountOnly: countOnly, Options: options,
+	}
+
+	// Most scans have one page, for which the pipeline is cheaper than a stream.
+	firstCtx, cancel := q.client.limit(ctx)
+	answer, err := q.call(firstCtx, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_Scan{Scan: request}})
+	cancel()
+	if err != nil {
+		return err
+	}
+	page := answer.GetScan()
+	if page == nil {
+		return malformedResponse()
+	}
+
+	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/Scan", request: request}
+	defer pages.close()
+	for {
+		q.observe(page.Receipts...)
+		isLast := len(page.ResumeToken) == 0 || (keys.Limit > 0 && page.Count >= request.Limit)
+		if !consume(page) || isLast {
+			return nil
+		}
+
+		// A resumed scan asks only for the remaining rows.
+		request.ResumeToken = page.ResumeToken
+		if keys.Limit > 0 {
+			request.Limit -= page.Count
+		}
+		page = &pb.ScanPage{}
+		if err := q.nextPage(ctx, &pages, &retries{}, page); err != nil {
+			return err
+		}
+	}
+}
+
+func (q requests) nextPage(ctx context.Context, pages *resumable, r *retries, page proto.Message) error {
+	ctx, cancel := q.client.limit(ctx)
+	defer cancel()
+	err := pages.next(ctx, q.client, r, page)
+	q.session.forgetIfLost(err)
+	return err
+}
+
+// Deleted is the result of a range delete. The counts lack a page whose response was lost.
+type Deleted struct {
+	Deleted int
+	// Skipped counts the keys that stay, because they were written during the call.
+	Skipped int
+}
+
+// DeleteRange deletes the keys of a range page by page, not atomically. The client's timeout applies to each page. It
+// fails with [ErrInvalid] unless the range has a prefix or a bound, and nothing else. After [ErrUnknownOutcome], some
+// keys may remain: repeat the call.
+func (k *Keyspace[V]) DeleteRange(ctx context.Context, keys Range) (Deleted, error) {
+	if keys != (Range{Prefix: keys.Prefix, Start: keys.Start, End: keys.End}) {
+		return Deleted{}, invalid("DeleteRange takes only Prefix, Start and End")
+	}
+	if keys == (Range{}) {
+		return Deleted{}, invalid("the range is empty; set Prefix, Start or End, or call DeleteAll to delete every key")
+	}
+	request := &pb.DeleteRangeRequest{Prefix: []byte(keys.Prefix), Start: []byte(keys.Start), End: []byte(keys.End)}
+	return k.deleteRange(ctx, request)
+}
+
+// DeleteAll deletes every key of the keyspace. It works and fails like [Keyspace.DeleteRange].
+func (k *Keyspace[V]) DeleteAll(ctx context.Context) (Deleted, error) {
+	return k.deleteRange(ctx, &pb.DeleteRangeRequest{All: true})
+}
+
+func (q requests) deleteRange(ctx context.Context, request *pb.DeleteRangeRequest) (total Deleted, _ error) {
+	request.Keyspace, request.Session = q.name, q.session.token()
+	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/DeleteRange", request: request}
+	defer pages.close()
+
+	for {
+		page := &pb.DeleteRangeProgress{}
+		err := q.nextPage(ctx, &pages, &retries{mayRepeat: always}, page)
+		if errors.Is(err, ErrInvalid) && total.Deleted == 0 {
+			return total, err
+		}
+		if err != nil {
+			// The page that failed can have deleted some of its keys.
+			const format = "the range delete stopped after at least %d keys (%s); repeat it"
+			return total, unknownOutcome(format, total.Deleted, summary(asError(err))).causedBy(asError(err).cause)
+		}
+
+		q.observe(page.Receipts...)
+		total.Deleted += int(page.Deleted)
+		total.Skipped += int(page.Skipped)
+		if len(page.ResumeToken) == 0 {
+			return total, nil
+		}
+		request.ResumeToken = page.ResumeToken
+	}
+}

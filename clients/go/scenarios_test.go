@@ -1,0 +1,380 @@
+package fulcrum_test
+
+// Runs the scenarios that all packages share. clients/README.md describes their format.
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"fulcrum.example/fulcrum"
+)
+
+type object = map[string]any
+
+// step has the fields of a step, after the references in them were resolved.
+type step struct {
+	Do, In, Name, Save, Key, Value, Add string
+	Prefix, Start, End                  string
+	Client, Limit, Count                int
+	Reverse, Blind, Eventually          bool
+	KeysOnly                            bool   `json:"keys_only"`
+	TTL                                 int    `json:"ttl_ms"`
+	Within                              int    `json:"within_ms"`
+	AtLeast                             *int64 `json:"at_least"`
+	By                                  int64
+	If, Level                           any
+	Accept                              []any
+	Keys                                []string
+	Values                              map[string]string
+	Steps, Meanwhile                    []object
+	Expect                              object
+}
+
+type scenario struct {
+	clients []*fulcrum.Client
+	saved   map[string]object
+	locks   map[string]*fulcrum.Lock
+	watches map[string]*fulcrum.Watch[string]
+}
+
+func TestScenarios(t *testing.T) {
+	t.Parallel()
+	var file struct {
+		Keyspaces map[string]*fulcrum.KeyspaceSpec
+		Scenarios map[string][]object
+	}
+	check(json.Unmarshal(must(os.ReadFile("../scenarios.json")), &file))
+	equal(t, len(file.Scenarios) > 0, true)
+	for name, spec := range file.Keyspaces {
+		must(db.CreateKeyspace(ctx, name, spec))
+	}
+
+	clients := []*fulcrum.Client{connect(t, fulcrum.Config{}), connect(t, fulcrum.Config{})}
+	for name, steps := range file.Scenarios {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := scenario{clients, map[string]object{}, map[string]*fulcrum.Lock{}, map[string]*fulcrum.Watch[string]{}}
+			if err := s.run(within(t, 2*patience), steps, nil); err != nil {
+				t.Fatal(err)
+			}
+		})
+	}
+}
+
+// convert passes a value through JSON.
+func convert[T any](value any) (converted T) {
+	decoder := json.NewDecoder(strings.NewReader(string(must(json.Marshal(value)))))
+	decoder.DisallowUnknownFields()
+	check(decoder.Decode(&converted))
+	return converted
+}
+
+func (s scenario) resolve(value any) any {
+	switch value := value.(type) {
+	case string:
+		if name, field, ok := strings.Cut(value, "."); ok && strings.HasPrefix(name, "$") {
+			return s.saved[name[1:]][field]
+		}
+	case object:
+		resolved := object{}
+		for name, each := range value {
+			resolved[name] = s.resolve(each)
+		}
+		return resolved
+	}
+	return value
+}
+
+func (s scenario) run(ctx context.Context, steps []object, tx *fulcrum.Tx) error {
+	for _, written := range steps {
+		current := convert[step](s.resolve(written))
+		err := s.step(ctx, current, tx)
+		for end := time.Now().Add(30 * time.Second); err != nil && current.Eventually && time.Now().Before(end); {
+			time.Sleep(20 * time.Millisecond)
+			err = s.step(ctx, current, tx)
+		}
+		if err != nil {
+			return fmt.Errorf("%v: %w", written, err)
+		}
+	}
+	return nil
+}
+
+func (s scenario) step(ctx context.Context, current step, tx *fulcrum.Tx) error {
+	client := s.clients[max(current.Client, 1)-1]
+	keyspace := fulcrum.Typed(client.Keyspace(cmp.Or(current.In, "main")), fulcrum.Text)
+
+	var result object
+	var err error
+	if tx != nil {
+		result, err = s.callInTransaction(ctx, current, keyspace.In(tx), tx)
+	} else {
+		result, err = s.call(ctx, current, client, keyspace)
+	}
+
+	failure, isOurs := errors.AsType[*fulcrum.Error](err)
+	switch {
+	case err != nil && (tx != nil || !isOurs):
+		return err
+	case errors.Is(err, fulcrum.ErrConditionFailed):
+		result = object{"applied": false}
+		if failure.CurrentVersion != 0 {
+			result["version"] = failure.CurrentVersion
+		}
+	case err != nil:
+		result = object{"error": failure.Code, "nothing_applied": failure.NothingApplied(), "message": err.Error()}
+	}
+
+	result = convert[object](result)
+	s.saved[current.Save] = result
+	if !matches(result, current.Expect) {
+		return fmt.Errorf("the result is %v", result)
+	}
+	return nil
+}
+
+func matches(result, expected object) bool {
+	for field, want := range expected {
+		if bound, ok := want.(object); ok {
+			if number, _ := result[field].(float64); number <= bound["above"].(float64) {
+				return false
+			}
+		} else if !reflect.DeepEqual(result[field], want) {
+			return false
+		}
+	}
+	return result["error"] == expected["error"]
+}
+
+func levelOf(level any) fulcrum.Level {
+	if bound, ok := level.(float64); ok {
+		return fulcrum.Bounded(time.Duration(bound) * time.Millisecond)
+	}
+	names := map[any]fulcrum.Level{
+		"linearizable": fulcrum.Linearizable, "session": fulcrum.Session, "eventual": fulcrum.Eventual,
+	}
+	return names[level]
+}
+
+func (s step) readOptions() (options []fulcrum.ReadOption) {
+	if s.Level != nil {
+		options = append(options, levelOf(s.Level))
+	}
+	var accepted []fulcrum.Level
+	for _, level := range s.Accept {
+		accepted = append(accepted, levelOf(level))
+	}
+	if accepted != nil {
+		options = append(options, fulcrum.Accept(time.Duration(s.Within)*time.Millisecond, accepted...))
+	}
+	return options
+}
+
+func (s step) ttl() time.Duration { return time.Duration(s.TTL) * time.Millisecond }
+
+func (s step) writeOptions() (options []fulcrum.WriteOption) {
+	if s.TTL != 0 {
+		options = append(options, fulcrum.TTL(s.ttl()))
+	}
+	if s.AtLeast != nil {
+		options = append(options, fulcrum.AtLeast(*s.AtLeast))
+	}
+	if s.Blind {
+		options = append(options, fulcrum.Blind())
+	}
+	switch s.If {
+	case nil:
+		return options
+	case "absent":
+		return append(options, fulcrum.IfAbsent())
+	case "exists":
+		return append(options, fulcrum.IfExists())
+	default:
+		return append(options, fulcrum.IfVersion(uint64(s.If.(float64))))
+	}
+}
+
+func (s step) keys() fulcrum.Range {
+	return fulcrum.Range{
+		Prefix: s.Prefix, Start: s.Start, End: s.End, Limit: s.Limit, Reverse: s.Reverse, KeysOnly: s.KeysOnly,
+	}
+}
+
+func enumName(value fmt.Stringer) any {
+	name := strings.ToLower(value.String()[strings.LastIndex(value.String(), "_")+1:])
+	if name == "unspecified" {
+		return nil
+	}
+	return name
+}
+
+func entryResult(entry fulcrum.Entry[string], err error) (object, error) {
+	if errors.Is(err, fulcrum.ErrNotFound) {
+		return nil, nil
+	}
+	var asked any = entry.Receipt.GetAsked().GetBoundedMs()
+	if level := entry.Receipt.GetAsked(); level != nil && level.GetBoundedMs() == 0 {
+		message := level.ProtoReflect()
+		asked = message.WhichOneof(message.Descriptor().Oneofs().Get(0)).Name()
+	}
+	return object{
+		"value": entry.Value, "version": entry.Version, "expires": !entry.ExpiresAt.IsZero(), "asked": asked,
+		"mode": enumName(entry.Receipt.GetMode()), "lowered": enumName(entry.Receipt.GetLowered()),
+	}, err
+}
+
+func writeResult(written fulcrum.Written, err error) (object, error) {
+	mode, copies := enumName(written.Receipt.GetMode()), len(written.Receipt.GetAcknowledgedBy())
+	return object{"applied": true, "version": written.Version, "mode": mode, "copies": copies}, err
+}
+
+func rowsResult(entries []fulcrum.Entry[string], err error) (object, error) {
+	keys, values := []string{}, []string{}
+	for _, entry := range entries {
+		keys, values = append(keys, entry.Key), append(values, entry.Value)
+	}
+	return object{"keys": keys, "values": values}, err
+}
+
+func collect[V any](scan iter.Seq2[fulcrum.Entry[V], error]) (entries []fulcrum.Entry[V], _ error) {
+	for entry, err := range scan {
+		if err != nil {
+			return nil, err
+		}
+		entries = append(entries, entry)
+	}
+	return entries, nil
+}
+
+func (s scenario) callInTransaction(
+	ctx context.Context, current step, keyspace fulcrum.TxKeyspace[string], tx *fulcrum.Tx,
+) (object, error) {
+	switch current.Do {
+	case "get":
+		return entryResult(keyspace.Get(ctx, current.Key))
+	case "scan":
+		return rowsResult(keyspace.Scan(ctx, current.keys()))
+	case "put":
+		return nil, keyspace.Put(current.Key, current.Value, current.writeOptions()...)
+	case "delete":
+		return nil, keyspace.Delete(current.Key)
+	case "increment":
+		return nil, keyspace.Increment(current.Key, current.By, current.writeOptions()...)
+	case "fence":
+		return nil, tx.Fence(s.locks[current.Name])
+	}
+	return nil, errors.New("unknown call")
+}
+
+func (s scenario) call(
+	ctx context.Context, current step, client *fulcrum.Client, keyspace *fulcrum.Keyspace[string],
+) (object, error) {
+	key := current.Key
+	switch current.Do {
+	case "get":
+		return entryResult(keyspace.Get(ctx, key, current.readOptions()...))
+	case "put":
+		return writeResult(keyspace.Put(ctx, key, current.Value, current.writeOptions()...))
+	case "delete":
+		return writeResult(keyspace.Delete(ctx, key, current.writeOptions()...))
+	case "increment":
+		counter, err := keyspace.Increment(ctx, key, current.By, current.writeOptions()...)
+		return object{"applied": true, "counter": counter}, err
+	case "touch":
+		exists, err := keyspace.Touch(ctx, key, current.ttl())
+		return object{"exists": exists}, err
+	case "get_many":
+		entries, err := keyspace.GetMany(ctx, current.Keys)
+		values := make([]any, len(entries))
+		for index, entry := range entries {
+			if entry != nil {
+				values[index] = entry.Value
+			}
+		}
+		return object{"values": values}, err
+	case "put_many":
+		return nil, keyspace.PutMany(ctx, current.Values, current.writeOptions()...)
+	case "delete_many":
+		return nil, keyspace.DeleteMany(ctx, current.Keys)
+	case "scan":
+		return rowsResult(collect(keyspace.Scan(ctx, current.keys())))
+	case "count":
+		count, err := keyspace.Count(ctx, current.keys())
+		return object{"count": count}, err
+	case "delete_range":
+		deleted, err := keyspace.DeleteRange(ctx, current.keys())
+		return object{"deleted": deleted.Deleted}, err
+	case "siblings":
+		siblings, err := keyspace.Siblings(ctx, key)
+		slices.SortFunc(siblings.Entries, func(a, b fulcrum.Entry[string]) int { return cmp.Compare(a.Value, b.Value) })
+		return rowsResult(siblings.Entries, err)
+	case "update":
+		return writeResult(keyspace.Update(ctx, key, func(values []string) (string, error) {
+			return strings.Join(slices.Sorted(slices.Values(append(values, current.Add))), "+"), nil
+		}, current.writeOptions()...))
+	case "transaction":
+		return s.transact(ctx, current, client)
+	}
+	return s.callByName(ctx, current, keyspace)
+}
+
+func (s scenario) transact(outside context.Context, current step, client *fulcrum.Client) (object, error) {
+	attempts := 0
+	err := client.Transact(outside, func(ctx context.Context, tx *fulcrum.Tx) error {
+		if err := s.run(ctx, current.Steps, tx); err != nil {
+			return err
+		}
+		if attempts++; attempts > 1 {
+			return nil
+		}
+		return s.run(outside, current.Meanwhile, nil)
+	})
+	return object{"applied": true, "attempts": attempts}, err
+}
+
+// callByName runs the calls of locks and watches.
+func (s scenario) callByName(ctx context.Context, current step, keyspace *fulcrum.Keyspace[string]) (_ object, err error) {
+	switch name := current.Name; current.Do {
+	case "lock", "try_lock":
+		acquire := keyspace.Lock
+		if current.Do == "try_lock" {
+			acquire = keyspace.TryLock
+		}
+		if s.locks[name], err = acquire(ctx, current.Key); err == nil {
+			return object{"acquired": true, "token": s.locks[name].Token()}, nil
+		}
+		if errors.Is(err, fulcrum.ErrLocked) {
+			return object{"acquired": false}, nil
+		}
+		return nil, err
+	case "unlock":
+		if err := s.locks[name].Unlock(ctx); !errors.Is(err, fulcrum.ErrLeaseLost) {
+			return nil, err
+		}
+		return nil, nil
+	case "watch":
+		s.watches[name], err = keyspace.Watch(ctx, fulcrum.WatchOptions{Prefix: current.Prefix, IncludeCurrent: true})
+		return nil, err
+	case "events":
+		var events []string
+		for range current.Count {
+			event, err := nextEvent(s.watches[name])
+			if err != nil {
+				return nil, err
+			}
+			events = append(events, strings.TrimSpace(fmt.Sprintln(event.Kind, event.Key, event.Value)))
+		}
+		return object{"events": events}, nil
+	}
+	return nil, errors.New("unknown call")
+}

@@ -1,0 +1,216 @@
+package fulcrum
+
+import (
+	"context"
+	"encoding/base64"
+	"slices"
+	"sync"
+	"time"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/protobuf/proto"
+)
+
+const (
+	// Groups accept a client id for at least 30 minutes.
+	renewIDAfter = time.Minute
+	// sessionMaxBytes limits the text of a session token, which is untrusted input.
+	sessionMaxBytes = 64 << 10
+	// The approximate memory for the causal contexts of one keyspace, and for each in addition to its bytes.
+	contextsMaxBytes     = 16 << 20
+	contextOverheadBytes = 100
+)
+
+// clientID numbers writes and transactions. Groups keep the outcomes of all writes from the lowest unfinished one.
+type clientID struct {
+	issued     *pb.OpenSessionResponse
+	receivedAt time.Time
+
+	mu                     sync.Mutex
+	unfinished             map[uint64]bool
+	lastSequence, lowWater uint64
+}
+
+func (c *Client) clientID(ctx context.Context) (*clientID, error) {
+	return c.id.get(ctx, c, time.Now().Add(-renewIDAfter), func(current *router) (*clientID, error) {
+		issued := &pb.OpenSessionResponse{}
+		err := current.unary(ctx, "Kv/OpenSession", &pb.OpenSessionRequest{}, issued)
+		return &clientID{issued: issued, receivedAt: time.Now(), unfinished: map[uint64]bool{}}, err
+	})
+}
+
+// nowMs estimates the time of the cluster, in milliseconds since the Unix epoch.
+func (id *clientID) nowMs() uint64 {
+	return id.issued.IssuedAtMs + uint64(time.Since(id.receivedAt).Milliseconds())
+}
+
+// beginWrite returns the idempotency key of a new write, which holds back the low-water mark until endWrite.
+func (id *clientID) beginWrite() *pb.IdempotencyKey {
+	key := &pb.IdempotencyKey{Client: id.issued.Client, IssuedAtMs: id.issued.IssuedAtMs, Tracked: true}
+	id.mu.Lock()
+	defer id.mu.Unlock()
+	id.lastSequence++
+	id.unfinished[id.lastSequence] = true
+	for !id.unfinished[id.lowWater] {
+		id.lowWater++
+	}
+
+	key.Sequence, key.LowWater = id.lastSequence, id.lowWater
+	return key
+}
+
+func (id *clientID) endWrite(key *pb.IdempotencyKey) {
+	id.mu.Lock()
+	defer id.mu.Unlock()
+	delete(id.unfinished, key.Sequence)
+}
+
+func (c *Client) newTransactionID(ctx context.Context) (*pb.TransactionId, error) {
+	id, err := c.clientID(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	id.mu.Lock()
+	defer id.mu.Unlock()
+	id.lastSequence++
+	return &pb.TransactionId{BegunAtMs: id.nowMs(), Client: id.issued.Client, Sequence: id.lastSequence}, nil
+}
+
+// session is what a handle has seen of one keyspace. A read at the level Session returns nothing older.
+type session struct {
+	// level is that of reads without a level of their own. Nil means the keyspace's default.
+	level *pb.Consistency
+
+	mu   sync.Mutex
+	seen *pb.SessionToken
+	// unknownGroups have committed a write of the session at an unknown position.
+	unknownGroups map[uint64]bool
+}
+
+func newSession(level *pb.Consistency) *session {
+	seen := &pb.SessionToken{Groups: map[uint64]*pb.LogPosition{}, Clocks: map[uint64]*pb.VersionVector{}}
+	return &session{level: level, seen: seen, unknownGroups: map[uint64]bool{}}
+}
+
+func parseSession(text string) (*session, error) {
+	s := newSession(Session.wire)
+	if text == "" {
+		return s, nil
+	}
+	isToken := len(text) <= sessionMaxBytes && parseToken(text, proto.UnmarshalOptions{Merge: true}, s.seen)
+	if !isToken || len(s.seen.ProtoReflect().GetUnknown()) > 0 {
+		return nil, invalid("the text is no session token; pass the result of SessionToken, or \"\" for a new session")
+	}
+
+	for group, position := range s.seen.Groups {
+		if position.GetEpoch() == 0 && position.GetIndex() == 0 {
+			s.unknownGroups[group] = true
+		}
+	}
+	return s, nil
+}
+
+func parseToken(text string, options proto.UnmarshalOptions, token proto.Message) bool {
+	encoded, err := base64.RawURLEncoding.DecodeString(text)
+	return err == nil && options.Unmarshal(encoded, token) == nil
+}
+
+func formatToken(token proto.Message) string {
+	// The tokens were decoded or built by this package, so they can be encoded.
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(token)
+	return base64.RawURLEncoding.EncodeToString(encoded)
+}
+
+// text exports the session. An unknown group has the position 0.0.
+func (s *session) text() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	token := proto.CloneOf(s.seen)
+	for group := range s.unknownGroups {
+		proto.Merge(token, &pb.SessionToken{Groups: map[uint64]*pb.LogPosition{group: {}}})
+	}
+	return formatToken(token)
+}
+
+// token returns the token for a request. Without one, the primaries serve the session.
+func (s *session) token() *pb.SessionToken {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.seen.MapVersion == 0 || len(s.unknownGroups) > 0 {
+		return nil
+	}
+	return proto.CloneOf(s.seen)
+}
+
+func (s *session) observe(receipts ...*Receipt) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, receipt := range receipts {
+		group := receipt.GetGroup()
+		s.seen.MapVersion = max(s.seen.MapVersion, receipt.GetMapVersion())
+		if receipt.GetRole() == pb.Role_ROLE_PRIMARY {
+			delete(s.unknownGroups, group)
+		}
+
+		known, epoch, index := s.seen.Groups[group], receipt.GetEpoch(), receipt.GetIndex()
+		if epoch > known.GetEpoch() || (epoch == known.GetEpoch() && index > known.GetIndex()) {
+			s.seen.Groups[group] = &pb.LogPosition{Epoch: epoch, Index: index}
+		}
+		for _, dot := range receipt.GetQuorum().GetClock() {
+			s.advanceClock(group, dot)
+		}
+	}
+}
+
+func (s *session) advanceClock(group uint64, dot *pb.Dot) {
+	dots := s.seen.Clocks[group].GetDots()
+	if at := slices.IndexFunc(dots, func(known *pb.Dot) bool { return known.Actor == dot.Actor }); at >= 0 {
+		dots[at].Counter = max(dots[at].Counter, dot.Counter)
+		return
+	}
+	s.seen.Clocks[group] = &pb.VersionVector{Dots: append(dots, proto.CloneOf(dot))}
+}
+
+func (s *session) markUnknown(group uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.unknownGroups[group] = true
+}
+
+// forgetIfLost removes a position that an async failover has lost. Requests would otherwise fail for ever.
+func (s *session) forgetIfLost(err error) {
+	if !hasCode(err, "HISTORY_LOST") {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.seen.Groups, asError(err).details.GetGroup())
+}
+
+// causalContexts has the last known contexts of leaderless keys. Forgetting one only costs a read.
+type causalContexts struct {
+	mu    sync.Mutex
+	byKey map[string][]byte
+	bytes int
+}
+
+// take removes and returns the context of a key.
+func (c *causalContexts) take(key []byte) (context []byte, isKnown bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if context, isKnown = c.byKey[string(key)]; isKnown {
+		delete(c.byKey, string(key))
+	}
+	return context, isKnown
+}
+
+func (c *causalContexts) remember(key, context []byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.bytes += len(key) + len(context) + contextOverheadBytes
+	if c.byKey == nil || c.bytes > contextsMaxBytes {
+		c.byKey, c.bytes = map[string][]byte{}, 0
+	}
+	c.byKey[string(key)] = slices.Clone(context)
+}

@@ -1,0 +1,104 @@
+package fulcrum
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/protobuf/proto"
+)
+
+type keyName struct{ keyspace, key string }
+
+// keyState is what a transaction knows about one key.
+type keyState struct {
+	keyName
+	observed *pb.Observed
+	// steps has the buffered writes.
+	steps []*pb.Write
+}
+
+func isIncrement(step *pb.Write) bool { return step.GetIncrement() != nil }
+
+func (s *keyState) onlyIncrements() bool {
+	return !slices.ContainsFunc(s.steps, func(step *pb.Write) bool { return !isIncrement(step) })
+}
+
+// overlay returns a copy of the value that the transaction sees, or nil.
+func (s *keyState) overlay(stored *pb.Value) (*pb.Value, error) {
+	if len(s.steps) == 0 {
+		return proto.CloneOf(stored), nil
+	}
+	put, err := s.applySteps(stored)
+	if put == nil {
+		return nil, err
+	}
+	return &pb.Value{Value: slices.Clone(put.Value)}, nil
+}
+
+// applySteps applies the writes of a key to its stored value, like a group does. Nil means that no value is left.
+func (s *keyState) applySteps(stored *pb.Value) (current *pb.Write_Put, _ error) {
+	if stored != nil {
+		current = &pb.Write_Put{Value: stored.Value}
+	}
+	for _, step := range s.steps {
+		increment := step.GetIncrement()
+		if increment == nil {
+			current = step.GetPut()
+			continue
+		}
+
+		if current == nil {
+			current = &pb.Write_Put{Value: []byte("0"), TtlMs: increment.TtlMs}
+		}
+		counter, err := strconv.ParseInt(string(current.Value), 10, 64)
+		sum, fits := add(counter, increment.By)
+		if err != nil || !fits || strings.HasPrefix(string(current.Value), "+") {
+			return nil, s.notIncremented()
+		}
+		if increment.AtLeast != nil && sum < *increment.AtLeast {
+			return nil, conditionFailed(s.keyspace, s.key, stored.GetVersion())
+		}
+		current = &pb.Write_Put{Value: strconv.AppendInt(nil, sum, 10), TtlMs: current.TtlMs}
+	}
+	return current, nil
+}
+
+// combineSteps returns the one write that a commit can have for the key.
+func (s *keyState) combineSteps() (*pb.Write, error) {
+	if !s.onlyIncrements() {
+		put, err := s.applySteps(s.observed.GetValue())
+		if put == nil {
+			return writeOptions{}.delete(s.key), err
+		}
+		return writeOptions{ttlMs: put.TtlMs}.put(s.key, put.Value), nil
+	}
+
+	// Later increments shift each bound. The highest one then implies all others.
+	var sum int64
+	options := writeOptions{ttlMs: s.steps[0].GetIncrement().TtlMs}
+	for _, step := range s.steps {
+		increment := step.GetIncrement()
+		sumFits, boundFits := true, true
+		sum, sumFits = add(sum, increment.By)
+		if options.atLeast != nil {
+			*options.atLeast, boundFits = add(*options.atLeast, increment.By)
+		}
+		if !sumFits || !boundFits {
+			return nil, s.notIncremented()
+		}
+		if increment.AtLeast != nil && (options.atLeast == nil || *increment.AtLeast > *options.atLeast) {
+			options.atLeast = new(*increment.AtLeast)
+		}
+	}
+	return options.increment(s.key, sum), nil
+}
+
+func (s *keyState) notIncremented() error {
+	return newError(ErrInvalid, "NOT_INCREMENTED", "%q is not a counter, or would overflow; nothing was applied", s.key)
+}
+
+func add(a, b int64) (sum int64, fits bool) {
+	return a + b, (a+b >= a) == (b >= 0)
+}

@@ -1,0 +1,210 @@
+package fulcrum
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"time"
+
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/protobuf/proto"
+)
+
+// A watch fails after watchTimeout without progress, unless the client's timeout is longer. Routers send progress
+// within 10 s.
+const watchTimeout = time.Minute
+
+// WatchOptions selects the keys and the start of a watch. The zero value follows new changes of the whole keyspace.
+type WatchOptions struct {
+	// Key watches one key, and Prefix the keys with that prefix. Set at most one of them.
+	Key, Prefix string
+	// IncludeCurrent reports the current values first, and then one [EventCurrentComplete].
+	IncludeCurrent bool
+	// ResumeToken continues an earlier watch of the same keys.
+	ResumeToken string
+}
+
+// EventKind says what an event reports.
+type EventKind string
+
+// The kinds of events. Only EventCurrent and EventPut have a value, and EventCurrentComplete has no key.
+const (
+	EventCurrent         EventKind = "current"
+	EventCurrentComplete EventKind = "current_complete"
+	EventPut             EventKind = "put"
+	EventDeleted         EventKind = "deleted"
+	EventExpired         EventKind = "expired"
+)
+
+// Event is one event of a watch. The changes of each key arrive in order.
+type Event[V any] struct {
+	Kind EventKind
+	Entry[V]
+}
+
+// Watch follows changes. A broken stream resumes, so each change arrives once. Only Close is safe for concurrent use.
+type Watch[V any] struct {
+	client *Client
+	codec  Codec[V]
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+
+	// The token is part of the request, so a new stream continues after the last event.
+	request   *pb.WatchRequest
+	responses resumable
+	// message has the events that the caller has not seen yet.
+	message *pb.WatchResponse
+	// isLoading is set if message has had current values. Such a message advances the token only as a whole.
+	isLoading     bool
+	awaitsCurrent bool
+	err           error
+}
+
+var errWatchClosed = errors.New("the watch is closed")
+
+// Watch starts a watch, which reports every write that begins after this call has returned. It lasts until ctx ends or
+// the caller closes it. It fails with [ErrInvalid] in a leaderless keyspace.
+func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V], error) {
+	request := &pb.WatchRequest{Keyspace: k.name, IncludeCurrent: options.IncludeCurrent && options.ResumeToken == ""}
+	switch {
+	case options.Key != "" && options.Prefix != "":
+		return nil, invalid("set either WatchOptions.Key or WatchOptions.Prefix")
+	case options.Key != "":
+		request.Keys = &pb.WatchRequest_Key{Key: []byte(options.Key)}
+	case options.Prefix != "":
+		request.Keys = &pb.WatchRequest_Prefix{Prefix: []byte(options.Prefix)}
+	}
+	if options.ResumeToken != "" {
+		request.From = &pb.WatchToken{}
+		if !parseToken(options.ResumeToken, proto.UnmarshalOptions{}, request.From) {
+			return nil, invalid("the text is no resume token; pass the result of Watch.ResumeToken")
+		}
+	}
+
+	w := &Watch[V]{client: k.client, codec: k.codec, request: request, awaitsCurrent: options.IncludeCurrent}
+	w.ctx, w.cancel = context.WithCancelCause(ctx)
+	w.responses = resumable{lifetime: withoutDeadline{w.ctx}, method: "Kv/Watch", request: request}
+
+	first, cancel := k.client.limit(w.ctx)
+	defer cancel()
+	if err := w.receive(first, &retries{}); err != nil {
+		w.Close()
+		return nil, err
+	}
+	return w, nil
+}
+
+// withoutDeadline hides the deadline of a long stream from the router.
+type withoutDeadline struct{ context.Context }
+
+func (withoutDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
+
+// Close ends the watch, and its loop without an error.
+func (w *Watch[V]) Close() { w.cancel(errWatchClosed) }
+
+// ResumeToken returns the position after the events so far. A watch that resumes during the current values can repeat
+// some of them.
+func (w *Watch[V]) ResumeToken() string { return formatToken(w.request.From) }
+
+// Events yields the events. After a break, another loop continues with the next event.
+//
+// After [ErrCodec], the loop can continue. Any other error is the last item. [ErrUnavailable] means that the context has
+// ended, or that no router has served the watch for 1 minute. After [ErrInvalid] with the code COMPACTED or
+// HISTORY_LOST, discard the derived state and start a new watch with IncludeCurrent.
+func (w *Watch[V]) Events() iter.Seq2[Event[V], error] {
+	return func(yield func(Event[V], error) bool) {
+		for w.err == nil && w.ctx.Err() == nil {
+			event, err := w.take()
+			if event.Kind == "" {
+				w.err = w.awaitProgress()
+			} else if !yield(event, err) {
+				return
+			}
+		}
+
+		if context.Cause(w.ctx) != errWatchClosed {
+			yield(Event[V]{}, cmp.Or[error](w.err, interrupted(w.ctx)))
+		}
+	}
+}
+
+// awaitProgress receives the next message of a group. Only that shows that a resumed watch works.
+func (w *Watch[V]) awaitProgress() error {
+	ctx, cancel := context.WithTimeout(w.ctx, max(watchTimeout, w.client.timeout))
+	defer cancel()
+
+	r := &retries{}
+	for {
+		err := w.receive(ctx, r)
+		if err != nil || w.message.Position != nil || (w.awaitsCurrent && w.message.CurrentComplete) {
+			return err
+		}
+	}
+}
+
+func (w *Watch[V]) receive(ctx context.Context, r *retries) error {
+	message := &pb.WatchResponse{}
+	if err := w.responses.next(ctx, w.client, r, message); err != nil {
+		return err
+	}
+	if message.Start != nil {
+		w.request.From, w.request.IncludeCurrent = message.Start, false
+	}
+	if w.request.From == nil {
+		return malformedResponse()
+	}
+	w.message, w.isLoading = message, len(message.Current) > 0
+	return nil
+}
+
+// take removes the next event from the message, and advances the token. The event has no kind if none is left.
+func (w *Watch[V]) take() (event Event[V], err error) {
+	message := w.message
+	switch {
+	case len(message.Current) > 0:
+		row := message.Current[0]
+		message.Current = message.Current[1:]
+		event.Kind = EventCurrent
+		event.Entry, err = w.codec.decode(string(row.Key), row.Value)
+	case len(message.Changes) > 0:
+		change := message.Changes[0]
+		message.Changes = message.Changes[1:]
+		event, err = w.eventOf(change)
+		if message.Position != nil && !w.isLoading {
+			partial := proto.CloneOf(message.Position)
+			partial.Position, partial.Part = change.Position, new(change.Ordinal+1)
+			w.advance(partial)
+		}
+	case w.awaitsCurrent && message.CurrentComplete:
+		w.awaitsCurrent = false
+		event.Kind = EventCurrentComplete
+	}
+
+	if message.Position != nil && len(message.Current)+len(message.Changes) == 0 {
+		w.advance(message.Position)
+	}
+	return event, err
+}
+
+func (w *Watch[V]) advance(position *pb.WatchPosition) {
+	token := w.request.From
+	if token.Groups == nil {
+		token.Groups = map[uint64]*pb.WatchPosition{}
+	}
+	token.Groups[w.message.Group] = position
+	token.MapVersion = max(token.MapVersion, w.message.MapVersion)
+}
+
+func (w *Watch[V]) eventOf(change *pb.Change) (Event[V], error) {
+	key := string(change.Key)
+	switch kind := change.Kind.(type) {
+	case *pb.Change_Put:
+		entry, err := w.codec.decode(key, kind.Put)
+		return Event[V]{EventPut, entry}, err
+	case *pb.Change_Expired:
+		return Event[V]{EventExpired, Entry[V]{Key: key, Version: kind.Expired}}, nil
+	default:
+		return Event[V]{EventDeleted, Entry[V]{Key: key, Version: change.GetDeleted()}}, nil
+	}
+}
