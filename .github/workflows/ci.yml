@@ -25,6 +25,10 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           tools: actionlint cargo-deny=0.19 kubernetes-client=1.34 kubernetes-helm=4 lychee=0.23 mdbook=0.5
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: "**/go.sum"
       - run: cargo xtask workflows
       # This skips `cargo xtask k8s test`, which needs root on Debian 12. The workflow `nightly` installs the chart.
       - run: .ci/run

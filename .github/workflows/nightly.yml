@@ -47,6 +47,11 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           tools: kubernetes-client=1.34 kubernetes-helm=4 kubernetes-kind=0.31
+      # With Go, Porcupine also checks the histories.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: "**/go.sum"
       # deploy/kind/node-image pins Kubernetes. A missed time limit appears in the summary, and does not fail the job.
       - run: cargo xtask chaos --release --backend kind --scenario all --runs 3 --mode ${{ matrix.mode }} --shared-machine
       - if: ${{ !cancelled() }}
@@ -113,6 +118,46 @@ jobs:
         with:
           tools: valgrind=3.27
       - run: cargo xtask cost
+
+  # The slow suites and benchmarks of other projects. `cargo xtask clients` runs the fast ones for each change.
+  outside-suites:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: go-ycsb
+            tools: etcd
+            command: |
+              for module in clients/go tests/porcupine tests/ycsb; do go -C "$module" vet ./...; done
+              cargo programs
+              tests/ycsb/run.sh target/release >>"$GITHUB_STEP_SUMMARY"
+          - name: Django, LangGraph, nginx and protobuf 5
+            # The runner has nginx.
+            command: |
+              cargo build --locked --bin fulcrum
+              clients/python/tests/nightly/run.sh target/debug
+          - name: Jest
+            command: |
+              cargo build --locked --bin fulcrum
+              export PATH="$PWD/target/debug:$PATH"
+              cd clients/typescript
+              npm ci
+              npm run test:jest
+    name: ${{ matrix.name }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: ${{ matrix.tools }}
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: "**/go.sum"
+      - run: ${{ matrix.command }}
 
   audit:
     runs-on: ubuntu-24.04

@@ -15,20 +15,24 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use fulcrum_test_support::process::search_path;
 
+use crate::chaos::PORCUPINE;
 use crate::cluster::UpArgs;
 use crate::etcd::{self, Etcd};
-use crate::npm;
 use crate::process::{run_silently, succeeds};
 use crate::python::{self, Python};
 use crate::report::{Report, measured};
 use crate::workspace::{self, VERSION, cargo, root};
+use crate::{go, npm};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
 const OUT: &str = "target/clients";
 const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
+const GO: &str = "clients/go";
 const INTEROP: &str = "tests/interop";
+/// All Go commands have these flags, so each dependency is compiled once. Without optimisation, that takes less time.
+const GO_FLAGS: &str = "-race -vet=off -buildvcs=false -tags=grpcnotrace '-gcflags=all=-N -l -dwarf=false' -ldflags=-w";
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -39,6 +43,7 @@ Examples:
 
 Needs python3 (3.11 or newer), and Node.js (20 or newer) with npm. The tools and the built packages
 go into target/clients and clients/typescript/node_modules. If etcd is missing, apt-get downloads it.
+The part `go` needs Go (1.26 or newer) and a C compiler. Without Go, the other parts still run.
 `cargo test` runs the scenarios of the Rust package.
 
 Exit codes: 0 success, 1 a check failed, 3 a tool is missing or its packages cannot be installed.";
@@ -69,6 +74,8 @@ enum Part {
     Python,
     /// Types, tests and examples of the TypeScript package
     Typescript,
+    /// The generated code, tests and examples of the Go package, and the tests of Porcupine
+    Go,
     /// The commands and the code of the README, the tutorial and the guide for other languages
     Documents,
     /// The style of the protocol buffers
@@ -107,7 +114,8 @@ impl Shell {
     fn command(&self, folder: &str, commands: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-exc", commands]).current_dir(root().join(folder));
-        command.env("PATH", &self.path).env("OUT", &self.out).env_remove("FULCRUM_ROUTER");
+        command.env("PATH", &self.path).env("OUT", &self.out).env("GOFLAGS", GO_FLAGS);
+        command.env_remove("FULCRUM_ROUTER");
         command
     }
 
@@ -141,16 +149,25 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
         eprintln!("error: {missing}");
         return Ok(MISSING);
     }
+    let without_go = if args.has_any(&NEED_GO) { go::missing(&[GO, PORCUPINE]) } else { None };
+    if let Some(reason) = &without_go {
+        println!("NOT RUN: the Go package: {reason}");
+        if args.parts == [Part::Go] {
+            return Ok(MISSING);
+        }
+    }
+    let has_go = without_go.is_none();
+
     let programs = programs(args)?;
     let shell = Shell::new(out, &programs)?;
     let mut report = Report::new("clients");
-    shell.run(&mut report, &builds(args))?;
-    shell.run(&mut report, &tests(args))?;
+    shell.run(&mut report, &builds(args, has_go))?;
+    shell.run(&mut report, &tests(args, has_go))?;
     if args.has_any(&[Part::Survival]) {
         let (base_port, programs) = (Some(args.base_port), Some(programs));
         let cluster = UpArgs { routers: Some(2), base_port, programs, ..UpArgs::default() };
-        report
-            .step("survival", || survival::run(&shell, cluster, Duration::from_secs(args.survive_for)).map(|()| 0))?;
+        let at_least = Duration::from_secs(args.survive_for);
+        report.step("survival", || survival::run(&shell, cluster, at_least, has_go).map(|()| 0))?;
     }
     Ok(report.finish())
 }
@@ -162,8 +179,8 @@ pub(crate) fn packages() -> Result<[PathBuf; 2]> {
     if let Some(missing) = install_tools(&args, &out)? {
         bail!(missing);
     }
-    let mut report = Report::new("clients");
-    Shell::new(out.clone(), &workspace::target())?.run(&mut report, &builds(&args))?;
+    let (mut report, has_go) = (Report::new("clients"), false);
+    Shell::new(out.clone(), &workspace::target())?.run(&mut report, &builds(&args, has_go))?;
     ensure!(report.finish() == 0, "cannot build the client packages; see the output above");
     let names = [format!("wheel/fulcrum_client-{VERSION}-py3-none-any.whl"), format!("fulcrum-client-{VERSION}.tgz")];
     Ok(names.map(|name| out.join(name)))
@@ -171,7 +188,8 @@ pub(crate) fn packages() -> Result<[PathBuf; 2]> {
 
 const NEED_PYTHON: [Part; 3] = [Part::Python, Part::Documents, Part::Survival];
 const NEED_TYPESCRIPT: [Part; 2] = [Part::Typescript, Part::Survival];
-const NEED_BUF: [Part; 2] = [Part::Documents, Part::Protos];
+const NEED_GO: [Part; 2] = [Part::Go, Part::Survival];
+const NEED_BUF: [Part; 3] = [Part::Go, Part::Documents, Part::Protos];
 
 /// Installs the tools of the selected parts. Returns a message if this machine lacks one.
 fn install_tools(args: &ClientsArgs, out: &Path) -> Result<Option<String>> {
@@ -217,7 +235,7 @@ fn script(is_selected: bool, name: &'static str, folder: &'static str, commands:
 }
 
 /// The scripts that build the packages. The Python tests use the installed wheel, so they notice a file that it lacks.
-fn builds(args: &ClientsArgs) -> Vec<Script> {
+fn builds(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let wheel = [
         "rm -rf \"$OUT/wheel\"",
         "export PIP_QUIET=1 PIP_DISABLE_PIP_VERSION_CHECK=1",
@@ -228,14 +246,17 @@ fn builds(args: &ClientsArgs) -> Vec<Script> {
     let scripts = [
         script(args.has_any(&NEED_PYTHON), "python: build", PYTHON, &wheel),
         script(args.has_any(&NEED_TYPESCRIPT), "typescript: build", TYPESCRIPT, &tarball),
+        script(has_go && args.has_any(&NEED_GO), "go: build", GO, &["go test -c -o \"$OUT/go.test\""]),
     ];
     scripts.into_iter().flatten().collect()
 }
 
 /// The scripts that test the packages, the documents and the protocol buffers.
-fn tests(args: &ClientsArgs) -> Vec<Script> {
+fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let has = |part| args.has_any(&[part]);
     let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
+    let go_lints = ["test -z \"$(gofmt -l . ../../tests/porcupine ../../tests/ycsb)\"", "./generate.sh --check"];
+    let go_tests = ["\"$OUT/go.test\" -test.parallel 8 -test.timeout 10m"];
     let breaking = args.against.as_ref().map_or_else(String::new, |revision| {
         format!("buf breaking common/proto --against '.git#ref={revision},subdir=common/proto'")
     });
@@ -246,6 +267,9 @@ fn tests(args: &ClientsArgs) -> Vec<Script> {
         script(has(Part::Python), "python: examples", PYTHON, &["pytest tests/test_examples.py"]),
         script(has(Part::Python), "python: other tests", PYTHON, &["pytest -k 'not (test_faults or test_examples)'"]),
         script(has(Part::Typescript), "typescript: tests", TYPESCRIPT, &["npm run -s lint", "npm test -s"]),
+        script(has_go && has(Part::Go), "go: format and generated code", GO, &go_lints),
+        script(has_go && has(Part::Go), "go: tests", GO, &go_tests),
+        script(has_go && has(Part::Go), "go: porcupine", PORCUPINE, &["go test -count 1"]),
         script(has(Part::Documents), "documents", INTEROP, &["pytest -q -p no:cacheprovider"]),
         script(has(Part::Protos), "protos", ".", &["buf lint common/proto", &breaking]),
     ];

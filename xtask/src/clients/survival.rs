@@ -13,16 +13,17 @@ use fulcrum_test_support::process::Signal;
 use fulcrum_test_support::wait::{TIMEOUT, until};
 use serde_json::Value;
 
-use super::{PYTHON, Shell, TYPESCRIPT};
+use super::{GO, PYTHON, Shell, TYPESCRIPT};
 use crate::cluster::{self, UpArgs};
 use crate::process::{Background, output_of, succeeds};
 use crate::report::now;
 
 /// The name, folder and command of each workload.
-const WORKLOADS: [(&str, &str, &str); 3] = [
+const WORKLOADS: [(&str, &str, &str); 4] = [
     ("rust", ".", "exec \"$EXAMPLES/survive\""),
     ("python", PYTHON, "exec python tests/survive.py"),
     ("typescript", TYPESCRIPT, "exec npm run --silent survive"),
+    ("go", GO, "exec \"$OUT/go.test\" -test.run Survival -survive -router \"$FULCRUM_ROUTER\""),
 ];
 const WORKERS: u32 = 8;
 const RUST_EXAMPLES: [&str; 2] = ["orders", "lock"];
@@ -39,8 +40,8 @@ struct Survival {
 }
 
 /// Causes each fault once, and repeats them all until `at_least` has passed.
-pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration) -> Result<()> {
-    let mut survival = Survival::start(shell, args)?;
+pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration, has_go: bool) -> Result<()> {
+    let mut survival = Survival::start(shell, args, has_go)?;
     let began = now();
     for groups in ["4", "3"].into_iter().cycle() {
         survival.cause_faults(groups)?;
@@ -49,7 +50,7 @@ pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration) -> Result<()>
         }
     }
     survival.stop_workloads()?;
-    compare(&survival.counters()?)?;
+    compare(&survival.counters()?, survival.workers())?;
     for name in RUST_EXAMPLES {
         let mut example = Command::new(survival.cluster.programs.join("examples").join(name));
         succeeds(example.env("FULCRUM_ROUTER", &survival.routers))?;
@@ -60,12 +61,12 @@ pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration) -> Result<()>
 }
 
 impl Survival {
-    fn start(shell: &Shell, args: UpArgs) -> Result<Self> {
+    fn start(shell: &Shell, args: UpArgs, has_go: bool) -> Result<Self> {
         let cluster = cluster::start(&shell.out.join("cluster"), &args)?;
         let routers = cluster.router_addresses().join(",");
         let mut survival = Self { workloads: Vec::new(), cluster, routers };
         survival.fulcrum(&["keyspace", "create", "survival", "--groups", "3", "--idempotency-retention", "1m"])?;
-        for (name, folder, commands) in WORKLOADS {
+        for (name, folder, commands) in WORKLOADS.into_iter().filter(|(name, ..)| has_go || *name != "go") {
             let mut command = shell.command(folder, commands);
             command.env("FULCRUM_ROUTER", &survival.routers);
             command.env("EXAMPLES", survival.cluster.programs.join("examples"));
@@ -113,7 +114,7 @@ impl Survival {
                 }
             }
             let after = self.counters()?;
-            let Some(stalled) = workers().find(|worker| plain(&after, worker) < plain(&before, worker) + 2) else {
+            let Some(stalled) = self.workers().find(|worker| plain(&after, worker) < plain(&before, worker) + 2) else {
                 println!("all workers continued after {event}");
                 return Ok(());
             };
@@ -131,6 +132,11 @@ impl Survival {
         Ok(())
     }
 
+    /// The key prefixes of all workers.
+    fn workers(&self) -> impl Iterator<Item = String> {
+        self.workloads.iter().flat_map(|(name, _)| (0..WORKERS).map(move |number| format!("{name}/{number}")))
+    }
+
     fn counters(&self) -> Result<Counters> {
         let scan = self.fulcrum(&["scan", "survival", "--limit", "1000"])?;
         let counter = |row: &Value| Some((row["key"].as_str()?.to_owned(), row["value"].as_str()?.parse().ok()?));
@@ -145,14 +151,9 @@ impl Survival {
     }
 }
 
-/// The key prefixes of all workers.
-fn workers() -> impl Iterator<Item = String> {
-    WORKLOADS.into_iter().flat_map(|(name, ..)| (0..WORKERS).map(move |number| format!("{name}/{number}")))
-}
-
-fn compare(counters: &Counters) -> Result<()> {
+fn compare(counters: &Counters, workers: impl Iterator<Item = String>) -> Result<()> {
     let mut rounds = 0;
-    for worker in workers() {
+    for worker in workers {
         let value = |key: &str| counters.get(&format!("{worker}/{key}")).copied();
         let acknowledged = value("acknowledged").with_context(|| format!("{worker} did not report its count"))?;
         for key in ["plain", "read", "blind"] {
