@@ -153,19 +153,19 @@ impl Manifest {
     /// Total size of the data files in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.files().map(|file| file.size).sum()
+        self.files().map(|file| file.size).fold(0, u64::saturating_add)
     }
 
     /// Total number of keys.
     #[must_use]
     pub fn keys(&self) -> u64 {
-        self.keyspaces.iter().map(|keyspace| keyspace.keys).sum()
+        self.keyspaces.iter().map(|keyspace| keyspace.keys).fold(0, u64::saturating_add)
     }
 
     /// Total size of keys and values in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.keyspaces.iter().map(|keyspace| keyspace.bytes).sum()
+        self.keyspaces.iter().map(|keyspace| keyspace.bytes).fold(0, u64::saturating_add)
     }
 }
 

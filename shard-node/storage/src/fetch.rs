@@ -192,8 +192,17 @@ impl Pool {
     /// Runs `read` for the last miss of the running attempt.
     pub(super) fn fetch(self: &Arc<Self>, read: impl FnOnce() + Send + 'static) {
         let Some(pending) = PendingRead::start() else { return };
+        let job = Job { pending, read: Box::new(read) };
+
+        // The scheduler of a simulation cannot see a wait for the queue, so each read gets a thread of its own.
+        #[cfg(any(test, feature = "simulation"))]
+        if crate::simulation::is_active() {
+            let pool = self.clone();
+            return drop(crate::os::spawn("storage-reader", move || pool.execute(job)));
+        }
+
         let mut queue = self.queue.lock();
-        queue.jobs.push_back(Job { pending, read: Box::new(read) });
+        queue.jobs.push_back(job);
         self.has_jobs.notify_one();
 
         let threads_needed = self.threads_max.min(queue.busy + queue.jobs.len());

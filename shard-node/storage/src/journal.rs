@@ -28,6 +28,9 @@
 //!
 //! Checksums include a random tag of the store, so a stored value cannot imitate a frame.
 
+#[cfg(feature = "simulation")]
+pub(super) mod fuzz;
+
 use super::batch::Batch;
 use super::directory::Directory;
 use super::error::StorageError;

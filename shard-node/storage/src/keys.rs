@@ -141,7 +141,7 @@ pub fn state_range(group: GroupId, generation: Generation, kind: StateKind) -> (
 }
 
 /// Returns the key range of a generation.
-pub(super) fn generation_range(group: GroupId, generation: Generation) -> KeyRange {
+pub fn generation_range(group: GroupId, generation: Generation) -> KeyRange {
     KeyRange::prefix(&[&group.0.to_be_bytes()[..], &generation.0.to_be_bytes()].concat())
 }
 

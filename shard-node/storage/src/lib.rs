@@ -69,7 +69,8 @@ mod pins;
 mod reader;
 mod record;
 mod reserve;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
+#[cfg_attr(not(test), allow(dead_code, reason = "only the scenarios of this crate inject most faults"))]
 mod simulation;
 mod snapshot;
 mod space;
@@ -96,11 +97,20 @@ pub use group::{GroupStore, KeptRecords, OpenedGroup};
 pub use health::{DiskSpace, Fullness, StorageCounts};
 pub use history::AnnotatedEntry;
 pub use keys::{Generation, StateKind, state_key, state_range};
-pub use keys::{STATE_PREFIX, StatePrefix, group_range, state_prefix};
+pub use keys::{STATE_PREFIX, StatePrefix, generation_range, group_range, state_prefix};
 pub use log::LogBase;
 pub use memory::{MemoryBackend, MemoryDisk};
 pub use pins::PinId;
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
+#[cfg(feature = "simulation")]
+pub use simulation::SimulatedDisk;
 pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};
 pub use space::Space;
 pub use store::{SEEK_WORK, Store, StoreSnapshot};
+
+/// The entry points of the fuzz targets in `tests/fuzz`.
+#[cfg(feature = "simulation")]
+pub mod fuzz {
+    pub use crate::journal::fuzz::*;
+    pub use crate::tables::fuzz::*;
+}

@@ -11,27 +11,27 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 pub(crate) use crate::simulation::{JoinHandle, Receiver, channel, os, scaled, spawn};
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 pub(crate) use std::{
     sync::mpsc::{Receiver, channel},
     thread::JoinHandle,
 };
 
 /// Returns the operating system of this thread.
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 pub(crate) fn os() -> &'static dyn Os {
     &RealOs
 }
 
 /// Marks a size that the simulation shrinks, so that little data reaches the states of a large store.
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 pub(crate) fn scaled(bytes: u64) -> u64 {
     bytes
 }
 
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 pub(crate) fn spawn<T: Send + 'static>(
     name: &str,
     run: impl FnOnce() -> T + Send + 'static,

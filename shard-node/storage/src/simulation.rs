@@ -2,29 +2,53 @@
 //! in which the threads run.
 //!
 //! `machine` replaces the operating system with the scheduler in `threads` and the files in `file_system`. `driver`
-//! plays the event loop, and compares the store with `model`. The other modules are scenarios.
+//! plays the event loop, and compares the store with `model`. `node_disk` serves the simulation of a cluster. The other
+//! modules are scenarios.
 //!
 //! `STORAGE_SEEDS=0..1000` selects the seeds.
 
+#[cfg(test)]
 mod driver;
+#[cfg(test)]
 mod faults;
 mod file_system;
 mod machine;
+#[cfg(test)]
 mod model;
+#[cfg(feature = "simulation")]
+mod node_disk;
+#[cfg(test)]
 mod steady;
 mod threads;
 
 pub(crate) use machine::{os, scaled};
+#[cfg(feature = "simulation")]
+pub use node_disk::SimulatedDisk;
 pub(crate) use threads::{JoinHandle, Receiver, channel, spawn};
 
-use driver::Driver;
-use fulcrum_types::Mono;
 use machine::Machine;
-use std::ops::Range;
+#[cfg(test)]
+use {driver::Driver, fulcrum_types::Mono, std::ops::Range};
 
+#[cfg(test)]
 const DEFAULT_SEEDS: Range<u64> = 0..24;
 
+/// Whether this thread belongs to a simulation.
+pub(crate) fn is_active() -> bool {
+    Machine::current().is_some()
+}
+
+/// Runs `work` on a machine without files and faults.
+#[cfg(feature = "simulation")]
+pub(crate) fn on_new_machine<T>(work: impl FnOnce() -> T) -> T {
+    Machine::new(0).enter();
+    let result = work();
+    Machine::leave();
+    result
+}
+
 /// Runs a seed. Returns the simulated time at its end, or `None` if a check has failed.
+#[cfg(test)]
 fn run(seed: u64) -> Option<Mono> {
     Machine::new(seed).enter();
     // Steady writes take much longer than faults, so they get few seeds.
@@ -41,6 +65,7 @@ fn run(seed: u64) -> Option<Mono> {
     result.ok()
 }
 
+#[cfg(test)]
 fn selected_seeds() -> Option<Range<u64>> {
     let text = std::env::var("STORAGE_SEEDS").ok()?;
     let (start, end) = text.split_once("..").expect("STORAGE_SEEDS must be a range, such as 0..1000");

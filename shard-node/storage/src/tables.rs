@@ -12,6 +12,8 @@
 mod block;
 mod file;
 mod files;
+#[cfg(feature = "simulation")]
+pub(super) mod fuzz;
 mod manifest;
 mod table;
 mod tree;

@@ -19,6 +19,8 @@ const OFFSET_BYTES: usize = size_of::<u32>();
 /// The last byte of a stored block names its compression.
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
+/// One byte of LZ4 stands for at most this many bytes.
+const LZ4_RATIO_MAX: usize = 255;
 /// With these two numbers, a Bloom filter wrongly reports about 1 % of the absent keys.
 const FILTER_BITS_PER_KEY: usize = 10;
 const FILTER_PROBES: u64 = 6;
@@ -68,12 +70,22 @@ impl Handle {
     }
 
     pub(super) fn end(self) -> u64 {
-        self.offset + u64::from(self.length)
+        self.offset.saturating_add(u64::from(self.length))
     }
 
     pub(super) fn matches(self, stored: &[u8]) -> bool {
         crc32fast::hash(stored) == self.checksum
     }
+}
+
+/// Decompresses bytes that begin with their original size. Returns `None` if they are malformed.
+pub(super) fn decompress(stored: &[u8]) -> Option<Vec<u8>> {
+    // A false size must not cause a huge allocation.
+    let size = u32::from_le_bytes(*stored.first_chunk()?) as usize;
+    if size / LZ4_RATIO_MAX > stored.len() {
+        return None;
+    }
+    lz4_flex::decompress_size_prepended(stored).ok()
 }
 
 /// Whether a block with this filter can hold the key with this hash.
@@ -105,7 +117,7 @@ impl Block {
     pub(super) fn decode(mut stored: Vec<u8>) -> Option<Self> {
         let bytes = match stored.pop()? {
             PLAIN => stored,
-            LZ4 => lz4_flex::decompress_size_prepended(&stored).ok()?,
+            LZ4 => decompress(&stored)?,
             _ => return None,
         };
 

@@ -5,6 +5,7 @@
 //!
 //! Each copy is a checksummed, LZ4-compressed record with the fields of [`Manifest`] in order.
 
+use super::block::decompress;
 use super::file::FileSummary;
 use super::{Tree, TreeId, Trees};
 use crate::directory::Directory;
@@ -59,9 +60,9 @@ impl Manifest {
     }
 
     /// Decodes one copy of the content. Returns `None` if it is damaged.
-    fn decode(record: &Bytes) -> Option<Self> {
+    pub(super) fn decode(record: &Bytes) -> Option<Self> {
         let compressed = strip_checksum(record).ok()?;
-        let mut content = Bytes::from(lz4_flex::decompress_size_prepended(&compressed).ok()?);
+        let mut content = Bytes::from(decompress(&compressed)?);
 
         let through = codec::take(&mut content).ok()?;
         let files = codec::take(&mut content).ok()?;
@@ -95,6 +96,9 @@ fn take_trees(content: &mut Bytes, files: &BTreeMap<u64, FileSummary>) -> Option
     let list: Vec<(TreeId, Tree)> = codec::take(content).ok()?;
     let mut trees = Trees::new();
     for (id, mut tree) in list {
+        if !tree.is_valid() {
+            return None;
+        }
         for table in tree.tables_mut() {
             table.users = files.get(&table.file)?.users.clone();
         }

@@ -29,6 +29,9 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// An index block has at least this many children, even if their keys are long.
 const CHILDREN_MIN: usize = 8;
+/// No writer comes near these limits. They keep sums of sizes from overflowing, and walks from running without end.
+const FILE_BYTES_MAX: u64 = 1 << 40;
+const DEPTH_MAX: usize = 16;
 
 /// The result of looking up a key.
 pub(super) enum Lookup {
@@ -60,6 +63,11 @@ impl Table {
     /// The file and the offset of the table.
     pub(crate) fn id(&self) -> FileOffset {
         FileOffset { file: self.file, offset: self.start }
+    }
+
+    /// Whether the offsets and the depth of a decoded table are possible.
+    pub(super) fn is_valid(&self) -> bool {
+        self.start <= self.root.offset && self.root.end() <= FILE_BYTES_MAX && self.depth <= DEPTH_MAX
     }
 
     /// Size on disk, in bytes.

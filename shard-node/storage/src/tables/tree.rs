@@ -95,6 +95,12 @@ impl Tree {
         &self.runs
     }
 
+    /// Whether a decoded tree has the inputs of all its merges, and only valid tables. The other methods rely on that.
+    pub(super) fn is_valid(&self) -> bool {
+        let has_inputs = |output: usize| self.runs[output].inputs < self.runs.len() - output;
+        self.merges().all(has_inputs) && self.tables().all(Table::is_valid)
+    }
+
     pub(super) fn tables_mut(&mut self) -> impl Iterator<Item = &mut Table> {
         self.runs.iter_mut().flat_map(|run| &mut run.tables)
     }

@@ -1,0 +1,67 @@
+//! The entry points for fuzzing blocks and the manifest. Each begins behind the checksum, and uses what it has decoded.
+
+use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
+use super::{FileWriter, Manifest, TableWriter, Tree, TreeId};
+use crate::reader::Record;
+use crate::record::add_checksum;
+use crate::simulation::on_new_machine;
+use crate::space::Space;
+use bytes::Bytes;
+use fulcrum_types::codec;
+use std::collections::BTreeMap;
+
+/// Reads `input` as a stored block of data or of an index. Returns whether it is valid.
+pub fn read_block(input: &[u8]) -> bool {
+    let Some(block) = Block::decode(input.to_vec()) else { return false };
+    for position in 0..block.len() {
+        let key = block.share(block.key(position));
+        assert!(block.seek(&key) <= block.len());
+        assert!(block.position_at(key.len()) < block.len());
+        if let Some((child, filter)) = block.value(position).and_then(Handle::decode) {
+            may_hold(filter, child.end());
+        }
+    }
+    true
+}
+
+/// Returns valid inputs of [`read_block`].
+pub fn block_samples() -> Vec<Vec<u8>> {
+    let sample = |compression| {
+        let mut builder = BlockBuilder::default();
+        builder.add(b"child", Some(&Handle { offset: 7, length: 9, checksum: 1 }.encode(&[1, 2])));
+        builder.add(b"deleted", None);
+        builder.add(b"value", Some(&[b'v'; 100]));
+        builder.finish(compression, <[u8]>::to_vec)
+    };
+    vec![sample(Compression::None), sample(Compression::Lz4)]
+}
+
+/// Reads `input` as a manifest, both before and after its compression. Returns whether one of them is valid.
+pub fn read_manifest(input: &[u8]) -> bool {
+    let compressed = [input, &lz4_flex::compress_prepend_size(input)].map(add_checksum);
+    let Some(manifest) = compressed.iter().find_map(Manifest::decode) else { return false };
+
+    for tree in manifest.pins.values().chain([&manifest.trees]).flat_map(|trees| trees.values()) {
+        let merged_runs: usize = tree.merges().map(|output| tree.merge_inputs(output).len()).sum();
+        assert!(merged_runs.max(tree.first_mergeable_run(|_| false)) <= tree.runs().len().pow(2));
+        assert!(tree.tables().all(|table| table.bytes() <= tree.bytes()));
+    }
+    true
+}
+
+/// Returns a valid input of [`read_manifest`].
+pub fn manifest_sample() -> Vec<u8> {
+    let key = Bytes::from_static(b"\0\0\0\0\0\0\0\x01\0\0\0\0key");
+    let (table, summary) = on_new_machine(|| -> std::io::Result<_> {
+        let mut file = FileWriter::create("1".as_ref(), 1)?;
+        let mut writer = TableWriter::new(&mut file, Compression::None);
+        writer.add(&Record::new(key.clone(), None))?;
+        Ok((writer.finish()?, file.finish()?.1))
+    })
+    .expect("the simulated disk has no faults");
+
+    let mut tree = Tree::default();
+    table.iter().chain(&table).for_each(|table| tree.add(table.clone()));
+    tree.begin_merge(0, 2);
+    codec::encode(&(1_u64, BTreeMap::from([(1_u64, summary)]), vec![(TreeId::of(Space::State, &key), tree)])).to_vec()
+}

@@ -1,0 +1,55 @@
+//! The tokens that return from clients, as text and as protocol buffers. Every decoder gets every input.
+
+use crate::golden_bytes;
+use fulcrum_api::secret;
+use fulcrum_api::wire::v1;
+use fulcrum_client::Session;
+use fulcrum_replication::leaderless::context_entries;
+use fulcrum_types::{SessionToken, WatchToken};
+use prost::Message;
+
+const RECORDS: &str = include_str!("../../../shard-node/replication/tests/leaderless-records.txt");
+const WATCH: &str = "w1;3;1=2.7+1~6b,2=1.9;5";
+const SESSION: &str = "1;3;1=2.7,2=5:9,2=6:1";
+
+pub(crate) fn read(input: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(input);
+    let watch = v1::WatchToken::decode(input).map(WatchToken::from);
+    let session = v1::SessionToken::decode(input).map(SessionToken::from);
+
+    let results = [
+        secret::parse(&text).is_some_and(|(id, _)| secret::id_of(id).is_some()),
+        text.parse().is_ok_and(|token| check_watch(&token)),
+        Session::import(&text).is_ok_and(|session| check_session(&session)),
+        watch.is_ok_and(|token| check_watch(&token)),
+        session.is_ok_and(|token| check_session(&Session::from_token(token))),
+        // This decodes a causal context without comparing its checksum.
+        context_entries(input).is_some(),
+    ];
+    results.contains(&true)
+}
+
+pub(crate) fn samples() -> Vec<Vec<u8>> {
+    let watch: WatchToken = WATCH.parse().expect("the sample is a watch token");
+    let session = Session::import(SESSION).expect("the sample is a session");
+    let mut samples = vec![
+        format!("{}{}_{}", secret::PREFIX, "1a".repeat(8), "2b".repeat(32)).into_bytes(),
+        WATCH.into(),
+        SESSION.into(),
+        v1::WatchToken::from(watch).encode_to_vec(),
+        v1::SessionToken::from(&session.token()).encode_to_vec(),
+    ];
+    samples.extend(golden_bytes(RECORDS, "context: "));
+    samples
+}
+
+/// A token must survive its text form.
+fn check_watch(token: &WatchToken) -> bool {
+    assert_eq!(token.to_string().parse().as_ref(), Ok(token));
+    true
+}
+
+fn check_session(session: &Session) -> bool {
+    Session::import(&session.export()).expect("an exported session must be valid");
+    true
+}
