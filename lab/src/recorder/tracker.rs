@@ -97,6 +97,8 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
             Body::NodeHeartbeat(_)
                 | Body::Leaderless(_)
                 | Body::MoveProbe(_)
+                | Body::Scrub(_)
+                | Body::Scrubbed { .. }
                 | Body::DiskFull
                 | Body::Damaged
                 | Body::Intact

@@ -4,7 +4,7 @@
 mod requests;
 mod settings;
 
-pub use settings::NodeSettings;
+pub use settings::{NodeSettings, ScrubSettings};
 
 use crate::event::{Observation, Output, RequestId};
 use crate::log::{LogLoad, NodeIo};

@@ -418,6 +418,17 @@ pub enum Observation {
         /// Objects that a scrub found to be wrong.
         scrub_differences: u64,
     },
+    /// This primary compared the checksum of a range of its state with that of another member.
+    RangeCompared {
+        /// The group.
+        group: GroupId,
+        /// The other member.
+        peer: NodeId,
+        /// The last entry that both had applied.
+        position: LogPosition,
+        /// If false, a bug or a bad disk has changed one of the replicas.
+        is_equal: bool,
+    },
     /// The replica applied log entries.
     Applied {
         /// The group.

@@ -33,6 +33,7 @@ mod pending_reads;
 mod read_table;
 mod reads;
 mod replica;
+mod scrub;
 pub mod state_machine;
 mod status;
 mod transaction_reads;
@@ -63,6 +64,7 @@ use fulcrum_storage::{BatchId, Fetch, Fullness};
 use fulcrum_types::{Mono, NodeId, Now, RequestError, TransactionId};
 use read_table::Reads;
 use replica::LocalReplica;
+use scrub::Scrub;
 use std::sync::Arc;
 use transaction_tasks::TransactionTasks;
 use watches::Watches;
@@ -90,6 +92,7 @@ pub(crate) struct KeyValueService {
     cuts: Cuts,
     transactions: TransactionTasks,
     hot_slots: HotSlots,
+    scrub: Scrub,
 }
 
 /// One tick of the node.
@@ -130,6 +133,7 @@ impl KeyValueService {
             expiry: ExpiryTicker::default(),
             cuts: Cuts::default(),
             hot_slots: HotSlots::default(),
+            scrub: Scrub::default(),
         }
     }
 
@@ -137,6 +141,7 @@ impl KeyValueService {
     /// and the service applies the entries that are known to be committed.
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
+        self.scrub.postpone(node, now.mono);
         self.watches.resume(&mut self.replica.log, node, now.mono);
         self.control(node, now, Input::Tick { disk_healthy: true })?;
 

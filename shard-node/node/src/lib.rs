@@ -21,5 +21,6 @@ mod node;
 
 pub use kv::state_machine;
 pub use node::{
-    Boot, Cores, GroupStatus, Node, NodeSettings, NodeStatus, ReplicaView, TransactionsStatus, UnfinishedTransactions,
+    Boot, Cores, GroupStatus, Node, NodeSettings, NodeStatus, ReplicaView, ScrubSettings, TransactionsStatus,
+    UnfinishedTransactions,
 };

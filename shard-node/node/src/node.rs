@@ -29,12 +29,13 @@ mod parked;
 mod quiescence;
 mod readiness;
 mod restart;
+mod scrub;
 mod status;
 #[cfg(test)]
 mod tests;
 mod verification;
 
-pub use crate::context::NodeSettings;
+pub use crate::context::{NodeSettings, ScrubSettings};
 pub use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 pub use status::{NodeStatus, UnfinishedTransactions};
 
@@ -85,6 +86,7 @@ pub struct Node {
 
     /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
+    scrubs: scrub::ScrubSchedule,
 
     // What the node needs to open a replica.
     cores: Cores,
@@ -140,6 +142,7 @@ impl Node {
             damaged: BTreeMap::new(),
             verifications: Default::default(),
             parked: Default::default(),
+            scrubs: Default::default(),
             cores,
             entropy: Box::new(entropy),
             clean: boot.clean,
@@ -270,6 +273,7 @@ impl Node {
         self.full_disk.tick(&mut self.context, now.mono);
         self.tend_disk_version(now.mono);
         self.sync_if_due(now.mono);
+        self.tick_scrubs(now);
     }
 
     /// Syncs the store at a fixed interval, if a keyspace here has `fsync = interval`.
@@ -288,6 +292,8 @@ impl Node {
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
+            Body::Scrub(range) => return self.join_scrub(now.mono, group, from, range),
+            Body::Scrubbed { range, checksum } => return self.note_checksum(group, from, &range, checksum),
             Body::Damaged => return self.note_damaged_peer(now.mono, group, from),
             Body::Intact => return self.note_intact_peer(now.mono, group),
             Body::DiskFull => return self.note_full_peer(now.mono, from),

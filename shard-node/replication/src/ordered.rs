@@ -102,5 +102,5 @@ mod snapshot;
 mod wall;
 mod window;
 
-pub use body::{Body, HeartbeatClocks, LogExtent};
+pub use body::{Body, HeartbeatClocks, LogExtent, RangeChecksum, ScrubRange};
 pub use replica::OrderedReplica;

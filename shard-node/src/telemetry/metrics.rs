@@ -117,6 +117,10 @@ fulcrum_server::declare_metrics! {
         disk_full: IntGauge = "1 while the disk has reached its reserve. The node's groups then reject writes that add data.",
         damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait to be rebuilt.",
         damaged_files_total: IntCounter = "Table files in which a read or the scrub has found damage.",
+        scrub_comparisons_total: IntCounterVec[keyspace] =
+            "Ranges whose checksums a primary on this node has compared, counted once for each other member.",
+        scrub_differences_total: IntCounterVec[keyspace] =
+            "Keys (leaderless) or ranges (other modes) that differ between replicas. The cause is a bug or a bad disk.",
         scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
         blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
         storage_cache_hits_total: IntCounter = "Blocks that the event loop has found in the block cache.",
@@ -204,9 +208,16 @@ impl NodeMetrics {
             }
             Observation::InvalidAbort { .. } => count(&self.invalid_aborts_total, 1),
 
-            Observation::SiblingsRead { .. }
-            | Observation::LeaderlessCounts { .. }
-            | Observation::TimelineBegun { .. } => {
+            // Scrubs, and leaderless groups.
+            Observation::RangeCompared { is_equal, .. } => {
+                count(&self.scrub_comparisons_total, 1);
+                count(&self.scrub_differences_total, usize::from(!is_equal));
+            }
+            Observation::LeaderlessCounts { scrub_differences, .. } => {
+                count(&self.scrub_differences_total, *scrub_differences as usize);
+                self.leaderless.observe(keyspace, observation);
+            }
+            Observation::SiblingsRead { .. } | Observation::TimelineBegun { .. } => {
                 self.leaderless.observe(keyspace, observation);
             }
 
@@ -249,6 +260,8 @@ mod tests {
             Observation::DivergenceRecorded { group, entries: 5, acknowledged: 2 },
             Observation::RoleChanged { group, was: Role::Backup, role: Role::Primary, epoch: 2.into() },
             Observation::TookOver { group, epoch: 2.into(), from: None, phases: FailoverPhases::default() },
+            Observation::RangeCompared { group, peer: NodeId(2), position: LogPosition::default(), is_equal: true },
+            Observation::RangeCompared { group, peer: NodeId(3), position: LogPosition::default(), is_equal: false },
         ];
         for fact in facts {
             metrics.observe("users", &fact);
@@ -256,6 +269,8 @@ mod tests {
         let text = prometheus::TextEncoder::new().encode_to_string(&metrics.served().registry().gather()).unwrap();
         for line in [
             "fulcrum_shard_node_diverged_entries_total{keyspace=\"users\"} 5",
+            "fulcrum_shard_node_scrub_comparisons_total{keyspace=\"users\"} 2",
+            "fulcrum_shard_node_scrub_differences_total{keyspace=\"users\"} 1",
             "fulcrum_shard_node_role_changes_total{keyspace=\"users\",role=\"primary\"} 1",
             "fulcrum_shard_node_elections_total{keyspace=\"users\",outcome=\"won\"} 1",
             "fulcrum_shard_node_failovers_total{keyspace=\"users\"} 1",

@@ -9,11 +9,22 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
         Observation::LeaderlessCounts { group, scrub_differences: objects @ 1.., .. } => {
             tracing::error!(%group, keyspace, objects, "a scrub repaired objects that differed; check the disks");
         }
+        Observation::RangeCompared { group, peer, position, is_equal: false } => {
+            tracing::error!(
+                %group,
+                keyspace,
+                %peer,
+                %position,
+                "the data of this primary differs from that of the peer; both keep serving; \
+                 see docs/runbooks/scrub-differences.md"
+            );
+        }
 
         // These are frequent, and only metrics count them.
         Observation::Applied { .. }
         | Observation::SiblingsRead { .. }
         | Observation::LeaderlessCounts { .. }
+        | Observation::RangeCompared { .. }
         | Observation::LockWaited { .. }
         | Observation::TransactionCommitted { .. }
         | Observation::TransactionAborted { .. } => {}
@@ -113,6 +124,7 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::InvalidAbort { group, .. }
         | Observation::SiblingsRead { group, .. }
         | Observation::LeaderlessCounts { group, .. }
+        | Observation::RangeCompared { group, .. }
         | Observation::Applied { group, .. } => *group,
     }
 }

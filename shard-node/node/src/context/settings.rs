@@ -56,6 +56,26 @@ pub struct NodeSettings {
     pub resume_every: Duration,
     /// Timeouts and limits of leaderless replicas. The keyspace determines their other options.
     pub leaderless: leaderless::Options,
+    /// How the replicas of ordered groups compare their checksums.
+    pub scrub: ScrubSettings,
+}
+
+/// Intervals and limits of the scrub of ordered groups.
+#[derive(Clone, Copy, Debug)]
+pub struct ScrubSettings {
+    /// Time from the end of a pass over a group's state to the start of the next.
+    pub every: Duration,
+    /// Time limit for the comparison of one range. A primary also waits this long after a failed one, and after its
+    /// start.
+    pub timeout: Duration,
+    /// Maximum number of records in a range.
+    pub range_records: u64,
+}
+
+impl Default for ScrubSettings {
+    fn default() -> Self {
+        Self { every: Duration::from_secs(86_400), timeout: Duration::from_secs(600), range_records: 16_384 }
+    }
 }
 
 impl NodeSettings {
@@ -88,6 +108,7 @@ impl NodeSettings {
             quiesce_after: Some(Duration::from_secs(1)),
             resume_every: Duration::from_secs(60),
             leaderless: leaderless::Options::new(GroupId::ZERO, node, Conflicts::default(), 1),
+            scrub: ScrubSettings::default(),
         }
     }
 

@@ -118,6 +118,7 @@ impl KeyValueService {
             };
 
             self.on_entry_applied(node, now, &entry, outcome);
+            self.scrub_applied_entry(node);
             entries += 1;
         }
         Ok(entries)

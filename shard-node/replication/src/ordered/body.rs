@@ -64,6 +64,28 @@ pub struct LogExtent {
     pub asked_by: BootId,
 }
 
+/// A range of a group's state whose checksums the replicas compare. Its records determine where it ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubRange {
+    /// Each replica reads the state that it has after this entry.
+    pub index: Index,
+    /// The first key in the store, without the group and the generation.
+    pub start: bytes::Bytes,
+    /// The range ends after this many records.
+    pub records: u64,
+    /// The range also ends after this many bytes of keys and values.
+    pub bytes: u64,
+}
+
+/// A replica's checksum of a [`ScrubRange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeChecksum {
+    /// The last applied entry of the state that was read. Only checksums of the same position can be compared.
+    pub position: LogPosition,
+    /// XXH3 of the records.
+    pub hash: u64,
+}
+
 /// Contents of the messages between replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
@@ -225,4 +247,13 @@ pub enum Body {
     Damaged,
     /// Answers [`Body::Damaged`]: the sender has read all data of its replica. The runner handles this message.
     Intact,
+    /// Primary to members: asks for the checksum of a range. The runner handles this message.
+    Scrub(ScrubRange),
+    /// Answers [`Body::Scrub`]. The runner handles this message.
+    Scrubbed {
+        /// The range of the request.
+        range: ScrubRange,
+        /// The sender's checksum.
+        checksum: RangeChecksum,
+    },
 }

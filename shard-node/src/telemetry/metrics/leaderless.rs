@@ -14,8 +14,6 @@ fulcrum_server::declare_metrics! {
         read_repairs_total: IntCounterVec[keyspace] = "Objects that a read found outdated on a replica, and repaired.",
         repair_bytes_total: IntCounterVec[keyspace] =
             "Bytes that this node sent for background repair, including clocks and full copies.",
-        scrub_differences_total: IntCounterVec[keyspace] =
-            "Objects that a scrub found to be wrong. Any value above 0 means a bug or a bad disk.",
         timelines_total: IntCounterVec[keyspace] =
             "Times that all members of a leaderless group may have lost data. Each member counts for itself.",
         leaderless_accepts_writes: IntGaugeVec[keyspace, group] =
@@ -49,12 +47,11 @@ impl LeaderlessMetrics {
         match observation {
             Observation::SiblingsRead { siblings, .. } => histogram.observe(*siblings as f64),
             Observation::TimelineBegun { .. } => count(&self.timelines_total, &1),
-            Observation::LeaderlessCounts { dropped_writes, read_repairs, repair_bytes, scrub_differences, .. } => {
+            Observation::LeaderlessCounts { dropped_writes, read_repairs, repair_bytes, .. } => {
                 count(&self.timelines_total, &0);
                 count(&self.dropped_writes, dropped_writes);
                 count(&self.read_repairs_total, read_repairs);
                 count(&self.repair_bytes_total, repair_bytes);
-                count(&self.scrub_differences_total, scrub_differences);
             }
             _ => {}
         }

@@ -10,6 +10,7 @@ mod quiescence;
 mod readiness;
 mod rebuilds;
 mod restarts;
+mod scrub;
 mod storage;
 mod transactions;
 mod transfers;
@@ -18,7 +19,7 @@ mod watches;
 
 use super::fake::{GROUP, KEYSPACE, at, get, map, options, put, write};
 use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId};
-use crate::node::{Boot, Node, NodeSettings};
+use crate::node::{Boot, Node, NodeSettings, ScrubSettings};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::CasOutcome;
 use fulcrum_storage::{BatchDone, MemoryDisk, Store};
@@ -30,6 +31,7 @@ use std::time::Duration;
 struct World {
     ms: u64,
     options: KeyspaceOptions,
+    scrub: ScrubSettings,
     nodes: BTreeMap<NodeId, Node>,
     disks: BTreeMap<NodeId, MemoryDisk>,
     boots: u64,
@@ -69,6 +71,7 @@ impl World {
         let mut world = World {
             ms: 10_000,
             options,
+            scrub: ScrubSettings::default(),
             nodes: BTreeMap::new(),
             disks: nodes.clone().map(|n| (n, MemoryDisk::new())).collect(),
             boots: 0,
@@ -102,7 +105,8 @@ impl World {
         };
         let boot = Boot { id: BootId(self.boots), clean };
         let store = Store::new(Box::new(backend));
-        let node = Node::open(NodeSettings::new(id), store, boot, entropy, at(self.ms)).unwrap();
+        let settings = NodeSettings { scrub: self.scrub, ..NodeSettings::new(id) };
+        let node = Node::open(settings, store, boot, entropy, at(self.ms)).unwrap();
         self.nodes.insert(id, node);
         self.inbox.extend(events.into_iter().map(|event| (id, event)));
         let configuration = self.configuration.clone();

@@ -129,6 +129,8 @@ impl OrderedReplica {
             Body::NodeHeartbeat(_)
             | Body::Leaderless(_)
             | Body::MoveProbe(_)
+            | Body::Scrub(_)
+            | Body::Scrubbed { .. }
             | Body::DiskFull
             | Body::Damaged
             | Body::Intact => {}
