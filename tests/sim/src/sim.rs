@@ -11,7 +11,7 @@
 //!
 //! **Course of a run** ([`run`]). In the safety phase, faults occur at random, and invariants are checked after every
 //! iteration of a node's event loop. Then all faults end. Voting groups must first recover without the metadata store.
-//! In some runs, one node stays [without the store](without_store) to the end.
+//! In some runs, one node stays [without the store](without_store) to the end, or [faults remain](lasting_faults) first.
 //! Within a time limit, every replica must be in sync, and every key must be readable and writable. Finally the
 //! checkers examine the responses to clients and the data on the disks ([`judge`]).
 //!
@@ -34,6 +34,7 @@ pub mod record;
 pub mod watcher;
 
 pub mod applications;
+pub mod lasting_faults;
 pub mod leaderless;
 pub mod mode_changes;
 pub mod moves;

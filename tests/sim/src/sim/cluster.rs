@@ -68,7 +68,7 @@ impl World {
     }
 
     /// Returns whether the configuration lists the data id that the node has on disk.
-    fn holds_listed_data(&self, configuration: &GroupConfiguration, group: GroupId, node: NodeId) -> bool {
+    pub(super) fn holds_listed_data(&self, configuration: &GroupConfiguration, group: GroupId, node: NodeId) -> bool {
         let listed = configuration.in_sync.iter().find(|m| m.node == node);
         listed.is_some_and(|m| Some(m.data) == self.data_on_disk(group, node))
     }
@@ -169,19 +169,23 @@ impl World {
     /// Returns whether a voting group survives the loss of one disk. Every configuration that a replica knows must list
     /// at least three voters, and all of these must have their data.
     fn survives_loss_of_a_voter(&self, group: GroupId) -> bool {
+        self.known_voters(group).all(|voters| voters.len() >= 3 && voters.iter().all(|m| self.is_intact(group, m)))
+    }
+
+    /// Returns the voters of each configuration that a replica has on its disk or in its memory.
+    pub(super) fn known_voters(&self, group: GroupId) -> impl Iterator<Item = Vec<Member>> {
         let replicas = &self.metadata.read(group).replicas;
-        let on_disk = replicas.iter().filter_map(|node| {
+        let on_disk = replicas.iter().filter_map(move |node| {
             let hard = hard_state(&self.hosts[node].disk, group).ok()??;
             Some(hard.configuration)
         });
-        let in_memory = replicas.iter().filter_map(|node| Some(self.status(group, *node)?.configuration));
-        let mut known = on_disk.chain(in_memory).map(|configuration| configuration.in_sync);
-        known.all(|voters| voters.len() >= 3 && voters.iter().all(|m| self.is_intact(group, m)))
+        let in_memory = replicas.iter().filter_map(move |node| Some(self.status(group, *node)?.configuration));
+        on_disk.chain(in_memory).map(|configuration| configuration.in_sync)
     }
 
     /// Returns whether an in-sync member certainly still has its data. Its disk must have the data id that the
     /// configuration lists, and must not have been rolled back.
-    fn is_intact(&self, group: GroupId, member: &Member) -> bool {
+    pub(super) fn is_intact(&self, group: GroupId, member: &Member) -> bool {
         let host = &self.hosts[&member.node];
         // A node that started without the metadata store discards an older disk only when it reaches the store.
         let is_doomed = self.without_store.is_unchecked(member.node) && is_older(&host.disk, host.disk_version);

@@ -6,10 +6,29 @@ use super::rng::Rng;
 use super::time::{NodeClock, Time};
 use fulcrum_node::event::{Event, RequestId};
 use fulcrum_node::{Boot, Cores, Node, NodeSettings};
-use fulcrum_storage::{BatchId, MemoryDisk, StorageError, Store};
+use fulcrum_storage::{Backend, BatchDone, BatchId, MemoryBackend, MemoryDisk, StorageError, Store};
 use fulcrum_types::{BootId, DataId, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Creates an [`Engine`] from a seed and the records that it starts with.
+pub type EngineFactory = fn(u64, &MemoryDisk) -> Result<Box<dyn Engine>, StorageError>;
+
+/// The real storage engine of a machine. [`Host::disk`] is then its *mirror*, which only the checks read.
+///
+/// The tests implement this trait with `fulcrum_storage::SimulatedDisk`. That type needs a feature which this library
+/// must not enable, because cargo would add it to the programs too.
+pub trait Engine {
+    /// Returns the backend of a starting node. It also passes each batch to `mirror`.
+    fn open(&mut self, mirror: MemoryBackend) -> Box<dyn Backend>;
+    /// Lets the storage threads work.
+    fn run_for(&self, duration: Duration);
+    /// Lets them work until the batch in flight is complete.
+    fn await_batch(&self) -> BatchDone;
+    /// Recovers after a crash, and returns the new mirror.
+    fn recover(&mut self, has_lost_power: bool) -> Result<MemoryDisk, StorageError>;
+}
 
 /// Identifies the caller that waits for the response to a request, and the attempt that sent the request.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +71,8 @@ pub struct Host {
     pub clock: NodeClock,
     /// The machine's disk.
     pub disk: MemoryDisk,
+    /// The real engine, if the plan has one and a node has started on this disk.
+    pub engine: Option<Box<dyn Engine>>,
     /// An older copy of the disk, and the node's disk version in the metadata store when the copy was taken.
     pub copy: Option<(MemoryDisk, u64)>,
     /// The disk version in the metadata store.
@@ -100,6 +121,7 @@ impl Host {
             clock,
             rng,
             disk: MemoryDisk::new(),
+            engine: None,
             copy: None,
             disk_version: 0,
             reverted: BTreeSet::new(),
@@ -144,11 +166,20 @@ impl Host {
         let mut chance = self.rng.fork();
         let entropy = move || chance.next();
         let start = Boot { id: boot, clean };
-        let store = Store::new(Box::new(backend));
+        let store = Store::new(match &mut self.engine {
+            Some(engine) => engine.open(backend),
+            None => Box::new(backend),
+        });
         let node = Node::with_cores(settings, store, start, entropy, self.now(at), cores)?;
         self.boot = boot;
         self.node = Some(node);
         Ok(())
+    }
+
+    /// Completes the batch that the disk is writing, if there is one.
+    pub fn complete_batch(&self) -> Option<BatchDone> {
+        let done = self.disk.complete()?;
+        Some(self.engine.as_ref().map_or(done, |engine| engine.await_batch()))
     }
 
     /// Returns whether the node has taken this call from its inbox but has not answered it yet.
@@ -180,6 +211,7 @@ impl Host {
         let older = self.copy.take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
         let is_older = older.is_some();
         self.disk = older.map_or_else(MemoryDisk::new, |(disk, _)| disk);
+        self.engine = None;
         is_older
     }
 

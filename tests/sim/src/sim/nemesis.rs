@@ -2,6 +2,7 @@
 
 use super::faults::Fault;
 use super::network::{Endpoint, Quality, ZONES};
+use super::record::ENGINE_RECOVERED;
 use super::time::{MS, SEC, Time, US};
 use super::world::{SimulationEvent, World, rate};
 use fulcrum_node::event::Event;
@@ -145,7 +146,14 @@ impl World {
         host.lose_power(survivors);
         // A leaderless replica recovers the writes of a dropped tail, which would hide a missing fsync in every run.
         let may_tear = self.plan.leaderless.is_none() || self.plan.seed % 2 == 1;
-        if self.hostile && may_tear && survivors < unsynced {
+        if let Some(engine) = &mut host.engine {
+            // The engine decides what survives. A third of its crashes end only the process.
+            match engine.recover(self.hostile && self.nemesis.percent(67)) {
+                Ok(mirror) => host.disk = mirror,
+                Err(error) => return self.fail("storage", format!("{node} cannot recover: {error}")),
+            }
+            self.record.reached(ENGINE_RECOVERED);
+        } else if self.hostile && may_tear && survivors < unsynced {
             // The first lost batch is a torn write, which the node cannot tell from damage to an acknowledged batch.
             host.disk.note_dropped_tail(self.now);
         }

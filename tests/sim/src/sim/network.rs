@@ -118,6 +118,8 @@ pub struct Network {
     partitions: BTreeMap<(Endpoint, Endpoint), u32>,
     /// A node that has no route to the metadata store, even after [`Self::heal`].
     pub without_store: Option<NodeId>,
+    /// Directions of links that stay interrupted after [`Self::heal`], each with the node whose fault that is.
+    pub severed: Vec<(NodeId, (Endpoint, Endpoint))>,
     /// Latest arrival on each link, to keep the order of messages.
     latest: BTreeMap<(Endpoint, Endpoint), Time>,
 }
@@ -132,6 +134,7 @@ impl Network {
             zones: Zones::default(),
             partitions: BTreeMap::new(),
             without_store: None,
+            severed: Vec::new(),
             latest: BTreeMap::new(),
         }
     }
@@ -169,7 +172,8 @@ impl Network {
             }
             _ => false,
         };
-        has_lost_store || self.partitions.get(&(from, to)).is_some_and(|count| *count > 0)
+        let is_severed = self.severed.iter().any(|(_, link)| *link == (from, to));
+        has_lost_store || is_severed || self.partitions.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
     /// Returns whether both directions of a link work.

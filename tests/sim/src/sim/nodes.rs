@@ -1,9 +1,10 @@
 //! Runs the simulated nodes: their startup, timer ticks, event loop iterations, disk writes and crashes.
 
 use super::host::Caller;
+use super::lasting_faults::LastingFault;
 use super::network::Endpoint;
 use super::plan::{GroupPlan, Profile};
-use super::record::words_of;
+use super::record::{RANGE_COMPARED, words_of};
 use super::time::{MS, Time, US};
 use super::transactions::group_calls::Owner;
 use super::transactions::moments::CrashStep;
@@ -16,11 +17,12 @@ use fulcrum_replication::{Message, Options};
 use fulcrum_storage::{MemoryDisk, StorageError};
 use fulcrum_types::{Answer, Answered, BootId, Fsync, GroupId, NodeId, Receipt, RequestError, Role};
 use std::collections::VecDeque;
+use std::time::Duration;
 
 impl World {
-    /// Starts a machine unless it is running.
+    /// Starts a machine unless it is running or must stay down.
     pub(super) fn start(&mut self, node: NodeId) {
-        if self.hosts[&node].node.is_some() {
+        if self.hosts[&node].node.is_some() || self.lasting_faults.get(&node) == Some(&LastingFault::Down) {
             return;
         }
         self.check_disk(node);
@@ -58,6 +60,9 @@ impl World {
         let Some(host) = self.hosts.get_mut(&node) else {
             return Ok(());
         };
+        if let (None, Some(create)) = (&host.engine, self.plan.engine) {
+            host.engine = Some(create(host.rng.next(), &host.disk)?);
+        }
         host.boot(self.now, boot, self.plan.settings(node), cores)?;
         self.give_first_metadata(node);
         Ok(())
@@ -75,6 +80,9 @@ impl World {
         }
         let overdue = host.at_disk.is_some_and(|(_, since)| self.now - since > self.plan.sync_overdue());
         let every = host.clock.true_span(self.plan.tick);
+        if let Some(engine) = &host.engine {
+            engine.run_for(Duration::from_nanos(every));
+        }
         let waiting = host.inbox.iter().any(|i| matches!(i, Event::Tick { .. }));
         if !waiting {
             self.deliver(node, Event::Tick { disk_healthy: !overdue });
@@ -306,6 +314,8 @@ impl World {
                 return self.fail("storage", format!("{node} has damaged its own data: {observation:?}"));
             }
             Observation::Rebuilding { .. } => "replica rebuilt",
+            Observation::RangeCompared { is_equal: true, .. } => RANGE_COMPARED,
+            Observation::RangeCompared { .. } => return self.fail("scrub", format!("{node}: {observation:?}")),
             Observation::NewData { .. } => "new data id",
             Observation::DataDiscarded { group } => {
                 self.note_discarded(*group, node);
@@ -381,7 +391,7 @@ impl World {
             return self.queue.at(host.stalled_until, SimulationEvent::DiskDone(node, boot));
         }
         host.at_disk = None;
-        if let Some(done) = host.disk.complete() {
+        if let Some(done) = host.complete_batch() {
             self.deliver(node, Event::BatchDone(done));
         }
         self.plan_sync(node);

@@ -5,6 +5,7 @@
 
 use super::distance::{self, LONGEST_ROUND_TRIP};
 use super::faults::Fault;
+use super::host::EngineFactory;
 use super::leaderless::plan::LeaderlessPlan;
 use super::metadata::MetadataQuality;
 use super::moves::plan::MovePlan;
@@ -17,14 +18,17 @@ use bytes::Bytes;
 use fulcrum_cluster::keyspace::{KeyspaceOptions, RATE_DRIFT_PPM, Timing};
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
-use fulcrum_node::NodeSettings;
 use fulcrum_node::state_machine::Limits;
+use fulcrum_node::{NodeSettings, ScrubSettings};
 use fulcrum_replication::Options;
 use fulcrum_types::{Fsync, GroupId, KeyspaceId, MapVersion, Mode, NodeId};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// A time that no run reaches.
+const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 /// The kinds of faults in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -204,6 +208,13 @@ pub struct Plan {
     /// Whether the first keyspace changes between `raft`, `paxos` and `sync`. It must start in `raft` or `paxos`. Only
     /// tests enable this option, so that existing seeds produce the same runs.
     pub mode_changes: bool,
+    /// The settings of the scrub of ordered groups. Without them, no scrub runs. Only tests set this field and the next
+    /// two, so that existing seeds produce the same runs.
+    pub scrub: Option<ScrubSettings>,
+    /// Whether some faults [remain](super::lasting_faults) after the safety phase. The run must have no slot moves.
+    pub lasting_faults: bool,
+    /// Puts the real storage engine on each disk.
+    pub engine: Option<EngineFactory>,
     /// Faults that can occur.
     pub faults: Vec<Fault>,
     /// Whether a quarter of the faults are drains.
@@ -298,6 +309,9 @@ impl Plan {
             watchers: 0,
             quiescence: false,
             mode_changes: false,
+            scrub: None,
+            lasting_faults: false,
+            engine: None,
             faults: faults(&mut rng, profile),
             // Enable drains based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds
             // still reproduce their bugs.
@@ -391,6 +405,7 @@ impl Plan {
         }
         NodeSettings {
             quiesce_after: self.quiescence.then_some(self.options.heartbeat),
+            scrub: self.scrub.unwrap_or(ScrubSettings { timeout: NEVER, ..defaults.scrub }),
             resume_every: Duration::from_secs(3),
             log_bytes_max: if evicts(self.seed) { 0 } else { defaults.log_bytes_max },
             ..defaults

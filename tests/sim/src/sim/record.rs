@@ -19,6 +19,11 @@ pub const FETCH: &str = "fetches";
 /// The names of all events of voting groups. The report prints a count for each, including zeros.
 pub const VOTING_EVENTS: [&str; 3] = [ELECTION, CHANGE_OF_VOTERS, FETCH];
 
+/// Event name: a primary found a range of its state equal to that of a member.
+pub const RANGE_COMPARED: &str = "range compared";
+/// Event name: the real storage engine recovered after a crash.
+pub const ENGINE_RECOVERED: &str = "real engine recovered";
+
 /// The record of one run.
 #[derive(Debug, Default)]
 pub struct RunRecord {

@@ -112,6 +112,9 @@ fn words(panic: &(dyn Any + Send)) -> String {
 fn play(world: &mut World) -> u64 {
     world.begin();
     world.run_until(world.plan.safety);
+    if world.plan.lasting_faults {
+        world.check_liveness();
+    }
     if world.plan.leaderless.is_some() {
         leaderless::judge::finish(world);
         return 0;

@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Returns whether a replica of a voting group has the first configuration on disk.
-    fn has_begun(&self, plan: &GroupPlan) -> bool {
+    pub(super) fn has_begun(&self, plan: &GroupPlan) -> bool {
         plan.replicas.iter().any(|node| {
             let hard = hard_state(&self.hosts[node].disk, plan.group).ok().flatten();
             hard.is_some_and(|hard| hard.configuration.version.is_assigned_by_group())

@@ -9,6 +9,7 @@ use super::client::{Lane, Process};
 use super::connections::Reconnect;
 use super::faults::Fault;
 use super::host::{Caller, Host, LaneAttempt};
+use super::lasting_faults::LastingFault;
 use super::leaderless::{Leaderless, LeaderlessEvent};
 use super::metadata::{Change, MetadataStore};
 use super::moves::{MoveEvent, Moves};
@@ -203,6 +204,8 @@ pub struct World {
     /// Successful changes of configurations.
     pub changes: Vec<Change>,
     pub(super) without_store: WithoutStore,
+    /// The nodes outside the core, during the check of liveness.
+    pub(super) lasting_faults: BTreeMap<NodeId, LastingFault>,
     pub(super) boots: u64,
     /// When each group last got a new primary.
     pub(super) took_over: BTreeMap<GroupId, Time>,
@@ -263,6 +266,7 @@ impl World {
             failure: None,
             changes: Vec::new(),
             without_store: WithoutStore::default(),
+            lasting_faults: BTreeMap::new(),
             boots: 0,
             took_over: BTreeMap::new(),
             rng,

@@ -45,9 +45,19 @@ impl World {
 
     /// Returns the keys that have values at a replica, including expired values that are still stored.
     pub(super) fn stored_values(&self, group: GroupId, node: NodeId) -> Option<Vec<(Bytes, Vec<Sibling>)>> {
+        self.values_at(group, node, 0)
+    }
+
+    /// Returns the keys that have values at a replica, without the values that have expired at `wall_ms`.
+    pub(in crate::sim) fn values_at(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        wall_ms: u64,
+    ) -> Option<Vec<(Bytes, Vec<Sibling>)>> {
         let conflicts = self.plan.map.keyspace_of(group)?.options.conflicts;
         let objects = self.hosts[&node].node.as_ref()?.objects(group).ok()??.into_iter();
-        let values = objects.map(|(key, object)| (key, object.values(conflicts, 0)));
+        let values = objects.map(|(key, object)| (key, object.values(conflicts, wall_ms)));
         Some(values.filter(|(_, values)| !values.is_empty()).collect())
     }
 
