@@ -67,7 +67,7 @@ impl KvService {
     }
 
     /// Returns the keyspace with this name in the current view.
-    fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+    pub(crate) fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
         find_keyspace(&self.dispatch.table.view(), name).cloned()
     }
 

@@ -349,8 +349,8 @@ impl Metadata for OwnCluster {
         self.metadata.rollback()
     }
 
-    fn can_roll_back(&self) -> bool {
-        self.metadata.can_roll_back()
+    fn needs_random_ids(&self) -> bool {
+        self.metadata.needs_random_ids()
     }
 
     fn guarded(&self) -> Option<GuardedMetadata> {

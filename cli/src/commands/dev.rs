@@ -32,6 +32,7 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
         insecure_listen: args.insecure_listen,
         metrics: args.metrics_listen.map_or(MetricsPorts::None, MetricsPorts::From),
         tls: args.tls.as_deref().map(config_of).unwrap_or_default(),
+        random_ids: true,
         ..LocalClusterOptions::default()
     };
     let mut cluster =

@@ -35,6 +35,7 @@ const STOPPED: &str = "the embedded metadata store is stopped";
 #[derive(Clone)]
 pub struct EmbeddedMetadata {
     inner: Arc<Inner>,
+    has_random_ids: bool,
 }
 
 struct Inner {
@@ -83,7 +84,13 @@ impl EmbeddedMetadata {
             state: Mutex::new(state),
             stopped: AtomicBool::new(false),
         };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(inner), has_random_ids: false }
+    }
+
+    /// Sets whether new keyspaces and groups get random ids, as with etcd. By default, the ids count from 1.
+    #[must_use]
+    pub fn with_random_ids(self, has_random_ids: bool) -> Self {
+        Self { has_random_ids, ..self }
     }
 
     /// The name of the cluster that the store belongs to.
@@ -145,7 +152,7 @@ impl EmbeddedMetadata {
             loop {
                 tokio::time::sleep(every).await;
                 let Some(inner) = weak.upgrade() else { return };
-                if let Err(error) = (Self { inner }).expire_leases().await {
+                if let Err(error) = (Self { inner, has_random_ids: false }).expire_leases().await {
                     tracing::warn!(%error, "cannot end expired leases; retrying");
                 }
             }
@@ -229,6 +236,10 @@ fn lease_of(op: &Op) -> Option<LeaseId> {
 
 #[async_trait]
 impl Metadata for EmbeddedMetadata {
+    fn needs_random_ids(&self) -> bool {
+        self.has_random_ids
+    }
+
     async fn get(&self, key: &str) -> Result<Option<KeyValue>, MetadataError> {
         Ok(self.inner.lock_if_running()?.get(key).cloned())
     }

@@ -382,9 +382,9 @@ pub trait Metadata: Send + Sync + 'static {
         None
     }
 
-    /// Whether the store can be restored to an older state while replicas keep newer data. After a restore, the store
-    /// has forgotten the keyspaces and groups created since that state, so it could reuse their ids.
-    fn can_roll_back(&self) -> bool {
+    /// Whether the store can be restored or replaced while replicas keep newer data, or clients keep tokens. The store
+    /// then does not know all ids of keyspaces and groups that are in use, so it could reuse them.
+    fn needs_random_ids(&self) -> bool {
         false
     }
 

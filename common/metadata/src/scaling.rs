@@ -15,7 +15,7 @@ impl ClusterStore {
     /// Gives the next groups random ids. Otherwise, a store restored from a snapshot could reuse the id of a group that
     /// was created after the snapshot. That would be unsafe, because replicas store their data under the group id.
     pub(super) fn randomize_ids(&self, map: &mut ClusterMap) {
-        if self.metadata.can_roll_back() {
+        if self.metadata.needs_random_ids() {
             map.randomize_ids(u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX));
         }
     }

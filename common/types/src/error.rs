@@ -92,7 +92,8 @@ pub enum RequestError {
     },
     /// The deadline passed before the primary ordered the request.
     DeadlineExceeded,
-    /// This replica's history lacks an entry that the session has seen. An `async` failover lost that entry.
+    /// This replica's history lacks an entry that the session has seen. An `async` failover lost that entry. With
+    /// group 0, the token belongs to another cluster or to a dropped keyspace.
     HistoryLost {
         /// The group.
         group: GroupId,
@@ -405,6 +406,9 @@ impl fmt::Display for Cause<'_> {
             ),
             RequestError::Overloaded | RequestError::Throttled { .. } => f.write_str("the server is overloaded"),
             RequestError::DeadlineExceeded => f.write_str("the deadline passed"),
+            RequestError::HistoryLost { group: GroupId::ZERO, .. } => {
+                f.write_str("the token belongs to another keyspace or cluster, or to one that was replaced or restored")
+            }
             RequestError::HistoryLost { group, seen } => {
                 write!(f, "a failover of group {group} lost entry {seen}, which this session or watch has seen")
             }
@@ -493,6 +497,9 @@ impl fmt::Display for RequestError {
                 "the request was not applied; retry after a pause, with fewer requests at a time"
             }
             RequestError::DeadlineExceeded => "the request was not applied; retry with a longer deadline",
+            RequestError::HistoryLost { group: GroupId::ZERO, .. } => {
+                "the request was not applied; start a new session, scan or watch"
+            }
             RequestError::HistoryLost { .. } => {
                 "the request was not applied; start a new session or watch (see `fulcrum failover report`)"
             }

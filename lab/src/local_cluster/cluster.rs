@@ -109,6 +109,7 @@ impl LocalCluster {
 
         let (data_dir, temporary) = data_dir(options.data_dir.as_deref())?;
         let metadata = open_metadata(data_dir.join("metadata"), Arc::clone(&clock)).await?;
+        let metadata = metadata.with_random_ids(options.random_ids);
         metadata.spawn_expiry(EXPIRE_EVERY);
         let cluster_id = metadata.cluster_id().clone();
         let shared: Arc<dyn Metadata> = Arc::new(metadata.clone());

@@ -55,6 +55,9 @@ pub struct LocalClusterOptions {
     pub tls: TlsConfig,
     /// Observes all nodes and routers. By default, nothing observes them.
     pub recorder: Option<Recorder>,
+    /// Gives keyspaces and groups random ids, as with etcd. The cluster then recognises the tokens of one that ran at
+    /// its address before. By default, the ids count from 1, which makes runs repeatable.
+    pub random_ids: bool,
 }
 
 impl Default for LocalClusterOptions {
@@ -74,6 +77,7 @@ impl Default for LocalClusterOptions {
             audit: AuditConfig::default(),
             tls: TlsConfig::default(),
             recorder: None,
+            random_ids: false,
         }
     }
 }

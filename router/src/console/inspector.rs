@@ -154,7 +154,10 @@ impl Inspector {
         mut request: v1::ScanRequest,
         after: Option<Bytes>,
     ) -> Result<v1::ScanPage, RequestError> {
-        request.resume_token = after.map(|key| crate::kv::scan::token_after(&key)).unwrap_or_default();
+        // If the keyspace is missing, the scan reports that, after it has checked the caller's rights.
+        if let (Some(key), Ok(keyspace)) = (after, self.kv.keyspace(&request.keyspace)) {
+            request.resume_token = crate::kv::scan::token_after(keyspace.id, &key);
+        }
         let kv = self.kv.clone();
         let request = request_from(caller, request, DEADLINE);
 

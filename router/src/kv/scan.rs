@@ -10,13 +10,13 @@
 //! fails, and the scan continues with the new map.
 //!
 //! A *boundary* separates the keys that the scan has covered from the rest of its range. A resume token has one of
-//! three forms:
+//! three forms. The keyspace's id has 8 bytes, and makes the token invalid in another cluster or keyspace:
 //!
 //! | bytes | meaning |
 //! | --- | --- |
 //! | none | in a request, the start of the range; in a page, its end |
-//! | `1`, key | continue after this key, the last row of a page |
-//! | `2`, boundary | continue at this boundary, for example after a page without rows |
+//! | keyspace id, `1`, key | continue after this key, the last row of a page |
+//! | keyspace id, `2`, boundary | continue at this boundary, for example after a page without rows |
 
 mod merge;
 
@@ -26,10 +26,10 @@ use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::{Fallback, ReadConsistency};
+use fulcrum_server::routing::{Fallback, ReadConsistency, other_history};
 use fulcrum_types::{
-    Answer, Answered, Direction, GroupId, KeyRange, MapVersion, Query, Receipt, RequestError, ScanQuery, Slot,
-    TraceContext,
+    Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, MapVersion, Query, Receipt, RequestError, ScanQuery,
+    Slot, TraceContext,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -53,7 +53,7 @@ const UNRESERVED_ROWS: u64 = 24;
 /// Estimated memory of one such row.
 const DECODED_ROW_BYTES: usize = 256;
 
-/// The first byte of a resume token says whether the scan continues after a key, or at a boundary.
+/// This byte of a resume token says whether the scan continues after a key, or at a boundary.
 const RESUME_AFTER: u8 = 1;
 const RESUME_AT: u8 = 2;
 
@@ -115,7 +115,7 @@ impl Scan {
         let direction = Direction::reverse_if(request.reverse);
         let range = KeyRange::prefix(&request.prefix).intersect(KeyRange::new(request.start, request.end));
         let slot = keyspace.slot_of_range(&range);
-        let range = range.rest(direction, resume_at(&request.resume_token, direction)?);
+        let range = range.rest(direction, resume_at(&request.resume_token, keyspace.id, direction)?);
 
         // An oversized range can fill the pool by itself. The charge below would then report a retryable error.
         validate_bound(&range.start)?;
@@ -197,7 +197,7 @@ impl Scan {
     fn page_to_wire(&self, mut page: Page) -> v1::ScanPage {
         let resume_token = match page.rows.last() {
             _ if self.merge.is_exhausted() => Bytes::new(),
-            Some((key, _)) => token_after(key),
+            Some((key, _)) => token_after(self.keyspace.id, key),
             None => self.resume_token(),
         };
         let count = page.rows.len() as u64;
@@ -215,7 +215,7 @@ impl Scan {
 
     /// Returns a token for the rows that no page has contained yet. It is never empty.
     pub(crate) fn resume_token(&self) -> Bytes {
-        [&[RESUME_AT], &self.merge.position()[..]].concat().into()
+        token(self.keyspace.id, RESUME_AT, self.merge.position())
     }
 
     /// Runs one round of reads in parallel.
@@ -316,20 +316,32 @@ fn rows_of(answer: Answer, direction: Direction, from: &Bytes) -> Result<(Vec<Ro
 }
 
 /// Returns the resume token for the rows after `key`.
-pub(crate) fn token_after(key: &[u8]) -> Bytes {
-    [&[RESUME_AFTER], key].concat().into()
+pub(crate) fn token_after(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
+    token(keyspace, RESUME_AFTER, key)
+}
+
+fn token(keyspace: KeyspaceId, kind: u8, position: &[u8]) -> Bytes {
+    [&keyspace.0.to_be_bytes()[..], &[kind], position].concat().into()
 }
 
 /// Returns the boundary at which a scan with this resume token continues. It is empty at the beginning.
-fn resume_at(token: &Bytes, direction: Direction) -> Result<Bytes, RequestError> {
-    match token.split_first() {
-        None => Ok(Bytes::new()),
-        Some((&RESUME_AFTER, key)) => Ok(direction.after(key)),
-        Some((&RESUME_AT, _)) => Ok(token.slice(1..)),
-        Some(_) => Err(RequestError::Invalid {
-            reason: "this release cannot read the resume token; start the scan again".into(),
-        }),
+fn resume_at(token: &Bytes, keyspace: KeyspaceId, direction: Direction) -> Result<Bytes, RequestError> {
+    if token.is_empty() {
+        return Ok(Bytes::new());
     }
+
+    let (id, boundary) = match token.split_first_chunk() {
+        Some((id, [RESUME_AFTER, key @ ..])) => (id, direction.after(key)),
+        Some((id, [RESUME_AT, boundary @ ..])) => (id, token.slice_ref(boundary)),
+        _ => {
+            let reason = "this release cannot read the resume token; start the scan again".into();
+            return Err(RequestError::Invalid { reason });
+        }
+    };
+    if u64::from_be_bytes(*id) != keyspace.0 {
+        return Err(other_history());
+    }
+    Ok(boundary)
 }
 
 #[cfg(test)]
@@ -351,10 +363,12 @@ mod tests {
     #[test]
     fn a_resume_token_continues_after_its_key_or_at_its_boundary() {
         for (direction, after_k) in [(Direction::Forward, "k\0"), (Direction::Reverse, "k")] {
-            assert_eq!(resume_at(&token_after(b"k"), direction).unwrap(), after_k);
-            assert_eq!(resume_at(&Bytes::from_static(&[RESUME_AT, b'k']), direction).unwrap(), "k");
-            assert!(resume_at(&Bytes::from_static(b"\x09k"), direction).is_err());
-            assert_eq!(resume_at(&Bytes::new(), direction).unwrap(), "");
+            let id = KeyspaceId(7);
+            assert_eq!(resume_at(&token_after(id, b"k"), id, direction).unwrap(), after_k);
+            assert_eq!(resume_at(&token(id, RESUME_AT, b"k"), id, direction).unwrap(), "k");
+            assert_eq!(resume_at(&token(id, 9, b"k"), id, direction).unwrap_err().code(), "INVALID");
+            assert_eq!(resume_at(&token_after(KeyspaceId(8), b"k"), id, direction), Err(other_history()));
+            assert_eq!(resume_at(&Bytes::new(), id, direction).unwrap(), "");
         }
     }
 }

@@ -446,7 +446,7 @@ impl Metadata for GuardedMetadata {
         }
     }
 
-    fn can_roll_back(&self) -> bool {
+    fn needs_random_ids(&self) -> bool {
         true
     }
 

@@ -20,6 +20,18 @@ pub async fn follow(
     guard: Option<Arc<Guard>>,
     on_map: impl Fn(&ClusterMap) + Send,
 ) -> Result<(), UnsupportedVersion> {
+    tokio::select! {
+        result = apply_changes(&store, &table, guard, on_map) => result,
+        never = table.stored_version.read_on_demand(&store) => match never {},
+    }
+}
+
+async fn apply_changes(
+    store: &ClusterStore,
+    table: &RoutingTable,
+    guard: Option<Arc<Guard>>,
+    on_map: impl Fn(&ClusterMap) + Send,
+) -> Result<(), UnsupportedVersion> {
     let mut events = store.watch();
     while let Some(event) = events.next().await {
         match event {

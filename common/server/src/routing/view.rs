@@ -4,13 +4,14 @@
 //! responses update the table, which copies the view if a request still uses it.
 
 use super::distance::Distances;
+use super::stored_version::StoredVersion;
 use bytes::Bytes;
 use fulcrum_api::wire::claims::{Claims, receipt_of};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, MapVersion, NodeId, RequestError, Role};
+use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, LogPosition, MapVersion, NodeId, RequestError, Role};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,6 +90,7 @@ pub struct RoutingTable {
     changed: tokio::sync::watch::Sender<u64>,
     /// The last staleness bound that each replica could not prove, and when it failed.
     unproved: Mutex<BTreeMap<(GroupId, NodeId), UnprovedBound>>,
+    pub(super) stored_version: StoredVersion,
 }
 
 /// A staleness bound that a replica could not prove.
@@ -104,6 +106,12 @@ impl UnprovedBound {
     }
 }
 
+/// The error for a token of another cluster, or of an earlier keyspace with the same name. It names no log entry.
+#[must_use]
+pub fn other_history() -> RequestError {
+    RequestError::HistoryLost { group: GroupId::ZERO, seen: LogPosition::default() }
+}
+
 impl RoutingTable {
     /// Creates a table with this map and no known primaries.
     #[must_use]
@@ -112,6 +120,7 @@ impl RoutingTable {
             view: RwLock::new(Arc::new(RoutingView::new(map))),
             changed: tokio::sync::watch::Sender::new(0),
             unproved: Mutex::default(),
+            stored_version: StoredVersion::default(),
         }
     }
 
@@ -189,12 +198,20 @@ impl RoutingTable {
     /// Like [`Self::catch_up`], for a version that a client names. Waits at most [`MAX_MAP_WAIT`].
     ///
     /// # Errors
-    /// The map did not arrive in time.
+    /// The map did not arrive in time. [`RequestError::HistoryLost`] if the cluster has never had that version.
     pub async fn catch_up_briefly(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
         if self.is_current(seen) {
             return Ok(());
         }
-        self.catch_up(seen, until.min(Instant::now() + MAX_MAP_WAIT)).await
+
+        let wait = async {
+            tokio::select! {
+                result = self.catch_up(seen, until.min(Instant::now() + MAX_MAP_WAIT)) => result,
+                () = self.stored_version.proves_unknown(seen) => Err(other_history()),
+            }
+        };
+        // The box keeps the futures of all other requests small.
+        Box::pin(wait).await
     }
 
     /// Installs a map, unless it is older than the current one. Removes the primaries of groups that no longer exist.

@@ -13,6 +13,7 @@ use crate::kv::{KvService, unexpected_answer};
 use bytes::Bytes;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::pools::Account;
+use fulcrum_server::routing::other_history;
 use fulcrum_types::{
     Answer, ChangesQuery, GroupId, KeyspaceId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection,
     SlotSet, TraceContext, WatchPosition, WatchToken,
@@ -50,6 +51,9 @@ pub(super) fn resumed(
     selection: &Selection,
 ) -> Result<WatchToken, RequestError> {
     check_size(&token)?;
+    if is_of_other_history(&token, map, keyspace) {
+        return Err(other_history());
+    }
     let selected = selected_slots(keyspace, selection);
     if token.slot.is_some_and(|slot| selected != std::iter::once(slot).collect::<SlotSet>()) {
         return Err(invalid("belongs to a watch of another partition key".into()));
@@ -82,6 +86,16 @@ pub(super) fn resumed(
 
     token.map_version = map.version();
     Ok(token)
+}
+
+/// Whether the token comes from another cluster, or from an earlier keyspace of this name. Group ids are random and
+/// never reused, so the cluster then has none of the token's groups.
+fn is_of_other_history(token: &WatchToken, map: &ClusterMap, keyspace: &Keyspace) -> bool {
+    // A scale retires the newest groups. Those of a dropped keyspace are older than all of this one.
+    let oldest = keyspace.slots.sets().keys().next().map_or(0, |group| group.number());
+    let is_retired = |group: GroupId| map.is_drained(group) && group.number() > oldest;
+    let is_known = |group: &GroupId| map.keyspace_of(*group).is_some() || is_retired(*group);
+    !token.groups.is_empty() && !token.groups.keys().any(is_known)
 }
 
 fn check_size(token: &WatchToken) -> Result<(), RequestError> {
@@ -268,6 +282,13 @@ mod tests {
         for (token, named) in [("w1;0;1=1.5", "group g2"), ("w1;0;1=1.5,2=1.6,3=1.7", "group g3")] {
             let refused = resume(token, &Selection::All).unwrap_err();
             assert!(refused.to_string().contains(named), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_token_without_a_group_of_the_cluster_belongs_to_another_history() {
+        for selection in [Selection::All, Selection::Key("a".into())] {
+            assert_eq!(resume("w1;0;1000000007=1.5,2000000007=1.6", &selection), Err(other_history()));
         }
     }
 
