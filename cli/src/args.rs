@@ -200,7 +200,7 @@ impl EncodingArgs {
 pub struct KeyArgs {
     /// Name of the keyspace
     pub keyspace: String,
-    /// The key
+    /// The key: text, or a tuple such as `("order", {"alice"}, 7)`. Put `\` before text that resembles a tuple
     #[arg(allow_negative_numbers = true)]
     pub key: String,
     /// The key is hexadecimal
@@ -257,6 +257,12 @@ pub enum Command {
         after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5 --at-least 0\n  fulcrum increment limits alice --ttl 1m"
     )]
     Increment(IncrementArgs),
+    /// Extend the expiry of a key
+    ///
+    /// The command never shortens an expiry, and leaves a value without one alone. An extension gives the key a new
+    /// version. If the key has no value, the command exits with code 3.
+    #[command(after_help = "Example:\n  fulcrum touch sessions alice --ttl 30m")]
+    Touch(TouchArgs),
     /// Read or count keys in order
     #[command(
         after_help = "Examples:\n  fulcrum scan users --prefix a --reverse --limit 20\n  fulcrum scan users --count"
@@ -419,6 +425,8 @@ mod tests {
             "fulcrum watch k --from w1;0; --include-current",
             "fulcrum watch k --from nonsense",
             "fulcrum put k x v --ttl 0s",
+            "fulcrum touch k x --ttl 0s",
+            "fulcrum touch k x",
             "fulcrum put k x v --context 0a --blind",
             "fulcrum put k x v --context xyz",
             "fulcrum delete k x --write-quorum 0",

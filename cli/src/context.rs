@@ -7,7 +7,7 @@ mod requests;
 mod session_file;
 mod terminal;
 
-pub use requests::{at_levels, key_from, scan_at_levels, value_from};
+pub use requests::{at_levels, key_from, prefix_range, scan_at_levels, value_from};
 pub use session_file::SessionFile;
 pub use terminal::{confirm, note, print, show_plan};
 

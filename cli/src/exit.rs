@@ -1,6 +1,7 @@
 //! How a command ends: a stable exit code for scripts, and a message that says what failed, why, and what to do.
 
-use fulcrum_client::Error;
+use crate::key::resembles_tuple;
+use fulcrum_client::{Error, TupleKey};
 use fulcrum_metadata::error::StartError;
 use fulcrum_types::{AbortCause, ErrorAction, RequestError};
 use serde_json::{Value, json};
@@ -277,9 +278,7 @@ fn remedy_of_request(error: &RequestError) -> Option<String> {
              rejected the request"
         }
         RequestError::Denied { .. } => "use another token, or ask an administrator to run `fulcrum token rights`",
-        RequestError::HistoryLost { .. } => {
-            "start a new session (remove the --session file) or a new watch (without --from)"
-        }
+        RequestError::HistoryLost { .. } => "start again: remove the --session file, or omit --from or --resume",
         RequestError::Compacted { .. } => "run `fulcrum watch` with --include-current instead of --from",
         _ => return None,
     };
@@ -302,8 +301,13 @@ fn remedy_of_abort(last: &RequestError) -> Option<String> {
 /// Quotes a key for a shell. Keys that are not printable text are given in hexadecimal.
 pub(crate) fn shell_word(key: &[u8]) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._:+-{}@".contains(byte);
-    match std::str::from_utf8(key) {
-        Ok(text) if !key.is_empty() && key.iter().all(plain) && !text.starts_with('-') => text.to_owned(),
+    let written = match (TupleKey::decode(key), str::from_utf8(key)) {
+        (Some(tuple), _) => Ok(tuple.to_string()),
+        (None, Ok(text)) if resembles_tuple(text) => Ok(format!("\\{text}")),
+        (None, text) => text.map(str::to_owned),
+    };
+    match written {
+        Ok(text) if !key.is_empty() && key.iter().all(plain) && !text.starts_with('-') => text,
         Ok(text) if !text.chars().any(char::is_control) && !text.starts_with('-') => {
             format!("'{}'", text.replace('\'', "'\\''"))
         }

@@ -11,7 +11,7 @@
 //! - [`output_file`] - writes files atomically
 //! - [`script`] - the transaction script language
 //! - [`replay`] - reconstructs writes that a failover lost
-//! - [`render`] and [`value`]: output for users
+//! - [`render`], [`key`] and [`value`]: output for users
 //!
 //! Results go to standard output, everything else to standard error. With `-o json`, both results and errors are JSON.
 //! Exit codes keep their meaning between releases.
@@ -34,6 +34,7 @@ pub mod records;
 pub mod replay;
 pub mod script;
 
+pub mod key;
 pub mod render;
 pub mod value;
 
@@ -112,6 +113,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         Command::Delete(args) => commands::write::delete(&context, &args).await,
         Command::Cas(args) => commands::write::cas(&context, &args).await,
         Command::Increment(args) => commands::write::increment(&context, &args).await,
+        Command::Touch(args) => commands::write::touch(&context, &args).await,
         Command::Scan(args) => commands::scan::run(&context, &args).await,
         Command::DeleteRange(args) => commands::delete_range::run(&context, &args).await,
         Command::Watch(args) => commands::watch::run(&context, &args).await,

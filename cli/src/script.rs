@@ -265,15 +265,15 @@ fn parse_expected_version(words: &mut LineWords) -> Result<Version, SyntaxError>
 }
 
 fn parse_key(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxError> {
-    let key =
-        encodings.keys.decode(&word.text).map_err(|why| SyntaxError::at(word.column, format!("the key is {why}")))?;
+    let key = crate::key::parse_key(&word.text, encodings.keys)
+        .map_err(|why| SyntaxError::at(word.column, format!("the key is {why}")))?;
     match key.len() {
         0 => Err(SyntaxError::at(word.column, "the key is empty")),
         length if length > MAX_KEY_BYTES => {
             let reason = format!("the key has {length} bytes; at most {MAX_KEY_BYTES} are allowed");
             Err(SyntaxError::at(word.column, reason))
         }
-        _ => Ok(key.into()),
+        _ => Ok(key),
     }
 }
 

@@ -17,15 +17,15 @@ async fn bill(client: &Client) -> Result<(), Error> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
-    let client = Client::connect(Config::from_env()).await?;
+    let client = Client::new(Config::from_env())?;
     client.admin().ensure_keyspace("shop", KeyspaceSpec::default()).await?;
-    let shop = client.keyspace("shop");
+    let shop = client.keyspace("shop").json::<i64>();
     shop.delete("invoices").await?;
     try_join_all((0..5).map(|_| bill(&client))).await?;
 
     let lost = shop.lock("billing").await?;
     shop.delete("billing").await?; // has the same effect as an expiry
     assert!(!client.commit().fence(&lost).increment("shop", "invoices", 1).await?.committed());
-    assert!(shop.get("invoices").await?.value.is_some_and(|invoices| invoices.value == "5"));
+    assert_eq!(shop.get("invoices").await?.map(|invoices| invoices.value), Some(5));
     Ok(())
 }

@@ -56,7 +56,7 @@ const MISTAKES: &[Mistake] = &[
     mistake(
         "fulcrum",
         "expire ttl setex lease",
-        "`fulcrum put KEYSPACE KEY VALUE --ttl 30s` writes a value that expires",
+        "`fulcrum put KEYSPACE KEY VALUE --ttl 30s` sets an expiry; `fulcrum touch KEYSPACE KEY --ttl 1h` extends it",
     ),
     mistake(
         "fulcrum",
@@ -84,7 +84,7 @@ const MISTAKES: &[Mistake] = &[
     mistake("get scan export", "--consistency --stale", "`--level eventual` selects a consistency level"),
     mistake("scan delete-range", "--from --to --from-key", "`--start KEY` and `--end KEY` select a range"),
     mistake("put", "--if-version --if-absent --if-not-exists --nx --expect --expect-version --expect-absent", CAS),
-    mistake("put cas increment", "--expire --expires --ex --lease", "`--ttl 30s` lets the value expire"),
+    mistake("put cas increment touch", "--expire --expires --ex --lease", "`--ttl 30s` lets the value expire"),
     mistake("create scale", "--shards --partitions", "`--groups N` sets the number of shard groups"),
     mistake("alter", "--groups --shards", "`fulcrum keyspace scale KEYSPACE --groups 4` changes the number of groups"),
     mistake("dev lab", "--port -p --host --address", "`--listen HOST:PORT` sets the address of the router"),

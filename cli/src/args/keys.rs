@@ -5,7 +5,6 @@ use crate::value::Encoding;
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
-use fulcrum_client::Range;
 use fulcrum_types::WatchToken;
 use std::ffi::OsString;
 use std::time::Duration;
@@ -85,6 +84,17 @@ pub struct IncrementArgs {
     pub write_quorum: Option<u32>,
 }
 
+/// Arguments of `fulcrum touch`.
+#[derive(Debug, Args)]
+pub struct TouchArgs {
+    /// Key to keep alive
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// The value lives for at least this time
+    #[arg(long, value_parser = positive, value_name = "TIME")]
+    pub ttl: Duration,
+}
+
 /// Arguments of `fulcrum delete`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
@@ -141,16 +151,6 @@ pub struct RangeArgs {
     /// End of the range (exclusive)
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub end: Option<String>,
-}
-
-impl RangeArgs {
-    /// Returns the selected range.
-    #[must_use]
-    pub fn range(&self) -> Range {
-        Range::prefix(self.prefix.as_deref().unwrap_or_default())
-            .starting_at(self.start.as_deref().unwrap_or_default())
-            .ending_before(self.end.as_deref().unwrap_or_default())
-    }
 }
 
 /// Arguments of `fulcrum delete-range`.

@@ -6,10 +6,10 @@ use super::scan::resume_token;
 use crate::args::DeleteRangeArgs;
 use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{ProgressDisplay, number_of, receipt_json};
+use crate::render::{ProgressDisplay, number_of, receipt_json, visible};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
-use fulcrum_client::{DeleteProgress, DeleteRange, Error, Keyspace};
+use fulcrum_client::{DeleteProgress, DeleteRange, Error, Keyspace, Range};
 use futures::TryStreamExt;
 use serde_json::json;
 use std::io::{self, IsTerminal};
@@ -21,15 +21,16 @@ const COUNT_WITHIN: Duration = Duration::from_secs(2);
 /// Deletes a range of keys.
 pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     let resume = args.resume.as_deref().map(resume_token).transpose()?;
+    let range = args.range.range()?;
     show_plan(describe_plan(args)?);
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     if args.dry_run {
-        let keys = keyspace.scan(args.range.range()).count().await.or_fail("cannot count the keys")?;
+        let keys = keyspace.scan(range).count().await.or_fail("cannot count the keys")?;
         return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
     }
 
-    let delete = if args.all { keyspace.delete_all() } else { keyspace.delete_range(args.range.range()) };
-    let display = ProgressDisplay::start("deleting", count_for_bar(&keyspace, args).await);
+    let delete = if args.all { keyspace.delete_all() } else { keyspace.delete_range(range.clone()) };
+    let display = ProgressDisplay::start("deleting", count_for_bar(&keyspace, range).await);
     let mut progress = DeleteProgress { resume: resume.clone(), ..DeleteProgress::default() };
     let mut signals = StopSignals::listen()?;
     let ended = tokio::select! {
@@ -73,17 +74,17 @@ fn describe_plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
             let failure = CliError::usage("nothing was deleted", format!("{option} is empty"));
             return Err(failure.remedy(format!("give {option} a value")));
         }
-        plan += &format!(" {words} '{}'", bound.escape_debug());
+        plan += &format!(" {words} '{}'", visible(bound.as_bytes()));
     }
     Ok(plan)
 }
 
 /// Counts the keys of the range, if a terminal shows the progress bar.
-async fn count_for_bar(keyspace: &Keyspace, args: &DeleteRangeArgs) -> Option<u64> {
+async fn count_for_bar(keyspace: &Keyspace, range: Range) -> Option<u64> {
     if !io::stderr().is_terminal() {
         return None;
     }
-    tokio::time::timeout(COUNT_WITHIN, keyspace.scan(args.range.range()).count()).await.ok()?.ok()
+    tokio::time::timeout(COUNT_WITHIN, keyspace.scan(range).count()).await.ok()?.ok()
 }
 
 /// Runs the delete. `progress` stays valid if this fails or is cancelled.

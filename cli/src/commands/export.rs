@@ -5,13 +5,13 @@
 //! pipes and links are written.
 
 use crate::args::ExportArgs;
-use crate::context::{CommandResult, Context, note, scan_at_levels, show_plan};
+use crate::context::{CommandResult, Context, note, prefix_range, scan_at_levels, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
 use crate::render::{ProgressDisplay, number_of, span};
 use crate::stop_signals::StopSignals;
-use fulcrum_client::{Range, Row, Scan};
+use fulcrum_client::{Row, Scan};
 use futures::TryStreamExt;
 use serde_json::json;
 use std::path::Path;
@@ -19,7 +19,7 @@ use std::path::Path;
 /// Exports a keyspace.
 pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
-    let range = args.prefix.as_ref().map_or_else(Range::all, Range::prefix);
+    let range = prefix_range(args.prefix.as_deref())?;
     let scan = scan_at_levels(keyspace.scan(range), &args.read);
     let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;

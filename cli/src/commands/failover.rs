@@ -9,6 +9,7 @@ use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::{group_id, node_id};
+use crate::key::key_fields;
 use crate::render::{Table, bytes_field, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
@@ -128,7 +129,7 @@ fn entry_json(entry: &LostEntry) -> Value {
 
 fn write_json(write: &WriteOp) -> Value {
     let mut object = json!({});
-    bytes_field(&mut object, "key", &write.key, Encoding::Text);
+    key_fields(&mut object, &write.key);
 
     match &write.mutation {
         Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {

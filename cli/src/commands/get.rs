@@ -8,6 +8,7 @@
 use crate::args::GetArgs;
 use crate::context::{CommandResult, Context, at_levels, note, print};
 use crate::exit::{Exit, OrFail, shell_word};
+use crate::key::key_fields;
 use crate::render::{bytes_field, receipt_json, visible_lines};
 use crate::value::Encoding;
 use fulcrum_client::{Sibling, SiblingsResult};
@@ -63,7 +64,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
 
 fn as_json(key: &[u8], result: &SiblingsResult, encoding: Encoding) -> Value {
     let mut object = json!({"found": !result.values.is_empty(), "receipt": receipt_json(&result.receipt)});
-    bytes_field(&mut object, "key", key, Encoding::Text);
+    key_fields(&mut object, key);
     if let [found] = &result.values[..] {
         add_value_fields(&mut object, found, encoding);
     }

@@ -54,7 +54,6 @@ async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError>
     let request = keyspace.campaign(args.key.bytes()?, args.value.as_deref().unwrap_or_default()).ttl(args.ttl);
     let acquired = match args.wait {
         None => request.await.map(Some),
-        Some(Duration::ZERO) => request.try_lock().await,
         Some(limit) => request.wait_at_most(limit).await,
     };
 

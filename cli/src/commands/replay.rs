@@ -11,7 +11,8 @@ use crate::args::ReplayArgs;
 use crate::context::{CommandResult, Context, note, print, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::group_id;
-use crate::render::{ProgressDisplay, count, number_of, visible, words};
+use crate::key::show_key;
+use crate::render::{ProgressDisplay, count, number_of, words};
 use crate::replay::{LostKey, LostWrite, ReplayAction, lost_keys, replay_start};
 use fulcrum_client::{Certificate, Client, Error, Keyspace, Outcome, UnfinishedWrite};
 use fulcrum_types::{Condition, Level};
@@ -89,7 +90,7 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     show(context, args, &counts)?;
     let Some((lost, error)) = counts.failed.first() else { return Ok(Exit::Ok) };
     let keys = number_of(counts.failed.len() as u64, "key");
-    let what = format!("{keys} could not be restored; the first one is '{}'", visible(&lost.key));
+    let what = format!("{keys} could not be restored; the first one is '{}'", show_key(&lost.key));
     Err(CliError::client(what, error).remedy("repeat the command; keys that are already restored do not change"))
 }
 
@@ -273,12 +274,7 @@ impl ReplayJob<'_> {
             ReplayAction::WrittenSince => return Ok(KeyOutcome::WrittenSince),
             ReplayAction::Delete => (self.keyspace.delete(&lost.key), KeyOutcome::Deleted),
             ReplayAction::Put { value, expires_at_ms } => {
-                let put = self.keyspace.put(&lost.key, value);
-                let put = match expires_at_ms {
-                    0 => put,
-                    _ => put.expires_at_ms(expires_at_ms),
-                };
-                (put, KeyOutcome::Put)
+                (self.keyspace.put(&lost.key, value).expires_at_ms(expires_at_ms), KeyOutcome::Put)
             }
         };
 
@@ -310,7 +306,7 @@ impl ReplayCounts {
 }
 
 fn first_keys(lost: &[LostKey]) -> Vec<String> {
-    lost.iter().take(LISTED_MAX).map(|lost| visible(&lost.key)).collect()
+    lost.iter().take(LISTED_MAX).map(|lost| show_key(&lost.key)).collect()
 }
 
 /// Lists the keys that the replay has left alone for one reason. Empty if there are none.

@@ -5,7 +5,8 @@
 use crate::args::ScanArgs;
 use crate::context::{CommandResult, Context, note, print, scan_at_levels};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{Table, bytes_field, number_of, receipt_json, visible};
+use crate::key::{key_fields, show_key};
+use crate::render::{Table, bytes_field, number_of, receipt_json};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::{Level, Receipt, Row, Scan};
@@ -25,7 +26,7 @@ struct ScanResult {
 /// Scans a keyspace.
 pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
-    let mut scan = scan_at_levels(keyspace.scan(args.range.range()), &args.read);
+    let mut scan = scan_at_levels(keyspace.scan(args.range.range()?), &args.read);
     let what = format!("cannot scan '{}'", args.keyspace);
     if args.count {
         let count = scan.count().await.or_fail(what)?;
@@ -102,7 +103,7 @@ fn as_json(result: &ScanResult, values: Option<Encoding>) -> Value {
 
 fn row_json(row: &Row, values: Option<Encoding>) -> Value {
     let mut object = json!({});
-    bytes_field(&mut object, "key", &row.key, Encoding::Text);
+    key_fields(&mut object, &row.key);
     if let Some(encoding) = values {
         bytes_field(&mut object, "value", &row.value.value, encoding);
     }
@@ -134,7 +135,7 @@ fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Res
             siblings => format!("{siblings} siblings"),
         };
         let value = values.map(|encoding| encoding.visible(&row.value.value));
-        table.row([visible(&row.key), version].into_iter().chain(value));
+        table.row([show_key(&row.key), version].into_iter().chain(value));
     }
     if !table.is_empty() {
         print(table.render(context.paint))?;

@@ -3,7 +3,8 @@
 use crate::args::WatchArgs;
 use crate::context::{CommandResult, Context, key_from, note, print};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{Paint, bytes_field, json_line, latency, shorten, visible, width};
+use crate::key::{key_fields, show_key};
+use crate::render::{Paint, bytes_field, json_line, latency, shorten, width};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_api::wire::types::micros;
@@ -101,7 +102,7 @@ fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -
     match event {
         WatchEvent::Current { row, .. } => {
             let mut object = json!({"event": "current", "group": event.group()});
-            bytes_field(&mut object, "key", &row.key, Encoding::Text);
+            key_fields(&mut object, &row.key);
             add_value(&mut object, &row.value);
             object
         }
@@ -114,7 +115,7 @@ fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -
                 "ordinal": change.ordinal,
                 "time_ms": change.time.0,
             });
-            bytes_field(&mut object, "key", &change.key, Encoding::Text);
+            key_fields(&mut object, &change.key);
             match &change.kind {
                 ChangeKind::Put(value) => add_value(&mut object, value),
                 ChangeKind::Delete { version } | ChangeKind::Expire { version } => object["version"] = json!(version),
@@ -147,12 +148,12 @@ fn name_of(kind: &ChangeKind) -> &'static str {
 fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, paint: Paint) -> String {
     match event {
         WatchEvent::Current { group, row } => {
-            let content = format!("{} = {}", visible(&row.key), encoding.visible(&row.value.value));
+            let content = format!("{} = {}", show_key(&row.key), encoding.visible(&row.value.value));
             key_line(&line_start(*group, "", "current"), content, row.value.version, paint)
         }
         WatchEvent::Change { group, change } => {
             let start = line_start(*group, change.position.index.0, name_of(&change.kind));
-            let key = visible(&change.key);
+            let key = show_key(&change.key);
             match &change.kind {
                 ChangeKind::Put(put) => {
                     key_line(&start, format!("{key} = {}", encoding.visible(&put.value)), put.version, paint)

@@ -1,6 +1,6 @@
-//! The commands that write one key: `fulcrum put`, `cas`, `delete` and `increment`.
+//! The commands that write one key: `fulcrum put`, `cas`, `delete`, `increment` and `touch`.
 
-use crate::args::{CasArgs, DeleteArgs, IncrementArgs, PutArgs};
+use crate::args::{CasArgs, DeleteArgs, IncrementArgs, PutArgs, TouchArgs};
 use crate::context::{CommandResult, Context, SessionFile, note, print, value_from};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, receipt_json};
@@ -84,6 +84,24 @@ pub async fn increment(context: &Context, args: &IncrementArgs) -> CommandResult
         increment = increment.quorum(quorum);
     }
     show(context, &session, "increment", &args.key.describe(), increment.await)
+}
+
+/// Extends the expiry of a key. Exits with code 3 if the key has no value.
+pub async fn touch(context: &Context, args: &TouchArgs) -> CommandResult {
+    let key = args.key.bytes()?;
+    let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
+    let exists = keyspace.touch(&key, args.ttl).await.or_fail(format!("cannot touch {}", args.key.describe()))?;
+    session.save()?;
+
+    if exists {
+        return context.show(json!({"found": true}), "ok\n");
+    }
+    if context.json() {
+        context.print_json(&json!({"found": false}))?;
+    } else {
+        note(format!("not found: {}", args.key.describe()));
+    }
+    Ok(Exit::NotFound)
 }
 
 /// Prints the result of a write. `subject` describes the key, and `verb` names the operation in error messages, for

@@ -1,10 +1,11 @@
 //! Turns arguments into the keys, values and options of requests.
 
-use crate::args::{CausalArgs, KeyArgs, ReadArgs};
+use crate::args::{CausalArgs, KeyArgs, RangeArgs, ReadArgs};
 use crate::exit::{CliError, OrFail};
+use crate::key::parse_key;
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{Get, Scan, Write};
+use fulcrum_client::{Get, Range, Scan, Write};
 use std::io::{self, Read};
 
 /// Applies the consistency levels from the command line to a read.
@@ -68,10 +69,32 @@ impl KeyArgs {
     }
 }
 
+impl RangeArgs {
+    /// Decodes the selected range.
+    pub fn range(&self) -> Result<Range, CliError> {
+        let mut range = prefix_range(self.prefix.as_deref())?;
+        if let Some(start) = &self.start {
+            range = range.starting_at(key_from(start, false)?);
+        }
+        if let Some(end) = &self.end {
+            range = range.ending_before(key_from(end, false)?);
+        }
+        Ok(range)
+    }
+}
+
+/// Returns the keys with a prefix from the command line, or all keys.
+pub fn prefix_range(prefix: Option<&str>) -> Result<Range, CliError> {
+    match prefix {
+        Some(prefix) => key_from(prefix, false).map(Range::prefix),
+        None => Ok(Range::all()),
+    }
+}
+
 /// Decodes a key from the command line.
 pub fn key_from(text: &str, is_hex: bool) -> Result<Bytes, CliError> {
     let encoding = if is_hex { Encoding::Hex } else { Encoding::Text };
-    encoding.decode(text).map(Bytes::from).map_err(|why| CliError::usage(format!("invalid key '{text}'"), why))
+    parse_key(text, encoding).map_err(|why| CliError::usage(format!("invalid key '{text}'"), why))
 }
 
 /// Decodes a value from the command line, or reads it from standard input if the argument is `-`.

@@ -299,11 +299,32 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     assert_eq!(dev.exit(&["delete-range", "copy"]), Some(2));
     assert_eq!(dev.exit(&["delete-range", "copy", "--start", "key/", "--end", ""]), Some(2));
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--dry-run"]), "would delete 500 keys\n");
+    let of_users = scanned["resume"].as_str().unwrap();
+    let foreign = dev.run(&["delete-range", "copy", "--prefix", "key/", "--resume", of_users, "-o", "json"]);
+    assert!(text(&foreign.stderr).contains("HISTORY_LOST"), "{foreign:?}");
+    let scanned = dev.json(&["scan", "copy", "--prefix", "key/", "--limit", "300"]);
     let token = scanned["resume"].as_str().unwrap();
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--resume", token]), "deleted 200 keys\n");
     assert_eq!(dev.ok(&["scan", "copy", "--prefix", "key/", "--count"]), "300\n");
+    tuple_keys_and_touch(dev);
     dev.ok(&["keyspace", "drop", "copy", "--yes"]);
     exported
+}
+
+fn tuple_keys_and_touch(dev: &DevProcess) {
+    let (key, prefix) = (r#"("order", {"al ice"}, 7)"#, r#"("order")"#);
+    dev.ok(&["put", "copy", key, "tea", "--ttl", "10m"]);
+    assert_eq!(dev.exit(&["get", "copy", &format!("\\{key}")]), Some(3), "the plain key is another one");
+    assert_eq!(dev.exit(&["get", "copy", r#"("order", alice)"#]), Some(2));
+    assert!(dev.ok(&["scan", "copy", "--prefix", prefix]).contains(key));
+    assert!(dev.ok(&["txn", "run", "-e", &format!("get copy '{key}'")]).contains("tea"));
+
+    let before = dev.json(&["get", "copy", key]);
+    assert_eq!(before["key_tuple"], key);
+    assert_eq!(dev.ok(&["touch", "copy", key, "--ttl", "1h"]), "ok\n");
+    assert!(dev.json(&["get", "copy", key])["expires_at_ms"].as_u64() > before["expires_at_ms"].as_u64());
+    assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", prefix]), "deleted 1 key\n");
+    assert_eq!(dev.exit(&["touch", "copy", key, "--ttl", "1h"]), Some(3));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::causal::{check_ordered, context_read_options};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
+use crate::write::check_ttl_of;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{Condition, RequestError, WriteOp, WriteOutcome};
@@ -60,6 +61,7 @@ impl<'a> BatchWrite<'a> {
     }
 
     async fn send(self) -> Result<BatchWriteResult, Error> {
+        self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
         let until = self.keyspace.client.inner.until(self.options.deadline);
         let is_leaderless = self.keyspace.is_leaderless(until).await?;
         let lacks_contexts = self.ops.iter().any(|op| self.needs_context(op));

@@ -41,6 +41,9 @@ pub(crate) trait QueuedCall<K: StreamKind>: Send {
     /// Whether the call need not be sent any more.
     fn is_cancelled(&self) -> bool;
 
+    /// The size of the encoded call.
+    fn bytes(&self) -> usize;
+
     /// Adds the call to a message.
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>);
 
@@ -74,10 +77,18 @@ impl Capacity {
     }
 }
 
+/// Whether the calls of a stream must arrive in their order, also when the driver changes to a new stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    Any,
+    Kept,
+}
+
 /// The stream to one router. Its driver starts with the first call.
 #[derive(Debug)]
 pub(crate) struct CallStream<K: StreamKind> {
     transport: Transport,
+    order: Order,
     driver: Mutex<Option<DriverHandle<K>>>,
     capacity: Capacity,
     /// The drivers increment it. See [`Self::failures`].
@@ -92,8 +103,8 @@ struct DriverHandle<K: StreamKind> {
 }
 
 impl<K: StreamKind> CallStream<K> {
-    pub(crate) fn new(transport: Transport) -> Self {
-        Self { transport, driver: Mutex::new(None), capacity: Capacity::default(), failures: Arc::default() }
+    pub(crate) fn new(transport: Transport, order: Order) -> Self {
+        Self { transport, order, driver: Mutex::new(None), capacity: Capacity::default(), failures: Arc::default() }
     }
 
     /// How often the stream has broken or failed to open. A call that is rejected or times out does not count.
@@ -128,7 +139,7 @@ impl<K: StreamKind> CallStream<K> {
         let driver = match &mut *current {
             Some(driver) if !driver.queue.is_closed() && driver.authorization == authorization => driver,
             outdated => {
-                let queue = Driver::spawn(self.transport.clone(), self.failures.clone());
+                let queue = Driver::spawn(self.transport.clone(), self.order, self.failures.clone());
                 outdated.insert(DriverHandle { queue, authorization })
             }
         };
@@ -155,6 +166,10 @@ impl<K: StreamKind> QueuedCall<K> for AwaitedCall<K> {
 
     fn is_cancelled(&self) -> bool {
         self.caller.is_closed()
+    }
+
+    fn bytes(&self) -> usize {
+        self.call.as_ref().map_or(0, K::bytes)
     }
 
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>) {

@@ -57,6 +57,7 @@ pub(crate) struct KnownContexts {
     /// Set when the client has learned `is_leaderless`. Concurrent first writes wait on it, and share one request.
     has_mode: OnceCell<()>,
     is_leaderless: AtomicBool,
+    is_async: AtomicBool,
     generations: Mutex<Generations>,
     /// Locked while the client asks a router. See [`crate::repeats`].
     pub(crate) repeat_rules: tokio::sync::Mutex<Option<RepeatRules>>,
@@ -94,8 +95,18 @@ impl KnownContexts {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
+    /// Whether the keyspace was `async` in the last receipt.
+    pub(crate) fn is_async(&self) -> bool {
+        self.is_async.load(Ordering::Relaxed)
+    }
+
     /// Records the mode in a receipt. The contexts of a keyspace that was replaced are useless.
     pub(crate) fn observe_mode(&self, mode: Mode) {
+        let is_async = mode == Mode::Async;
+        if is_async != self.is_async() {
+            self.is_async.store(is_async, Ordering::Relaxed);
+        }
+
         let is_leaderless = !mode.is_ordered();
         if is_leaderless != self.is_leaderless() {
             self.is_leaderless.store(is_leaderless, Ordering::Relaxed);
@@ -183,7 +194,7 @@ impl Keyspace {
                 // If the keyspace is missing or forbidden, the write itself gets the right error.
                 Ok(Ok(()) | Err(FinalError::Rejected(_))) => {}
                 Ok(Err(failure)) => return Err(failure.into()),
-                Err(_) => return Err(Error::Request(RequestError::DeadlineExceeded)),
+                Err(_) => return Err(self.client.inner.timeout_error().into()),
             }
         }
         Ok(known.is_leaderless())

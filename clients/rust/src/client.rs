@@ -13,7 +13,7 @@ use crate::answer::Outcome;
 use crate::backoff;
 use crate::causal::KnownKeyspaces;
 use crate::client_id::{self, CurrentId, IdempotencyKeyGuard, IssuedId};
-use crate::config::Config;
+use crate::config::{Config, TIME_LIMIT_MAX};
 use crate::error::{Error, UnfinishedWrite};
 use crate::keyspace::Keyspace;
 use crate::pipeline::Pipeline;
@@ -58,16 +58,34 @@ pub(crate) struct ClientInner {
 }
 
 impl Client {
-    /// Connects to a router. Every request goes through a router.
+    /// Creates a client that connects on first use. This call needs neither a cluster nor a runtime.
+    ///
+    /// ```
+    /// use fulcrum_client::{Client, Config};
+    /// use std::sync::LazyLock;
+    ///
+    /// static CLIENT: LazyLock<Client> = LazyLock::new(|| Client::new(Config::from_env()).expect("valid settings"));
+    /// let orders = CLIENT.keyspace("orders");
+    /// ```
     ///
     /// # Errors
-    /// An address is invalid, or no router answers before the default deadline.
-    pub async fn connect(config: Config) -> Result<Self, Error> {
+    /// [`Error::Config`] if an address, a time limit or an environment variable is invalid.
+    pub fn new(config: Config) -> Result<Self, Error> {
         let routers = Routers::new(&config)?;
         let inner =
             ClientInner { config, routers, current_id: CurrentId::default(), keyspaces: KnownKeyspaces::default() };
-        inner.renew_client_id(inner.until(None)).await?;
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// Like [`Client::new`], but connects now.
+    ///
+    /// # Errors
+    /// As for [`Client::new`]. [`Error::Unreachable`] if no router answers before the default deadline.
+    /// [`Error::Request`] if the token is rejected.
+    pub async fn connect(config: Config) -> Result<Self, Error> {
+        let client = Self::new(config)?;
+        client.inner.renew_client_id(client.inner.until(None)).await?;
+        Ok(client)
     }
 
     /// A handle to the keyspace with this name. The first request fails if the keyspace does not exist.
@@ -94,8 +112,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unreachable`] if no router answers before the deadline.
     pub async fn time_ms(&self) -> Result<u64, Error> {
-        let issued = self.inner.client_id(self.inner.until(None)).await?;
-        Ok(issued.time_ms(client_id::now()))
+        self.inner.time_ms(self.inner.until(None)).await
     }
 
     /// Looks up the outcome of a write whose response was lost.
@@ -201,6 +218,11 @@ impl ClientInner {
         Ok(self.client_id(until).await?.next_transaction(client_id::now()))
     }
 
+    /// See [`Client::time_ms`].
+    pub(crate) async fn time_ms(&self, until: Instant) -> Result<u64, Error> {
+        Ok(self.client_id(until).await?.time_ms(client_id::now()))
+    }
+
     async fn client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
         if let Some(issued) = self.current_id.current() {
             // While another task requests a new id, the old one is still good.
@@ -213,7 +235,8 @@ impl ClientInner {
 
     /// Asks a router for a new client id, unless another task has just done so.
     async fn renew_client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
-        let _one_at_a_time = self.current_id.begin_renewal().await;
+        let renewal = tokio::time::timeout_at(until, self.current_id.begin_renewal());
+        let _one_at_a_time = renewal.await.map_err(|_| self.timeout_error())?;
         if let Some(issued) = self.current_id.current()
             && !issued.needs_renewal(client_id::now())
         {
@@ -228,7 +251,16 @@ impl ClientInner {
 
     /// Returns the time at which a request that starts now must end. `None` selects the default time limit.
     pub(crate) fn until(&self, deadline: Option<Duration>) -> Instant {
-        Instant::now() + deadline.unwrap_or(self.config.default_deadline())
+        Instant::now() + deadline.map_or(self.config.default_deadline(), |deadline| deadline.min(TIME_LIMIT_MAX))
+    }
+
+    /// The error of a request whose time ran out while it waited for another one, without an attempt of its own.
+    pub(crate) fn timeout_error(&self) -> FinalError {
+        let reasons: Option<Vec<String>> = self.routers.transports().map(|router| router.connect_error()).collect();
+        match reasons {
+            Some(reasons) => FinalError::Unreachable(reasons.join("; ")),
+            None => FinalError::Rejected(RequestError::DeadlineExceeded),
+        }
     }
 }
 
@@ -279,7 +311,7 @@ impl ActiveCall {
             other_routers -= 1;
             self.prepare_retry(client, router, failure, request.writes()).await?;
         }
-        Err(self.retries.last_error())
+        Err(if self.retries.failures() == 0 { client.timeout_error() } else { self.retries.last_error() })
     }
 
     /// Handles a failed attempt at `router`. Returns when the next attempt is due, or fails if there must be none.

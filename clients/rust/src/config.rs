@@ -5,6 +5,7 @@ use crate::token::Token;
 use crate::transport::Transport;
 use fulcrum_api::tls::{ClientFiles, ClientTls};
 use fulcrum_types::TraceContext;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,14 @@ use std::time::Duration;
 const DEV_ROUTER: &str = "127.0.0.1:7400";
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
+/// A longer time limit counts as this one. `Duration::MAX` would overflow the clock.
+pub(crate) const TIME_LIMIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+type TraceParent = Option<fn() -> Option<TraceContext>>;
+#[cfg(feature = "tracing-opentelemetry")]
+const DEFAULT_TRACE_PARENT: TraceParent = Some(crate::current_span::current_span);
+#[cfg(not(feature = "tracing-opentelemetry"))]
+const DEFAULT_TRACE_PARENT: TraceParent = None;
 
 /// Addresses of the routers, timeouts, encryption and token.
 ///
@@ -30,10 +39,11 @@ pub struct Config {
     routers: Vec<String>,
     deadline: Duration,
     connect_timeout: Duration,
-    pub(crate) trace_parent: Option<fn() -> Option<TraceContext>>,
-    token: Option<Token>,
+    pub(crate) trace_parent: TraceParent,
+    /// An error comes from the environment, as does one in `tls`. Creating the client reports it.
+    token: Result<Option<Token>, Error>,
     token_in_clear: bool,
-    tls: Option<Arc<ClientTls>>,
+    tls: Result<Option<Arc<ClientTls>>, Error>,
 }
 
 /// TLS settings: the authority that the client trusts and, optionally, the client's own certificate. All files are in
@@ -70,6 +80,27 @@ impl Tls {
         self.0.server_name = Some(name.into());
         self
     }
+
+    /// Reads the variables `FULCRUM_TLS_*`. Returns `None` if none is set.
+    fn from_variables(variable: impl Fn(&str) -> Option<OsString>) -> Result<Option<Self>, Error> {
+        let invalid = |reason: &str| Err(Error::Config { reason: reason.into() });
+        let identity = match (variable("FULCRUM_TLS_CERT"), variable("FULCRUM_TLS_KEY")) {
+            (Some(certificate), Some(key)) => Some((certificate.into(), key.into())),
+            (None, None) => None,
+            _ => return invalid("only one of FULCRUM_TLS_CERT and FULCRUM_TLS_KEY is set; set both or neither"),
+        };
+        let server_name = variable("FULCRUM_TLS_SERVER_NAME").map(|name| name.to_string_lossy().into_owned());
+
+        match variable("FULCRUM_TLS_CA") {
+            Some(ca) => Ok(Some(Self(ClientFiles { ca: ca.into(), identity, server_name }))),
+            None if identity.is_none() && server_name.is_none() => Ok(None),
+            None => invalid("the other FULCRUM_TLS variables require FULCRUM_TLS_CA; set it to the authority's file"),
+        }
+    }
+
+    fn open(self) -> Result<Arc<ClientTls>, Error> {
+        ClientTls::open(self.0).map(Arc::new).map_err(|error| Error::Config { reason: error.to_string() })
+    }
 }
 
 impl Config {
@@ -81,15 +112,21 @@ impl Config {
             routers: vec![router.into()],
             deadline: DEFAULT_DEADLINE,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
-            trace_parent: None,
-            token: None,
+            trace_parent: DEFAULT_TRACE_PARENT,
+            token: Ok(None),
             token_in_clear: false,
-            tls: None,
+            tls: Ok(None),
         }
     }
 
-    /// Creates a configuration with the routers in the environment variable `FULCRUM_ROUTER`, separated by commas. The
-    /// default is `127.0.0.1:7400`, the address of `fulcrum dev`.
+    /// Creates a configuration from the environment, and reads the files that it names. An empty variable counts as
+    /// unset. [`Client::new`](crate::Client::new) reports an invalid one, unless a later call replaces its setting.
+    ///
+    /// | variable | meaning |
+    /// | --- | --- |
+    /// | `FULCRUM_ROUTER` | Routers, separated by commas. Default: `127.0.0.1:7400`, the address of `fulcrum dev` |
+    /// | `FULCRUM_TOKEN_FILE`, else `FULCRUM_TOKEN` | See [`Token::from_env`] |
+    /// | `FULCRUM_TLS_CA`, `FULCRUM_TLS_CERT`, `FULCRUM_TLS_KEY`, `FULCRUM_TLS_SERVER_NAME` | See [`Tls`] |
     #[must_use]
     pub fn from_env() -> Self {
         let listed = std::env::var("FULCRUM_ROUTER").unwrap_or_default();
@@ -97,6 +134,10 @@ impl Config {
         if !listed.trim().is_empty() {
             config.routers = listed.split(',').map(|router| router.trim().to_owned()).collect();
         }
+
+        let tls = Tls::from_variables(|name| std::env::var_os(name).filter(|value| !value.is_empty()));
+        config.tls = tls.and_then(|tls| tls.map(Tls::open).transpose());
+        config.token = Token::from_env();
         config
     }
 
@@ -106,8 +147,7 @@ impl Config {
     /// # Errors
     /// A file cannot be read or has invalid contents, or the certificate has expired.
     pub fn tls(mut self, tls: Tls) -> Result<Self, Error> {
-        let opened = ClientTls::open(tls.0).map_err(|error| Error::Config { reason: error.to_string() })?;
-        self.tls = Some(Arc::new(opened));
+        self.tls = Ok(Some(tls.open()?));
         Ok(self)
     }
 
@@ -121,20 +161,21 @@ impl Config {
     /// Default time limit for one request, including all its retries. Default: 5 s.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+        self.deadline = deadline.min(TIME_LIMIT_MAX);
         self
     }
 
-    /// Time limit for one attempt to connect. Default: 1 s.
+    /// Time that a request waits for a connection before it tries the next router. Default: 1 s. The attempt continues
+    /// for up to 10 s, and later requests use its connection.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout;
+        self.connect_timeout = timeout.min(TIME_LIMIT_MAX);
         self
     }
 
     /// Makes requests part of the caller's trace. The client calls `current` once per request. `current` returns the
-    /// caller's span, if its trace is recorded. See `current_span` (feature `tracing-opentelemetry`). Without this
-    /// setting, requests do not join a trace.
+    /// caller's span, if its trace is recorded. With the feature `tracing-opentelemetry`, the default is the
+    /// current OpenTelemetry span. Otherwise, requests do not join a trace by default.
     #[must_use]
     pub fn trace_parent(mut self, current: fn() -> Option<TraceContext>) -> Self {
         self.trace_parent = Some(current);
@@ -145,7 +186,7 @@ impl Config {
     /// see [`Config::token_in_clear`].
     #[must_use]
     pub fn token(mut self, token: Token) -> Self {
-        self.token = Some(token);
+        self.token = Ok(Some(token));
         self
     }
 
@@ -170,9 +211,15 @@ impl Config {
     /// Creates a transport to `address`. The transport connects on first use, and reconnects whenever the connection
     /// has broken.
     pub(crate) fn transport(&self, address: &str) -> Result<Transport, Error> {
+        if self.deadline.is_zero() || self.connect_timeout.is_zero() {
+            let reason = "with a deadline or connect timeout of 0, every request fails; use a positive time".into();
+            return Err(Error::Config { reason });
+        }
+
+        let tls = self.tls.clone()?;
         let address = self.with_scheme(address)?;
-        let transport = Transport::new(&address, self.connect_timeout, self.tls.clone())?;
-        let Some(token) = &self.token else { return Ok(transport) };
+        let transport = Transport::new(&address, self.connect_timeout, tls)?;
+        let Some(token) = self.token.clone()? else { return Ok(transport) };
 
         if transport.can_be_overheard() && !self.token_in_clear {
             let reason = format!(
@@ -181,7 +228,7 @@ impl Config {
             );
             return Err(Error::Config { reason });
         }
-        Ok(transport.with_token(token.clone()))
+        Ok(transport.with_token(token))
     }
 
     /// Completes an address of the form `host:port`.
@@ -196,7 +243,7 @@ impl Config {
             return Err(Error::Config { reason });
         }
 
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let scheme = if matches!(self.tls, Ok(Some(_))) { "https" } else { "http" };
         Ok(format!("{scheme}://{address}"))
     }
 }
@@ -225,6 +272,19 @@ mod tests {
             assert!(error.contains("token_in_clear") && error.contains(elsewhere), "{error}");
             assert!(config.clone().token_in_clear(true).transport(elsewhere).is_ok());
             assert!(Config::new("").transport(elsewhere).is_ok(), "without a token, any address is allowed");
+        }
+    }
+
+    #[test]
+    fn incomplete_tls_variables_are_an_error() {
+        let read = |set: &[&str]| {
+            Tls::from_variables(|name| set.iter().find(|suffix| name.ends_with(*suffix)).map(OsString::from))
+        };
+        assert!(read(&[]).unwrap().is_none());
+        let Tls(files) = read(&["CA", "CERT", "KEY", "NAME"]).unwrap().unwrap();
+        assert_eq!(files, Tls::by("CA").certificate("CERT", "KEY").server_name("NAME").0);
+        for incomplete in [&["CA", "CERT"][..], &["CERT", "KEY"], &["NAME"]] {
+            assert_eq!(read(incomplete).unwrap_err().code(), "CONFIG");
         }
     }
 

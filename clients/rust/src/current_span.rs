@@ -1,18 +1,16 @@
-//! Reads the current span of `tracing` through tracing-opentelemetry.
+//! Reads the current span of the application.
 
 use fulcrum_types::TraceContext;
+use opentelemetry::Context;
 use opentelemetry::trace::TraceContextExt;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// Returns the current span of `tracing`, if it belongs to a trace. Pass this function to
-/// [`Config::trace_parent`](crate::Config::trace_parent).
-///
-/// ```no_run
-/// let config = fulcrum_client::Config::new("127.0.0.1:7400").trace_parent(fulcrum_client::current_span);
-/// ```
-#[must_use]
-pub fn current_span() -> Option<TraceContext> {
-    let context = tracing::Span::current().context();
+/// Returns the current span of `tracing` if it belongs to a trace, and otherwise that of OpenTelemetry.
+pub(crate) fn current_span() -> Option<TraceContext> {
+    span_of(&tracing::Span::current().context()).or_else(|| Context::map_current(span_of))
+}
+
+fn span_of(context: &Context) -> Option<TraceContext> {
     let span = context.span();
     let span = span.span_context();
     if !span.is_valid() {
@@ -24,4 +22,19 @@ pub fn current_span() -> Option<TraceContext> {
         span: u64::from_be_bytes(span.span_id().to_bytes()),
         sampled: span.is_sampled(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use opentelemetry::trace::{SpanContext, TraceFlags, TraceState};
+
+    #[test]
+    fn a_client_follows_the_current_span_by_default() {
+        let current = crate::Config::new("").trace_parent.unwrap();
+        assert_eq!(current(), None);
+        let span = SpanContext::new(7.into(), 8.into(), TraceFlags::SAMPLED, true, TraceState::NONE);
+        let _entered = Context::new().with_remote_span_context(span).attach();
+        assert_eq!(current(), Some(TraceContext { trace: 7, span: 8, sampled: true }));
+    }
 }

@@ -3,6 +3,7 @@
 //! If the stream breaks, the client continues after the last reported page, at any router.
 
 use crate::answer::receipts;
+use crate::config::TIME_LIMIT_MAX;
 use crate::error::Error;
 use crate::into_bytes::IntoBytes;
 use crate::keyspace::Keyspace;
@@ -22,17 +23,26 @@ use tokio::time::Instant;
 use tonic::Request;
 
 impl Keyspace {
-    /// Deletes the keys of a range. A range without a prefix or a bound is invalid. See [`DeleteRange`].
+    /// Deletes the keys of a range. See [`DeleteRange`].
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] if the range has no prefix or bound, or an empty one. See [`DeleteRange::send`].
     pub fn delete_range(&self, range: Range) -> DeleteRange {
         DeleteRange { keyspace: self.clone(), options: self.options.clone(), range, all: false, resume: Bytes::new() }
     }
 
     /// Deletes the keys with a prefix, which must not be empty. See [`DeleteRange`].
+    ///
+    /// # Errors
+    /// As for [`Keyspace::delete_range`].
     pub fn delete_prefix(&self, prefix: impl IntoBytes) -> DeleteRange {
         self.delete_range(Range::prefix(prefix))
     }
 
     /// Deletes every key of the keyspace. See [`DeleteRange`].
+    ///
+    /// # Errors
+    /// See [`DeleteRange::send`].
     pub fn delete_all(&self) -> DeleteRange {
         DeleteRange { all: true, ..self.delete_range(Range::all()) }
     }
@@ -90,6 +100,9 @@ impl DeleteRange {
 
     /// Starts the delete, and returns the totals after each page. An error concerns only the keys that no earlier item
     /// has reported.
+    ///
+    /// # Errors
+    /// As for [`Keyspace::delete_range`] and [`Write::send`](crate::Write::send). An error ends the stream.
     pub fn progress(self) -> impl Stream<Item = Result<DeleteProgress, Error>> + Send + 'static {
         stream::try_unfold(ActiveDelete::new(self), |mut active| async move {
             if active.is_finished() {
@@ -166,10 +179,17 @@ impl ActiveDelete {
     /// Adds the next page to the totals.
     async fn advance(&mut self) -> Result<(), Error> {
         let DeleteRange { keyspace, options, range, all, .. } = &self.delete;
+        if range.has_empty_bound {
+            return Err(Error::invalid(
+                "the range has an empty prefix or bound, which would not limit it; nothing was deleted; omit that \
+                 bound, or use `delete_all`",
+            ));
+        }
+
         let inner = &keyspace.client.inner;
         let trace = self.pages.trace_context();
         let resume_token = self.total.resume.clone().unwrap_or_default();
-        let page_time = options.deadline.unwrap_or(inner.config.default_deadline());
+        let page_time = options.deadline.unwrap_or(inner.config.default_deadline()).min(TIME_LIMIT_MAX);
 
         let open = |router, _: Instant| {
             let mut request = Request::new(v1::DeleteRangeRequest {

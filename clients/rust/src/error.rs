@@ -3,6 +3,7 @@
 use crate::answer::SiblingsResult;
 use crate::client_id::IdempotencyKeyGuard;
 use crate::transaction::UnfinishedTransaction;
+use crate::tuple_key::TupleKey;
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
 use fulcrum_types::{ErrorAction, IdempotencyKey, RequestError};
@@ -77,12 +78,29 @@ pub enum Error {
         /// What is wrong and how to fix it.
         reason: String,
     },
+    /// The [`Codec`](crate::Codec) cannot decode a stored value, or cannot encode a new one. Nothing was written.
+    #[error("the codec rejects the value of {} ({reason}); nothing was written; check the value and the codec", show_key(.key))]
+    Codec {
+        /// The key of the value.
+        key: Bytes,
+        /// The message of the codec.
+        reason: String,
+    },
     /// The client cannot decode the server's response. The server has another version, or is not a Fulcrum server.
     #[error("cannot decode the server's response ({0}); check that client and server versions match")]
     Answer(#[from] Malformed),
 }
 
+fn show_key(key: &[u8]) -> String {
+    TupleKey::decode(key).map_or_else(|| format!("'{}'", key.escape_ascii()), |tuple| tuple.to_string())
+}
+
 impl Error {
+    /// The error for a wrong argument, which the client rejects before it sends anything.
+    pub(crate) fn invalid(reason: &str) -> Self {
+        Error::Request(RequestError::Invalid { reason: reason.into() })
+    }
+
     /// What the caller should do about this error.
     #[must_use]
     pub fn action(&self) -> ErrorAction {
@@ -91,7 +109,7 @@ impl Error {
             Error::Unknown { .. } | Error::UnknownTransaction { .. } => ErrorAction::CheckOutcome,
             Error::GaveUp { .. } => ErrorAction::RestartTransaction,
             Error::Unreachable { .. } => ErrorAction::Retry,
-            Error::Config { .. } | Error::Conflict(_) => ErrorAction::FixRequest,
+            Error::Config { .. } | Error::Codec { .. } | Error::Conflict(_) => ErrorAction::FixRequest,
             Error::Answer(_) => ErrorAction::Operator,
         }
     }
@@ -105,6 +123,7 @@ impl Error {
             Error::Unreachable { .. } => "UNREACHABLE",
             Error::Conflict(_) => "CONFLICT",
             Error::Config { .. } => "CONFIG",
+            Error::Codec { .. } => "CODEC",
             Error::Answer(_) => "ANSWER",
         }
     }
@@ -124,7 +143,11 @@ impl Error {
         match self {
             Error::Request(error) => error.action() != ErrorAction::CheckOutcome,
             Error::Unknown { .. } | Error::UnknownTransaction { .. } | Error::Answer(_) => false,
-            Error::GaveUp { .. } | Error::Unreachable { .. } | Error::Config { .. } | Error::Conflict(_) => true,
+            Error::GaveUp { .. }
+            | Error::Unreachable { .. }
+            | Error::Config { .. }
+            | Error::Codec { .. }
+            | Error::Conflict(_) => true,
         }
     }
 }

@@ -150,6 +150,10 @@ impl<'a> BatchGet<'a> {
         Self { keyspace, options: keyspace.options.clone(), keys }
     }
 
+    pub(crate) fn keys(&self) -> &[Bytes] {
+        &self.keys
+    }
+
     /// Returns all values of each key. Otherwise the whole batch fails with [`Error::Conflict`] if a key has siblings.
     pub fn siblings(self) -> BatchGetSiblings<'a> {
         BatchGetSiblings(self)

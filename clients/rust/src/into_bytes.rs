@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 
-/// Types that can be used as a key or value: text or bytes.
+/// Types that can be used as a key or value: text or bytes. A key can also be a [tuple](crate::TupleKey).
+#[diagnostic::on_unimplemented(
+    note = "use text, bytes, or a tuple key such as `(\"order\", 7)`; other values need a codec"
+)]
 pub trait IntoBytes {
     /// Converts this to bytes.
     fn into_bytes(self) -> Bytes;

@@ -4,6 +4,7 @@
 
 use crate::batch_write::BatchWrite;
 use crate::client::Client;
+use crate::error::Error;
 use crate::get::{BatchGet, Get};
 use crate::into_bytes::IntoBytes;
 use crate::options::RequestOptions;
@@ -63,6 +64,37 @@ impl Keyspace {
         self
     }
 
+    /// Returns a handle with a session of its own, which continues the one of `token`. An empty token starts a new
+    /// session. Reads have the level `session`, unless this handle has another one.
+    ///
+    /// ```no_run
+    /// # async fn example(carts: fulcrum_client::Keyspace, cookie: &str) -> Result<(), fulcrum_client::Error> {
+    /// let carts = carts.with_session(cookie)?;
+    /// carts.put("alice", "tea").await?;
+    /// let new_cookie = carts.session_token();
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`](crate::RequestError::Invalid) if the text is not a session token.
+    pub fn with_session(&self, token: &str) -> Result<Self, Error> {
+        let mut handle = self.clone().in_session(&Session::import(token)?);
+        handle.options.level.get_or_insert(Level::Session);
+        Ok(handle)
+    }
+
+    /// Returns the text for [`Keyspace::with_session`]. It is empty if this handle has no session.
+    #[must_use]
+    pub fn session_token(&self) -> String {
+        self.options.session.as_ref().map(Session::export).unwrap_or_default()
+    }
+
+    /// Returns the session of this handle, for example to run a transaction in it.
+    #[must_use]
+    pub fn session(&self) -> Option<&Session> {
+        self.options.session.as_ref()
+    }
+
     /// Returns a handle with this default consistency level for reads. If it is not set, the keyspace's own default
     /// applies.
     #[must_use]
@@ -92,19 +124,27 @@ impl Keyspace {
         self
     }
 
-    /// Reads a key. If the key has siblings, the request fails with [`Error::Conflict`](crate::Error::Conflict). See
-    /// [`Get::siblings`].
+    /// Reads a key. [`Get::siblings`] returns all values of a leaderless key.
+    ///
+    /// # Errors
+    /// See [`Get::send`].
     pub fn get(&self, key: impl IntoBytes) -> Get<'_> {
         Get::new(self, key.into_bytes())
     }
 
     /// Sets the value of a key.
+    ///
+    /// # Errors
+    /// See [`Write::send`].
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Write<'_> {
         let value = value.into_bytes();
         self.write(key, Mutation::Put { value, ttl: None })
     }
 
     /// Deletes a key.
+    ///
+    /// # Errors
+    /// See [`Write::send`].
     pub fn delete(&self, key: impl IntoBytes) -> Write<'_> {
         self.write(key, Mutation::Delete)
     }
@@ -114,7 +154,7 @@ impl Keyspace {
     ///
     /// In an ordered keyspace, the client retries the increment like any write, and it is applied once. A leaderless
     /// keyspace needs `conflicts = counter`. It cannot recognise a retry, so a lost response ends the request with
-    /// [`Error::Unknown`](crate::Error::Unknown).
+    /// [`Error::Unknown`].
     ///
     /// ```no_run
     /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
@@ -124,12 +164,18 @@ impl Keyspace {
     /// let calls = orders.increment("calls/alice", 1).expires_in(std::time::Duration::from_secs(60)).await?.counter();
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Errors
+    /// See [`Write::send`]. The code is `NOT_INCREMENTED` if the value is no counter, or would overflow.
     pub fn increment(&self, key: impl IntoBytes, by: i64) -> Write<'_> {
         self.write(key, Mutation::increment(by))
     }
 
     /// Sets the value of a key if the key still has this version. [`WriteResult::applied`](crate::WriteResult::applied)
     /// tells whether the write was applied. [`Write::only_if`] supports other conditions.
+    ///
+    /// # Errors
+    /// See [`Write::send`].
     pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: impl IntoBytes) -> Write<'_> {
         self.put(key, value).only_if(Condition::VersionIs(expected))
     }
@@ -140,22 +186,34 @@ impl Keyspace {
 
     /// Reads up to 1024 keys in one request. Each key is read on its own, so the result is not a snapshot across
     /// groups.
+    ///
+    /// # Errors
+    /// As for [`Get::send`]. The failure of a single key is in its item.
     pub fn batch_get<K: IntoBytes>(&self, keys: impl IntoIterator<Item = K>) -> BatchGet<'_> {
         BatchGet::new(self, keys.into_iter().map(IntoBytes::into_bytes).collect())
     }
 
     /// Writes up to 1024 keys in one request. Each write has its own condition. All writes of one ordered group form
     /// one log entry.
+    ///
+    /// # Errors
+    /// As for [`Write::send`]. The failure of a single write is in its item.
     pub fn batch_write(&self, ops: impl IntoIterator<Item = WriteOp>) -> BatchWrite<'_> {
         BatchWrite::new(self, ops.into_iter().collect())
     }
 
     /// Reads a range of keys in order. See [`Scan`].
+    ///
+    /// # Errors
+    /// See [`Scan::pages`].
     pub fn scan(&self, range: Range) -> Scan {
         Scan::new(self.clone(), range)
     }
 
     /// Streams all changes from now on. See [`Watch`].
+    ///
+    /// # Errors
+    /// See [`Watch::events`].
     pub fn watch(&self) -> Watch {
         Watch::new(self.clone())
     }

@@ -1,8 +1,9 @@
 //! The Rust client of Fulcrum.
 //!
-//! - [`Client::connect`] sends all requests through routers.
+//! - A [`Client`] sends all requests through routers. It connects on first use.
 //! - A [`Keyspace`] creates requests. Awaiting a request sends it. Every response carries a [`Receipt`] that proves its
 //!   consistency level and shows its cost.
+//! - A [`TypedKeyspace`] converts values with a [`Codec`]. Keys are text, bytes or [tuples](TupleKey).
 //! - A [`Session`] remembers what the client has seen, so that no replica returns older data.
 //! - A [`Pipeline`] carries many small requests on one stream.
 //! - A [`Watch`] streams changes.
@@ -47,11 +48,18 @@
 //!
 //! The client does not cache values. It remembers up to 16 MiB of causal contexts for each leaderless keyspace.
 
+#![warn(clippy::missing_errors_doc)]
+
+// Keys and values.
+mod codec;
+mod into_bytes;
+mod tuple_key;
+mod typed;
+
 // Requests.
 mod batch_write;
 mod delete_range;
 mod get;
-mod into_bytes;
 mod keyspace;
 mod lease;
 mod lock;
@@ -60,6 +68,7 @@ mod pages;
 mod pipeline;
 mod scan;
 mod transaction;
+mod update;
 mod watch;
 mod write;
 
@@ -99,9 +108,8 @@ pub use answer::{
 pub use backup::{Cut, CutGroup, CutPages};
 pub use batch_write::BatchWrite;
 pub use client::Client;
+pub use codec::{Codec, CodecError, Json, Text};
 pub use config::{Config, Tls};
-#[cfg(feature = "tracing-opentelemetry")]
-pub use current_span::current_span;
 pub use delete_range::{DeleteProgress, DeleteRange};
 pub use error::{Error, UnfinishedWrite};
 pub use get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
@@ -111,16 +119,19 @@ pub use lease::Lease;
 pub use lock::{Lock, LockRequest};
 pub use pipeline::{PendingResponse, Pipeline};
 pub use scan::{Page, Range, Row, Scan};
-pub use session::{NotASession, Session};
+pub use session::Session;
 pub use token::Token;
 pub use tokens::NewToken;
 pub use transaction::{
     Commit, ConditionFailed, Increment, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
-    TransactionScan, Transactions, UnfinishedTransaction,
+    TransactionScan, Transactions, TypedTransaction, UnfinishedTransaction,
 };
+pub use tuple_key::{KeyPart, Part, Partition, TupleKey};
+pub use typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage};
 pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 pub use write::Write;
 
+pub use bytes::Bytes;
 pub use fulcrum_api::wire::v1::list_moves_response::{Move as MoveInfo, Report as ScaleReport};
 pub use fulcrum_api::wire::v1::status_response::{Group as GroupStatus, Node as NodeStatus, Replica as ReplicaStatus};
 pub use fulcrum_api::wire::v1::{
@@ -139,6 +150,7 @@ pub use fulcrum_types::{
 
 /// Compiles the examples in the guides as doctests.
 #[cfg(doctest)]
+#[doc = include_str!("../README.md")]
 #[doc = include_str!("../../../docs/guides/transactions.md")]
 #[doc = include_str!("../../../docs/guides/locks.md")]
 struct Documents;

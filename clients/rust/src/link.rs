@@ -4,10 +4,10 @@
 //! Calls of different clients can then be batched into one message, which saves most of the per-call work in client and
 //! server.
 
-use crate::calls::{CallStream, KeyCalls, TransactionCalls};
+use crate::calls::{CallStream, KeyCalls, Order, TransactionCalls};
 use crate::transport::Transport;
 use parking_lot::Mutex;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::runtime::{Handle, Id};
 
 /// Maximum number of streams for calls on keys. Calls to an unavailable group can fill a stream, and the calls to other
@@ -19,28 +19,31 @@ static LINKS: Mutex<Vec<Weak<Link>>> = Mutex::new(Vec::new());
 
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// Only clients of this runtime share the link, because its background tasks stop whenever their runtime does.
-    runtime: Id,
+    /// Only clients of this runtime share the link, because its background tasks stop whenever their runtime does. A
+    /// link that was created outside a runtime belongs to the first one that uses it.
+    runtime: OnceLock<Id>,
     pub(crate) transport: Transport,
     keys: [CallStream<KeyCalls>; KEY_STREAMS],
     pub(crate) transactions: CallStream<TransactionCalls>,
 }
 
 impl Link {
-    /// Returns a link with the settings of `transport`. Reuses an existing one if possible. Call it within a runtime.
+    /// Returns a link with the settings of `transport`. Reuses an existing one if possible.
     pub(crate) fn shared(transport: Transport) -> Arc<Self> {
-        let runtime = Handle::current().id();
+        let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
         let mut links = LINKS.lock();
         links.retain(|link| link.strong_count() > 0);
 
         for link in links.iter().filter_map(Weak::upgrade) {
-            if link.runtime == runtime && link.transport.has_settings_of(&transport) {
+            if runtime.is_some() && link.runtime.get() == runtime.as_ref() && link.transport.has_settings_of(&transport)
+            {
                 return link;
             }
         }
 
-        let keys = std::array::from_fn(|_| CallStream::new(transport.clone()));
-        let transactions = CallStream::new(transport.clone());
+        let keys = std::array::from_fn(|_| CallStream::new(transport.clone(), Order::Any));
+        let transactions = CallStream::new(transport.clone(), Order::Any);
+        let runtime = runtime.map_or_else(OnceLock::new, OnceLock::from);
         let link = Arc::new(Self { runtime, transport, keys, transactions });
         links.push(Arc::downgrade(&link));
         link
@@ -52,9 +55,10 @@ impl Link {
         earlier.iter().find(|stream| stream.has_room()).unwrap_or(last)
     }
 
-    /// Whether the caller runs on the runtime that created the link.
+    /// Whether the caller runs on the runtime of the link.
     pub(crate) fn is_on_current_runtime(&self) -> bool {
-        Handle::current().id() == self.runtime
+        let current = Handle::current().id();
+        *self.runtime.get_or_init(|| current) == current
     }
 }
 

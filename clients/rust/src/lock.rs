@@ -23,7 +23,13 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Request, Streaming};
+
+/// A shorter wait may end before the router has given the client its turn, although the lock is free.
+const QUEUE_TIME_MIN: Duration = Duration::from_secs(1);
+/// An outage has ended after this time without a failure. It exceeds the default time to connect, with a pause.
+const OUTAGE_GAP: Duration = Duration::from_millis(1500);
 
 /// An acquired lock. It renews itself like a [`Lease`], and dropping it releases it in the background.
 ///
@@ -115,15 +121,19 @@ impl LockRequest<'_> {
         self.try_acquire(None).await
     }
 
-    /// Waits for the lock. Returns `None` after `limit`.
+    /// Waits for the lock. Returns `None` if it was not free within `limit`. A limit below 1 s begins with
+    /// [`LockRequest::try_lock`], so even a limit of 0 acquires a free lock. A put in flight may outlast the limit.
     ///
     /// # Errors
-    /// As for [`LockRequest::send`].
+    /// As for [`LockRequest::send`]. If the limit ends during an outage, the first error of that outage.
     pub async fn wait_at_most(self, limit: Duration) -> Result<Option<Lock>, Error> {
-        match tokio::time::timeout(limit, self.send()).await {
-            Ok(result) => result.map(Some),
-            Err(_) => Ok(None),
+        let until = self.keyspace.client.inner.until(Some(limit));
+        if limit < QUEUE_TIME_MIN
+            && let Some(lock) = self.clone().try_lock().await?
+        {
+            return Ok(Some(lock));
         }
+        self.acquire(Some(until)).await
     }
 
     /// Waits for the lock. Same as awaiting the request, but without boxing the future.
@@ -132,26 +142,42 @@ impl LockRequest<'_> {
     /// [`Error::Config`] if the time to live is invalid. [`Error::Request`] if the keyspace does not exist, if its
     /// mode is `async` or `leaderless`, or if a right is missing.
     pub async fn send(self) -> Result<Lock, Error> {
+        // Without a time limit, the result is never `None`.
+        self.acquire(None).await?.ok_or(Error::Request(RequestError::DeadlineExceeded))
+    }
+
+    /// Waits for turns and puts the key, until that succeeds or `until` has passed.
+    async fn acquire(&self, until: Option<Instant>) -> Result<Option<Lock>, Error> {
         Lease::check_ttl(self.ttl)?;
 
         let mut failures = 0;
-        loop {
-            let attempt = match self.await_turn().await {
-                Ok(turn) => self.try_acquire(Some(turn)).await,
-                Err(error) => Err(error),
+        // The first error of the current outage, and when its last attempt failed.
+        let mut outage: Option<(Error, Instant)> = None;
+        while until.is_none_or(|until| Instant::now() < until) {
+            let turn = match until {
+                Some(until) => tokio::time::timeout_at(until, self.await_turn()).await,
+                None => Ok(self.await_turn().await),
             };
+            let attempt = match turn {
+                Ok(Ok(turn)) => self.try_acquire(Some(turn)).await,
+                Ok(Err(error)) => Err(error),
+                Err(_) => break,
+            };
+
             match attempt {
-                Ok(Some(lock)) => return Ok(lock),
-                Ok(None) => failures = 0,
+                Ok(Some(lock)) => return Ok(Some(lock)),
+                Ok(None) => (failures, outage) = (0, None),
                 // A put with an unknown outcome needs no lookup. If it was applied, its value expires.
                 Err(error) if is_temporary(&error) => {
                     tracing::debug!(%error, "cannot acquire the lock; retrying");
                     failures += 1;
+                    outage = Some((outage.and_then(current_cause).unwrap_or(error), Instant::now()));
                     tokio::time::sleep(backoff::pause_after(failures)).await;
                 }
                 Err(error) => return Err(error),
             }
         }
+        outage.and_then(current_cause).map_or(Ok(None), Err)
     }
 
     /// Waits at a router until this client is first in the queue and the lock is free.
@@ -207,12 +233,20 @@ async fn wait_in_queue(router: Transport, request: Request<v1::AwaitLockRequest>
     }
 }
 
+/// Returns the first error of an outage, unless the client has since waited in a queue without a failure.
+fn current_cause((error, last_failed_at): (Error, Instant)) -> Option<Error> {
+    if last_failed_at.elapsed() < OUTAGE_GAP { Some(error) } else { None }
+}
+
 fn is_temporary(error: &Error) -> bool {
     matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome)
 }
 
 impl Keyspace {
     /// Requests the lock with this key. Only `sync`, `raft` and `paxos` keyspaces have locks. See [`Lock`].
+    ///
+    /// # Errors
+    /// See [`LockRequest::send`].
     pub fn lock(&self, key: impl IntoBytes) -> LockRequest<'_> {
         self.campaign(key, Bytes::new())
     }
@@ -226,6 +260,9 @@ impl Keyspace {
     /// leadership.lost().await;
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Errors
+    /// See [`LockRequest::send`].
     pub fn campaign(&self, key: impl IntoBytes, value: impl IntoBytes) -> LockRequest<'_> {
         LockRequest { keyspace: self, key: key.into_bytes(), value: value.into_bytes(), ttl: Lease::DEFAULT_TTL }
     }
@@ -240,6 +277,9 @@ impl Keyspace {
 
     /// Returns the current [leader](Keyspace::leader), and then the leader after each change. A slow reader skips
     /// leaders that are no longer current. The stream ends only with an error, as a [watch](crate::Watch) does.
+    ///
+    /// # Errors
+    /// As for [`Watch::events`](crate::Watch::events) and [`Keyspace::leader`].
     pub fn observe_leader(&self, key: impl IntoBytes) -> BoxStream<'static, Result<Option<VersionedValue>, Error>> {
         let key = key.into_bytes();
         let events = self.watch().key(&key).events();

@@ -6,7 +6,7 @@
 
 mod order;
 
-use crate::calls::{CallResult, CallStream, Capacity, KeyCalls, QueuedCall, StreamKind, UNANSWERED_MAX};
+use crate::calls::{CallResult, CallStream, Capacity, KeyCalls, Order, QueuedCall, StreamKind, UNANSWERED_MAX};
 use crate::causal::is_outdated_context;
 use crate::client::{ActiveCall, ClientInner};
 use crate::error::Error;
@@ -108,7 +108,7 @@ impl PipelineInner {
 
 impl Pipeline {
     pub(crate) fn new(client: Arc<ClientInner>) -> Self {
-        let streams = client.routers.transports().map(CallStream::new).collect();
+        let streams = client.routers.transports().map(|router| CallStream::new(router, Order::Kept)).collect();
         Self {
             inner: Arc::new(PipelineInner {
                 client,
@@ -240,6 +240,10 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls
 
     fn is_cancelled(&self) -> bool {
         false
+    }
+
+    fn bytes(&self) -> usize {
+        self.wire.op.as_ref().map_or(0, KeyCalls::bytes)
     }
 
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<v1::PipelineOp>) {

@@ -20,6 +20,9 @@
 use fulcrum_api::error::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
 
+/// An error names at most this many causes of earlier attempts.
+const CAUSES_MAX: usize = 3;
+
 /// What to do after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
@@ -50,8 +53,8 @@ pub(crate) struct Retries {
     in_doubt: bool,
     failures: u32,
     last_failure: Option<AttemptError>,
-    /// The last reason why the request could not be sent.
-    not_sent: Option<String>,
+    /// The first distinct reasons of failures. The last attempt often just times out, which hides the real cause.
+    causes: Vec<String>,
 }
 
 impl Retries {
@@ -95,10 +98,7 @@ impl Retries {
         };
 
         let decision = match &failure {
-            AttemptError::NotSent(reason) => {
-                self.not_sent = Some(reason.clone());
-                RetryDecision::Again
-            }
+            AttemptError::NotSent(_) => RetryDecision::Again,
             AttemptError::Lost(reason) if self.is_single_use => {
                 RetryDecision::Fail(FinalError::Unknown(reason.clone()))
             }
@@ -110,23 +110,37 @@ impl Retries {
             AttemptError::Rejected(error) => RetryDecision::Fail(self.final_rejection(error)),
         };
 
+        if decision == RetryDecision::Again {
+            self.record_cause(&failure);
+        }
         self.last_failure = Some(failure);
         decision
+    }
+
+    fn record_cause(&mut self, failure: &AttemptError) {
+        let cause = match failure {
+            AttemptError::NotSent(reason) | AttemptError::Lost(reason) => reason.clone(),
+            AttemptError::Rejected(error) => error.why(),
+        };
+        if self.causes.len() < CAUSES_MAX && !self.causes.contains(&cause) {
+            self.causes.push(cause);
+        }
+    }
+
+    /// Appends the causes of earlier attempts to the reason of the last one.
+    fn with_causes(&self, reason: &str) -> String {
+        let earlier = self.causes.iter().filter(|cause| !reason.contains(*cause));
+        earlier.fold(reason.to_owned(), |text, cause| format!("{text}; earlier attempt: {cause}"))
     }
 
     /// The result to return if the client stops retrying, usually because the deadline has passed.
     pub(crate) fn last_error(&self) -> FinalError {
         match &self.last_failure {
             Some(AttemptError::Rejected(error)) => self.final_rejection(error),
-            Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
-            Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
-            Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
-            // The last attempt often just times out, which hides the real cause. If an earlier attempt could not be
-            // sent, append the reason for that failure.
-            Some(AttemptError::Lost(reason)) => FinalError::Unreachable(match &self.not_sent {
-                Some(before) => format!("{reason}; earlier attempt: {before}"),
-                None => reason.clone(),
-            }),
+            Some(AttemptError::Lost(reason) | AttemptError::NotSent(reason)) => {
+                let reason = self.with_causes(reason);
+                if self.in_doubt { FinalError::Unknown(reason) } else { FinalError::Unreachable(reason) }
+            }
             None => FinalError::Rejected(RequestError::DeadlineExceeded),
         }
     }
@@ -136,10 +150,8 @@ impl Retries {
         // These errors are stored outcomes, so they also hold for earlier attempts whose responses were lost.
         let is_outcome = matches!(error, RequestError::Aborted { .. } | RequestError::NotIncremented { .. });
         if self.in_doubt && !is_outcome {
-            return FinalError::Unknown(format!(
-                "an earlier attempt received no response; the last attempt failed: {}",
-                error.why()
-            ));
+            let reason = format!("an earlier attempt received no response; the last attempt failed: {}", error.why());
+            return FinalError::Unknown(self.with_causes(&reason));
         }
         FinalError::Rejected(error.clone())
     }
@@ -233,6 +245,16 @@ mod tests {
         let error = RequestError::Unreachable { reason: "group 1 was not paused".into() };
         let reported = RetryDecision::Fail(FinalError::Rejected(error.clone()));
         assert_eq!(cut.record_failure(AttemptError::Rejected(error)), reported);
+    }
+
+    #[test]
+    fn an_unknown_outcome_names_the_first_cause() {
+        let mut write = Retries::for_write();
+        write.record_failure(lost());
+        for _ in 0..3 {
+            write.record_failure(AttemptError::Lost("no response".into()));
+        }
+        assert_eq!(write.last_error(), FinalError::Unknown("no response; earlier attempt: reset".into()));
     }
 
     #[test]

@@ -29,6 +29,8 @@ use tonic::{Request, Response, Status};
 /// call, so that it does not delay other requests. A traced request also gets its own call, so that its spans carry the
 /// name of its method.
 const STREAMED_BYTES: usize = 64 * 1024;
+/// The flag and the length before each gRPC message.
+const GRPC_PREFIX_BYTES: usize = 5;
 
 /// What a lost response means for a request.
 #[derive(PartialEq, Eq)]
@@ -48,7 +50,7 @@ pub(crate) struct ItemErrors {
 }
 
 /// A request type and its method.
-pub(crate) trait Unary: Clone + Send + Sync {
+pub(crate) trait Unary: Message + Clone {
     type Answer: Send;
     const EFFECT: Effect;
     /// Name of the span in traces. `None` if the method is not traced.
@@ -103,6 +105,11 @@ async fn attempt_own_call<Q: Unary>(
     trace: Option<TraceContext>,
 ) -> Result<Q::Answer, AttemptError> {
     let mut request = Request::new(message);
+    if link.transport.is_proxied() {
+        // With the length, a proxy rejects an oversized request before the router has received any of it.
+        let body_bytes = GRPC_PREFIX_BYTES + request.get_ref().encoded_len();
+        request.metadata_mut().insert("content-length", body_bytes.into());
+    }
     into_metadata(trace, request.metadata_mut());
     request.set_timeout(in_whole_ms(until.saturating_duration_since(Instant::now())));
 

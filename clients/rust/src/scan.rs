@@ -12,6 +12,7 @@ use crate::keyspace::Keyspace;
 use crate::options::{RequestOptions, deadline_method, level_methods};
 use crate::pages::Pages;
 use crate::rpc;
+use crate::tuple_key::TupleKey;
 use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::trace::into_metadata;
@@ -28,13 +29,17 @@ const SHORT_ROWS: u64 = 256;
 /// A range of keys. A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
 ///
 /// ```
-/// let recent = fulcrum_client::Range::prefix("order/{1001}/").starting_at("order/{1001}/2026");
+/// use fulcrum_client::{Partition, Range};
+///
+/// let recent = Range::prefix(("order", Partition(1001))).starting_at(("order", Partition(1001), 2026));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Range {
     pub(crate) start: Bytes,
     pub(crate) end: Bytes,
     pub(crate) prefix: Bytes,
+    /// Whether the caller has passed an empty prefix or bound. It limits nothing, so a range delete rejects it.
+    pub(crate) has_empty_bound: bool,
 }
 
 impl Range {
@@ -47,31 +52,34 @@ impl Range {
     /// All keys from `start` on.
     #[must_use]
     pub fn from(start: impl IntoBytes) -> Self {
-        Self { start: start.into_bytes(), ..Self::default() }
+        Self::all().starting_at(start)
     }
 
     /// All keys from `start` (inclusive) to `end` (exclusive).
     #[must_use]
     pub fn between(start: impl IntoBytes, end: impl IntoBytes) -> Self {
-        Self { start: start.into_bytes(), end: end.into_bytes(), prefix: Bytes::new() }
+        Self::from(start).ending_before(end)
     }
 
     /// All keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: impl IntoBytes) -> Self {
-        Self { prefix: prefix.into_bytes(), ..Self::default() }
+        let prefix = prefix.into_bytes();
+        Self { has_empty_bound: prefix.is_empty(), prefix, ..Self::default() }
     }
 
     /// Leaves out the keys below `start`.
     #[must_use]
     pub fn starting_at(self, start: impl IntoBytes) -> Self {
-        Self { start: start.into_bytes(), ..self }
+        let start = start.into_bytes();
+        Self { has_empty_bound: self.has_empty_bound || start.is_empty(), start, ..self }
     }
 
     /// Leaves out `end` and the keys above it.
     #[must_use]
     pub fn ending_before(self, end: impl IntoBytes) -> Self {
-        Self { end: end.into_bytes(), ..self }
+        let end = end.into_bytes();
+        Self { has_empty_bound: self.has_empty_bound || end.is_empty(), end, ..self }
     }
 }
 
@@ -89,6 +97,12 @@ pub struct Row {
 }
 
 impl Row {
+    /// The parts of the key. `None` if it is not a tuple key.
+    #[must_use]
+    pub fn parts(&self) -> Option<TupleKey> {
+        TupleKey::decode(&self.key)
+    }
+
     pub(crate) fn from_wire(key: Bytes, value: Option<v1::Value>) -> Result<Self, Malformed> {
         let value = value.ok_or_else(|| Malformed::missing("row.value"))?.into();
         Ok(Self { key, value, siblings: 1, context: Bytes::new() })
@@ -217,12 +231,19 @@ impl Scan {
     }
 
     /// Returns the rows in order. The deadline applies to each page, not to the whole scan.
+    ///
+    /// # Errors
+    /// As for [`Scan::pages`].
     pub fn rows(self) -> impl Stream<Item = Result<Row, Error>> + Send + 'static {
         self.pages().map_ok(|page| stream::iter(page.rows.into_iter().map(Ok))).try_flatten()
     }
 
     /// Returns the pages, with their receipts and resume tokens. The deadline applies to each page, not to the whole
     /// scan.
+    ///
+    /// # Errors
+    /// As for [`Scan::count`]. [`RequestError::HistoryLost`](crate::RequestError::HistoryLost) if the resume token
+    /// belongs to another cluster or keyspace. An error ends the stream.
     pub fn pages(self) -> impl Stream<Item = Result<Page, Error>> + Send + 'static {
         let inner = &self.keyspace.client.inner;
         let span = match self.limit {

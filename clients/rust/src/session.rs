@@ -1,12 +1,15 @@
 //! Sessions: clients read their own writes and never see older data than before, on any replica.
 
+use crate::error::Error;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use fulcrum_api::wire::v1;
-use fulcrum_types::{DataId, Dot, GroupId, LogPosition, MapVersion, Receipt, SessionToken};
+use fulcrum_types::{GroupId, LogPosition, Receipt, Role, SessionToken};
 use parking_lot::Mutex;
+use prost::Message;
 use std::sync::Arc;
 
-/// The beginning of an exported session: the version of its format.
-const FORMAT_PREFIX: &str = "1;";
+/// The longest text that can be imported. Such a text is untrusted, and every request carries its token.
+const TEXT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The log positions, and the clocks of leaderless groups, that a client has seen. Every receipt updates them. Clones
 /// share the session.
@@ -24,11 +27,6 @@ const FORMAT_PREFIX: &str = "1;";
 pub struct Session {
     token: Arc<Mutex<SessionToken>>,
 }
-
-/// The text is not an exported session.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not an exported session; use the text that `Session::export` returned")]
-pub struct NotASession(String);
 
 impl Session {
     /// Creates a session that has seen nothing.
@@ -52,103 +50,91 @@ impl Session {
     /// Merges the log positions of another session into this session. Later reads return data at least as new as what
     /// each of the two sessions has seen.
     pub fn merge(&self, token: &SessionToken) {
-        self.token.lock().merge(token);
+        let mut ours = self.token.lock();
+        let unknown: Vec<GroupId> = unknown_groups(&ours).chain(unknown_groups(token)).collect();
+        ours.merge(token);
+        ours.groups.extend(unknown.into_iter().map(|group| (group, LogPosition::default())));
     }
 
     /// Adds the position or the clock in a receipt.
     pub fn observe(&self, receipt: &Receipt) {
-        self.token.lock().observe_receipt(receipt);
+        let mut token = self.token.lock();
+        // Only a primary certainly has the write whose position is unknown.
+        let is_unknown = token.groups.get(&receipt.group) == Some(&LogPosition::default());
+        let has_no_position = receipt.quorum.is_none() && receipt.position() == LogPosition::default();
+        if has_no_position || (is_unknown && receipt.role != Role::Primary) {
+            return;
+        }
+        token.observe_receipt(receipt);
     }
 
-    /// Exports the session as one line of text: `1;<map version>;<group>=<epoch>.<index>,...`. A leaderless group
-    /// has an entry `<group>=<actor>:<counter>` for each actor of its clock.
+    /// Exports the session as text for a cookie: the protocol buffer `SessionToken` in base64url, without padding. The
+    /// packages of all languages can import it.
     #[must_use]
     pub fn export(&self) -> String {
-        let token = self.token.lock();
-
-        let mut entries = Vec::new();
-        for (group, position) in &token.groups {
-            entries.push(format!("{}={}.{}", group.0, position.epoch.0, position.index.0));
-        }
-        for (group, clock) in &token.clocks {
-            entries.extend(clock.iter().map(|dot| format!("{}={}:{}", group.0, dot.actor.0, dot.counter)));
-        }
-
-        format!("{FORMAT_PREFIX}{};{}", token.map_version.0, entries.join(","))
+        BASE64_URL_SAFE_NO_PAD.encode(v1::SessionToken::from(&*self.token.lock()).encode_to_vec())
     }
 
-    /// Imports a session from the text of [`Session::export`].
+    /// Imports a session from the text of [`Session::export`]. An empty text starts a new session.
     ///
     /// # Errors
-    /// The text is not an exported session.
-    pub fn import(text: &str) -> Result<Self, NotASession> {
-        parse(text).map(Self::from_token).ok_or_else(|| NotASession(text.to_owned()))
+    /// [`RequestError::Invalid`](crate::RequestError::Invalid) if the text is not a session token.
+    pub fn import(text: &str) -> Result<Self, Error> {
+        let reason = "the text is not a session token; use the exported text, or an empty one for a new session";
+        decode(text.trim()).map(Self::from_token).ok_or_else(|| Error::invalid(reason))
     }
 
-    pub(crate) fn to_wire(&self) -> v1::SessionToken {
-        v1::SessionToken::from(&*self.token.lock())
-    }
-}
-
-fn parse(text: &str) -> Option<SessionToken> {
-    let (map_version, entries) = text.trim().strip_prefix(FORMAT_PREFIX)?.split_once(';')?;
-    let mut token = SessionToken { map_version: MapVersion(map_version.parse().ok()?), ..SessionToken::default() };
-
-    for entry in entries.split(',').filter(|entry| !entry.is_empty()) {
-        let (group, position) = entry.split_once('=')?;
-        let group = GroupId(group.parse().ok()?);
-        match parse_dot(position) {
-            Some(dot) => {
-                token.clocks.entry(group).or_default().observe(dot);
-            }
-            None => token.observe(group, parse_position(position)?),
+    /// Returns the token for a request. It is `None` while a position is unknown, so that primaries serve the session.
+    pub(crate) fn to_wire(&self) -> Option<v1::SessionToken> {
+        let token = self.token.lock();
+        if unknown_groups(&token).next().is_some() {
+            return None;
         }
+        Some(v1::SessionToken::from(&*token))
     }
-    Some(token)
 }
 
-/// Parses `<actor>:<counter>`.
-fn parse_dot(text: &str) -> Option<Dot> {
-    let (actor, counter) = text.split_once(':')?;
-    Some(Dot { actor: DataId(actor.parse().ok()?), counter: counter.parse().ok()? })
+/// Returns the groups with position 0.0. Other packages export it after a commit whose position they have not learned.
+fn unknown_groups(token: &SessionToken) -> impl Iterator<Item = GroupId> {
+    token.groups.iter().filter(|(_, position)| **position == LogPosition::default()).map(|(group, _)| *group)
 }
 
-/// Parses `<epoch>.<index>`.
-fn parse_position(text: &str) -> Option<LogPosition> {
-    let (epoch, index) = text.split_once('.')?;
-    Some(LogPosition::new(epoch.parse::<u64>().ok()?, index.parse::<u64>().ok()?))
+fn decode(text: &str) -> Option<SessionToken> {
+    if text.len() > TEXT_BYTES_MAX {
+        return None;
+    }
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+    let token = v1::SessionToken::decode(&bytes[..]).ok()?;
+
+    // Other bytes can happen to decode, as unknown fields.
+    if !bytes.is_empty() && token.encoded_len() == 0 {
+        return None;
+    }
+    Some(token.into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_types::{DataId, Dot, MapVersion};
 
     #[test]
-    fn an_exported_session_can_be_imported() {
-        let session = Session::new();
-        assert_eq!(Session::import(&session.export()).unwrap().token(), session.token());
+    fn a_session_is_exported_in_the_format_of_all_packages() {
+        assert_eq!(Session::new().export(), "");
+        assert_eq!(Session::import("").unwrap().token(), SessionToken::default());
+
         let mut token = SessionToken { map_version: MapVersion(9), ..SessionToken::default() };
-        for group in 1..4 {
-            let position = LogPosition::new(2, group * 10);
-            token.observe(GroupId(group), position);
-        }
-        session.merge(&token);
-        assert_eq!(session.export(), "1;9;1=2.10,2=2.20,3=2.30");
-        assert_eq!(Session::import(&session.export()).unwrap().token(), token);
-    }
+        token.observe(GroupId(1), LogPosition::new(2, 10));
+        assert_eq!(Session::from_token(token.clone()).export(), "CAkSCAgBEgQIAhAK");
 
-    #[test]
-    fn an_exported_session_keeps_the_clocks_of_leaderless_groups() {
-        let text = "1;9;1=2.10,4=7:3,4=8:1,5=7:2";
-        let session = Session::import(text).unwrap();
-        assert_eq!(session.token().clocks[&GroupId(4)].get(DataId(7)), 3);
-        assert_eq!(session.export(), text);
+        token.clocks.entry(GroupId(4)).or_default().observe(Dot { actor: DataId(7), counter: 3 });
+        assert_eq!(Session::import(&Session::from_token(token.clone()).export()).unwrap().token(), token);
     }
 
     #[test]
     fn invalid_text_is_rejected() {
-        for text in ["", "1;", "2;1;", "1;x;", "1;1;a=1.1", "1;1;1=1", "1;1;1=1.1.1", "1;1;=,", "1;1;1=1:"] {
-            assert!(Session::import(text).is_err(), "{text:?}");
+        for text in ["garbage", "1;9;1=2.10", "CAkSCAgBEgQI", "eAE", "CAk=", &"CAkI".repeat(TEXT_BYTES_MAX)] {
+            assert_eq!(Session::import(text).unwrap_err().code(), "INVALID", "{text:.20}");
         }
     }
 }

@@ -106,6 +106,14 @@ impl Token {
         }
     }
 
+    /// Like [`Self::header`], but reads the file now. Call it when a server has rejected the token.
+    pub(crate) fn fresh_header(&self) -> HeaderValue {
+        if let TokenSource::File(file) = &self.0 {
+            file.reload(&mut file.loaded.lock());
+        }
+        self.header()
+    }
+
     /// Whether both tokens have the same text, or come from the same file.
     pub(crate) fn has_source_of(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
@@ -125,12 +133,16 @@ impl TokenFile {
 
         loaded.checked_at = Instant::now();
         if modification_time(&self.path) != loaded.modified_at {
-            match LoadedToken::read(&self.path) {
-                Ok(newer) => *loaded = newer,
-                Err(reason) => tracing::warn!(%reason, "cannot reload the token file; still using the previous token"),
-            }
+            self.reload(&mut loaded);
         }
         loaded.header.clone()
+    }
+
+    fn reload(&self, loaded: &mut LoadedToken) {
+        match LoadedToken::read(&self.path) {
+            Ok(newer) => *loaded = newer,
+            Err(reason) => tracing::warn!(%reason, "cannot reload the token file; still using the previous token"),
+        }
     }
 }
 

@@ -28,6 +28,7 @@ mod nested;
 mod one_shot;
 mod reader;
 mod scan;
+mod typed;
 
 pub use answer::{ConditionFailed, PhaseTimes, Snapshot, TransactionResult};
 pub use handle::{Put, Transaction};
@@ -35,6 +36,7 @@ pub use increment::Increment;
 pub use look_up::{TransactionLookUp, UnfinishedTransaction};
 pub use one_shot::Commit;
 pub use scan::TransactionScan;
+pub use typed::TypedTransaction;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -136,6 +138,9 @@ impl Client {
     }
 
     /// Writes keys of any keyspaces atomically, optionally with conditions. See [`Commit`].
+    ///
+    /// # Errors
+    /// See [`Transactions::run`].
     pub fn commit(&self) -> Commit {
         Commit::new(self.clone())
     }

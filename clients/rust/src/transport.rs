@@ -1,44 +1,44 @@
-//! A single HTTP/2 connection to one server, optionally encrypted.
+//! The HTTP/2 connection to one server, optionally encrypted.
 //!
 //! tonic's own channel adds a queue, a timer and several layers to each request. For a single-threaded caller, this
 //! overhead is up to 10% of a call's time. This module passes requests directly to hyper instead.
 //!
-//! The connection is opened on first use, and again after it has closed. Callers that arrive during a connection
-//! attempt share its result. A connection counts as open only after the server has sent data on it. If a server rejects
-//! the client's certificate, the rejection is the first thing it sends. The client therefore never sends a request on a
-//! rejected connection.
+//! The connection is opened on first use, and again after it has closed. Callers that arrive during an attempt to
+//! [`connect`] share its result. A further connection is opened only if the others have as many streams as the server
+//! allows. Proxies allow about 100.
+
+mod connect;
+mod keepalive;
 
 use crate::error::Error;
 use crate::token::Token;
-use fulcrum_api::tls::{ClientTls, ReportingStream, handshake};
+use bytes::Bytes;
+use connect::{Causes, Connection, Endpoint, StreamSlot};
+use fulcrum_api::tls::ClientTls;
 use futures::future::BoxFuture;
-use http::header::AUTHORIZATION;
-use http::uri::{Authority, Scheme};
-use http::{HeaderValue, Request, Response, Uri};
-use hyper::body::Incoming;
-use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use http::header::{AUTHORIZATION, SERVER};
+use http::uri::Scheme;
+use http::{HeaderValue, Request, Response, StatusCode, Uri};
+use hyper::body::{Frame, Incoming};
 use parking_lot::Mutex;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::sync::oneshot;
-use tonic::ConnectError;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::client::GrpcService;
+use tonic::{Code, ConnectError, Status};
 
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
-const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(1);
-/// Flow-control window of a connection. It is far larger than the 2 MiB of a stream, so that watches and scans which
-/// the application does not read cannot block the other streams.
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
-
-const HTTP_PORT: u16 = 80;
-const HTTPS_PORT: u16 = 443;
+/// A server that allows at most this many streams on a connection is a proxy. It is the default of nginx.
+const PROXY_STREAMS: usize = 128;
+/// The most bytes that nginx allows in one request by default.
+pub(crate) const PROXY_REQUEST_BYTES: usize = 1024 * 1024;
+/// Time for a server to accept a stream on an open connection.
+const ACCEPT_TIME: Duration = Duration::from_secs(1);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -51,15 +51,24 @@ pub(crate) struct Transport {
 
 #[derive(Debug)]
 struct Server {
-    authority: Authority,
-    connect_timeout: Duration,
-    tls: Option<Arc<ClientTls>>,
-    /// The latest connection. It may have closed since.
-    sender: Mutex<Option<SendRequest<Body>>>,
-    /// Held during an attempt to connect. Contains the error of the last attempt.
-    connecting: tokio::sync::Mutex<String>,
-    /// Number of finished attempts to connect.
-    attempts: AtomicU64,
+    endpoint: Endpoint,
+    /// The connections, oldest first. They may have closed since.
+    connections: Mutex<Vec<Connection>>,
+    /// Held by the caller that waits for the attempt. If that caller is cancelled, the next one takes over.
+    attempt: tokio::sync::Mutex<Option<ConnectAttempt>>,
+    /// Number of failed attempts to connect.
+    failures: AtomicU64,
+    /// Why the last attempt failed. `None` after a success.
+    last_error: Mutex<Option<String>>,
+    is_proxy: AtomicBool,
+}
+
+/// An attempt to connect. It continues after `until`, so that a later call can use the connection of a slow link.
+#[derive(Debug)]
+struct ConnectAttempt {
+    task: JoinHandle<()>,
+    until: Instant,
+    causes: Causes,
 }
 
 impl Transport {
@@ -86,12 +95,12 @@ impl Transport {
         let authority = uri.authority().cloned().ok_or_else(|| invalid("the host is missing"))?;
 
         let server = Server {
-            authority,
-            connect_timeout,
-            tls,
-            sender: Mutex::new(None),
-            connecting: tokio::sync::Mutex::default(),
-            attempts: AtomicU64::new(0),
+            endpoint: Endpoint { authority, connect_timeout, tls },
+            connections: Mutex::default(),
+            attempt: tokio::sync::Mutex::default(),
+            failures: AtomicU64::new(0),
+            last_error: Mutex::default(),
+            is_proxy: AtomicBool::new(false),
         };
         Ok(Self { server: Arc::new(server), token: None })
     }
@@ -109,17 +118,24 @@ impl Transport {
             (None, None) => true,
             _ => false,
         };
-        let same_tls = self.server.tls.as_ref().map(Arc::as_ptr) == other.server.tls.as_ref().map(Arc::as_ptr);
-
-        self.server.authority == other.server.authority
-            && self.server.connect_timeout == other.server.connect_timeout
-            && same_tls
-            && same_token
+        let (ours, theirs) = (&self.server.endpoint, &other.server.endpoint);
+        let same_tls = ours.tls.as_ref().map(Arc::as_ptr) == theirs.tls.as_ref().map(Arc::as_ptr);
+        ours.authority == theirs.authority && ours.connect_timeout == theirs.connect_timeout && same_tls && same_token
     }
 
-    /// Time limit for one attempt to connect.
-    pub(crate) fn connect_timeout(&self) -> Duration {
-        self.server.connect_timeout
+    /// Time limit for the server to accept a stream. It exceeds the time to connect, whose error says more.
+    pub(crate) fn accept_timeout(&self) -> Duration {
+        self.server.endpoint.connect_timeout + ACCEPT_TIME
+    }
+
+    /// Why the last attempt to connect failed. `None` if it succeeded.
+    pub(crate) fn connect_error(&self) -> Option<String> {
+        self.server.last_error.lock().clone()
+    }
+
+    /// Whether the last response came through a proxy.
+    pub(crate) fn is_proxied(&self) -> bool {
+        self.server.is_proxy.load(Ordering::Relaxed)
     }
 
     /// The value of the authorization header now. It changes if the token's file is replaced.
@@ -130,10 +146,10 @@ impl Transport {
     /// Whether the traffic is open to eavesdropping: it is not encrypted, and the server's address is not a loopback
     /// address.
     pub(crate) fn can_be_overheard(&self) -> bool {
-        if self.server.tls.is_some() {
+        if self.server.endpoint.tls.is_some() {
             return false;
         }
-        let host = self.server.host();
+        let host = self.server.endpoint.host();
         match host.parse::<IpAddr>() {
             Ok(ip) => !ip.is_loopback(),
             Err(_) => host != "localhost",
@@ -146,136 +162,139 @@ fn scheme(encrypted: bool) -> Scheme {
     if encrypted { Scheme::HTTPS } else { Scheme::HTTP }
 }
 
-/// Starts HTTP/2 on a stream, with a task that drives the connection.
-async fn start_http2<S>(stream: S) -> Result<SendRequest<Body>, BoxError>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let mut http2 = Builder::new(TokioExecutor::new());
-    http2
-        .timer(TokioTimer::new())
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .keep_alive_interval(KEEP_ALIVE_EVERY)
-        .keep_alive_timeout(KEEP_ALIVE_WITHIN)
-        // Disable the limit on stream errors. The HTTP/2 library counts responses to cancelled calls as protocol errors
-        // of the server. By default, the 1,024th such error would close the connection and fail all its calls.
-        .max_local_error_reset_streams(None);
-
-    let (sender, connection) = http2.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(async move {
-        // Only log the connection error here. Each request in flight receives the error separately.
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "connection closed with an error");
-        }
-    });
-    Ok(sender)
-}
-
 impl Server {
-    /// The host, without the brackets of an IPv6 address.
-    fn host(&self) -> &str {
-        self.authority.host().trim_start_matches('[').trim_end_matches(']')
-    }
-
-    /// Returns the connection if it is open.
-    fn open_sender(&self) -> Option<SendRequest<Body>> {
-        let sender = self.sender.lock();
-        sender.clone().filter(|sender| !sender.is_closed())
+    /// Returns room for one more stream, if an open connection has any.
+    fn free_slot(&self) -> Option<StreamSlot> {
+        let mut connections = self.connections.lock();
+        connections.retain(Connection::is_open);
+        connections.iter().find_map(Connection::free_slot)
     }
 
     /// Connects, or shares the result of the attempt that is in progress.
-    async fn connect_shared(&self) -> Result<SendRequest<Body>, ConnectError> {
-        let attempts_before = self.attempts.load(Ordering::Relaxed);
-        let mut last_error = self.connecting.lock().await;
+    async fn connect_shared(self: &Arc<Self>) -> Result<StreamSlot, String> {
+        let failures_before = self.failures.load(Ordering::Relaxed);
+        let mut current = self.attempt.lock().await;
 
         // Another caller may have made an attempt while this one waited for the lock.
-        if let Some(sender) = self.open_sender() {
-            return Ok(sender);
+        if let Some(slot) = self.free_slot() {
+            return Ok(slot);
         }
-        if self.attempts.load(Ordering::Relaxed) != attempts_before {
-            return Err(ConnectError(last_error.clone().into()));
+        if self.failures.load(Ordering::Relaxed) != failures_before
+            && let Some(reason) = self.last_error.lock().clone()
+        {
+            return Err(reason);
         }
 
-        let outcome = match tokio::time::timeout(self.connect_timeout, self.connect()).await {
-            Ok(outcome) => outcome.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no connection within {} ms", self.connect_timeout.as_millis())),
-        };
-        self.attempts.fetch_add(1, Ordering::Relaxed);
-
-        match outcome {
-            Ok(sender) => {
-                *self.sender.lock() = Some(sender.clone());
-                Ok(sender)
-            }
-            Err(reason) => {
-                *last_error = format!("{}: {reason}", self.authority);
-                Err(ConnectError(last_error.clone().into()))
-            }
+        current.take_if(|abandoned| abandoned.task.is_finished() || abandoned.until <= Instant::now());
+        let attempt = current.get_or_insert_with(|| self.begin_attempt());
+        if timeout_at(attempt.until, &mut attempt.task).await.is_err() {
+            attempt.causes.add(format!("no connection within {} ms", self.endpoint.connect_timeout.as_millis()));
         }
+        let causes = attempt.causes.clone();
+        *current = None;
+
+        self.free_slot().ok_or_else(|| {
+            let reason = format!("{}: {}", self.endpoint.authority, causes.describe());
+            *self.last_error.lock() = Some(reason.clone());
+            self.failures.fetch_add(1, Ordering::Relaxed);
+            reason
+        })
     }
 
-    /// Opens a connection, and waits until the server has sent something on it.
-    async fn connect(&self) -> Result<SendRequest<Body>, BoxError> {
-        let host = self.host();
-        let default_port = if self.tls.is_some() { HTTPS_PORT } else { HTTP_PORT };
-        let socket = TcpStream::connect((host, self.authority.port_u16().unwrap_or(default_port))).await?;
-        socket.set_nodelay(true)?;
+    fn begin_attempt(self: &Arc<Self>) -> ConnectAttempt {
+        let causes = Causes::default();
+        let task = tokio::spawn(self.clone().add_connection(causes.clone()));
+        ConnectAttempt { task, until: Instant::now() + self.endpoint.connect_timeout, causes }
+    }
 
-        // The send fails if this attempt has been cancelled.
-        let (report, first_read) = oneshot::channel();
-        let on_first_read = move |outcome| drop(report.send(outcome));
-        let sender = match self.tls.clone() {
-            None => start_http2(ReportingStream::new(socket, on_first_read)).await?,
-            Some(tls) => {
-                let name = tls.server_name(host)?;
-                let config = tokio::task::spawn_blocking(move || tls.config()).await?;
-                start_http2(handshake(config, name, socket, on_first_read).await?).await?
-            }
-        };
+    async fn add_connection(self: Arc<Self>, causes: Causes) {
+        let Some(connection) = self.endpoint.connect(&causes).await else { return };
+        *self.last_error.lock() = None;
 
-        match first_read.await {
-            Ok(Ok(())) => Ok(sender),
-            Ok(Err(reason)) => Err(reason.into()),
-            Err(_) => Err("the server closed the connection before it sent anything".into()),
+        // A later attempt may have been faster.
+        if self.free_slot().is_none() {
+            self.connections.lock().push(connection);
         }
     }
 
     /// Adds the scheme and the host to a request, which tonic creates with only a path.
     fn set_destination(&self, request: &mut Request<Body>) -> Result<(), http::Error> {
         let mut parts = std::mem::take(request.uri_mut()).into_parts();
-        parts.scheme = Some(scheme(self.tls.is_some()));
-        parts.authority = Some(self.authority.clone());
+        parts.scheme = Some(scheme(self.endpoint.tls.is_some()));
+        parts.authority = Some(self.endpoint.authority.clone());
         *request.uri_mut() = Uri::from_parts(parts)?;
         Ok(())
     }
 }
 
+impl Transport {
+    async fn send(self, mut request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
+        self.server.set_destination(&mut request)?;
+        let authorization = self.authorization();
+        if let Some(header) = &authorization {
+            request.headers_mut().insert(AUTHORIZATION, header.clone());
+        }
+
+        let mut slot = match self.server.free_slot() {
+            Some(slot) => slot,
+            None => self.server.connect_shared().await.map_err(|reason| ConnectError(reason.into()))?,
+        };
+        let response = slot.sender.send_request(request).await?;
+
+        // Routers send no header `server`, and allow thousands of streams.
+        let is_proxy = response.headers().contains_key(SERVER) || slot.streams_max() <= PROXY_STREAMS;
+        self.server.is_proxy.store(is_proxy, Ordering::Relaxed);
+
+        if response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+            let reason = "a proxy rejected the request as too large (HTTP 413); it was not applied; raise the proxy's \
+                          limit, such as client_max_body_size of nginx";
+            return Err(Status::invalid_argument(reason).into());
+        }
+        if is_unauthenticated(&response) && self.token.as_ref().map(Token::fresh_header) != authorization {
+            return Err(ConnectError("the server rejected a token that has been replaced since".into()).into());
+        }
+        Ok(response.map(|body| ResponseBody { body, _slot: slot }))
+    }
+}
+
+/// Whether the server has rejected the token before it executed the call.
+fn is_unauthenticated<B>(response: &Response<B>) -> bool {
+    let code = response.headers().get(Status::GRPC_STATUS);
+    code.is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unauthenticated)
+}
+
 impl GrpcService<Body> for Transport {
-    type ResponseBody = Incoming;
+    type ResponseBody = ResponseBody;
     type Error = BoxError;
-    type Future = BoxFuture<'static, Result<Response<Incoming>, BoxError>>;
+    type Future = BoxFuture<'static, Result<Response<ResponseBody>, BoxError>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Err(error) = self.server.set_destination(&mut request) {
-            return Box::pin(std::future::ready(Err(error.into())));
-        }
-        if let Some(header) = self.authorization() {
-            request.headers_mut().insert(AUTHORIZATION, header);
-        }
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(self.clone().send(request))
+    }
+}
 
-        match self.server.open_sender() {
-            Some(mut sender) => Box::pin(async move { Ok(sender.send_request(request).await?) }),
-            None => {
-                let server = self.server.clone();
-                Box::pin(async move {
-                    let mut sender = server.connect_shared().await?;
-                    Ok(sender.send_request(request).await?)
-                })
-            }
-        }
+/// The body of a response. Its stream counts against the connection's limit until it is dropped.
+pub(crate) struct ResponseBody {
+    body: Incoming,
+    _slot: StreamSlot,
+}
+
+impl hyper::body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
     }
 }

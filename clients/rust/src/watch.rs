@@ -140,6 +140,11 @@ impl Watch {
     }
 
     /// Returns the events. The watch is opened when the stream is first polled.
+    ///
+    /// # Errors
+    /// The stream ends with [`Error::Request`] if it would miss changes (`COMPACTED`), or if its position belongs to
+    /// another history (`HISTORY_LOST`). Start a new watch [with the current values](Watch::with_current) then. It ends
+    /// with [`Error::Unreachable`] after the [stall timeout](Watch::stall_timeout).
     #[must_use]
     pub fn events(self) -> WatchEvents {
         let token = Arc::new(Mutex::new(self.from.clone()));
@@ -210,7 +215,7 @@ struct ActiveWatch {
     /// The router of the last stream.
     router: Option<ChosenRouter>,
     retries: Retries,
-    /// When the last message arrived from a server.
+    /// When the last message arrived from a server, or the caller began to wait.
     last_contact: Instant,
     ready: VecDeque<PendingEvent>,
     /// Whether [`WatchEvent::CurrentComplete`] is still to come.
@@ -219,6 +224,8 @@ struct ActiveWatch {
 
 impl ActiveWatch {
     async fn next(&mut self) -> Result<WatchEvent, Error> {
+        // The time in which the caller did not read is no stall.
+        self.last_contact = Instant::now();
         loop {
             if let Some(pending) = self.ready.pop_front() {
                 return Ok(self.deliver(pending));

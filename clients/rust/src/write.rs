@@ -1,15 +1,13 @@
-//! Requests that change one key: puts, deletes, increments and read-modify-write.
+//! Requests that change one key: puts, deletes and increments.
 //!
 //! In a leaderless keyspace, a put or delete needs a causal context, which names the values that it replaces. A write
 //! therefore first gets a [`ContextPlan`]. The client then sends it under one idempotency key for all attempts, and
 //! records the response in the session and the cached contexts.
 
 use crate::answer::{SiblingsResult, WriteResult};
-use crate::backoff;
 use crate::causal::{check_ordered, is_outdated_context};
 use crate::client::ClientInner;
 use crate::error::{Error, UnfinishedWrite};
-use crate::into_bytes::IntoBytes;
 use crate::keyspace::Keyspace;
 use crate::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
 use crate::pipeline::{PendingResponse, Pipeline};
@@ -18,7 +16,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::types::{condition_to_wire, ttl_to_wire};
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::{pipeline_answer::Answer, pipeline_op::Op};
-use fulcrum_types::{Condition, Mutation, RequestError, Sibling, WriteOp};
+use fulcrum_types::{Condition, Mutation, WriteOp};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +45,8 @@ pub struct Write<'a> {
     op: WriteOp,
     /// Whether the caller has chosen `op.context`, which may be empty.
     has_context: bool,
+    /// The first mistake in the arguments. The write then fails without being sent.
+    mistake: Option<Box<Error>>,
 }
 
 /// How a write gets its causal context. See [`crate::causal`].
@@ -67,7 +67,12 @@ impl<'a> Write<'a> {
     write_quorum_method!();
 
     pub(crate) fn new(keyspace: &'a Keyspace, op: WriteOp) -> Self {
-        Self { keyspace, options: keyspace.options.clone(), op, has_context: false }
+        Self { keyspace, options: keyspace.options.clone(), op, has_context: false, mistake: None }
+    }
+
+    pub(crate) fn failing_with(mut self, error: Error) -> Self {
+        self.mistake.get_or_insert(Box::new(error));
+        self
     }
 
     /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
@@ -102,27 +107,37 @@ impl<'a> Write<'a> {
 
     /// Lets the value expire after this time, measured by the group's replicated time. Leaderless groups use their wall
     /// clocks. For an increment, the time applies only if it creates the key, and the keyspace must be ordered. A
-    /// delete ignores it.
+    /// time of 0 is invalid, and so is an expiry of a delete.
     pub fn expires_in(mut self, after: Duration) -> Self {
-        if let Mutation::Put { ttl, .. } | Mutation::Increment { ttl, .. } = &mut self.op.mutation {
-            *ttl = Some(after);
-        }
+        let (Mutation::Put { ttl, .. } | Mutation::Increment { ttl, .. }) = &mut self.op.mutation else {
+            let reason = "`expires_in` fits no delete and no put with `expires_at_ms`; nothing was written; omit it";
+            return self.failing_with(Error::invalid(reason));
+        };
+        *ttl = Some(after);
         self
     }
 
     /// Applies an increment only if the counter then has at least this value. [`WriteResult::applied`] tells whether it
-    /// was applied. The keyspace must be ordered. Puts and deletes ignore the bound.
+    /// was applied. The keyspace must be ordered. A put or delete with a bound is invalid.
     pub fn at_least(mut self, bound: i64) -> Self {
-        if let Mutation::Increment { at_least, .. } = &mut self.op.mutation {
-            *at_least = Some(bound);
-        }
+        let Mutation::Increment { at_least, .. } = &mut self.op.mutation else {
+            return self
+                .failing_with(Error::invalid("only an increment has `at_least`; nothing was written; use `only_if`"));
+        };
+        *at_least = Some(bound);
         self
     }
 
-    /// Lets the value expire at this replicated time, in milliseconds since the Unix epoch. Only a put can expire.
+    /// Lets the value expire at this replicated time, in milliseconds since the Unix epoch. 0 means never, as in the
+    /// result of a read. It is valid only for a put without [`Write::expires_in`].
     pub fn expires_at_ms(mut self, expires_at_ms: u64) -> Self {
-        if let Some(value) = self.op.mutation.value().cloned() {
-            self.op.mutation = Mutation::PutUntil { value, expires_at_ms };
+        let Mutation::Put { value, ttl: None } = &self.op.mutation else {
+            let reason =
+                "`expires_at_ms` fits only a put without another expiry; nothing was written; use `expires_in`";
+            return self.failing_with(Error::invalid(reason));
+        };
+        if expires_at_ms > 0 {
+            self.op.mutation = Mutation::PutUntil { value: value.clone(), expires_at_ms };
         }
         self
     }
@@ -131,7 +146,7 @@ impl<'a> Write<'a> {
     ///
     /// # Errors
     /// [`Error::Unknown`] if the write may have been applied. [`Error::Request`] if the cluster rejects it, for example
-    /// because too few replicas are in sync. A condition that does not hold is no error.
+    /// because too few replicas are in sync, or if an option does not fit. A condition that does not hold is no error.
     pub async fn send(mut self) -> Result<WriteResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
@@ -173,8 +188,13 @@ impl<'a> Write<'a> {
         pipeline.submit(request, plan, until, finish).await
     }
 
-    /// Rejects the options that an increment cannot have.
-    fn check_increment(&self) -> Result<(), Error> {
+    /// Rejects options that do not fit the write.
+    fn check_options(&mut self) -> Result<(), Error> {
+        if let Some(mistake) = self.mistake.take() {
+            return Err(*mistake);
+        }
+        check_ttl_of(&self.op.mutation)?;
+
         let has_condition = self.op.condition != Condition::None;
         if self.op.is_increment() && (has_condition || !self.op.context.is_empty()) {
             let reason =
@@ -187,7 +207,7 @@ impl<'a> Write<'a> {
     /// Decides how the write gets its causal context. Moves a cached context into the write, and may ask a router for
     /// the keyspace's mode.
     async fn prepare_context(&mut self, until: Instant) -> Result<ContextPlan, Error> {
-        self.check_increment()?;
+        self.check_options()?;
 
         // Every write makes the known context obsolete, even one that does not use it.
         let known_context = self.options.contexts.take(&self.op.key);
@@ -214,9 +234,7 @@ impl<'a> Write<'a> {
             Mutation::Put { value, ttl } => {
                 Op::Put(v1::PutRequest { ttl_ms: ttl_to_wire(*ttl), ..self.put_request(value, idempotency) })
             }
-            Mutation::PutUntil { value, expires_at_ms } => {
-                // On the wire, 0 means no expiry.
-                let expires_at_ms = (*expires_at_ms).max(1);
+            &Mutation::PutUntil { ref value, expires_at_ms } => {
                 Op::Put(v1::PutRequest { expires_at_ms, ..self.put_request(value, idempotency) })
             }
 
@@ -296,53 +314,20 @@ fn finish_write(
     Ok(written)
 }
 
-impl Keyspace {
-    /// Reads a key, passes its values to `merge`, and replaces them with the result. An absent key has no values. Only
-    /// a key of a leaderless keyspace can have more than one.
-    ///
-    /// A concurrent update is not lost. A leaderless keyspace with `conflicts = siblings` keeps it as a sibling, which
-    /// the next update merges. In an ordered keyspace, this method uses compare-and-set, and calls `merge` again if the
-    /// key has changed.
-    ///
-    /// ```no_run
-    /// # use std::collections::BTreeSet;
-    /// # async fn example(carts: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
-    /// // The new cart contains the items of all siblings, and pears.
-    /// carts.update("alice", |siblings| {
-    ///     let items = siblings.iter().flat_map(|cart| cart.value.split(|byte| *byte == b','));
-    ///     let items: BTreeSet<&[u8]> = items.chain([&b"pears"[..]]).collect();
-    ///     Vec::from_iter(items).join(&b',')
-    /// }).await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As for [`Get::send`](crate::Get::send) and [`Write::send`], except for [`Error::Conflict`]. The handle's
-    /// deadline limits all attempts together.
-    pub async fn update<V: IntoBytes>(
-        &self,
-        key: impl IntoBytes,
-        mut merge: impl FnMut(&[Sibling]) -> V,
-    ) -> Result<WriteResult, Error> {
-        let key = key.into_bytes();
-        let until = self.client.inner.until(self.options.deadline);
-        let time_left = || until.saturating_duration_since(Instant::now());
+/// Rejects a time to live of 0. Some stores read it as "never", but the value would expire at once.
+pub(crate) fn check_ttl(ttl: Duration) -> Result<(), Error> {
+    if ttl.is_zero() {
+        return Err(Error::invalid("the time to live is 0; nothing was written; use a positive time, or none at all"));
+    }
+    Ok(())
+}
 
-        let mut conflicts = 0;
-        loop {
-            let read = self.get(&key).within(time_left()).siblings().send().await?;
-            let put = self.put(&key, merge(&read.values)).replacing(&read);
-            match put.within(time_left()).send().await {
-                Ok(written) if !written.applied() => conflicts += 1,
-                answer => return answer,
-            }
-
-            // The key has changed. Try again if the pause leaves time for another attempt.
-            let pause = backoff::pause_after(conflicts);
-            if time_left() <= 2 * pause {
-                return Err(Error::Request(RequestError::DeadlineExceeded));
-            }
-            tokio::time::sleep(pause).await;
+/// Like [`check_ttl`], for the time to live of any write.
+pub(crate) fn check_ttl_of(mutation: &Mutation) -> Result<(), Error> {
+    match *mutation {
+        Mutation::Put { ttl: Some(ttl), .. } | Mutation::Increment { ttl: Some(ttl), .. } | Mutation::Renew { ttl } => {
+            check_ttl(ttl)
         }
+        _ => Ok(()),
     }
 }

@@ -2,10 +2,12 @@
 
 mod alter;
 mod backup;
+mod client_calls;
 mod client_scenarios;
 mod clocks;
 mod contention;
 mod force;
+mod histories;
 mod leaderless_api;
 mod lifecycle;
 mod locks;

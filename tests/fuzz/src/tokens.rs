@@ -10,7 +10,8 @@ use prost::Message;
 
 const RECORDS: &str = include_str!("../../../shard-node/replication/tests/leaderless-records.txt");
 const WATCH: &str = "w1;3;1=2.7+1~6b,2=1.9;5";
-const SESSION: &str = "1;3;1=2.7,2=5:9,2=6:1";
+/// A position in group 1, and a clock of two actors in group 2.
+const SESSION: &str = "CAMSCAgBEgQIAhAHGh4IAhIaCgsJBQAAAAAAAAAQCQoLCQYAAAAAAAAAEAE";
 
 pub(crate) fn read(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);

@@ -6,7 +6,8 @@
 use crate::args::TxnRunArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{Table, bytes_field, latency, number_of, receipt_json, visible};
+use crate::key::{key_fields, show_key};
+use crate::render::{Table, bytes_field, latency, number_of, receipt_json};
 use crate::script::{ScanOptions, ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
@@ -158,7 +159,7 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
         let mut table = Table::new(&["keyspace", "key", "value"]);
         for ReadValue { keyspace, key, value } in reads {
             let value = value.as_ref().map_or("(none)".to_owned(), |value| values.visible(value));
-            table.row([keyspace.clone(), visible(key), value]);
+            table.row([keyspace.clone(), show_key(key), value]);
         }
         print(table.render(context.paint))?;
     }
@@ -182,7 +183,7 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
 }
 
 fn failed_condition(failed: &ConditionFailed) -> String {
-    let key = format!("'{}' in '{}'", visible(&failed.key), failed.keyspace);
+    let key = format!("'{}' in '{}'", show_key(&failed.key), failed.keyspace);
     match failed.current {
         Some(version) => format!("a condition does not hold: {key} has version {}; nothing was changed", version.0),
         None => format!("a condition does not hold: {key} has no value; nothing was changed"),
@@ -221,6 +222,6 @@ fn failed_condition_json(failed: &ConditionFailed) -> Value {
 
 fn key_json(keyspace: &str, key: &[u8]) -> Value {
     let mut object = json!({"keyspace": keyspace});
-    bytes_field(&mut object, "key", key, Encoding::Text);
+    key_fields(&mut object, key);
     object
 }

@@ -5,12 +5,14 @@
 //!   nothing.
 //! - If the stream breaks, the calls in flight fail with [`AttemptError::Lost`], and the waiting calls with
 //!   [`AttemptError::NotSent`].
+//! - Proxies limit the size of a request, and count a whole stream as one. Behind a proxy, the driver therefore changes
+//!   to a new stream before 1 MiB. The old stream still delivers its responses.
 //! - One timer covers the deadlines of all calls.
 
 use super::kinds::{Responses, StreamKind};
-use super::{QueuedCall, no_response};
+use super::{Order, QueuedCall, no_response};
 use crate::rpc;
-use crate::transport::Transport;
+use crate::transport::{PROXY_REQUEST_BYTES, Transport};
 use fulcrum_api::error::AttemptError;
 use fulcrum_api::in_flight_table::InFlightTable;
 use fulcrum_api::wire::batch::{Batch, BatchBuilder};
@@ -28,10 +30,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// A message takes no further calls once it has this size.
 const MESSAGE_BYTES: usize = 2 * 1024 * 1024;
+/// Upper bound of the id, deadline, trace and framing of a call.
+const CALL_OVERHEAD_BYTES: usize = 80;
 /// Maximum number of messages buffered in the transport.
 const MESSAGES_AHEAD: usize = 4;
-/// Time limit for the router to accept the stream, unless the time limit for connecting is longer.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The driver looks for expired calls this long after the earliest deadline. The delay limits how often it searches.
 const EXPIRY_DELAY: Duration = Duration::from_millis(5);
 
@@ -49,13 +51,32 @@ pub(super) struct Driver<K: StreamKind> {
     expiry: ExpiryTimer,
     /// How often the stream has broken or failed to open. A pipeline reads it to choose its router.
     failures: Arc<AtomicU64>,
+    order: Order,
+    /// Bytes that the current stream has carried. `None` without a proxy.
+    proxied_bytes: Option<usize>,
+    is_stream_full: bool,
+}
+
+/// A stream that the router has accepted.
+struct OpenStream<K: StreamKind> {
+    messages: mpsc::Sender<Batch<K::Request>>,
+    responses: Responses<K>,
 }
 
 impl<K: StreamKind> Driver<K> {
     /// Starts a driver and returns its queue. The driver ends when the queue is dropped and all calls are complete.
-    pub(super) fn spawn(transport: Transport, failures: Arc<AtomicU64>) -> mpsc::UnboundedSender<BoxedCall<K>> {
+    pub(super) fn spawn(
+        transport: Transport,
+        order: Order,
+        failures: Arc<AtomicU64>,
+    ) -> mpsc::UnboundedSender<BoxedCall<K>> {
         let (sender, queue) = mpsc::unbounded_channel();
-        let driver = Self {
+        tokio::spawn(Self::new(queue, order, failures).run(transport));
+        sender
+    }
+
+    fn new(queue: mpsc::UnboundedReceiver<BoxedCall<K>>, order: Order, failures: Arc<AtomicU64>) -> Self {
+        Self {
             queue,
             is_queue_open: true,
             waiting: VecDeque::new(),
@@ -63,61 +84,82 @@ impl<K: StreamKind> Driver<K> {
             last_id: 0,
             expiry: ExpiryTimer::new(),
             failures,
-        };
-        tokio::spawn(driver.run(transport));
-        sender
+            order,
+            proxied_bytes: None,
+            is_stream_full: false,
+        }
     }
 
     async fn run(mut self, transport: Transport) {
-        while let Some(first) = self.queue.recv().await {
-            self.accept(first);
+        loop {
+            if self.waiting.is_empty() {
+                let Some(first) = self.queue.recv().await else { return };
+                self.accept(first);
+            }
 
-            let (messages, outbound) = mpsc::channel(MESSAGES_AHEAD);
-            let responses = match self.open(&transport, outbound).await {
-                Ok(responses) => responses,
-                Err(failure) => {
-                    self.on_stream_failure(&failure);
-                    continue;
+            match self.open(&transport).await {
+                Ok(mut stream) => {
+                    self.proxied_bytes = if transport.is_proxied() { Some(0) } else { None };
+                    self.is_stream_full = false;
+                    self.serve(&mut stream).await;
+                    self.finish_in_background(stream);
                 }
-            };
-
-            if let Err(reason) = self.exchange(messages, responses).await {
-                // The end of a stream does not show which calls the router has executed.
-                for (_, call) in self.in_flight.extract(|_, _| true) {
-                    call.complete(Err(AttemptError::Lost(reason.clone())));
-                }
-                self.on_stream_failure(&AttemptError::NotSent(reason));
+                Err(failure) => self.on_stream_failure(&failure),
             }
         }
     }
 
     /// Waits until the router accepts a new stream. Calls continue to arrive and to expire meanwhile.
-    async fn open(
-        &mut self,
-        transport: &Transport,
-        outbound: mpsc::Receiver<Batch<K::Request>>,
-    ) -> Result<Responses<K>, AttemptError> {
-        let limit = OPEN_TIMEOUT.max(transport.connect_timeout());
+    async fn open(&mut self, transport: &Transport) -> Result<OpenStream<K>, AttemptError> {
+        let (messages, outbound) = mpsc::channel(MESSAGES_AHEAD);
         let opening = K::open(transport.clone(), ReceiverStream::new(outbound));
-        let mut accepted = pin!(rpc::wait_until_accepted(limit, opening));
+        let mut accepted = pin!(rpc::wait_until_accepted(transport.accept_timeout(), opening));
         loop {
             tokio::select! {
-                result = &mut accepted => return result,
+                result = &mut accepted => return Ok(OpenStream { messages, responses: result? }),
                 () = self.accept_or_expire() => {}
             }
         }
     }
 
-    /// Sends calls and delivers responses until no more calls can arrive. The error says why the stream broke.
-    async fn exchange(
-        &mut self,
-        messages: mpsc::Sender<Batch<K::Request>>,
-        mut responses: Responses<K>,
-    ) -> Result<(), String> {
+    /// Uses a stream until it is full or broken, or until no more calls can arrive.
+    async fn serve(&mut self, stream: &mut OpenStream<K>) {
+        let Err(mut reason) = self.exchange(stream).await else { return };
+        if self.proxied_bytes.is_some_and(|bytes| bytes > PROXY_REQUEST_BYTES) {
+            reason += "; a request exceeded 1 MiB, which the proxy may not allow";
+        }
+
+        // The end of a stream does not show which calls the router has executed.
+        for (_, call) in self.in_flight.extract(|_, _| true) {
+            call.complete(Err(AttemptError::Lost(reason.clone())));
+        }
+        self.on_stream_failure(&AttemptError::NotSent(reason));
+    }
+
+    /// Passes the unanswered calls of a full stream to a driver of their own, so that they delay no later call.
+    fn finish_in_background(&mut self, mut stream: OpenStream<K>) {
+        if self.in_flight.is_empty() {
+            return;
+        }
+
+        let (_, closed_queue) = mpsc::unbounded_channel();
+        let mut finisher = Self::new(closed_queue, self.order, self.failures.clone());
+        std::mem::swap(&mut finisher.in_flight, &mut self.in_flight);
+        finisher.cover_deadlines();
+        tokio::spawn(async move { finisher.serve(&mut stream).await });
+    }
+
+    /// Sends calls and delivers responses. The error says why the stream broke.
+    async fn exchange(&mut self, OpenStream { messages, responses }: &mut OpenStream<K>) -> Result<(), String> {
         let mut unsent = BatchBuilder::default();
 
         while self.is_queue_open || !self.waiting.is_empty() || !self.in_flight.is_empty() {
-            let has_unsent = !self.waiting.is_empty() || !unsent.is_empty();
+            let is_full = self.is_stream_full && unsent.is_empty();
+            if is_full && (self.order == Order::Any || self.in_flight.is_empty()) {
+                break;
+            }
+
+            let has_unsent = !is_full && (!self.waiting.is_empty() || !unsent.is_empty());
             tokio::select! {
                 // Responses come first, so that the loop notices the end of the stream before it sends another call.
                 biased;
@@ -184,6 +226,11 @@ impl<K: StreamKind> Driver<K> {
                 continue;
             }
 
+            if !self.take_room(&*call) {
+                self.is_stream_full = true;
+                return self.waiting.push_front(call);
+            }
+
             self.last_id += 1;
             call.encode(self.last_id, deadline_ms(time_left), message);
             match message.remove_oversized() {
@@ -195,6 +242,17 @@ impl<K: StreamKind> Driver<K> {
                 return;
             }
         }
+    }
+
+    /// Counts a call against the limit of a proxy, if it fits. The first one always does: the limit may be higher.
+    fn take_room(&mut self, call: &dyn QueuedCall<K>) -> bool {
+        let Some(carried) = &mut self.proxied_bytes else { return true };
+        let total = *carried + call.bytes() + CALL_OVERHEAD_BYTES;
+        if *carried > 0 && total > PROXY_REQUEST_BYTES {
+            return false;
+        }
+        *carried = total;
+        true
     }
 
     fn deliver(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {
@@ -223,6 +281,10 @@ impl<K: StreamKind> Driver<K> {
             }
         }
 
+        self.cover_deadlines();
+    }
+
+    fn cover_deadlines(&mut self) {
         let remaining = self.in_flight.values().chain(&self.waiting);
         if let Some(earliest) = remaining.map(|call| call.until()).min() {
             self.expiry.cover(earliest);

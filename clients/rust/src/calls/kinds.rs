@@ -33,6 +33,9 @@ pub(crate) trait StreamKind: Sized + 'static {
     /// Calls the gRPC method.
     fn open(transport: Transport, requests: Requests<Self>) -> impl Future<Output = OpenResult<Self>> + Send;
 
+    /// Returns the size of an encoded call.
+    fn bytes(call: &Self::Call) -> usize;
+
     /// Wraps a call for the stream.
     fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request;
 
@@ -52,6 +55,10 @@ impl StreamKind for KeyCalls {
 
     async fn open(transport: Transport, requests: Requests<Self>) -> OpenResult<Self> {
         rpc::kv(transport).pipeline(requests).await
+    }
+
+    fn bytes(call: &Self::Call) -> usize {
+        call.encoded_len()
     }
 
     fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request {
@@ -80,6 +87,10 @@ impl StreamKind for TransactionCalls {
 
     async fn open(transport: Transport, requests: Requests<Self>) -> OpenResult<Self> {
         rpc::transactions(transport).pipeline(requests).await
+    }
+
+    fn bytes(call: &Self::Call) -> usize {
+        call.encoded_len()
     }
 
     fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request {

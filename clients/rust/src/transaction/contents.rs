@@ -10,12 +10,13 @@
 //! | delete | none | no |
 //! | increment | the stored counter plus the amount | yes |
 //!
-//! A failed read or an impossible increment **fails the attempt**. The attempt keeps the first error and never commits,
+//! A failed read or an invalid write **fails the attempt**. The attempt keeps the first error and never commits,
 //! even if the closure ignores that error.
 
 use super::increment;
 use super::reader::ReadSet;
 use crate::error::Error;
+use crate::write::{check_ttl, check_ttl_of};
 use bytes::Bytes;
 use fulcrum_types::{
     CommitRequest, Condition, InKeyspace, KeyCondition, KeyRange, KeyWrite, Mutation, NamedKey, Observed, Priority,
@@ -139,6 +140,9 @@ impl AttemptContents {
     /// if that is impossible.
     pub(super) fn write(&mut self, key: NamedKey, mutation: Mutation) {
         self.write_count += 1;
+        if let Err(error) = check_ttl_of(&mutation) {
+            return self.fail(&error);
+        }
         let Some(buffered) = self.writes.get_mut(&key) else {
             return self.writes.push(key, mutation);
         };
@@ -164,6 +168,9 @@ impl AttemptContents {
 
     /// Sets the time to live of a buffered put.
     pub(super) fn set_ttl(&mut self, key: &NamedKey, after: Duration) {
+        if let Err(error) = check_ttl(after) {
+            return self.fail(&error);
+        }
         if let Some(Mutation::Put { ttl, .. }) = self.writes.get_mut(key) {
             *ttl = Some(after);
         }

@@ -22,7 +22,7 @@ pub struct TransactionScan<'a> {
 }
 
 impl From<Range> for RangeRead {
-    fn from(Range { start, end, prefix }: Range) -> Self {
+    fn from(Range { start, end, prefix, .. }: Range) -> Self {
         Self { prefix, within: KeyRange { start, end }, ..Self::default() }
     }
 }
@@ -49,7 +49,10 @@ impl Transaction {
     /// ```
     ///
     /// A transaction has at most 16 scans. Each returns at most 1,024 rows and 8 MiB. A larger result is an error, and
-    /// is never truncated. See [`Transaction::get`] for the other errors.
+    /// is never truncated.
+    ///
+    /// # Errors
+    /// [`Error::Request`] if the range or the result is too large. See [`Transaction::get`] for the other errors.
     pub fn scan(&self, keyspace: &str, range: Range) -> TransactionScan<'_> {
         TransactionScan { attempt: &self.attempt, keyspace: keyspace.to_owned(), read: range.into(), limit: None }
     }

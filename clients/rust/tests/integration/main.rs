@@ -3,6 +3,7 @@
 
 mod contexts;
 mod increments;
+mod links;
 mod pipeline;
 mod promises;
 mod shared_stream;

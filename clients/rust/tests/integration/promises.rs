@@ -111,7 +111,7 @@ async fn reads_send_the_positions_that_the_session_has_seen() {
     orders.get("a").await.unwrap();
     let sent = fake.with(|state| state.sessions.last().unwrap().clone().unwrap());
     assert_eq!((sent.map_version, sent.groups[&1].index), (1, 3));
-    assert_eq!(session.export(), "1;1;1=1.3");
+    assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 3);
 }
 
 #[tokio::test]

@@ -103,9 +103,15 @@ impl FakeServer {
 
     /// Starts the server and returns its address.
     pub async fn start(&self) -> SocketAddr {
+        self.start_with_streams(20_000).await
+    }
+
+    /// Like [`Self::start`], with this limit of concurrent streams on a connection.
+    pub async fn start_with_streams(&self, streams_max: u32) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tonic::transport::Server::builder()
+            .max_concurrent_streams(streams_max)
             .add_service(KvServer::new(self.clone()))
             .add_service(AdminServer::new(self.clone()))
             .add_service(TransactionsServer::new(self.clone()));

@@ -448,13 +448,13 @@ async fn a_session_is_sent_and_observes_all_receipts() {
         })
         .await
         .unwrap();
-    assert_eq!(session.export(), "1;1;1=1.3");
+    assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 3);
     fake.with(|state| {
         let seen = &state.transactions.commits[0].session.groups[&GroupId(1)];
         assert_eq!(seen.index.0, 2, "the commit carries the position that the read observed");
     });
     client.commit().put("accounts", "anne", "4").in_session(&session).await.unwrap();
-    assert_eq!(session.export(), "1;1;1=1.4");
+    assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 4);
 }
 
 #[tokio::test]

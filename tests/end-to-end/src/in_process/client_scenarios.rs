@@ -102,6 +102,7 @@ impl Runner<'_> {
                 keyspace.update(key, |values| sorted(values, Some(text(step, "add"))).join("+")).await?;
                 Ok(json!({}))
             }
+            "touch" => Ok(json!({"exists": keyspace.touch(key, ttl(step).unwrap()).await?})),
             "lock" => Ok(self.keep(name, Some(keyspace.lock(key).await?))),
             "try_lock" => Ok(self.keep(name, keyspace.lock(key).try_lock().await?)),
             "unlock" => {
@@ -291,7 +292,14 @@ fn sorted(siblings: &[Sibling], added: Option<&str>) -> Vec<String> {
 }
 
 fn range(step: &Value) -> Range {
-    Range::prefix(text(step, "prefix")).starting_at(text(step, "start")).ending_before(text(step, "end"))
+    let mut range = step["prefix"].as_str().map_or_else(Range::all, Range::prefix);
+    if let Some(start) = step["start"].as_str() {
+        range = range.starting_at(start);
+    }
+    if let Some(end) = step["end"].as_str() {
+        range = range.ending_before(end);
+    }
+    range
 }
 
 fn keyspace_of(step: &Value) -> &str {

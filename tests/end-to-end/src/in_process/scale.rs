@@ -224,7 +224,7 @@ async fn an_emptied_group_is_removed_and_its_sessions_continue() {
         assert!(commit.send().await.unwrap().committed());
     };
     write_all("before").await;
-    assert!(session.export().contains(&format!("{}=", last.0)));
+    assert!(session.token().groups.contains_key(&last));
 
     admin.scale_keyspace("brief", 3).await.unwrap();
     eventually!("the group is removed", {

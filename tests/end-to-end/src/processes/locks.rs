@@ -41,9 +41,10 @@ impl Shared {
         let locks = client.keyspace("locks");
         while !self.is_over.load(SeqCst) {
             let earlier = self.highest_token.load(SeqCst);
-            let Some(lock) = locks.lock(key).ttl(Lease::MIN_TTL).wait_at_most(TIMEOUT).await.unwrap() else {
+            let Ok(lock) = tokio::time::timeout(TIMEOUT, locks.lock(key).ttl(Lease::MIN_TTL)).await else {
                 continue;
             };
+            let lock = lock.unwrap();
             assert!(lock.token().0 > earlier, "token {} follows {earlier}", lock.token().0);
             self.highest_token.fetch_max(lock.token().0, SeqCst);
             self.acquisitions.fetch_add(1, SeqCst);

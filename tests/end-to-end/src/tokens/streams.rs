@@ -1,9 +1,11 @@
 //! Watches and pipelines must end when their token is revoked, expires or has its rights changed.
 
-use super::world::{TokenClients, World, get, put, watch};
+use super::world::{TIMEOUT, TokenClients, World, get, put, watch};
 use super::{message, needs};
 use fulcrum_api::wire::batch::PipelineRequest;
 use fulcrum_api::wire::v1::pipeline_op::Op;
+use fulcrum_client::{Client, Config, Token, WatchEvent};
+use futures::TryStreamExt;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -87,4 +89,34 @@ async fn streams_end_with_their_token_at_every_service() {
     let soon = world.expiring("third", &["a:read"], Some(Duration::from_secs(2))).await;
     let (_send, streams) = running(&world.calls(world.router(), &soon)).await;
     assert_eq!(ended(streams).await, unauthenticated);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_and_a_waiting_lock_survive_the_replacement_of_their_token() {
+    let world = World::new().await;
+    let root = world.client(&world.root).await;
+    let path = world.folder.path().join("app-token");
+    std::fs::write(&path, world.token("first", &["a:read", "a:write"]).await).unwrap();
+    let config = Config::new(world.router().to_string()).deadline(TIMEOUT).token(Token::from_file(&path).unwrap());
+    let keys = Client::new(config).unwrap().keyspace("a");
+
+    root.keyspace("a").put("leader", "other").await.unwrap();
+    let standby = keys.clone();
+    let standby = tokio::spawn(async move { standby.lock("leader").await });
+    let mut events = keys.watch().key("colour").events();
+    events.try_next().await.unwrap();
+
+    // The file keeps its time, so only the rejection makes the client read it.
+    let modified_at = path.metadata().unwrap().modified().unwrap();
+    std::fs::write(&path, world.token("second", &["a:read", "a:write"]).await).unwrap();
+    std::fs::File::options().write(true).open(&path).unwrap().set_modified(modified_at).unwrap();
+    root.admin().revoke_token("first").await.unwrap();
+
+    root.keyspace("a").put("colour", "green").await.unwrap();
+    root.keyspace("a").delete("leader").await.unwrap();
+    while !matches!(events.try_next().await.unwrap(), Some(WatchEvent::Change { .. })) {}
+    assert!(standby.await.unwrap().unwrap().release().await.unwrap());
+
+    root.admin().revoke_token("second").await.unwrap();
+    assert_eq!(keys.watch().events().try_next().await.unwrap_err().code(), "UNAUTHENTICATED");
 }
