@@ -282,14 +282,15 @@ groups:
           summary: "the disk of {{ $labels.instance }} is full: its groups reject writes that add data"
           runbook_url: docs/runbooks/disk-almost-full.md
 
-      # Fires for an hour after a node has found damage, and as long as a damaged replica is not rebuilt.
+      # Fires for an hour after a node has found damage, and as long as it keeps a damaged replica or damaged files.
       - alert: FulcrumDataDamaged
         expr: >-
           max by (cluster, instance) (fulcrum_shard_node_damaged_replicas) > 0
+          or max by (cluster, instance) (fulcrum_shard_node_damaged_files_kept) > 0
           or max by (cluster, instance) (increase(fulcrum_shard_node_damaged_files_total[1h])) > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} has found damage in its tables: check its disk"
+          summary: "{{ $labels.instance }} has found damage in its files: check its disk"
           runbook_url: docs/runbooks/data-damaged.md
 
       # Fires if calls from nodes to etcd got no response, or if etcd had a leader within the last hour and has none

@@ -316,6 +316,8 @@ tests:
         values: "0x5 1x95"
       - series: fulcrum_shard_node_damaged_replicas{cluster="c",instance="b"}
         values: "0x20 1x80"
+      - series: fulcrum_shard_node_damaged_files_kept{cluster="c",instance="kept"}
+        values: "0x80 1x20"
     alert_rule_test:
       - { eval_time: 4m, alertname: FulcrumDataDamaged }
       - { eval_time: 20m, alertname: FulcrumDiskFull }
@@ -331,14 +333,18 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, cluster: c, instance: a }
             exp_annotations:
-              summary: "a has found damage in its tables: check its disk"
+              summary: "a has found damage in its files: check its disk"
               runbook_url: docs/runbooks/data-damaged.md
       - eval_time: 90m
         alertname: FulcrumDataDamaged
         exp_alerts:
           - exp_labels: { severity: page, cluster: c, instance: b }
             exp_annotations:
-              summary: "b has found damage in its tables: check its disk"
+              summary: "b has found damage in its files: check its disk"
+              runbook_url: docs/runbooks/data-damaged.md
+          - exp_labels: { severity: page, cluster: c, instance: kept }
+            exp_annotations:
+              summary: "kept has found damage in its files: check its disk"
               runbook_url: docs/runbooks/data-damaged.md
 
   - name: fires for a disk that is almost full or will be within hours, but not for one that fills slowly

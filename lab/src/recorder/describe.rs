@@ -107,7 +107,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Vote { last, .. } => at_position(Kind::Vote, *last),
         Body::Fetch { last, .. } => at_position(Kind::Fetch, *last),
         Body::TakeOver { last, .. } => at_position(Kind::TakeOver, *last),
-        Body::Damaged => content(Kind::Heartbeat, "damaged"),
+        Body::Damaged { .. } => content(Kind::Heartbeat, "damaged"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull => content(Kind::Heartbeat, "disk full"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),

@@ -100,7 +100,7 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }
                 | Body::DiskFull
-                | Body::Damaged
+                | Body::Damaged { .. }
                 | Body::Intact
         )
 }

@@ -22,6 +22,7 @@ mod admission;
 mod apply;
 mod calls;
 mod cuts;
+mod damage;
 mod expiry_tick;
 mod hot_slots;
 mod in_doubt;
@@ -45,7 +46,7 @@ mod watches;
 mod write_table;
 mod writes;
 
-pub(crate) use apply::open_machine;
+pub(crate) use apply::{open_empty_machine, open_machine};
 #[cfg(test)]
 pub(crate) use cuts::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
 pub(crate) use hot_slots::HotSlots;
@@ -146,7 +147,7 @@ impl KeyValueService {
         self.control(node, now, Input::Tick { disk_healthy: true })?;
 
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
-        while self.replica.log.has_committed() {
+        while self.has_entries_to_apply() {
             self.apply_work = 0;
             self.run_core(node, now)?;
         }
@@ -158,14 +159,8 @@ impl KeyValueService {
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         self.limit_log_memory(node, tick.replicas);
         self.control(node, now, Input::Tick { disk_healthy: tick.disk_healthy })?;
-
-        // Background tasks, which can propose commands.
-        self.tick_transactions(node, now);
-        self.repair_slots(node, now.mono);
-        self.tick_upgrade(node, now.mono);
-        // On a node with many groups, turns are so far apart that they would look like jumps, and prolong leases.
-        if self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {
-            self.tick_expiry(node, now)?;
+        if !self.replica.log.is_halted() {
+            self.run_background_tasks(node, now, tick)?;
         }
 
         // Release what has expired.
@@ -175,9 +170,24 @@ impl KeyValueService {
         Ok(())
     }
 
+    /// Runs the tasks that can propose commands.
+    fn run_background_tasks(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
+        self.tick_transactions(node, now);
+        self.repair_slots(node, now.mono);
+        self.tick_upgrade(node, now.mono);
+        // On a node with many groups, turns are so far apart that they would look like jumps, and prolong leases.
+        if self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {
+            self.tick_expiry(node, now)?;
+        }
+        Ok(())
+    }
+
     /// Tells the core how much of its log may stay in memory, if the node hosts this many replicas.
     fn limit_log_memory(&mut self, node: &NodeContext, replicas: usize) {
-        if let Some(bytes) = node.settings.log_bytes {
+        // A halted replica may not know the size of its data, so it keeps its limits.
+        if let Some(bytes) = node.settings.log_bytes
+            && !self.replica.log.is_halted()
+        {
             // The log for a lagging peer may grow to half the size of the data. Beyond that, a snapshot is cheaper.
             let has_room = node.io.store.fullness() == Fullness::Normal;
             let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
@@ -199,9 +209,12 @@ impl KeyValueService {
         node: &mut NodeContext,
         now: Now,
         from: NodeId,
-        message: Message,
+        mut message: Message,
     ) -> Result<(), ReplicaFault> {
-        if matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty()) && self.is_backlogged(node) {
+        let has_entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
+        if self.replica.log.awaits_repair() && self.is_backlogged(node) {
+            self.replica.log.strip_entries(&mut message);
+        } else if has_entries && self.awaits_records() && self.is_backlogged(node) {
             // The primary sends the entries again.
             return Ok(());
         }
@@ -268,7 +281,7 @@ impl KeyValueService {
     fn has_work(&self, node: &NodeContext) -> bool {
         let applied = self.replica.applied().index;
         self.reads.has_evaluated()
-            || (self.replica.log.has_committed() && !self.awaits_records())
+            || (self.has_entries_to_apply() && !self.awaits_records())
             || self.replica.log.has_due_transfer(&node.io)
             || self.reads.has_due(applied)
             || self.writes.is_queued()

@@ -19,12 +19,14 @@ mod history;
 mod io;
 mod pending_writes;
 mod run;
+mod state_health;
 mod status;
 mod transfers;
 mod voters;
 
 pub(crate) use io::{LogLoad, NodeIo, ReplicaFault};
 pub(crate) use run::durability;
+pub(crate) use state_health::StateHealth;
 
 use failover::Failover;
 use fulcrum_replication::ordered::Body;
@@ -110,6 +112,7 @@ pub(crate) struct ReplicatedLog {
     unapplied_bytes: usize,
     /// The highest index that the core has reported as committed.
     commit: Index,
+    state_health: StateHealth,
 
     /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
     /// older copy.
@@ -121,6 +124,8 @@ pub(crate) struct ReplicatedLog {
     last_status: CoreStatus,
     failover: Failover,
     contacts: VoterContacts,
+    /// Whether a heartbeat has shown that another replica serves the group.
+    has_heard_serving_primary: bool,
 
     /// Inputs for the core, in order.
     inputs: VecDeque<Input>,
@@ -167,11 +172,13 @@ impl ReplicatedLog {
             unapplied_bytes: unapplied.iter().map(Entry::size).sum(),
             unapplied,
             commit: start.applied,
+            state_health: StateHealth::Intact,
             reverted_from,
             fsync: start.fsync,
             pending: PendingWrites::default(),
             failover: Failover::new(now.mono),
             contacts: VoterContacts::new(start.grace),
+            has_heard_serving_primary: false,
             inputs: VecDeque::new(),
             effects: Vec::new(),
         }
@@ -217,6 +224,12 @@ impl ReplicatedLog {
             }
         }
 
+        // A primary returns the backup's clock only while it serves under a lease.
+        if let Body::Append { heartbeat, .. } = &message.body
+            && heartbeat.returned_backup_clock.is_some()
+        {
+            self.has_heard_serving_primary = true;
+        }
         if self.last_status.mode.is_voting() {
             self.contacts.note(from, message.header.data, now.mono);
         }
@@ -234,7 +247,7 @@ impl ReplicatedLog {
         loop {
             // Finish the previous step first, so that its effects keep their order.
             while let Some(effect) = self.effects.pop() {
-                if let Some(event) = self.run(io, now, effect)? {
+                if let Some(event) = self.run(io, now, effect).map_err(ReplicaFault::in_log)? {
                     return Ok(Some(event));
                 }
             }

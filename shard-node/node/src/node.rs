@@ -15,7 +15,7 @@
 //! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
 //! for that batch.
 //!
-//! **Faults.** A damaged replica is rebuilt from its peers (`damage`). A replica that cannot apply an entry stops. A
+//! **Faults.** A damaged replica is repaired from its peers (`damage`). A replica that cannot apply an entry stops. A
 //! full disk stops only the writes that add data (`full_disk`). If the node's disk fails, the node answers all requests
 //! with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
@@ -294,7 +294,7 @@ impl Node {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
             Body::Scrub(range) => return self.join_scrub(now.mono, group, from, range),
             Body::Scrubbed { range, checksum } => return self.note_checksum(group, from, &range, checksum),
-            Body::Damaged => return self.note_damaged_peer(now.mono, group, from),
+            Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
             Body::Intact => return self.note_intact_peer(now.mono, group),
             Body::DiskFull => return self.note_full_peer(now.mono, from),
             _ => {}
@@ -438,10 +438,7 @@ impl Node {
                 self.stop_replica(id, &reason);
                 self.stopped.insert(id, reason);
             }
-            ReplicaFault::Unreadable(reason) => {
-                self.note_damage(now.mono, id, reason.clone());
-                self.on_replica_fault(now, id, ReplicaFault::Stopped(reason));
-            }
+            ReplicaFault::Unreadable(reason) => self.halt(now, id, reason),
             ReplicaFault::Damaged(reason) => {
                 let Some(keyspace) = self.stop_replica(id, &reason) else {
                     return;

@@ -3,11 +3,14 @@
 //! [`DiskWatch`] times every batch that goes to the storage writer. After the disk has been idle for 1 s, `DiskWatch`
 //! probes it by writing and syncing a small file in the data directory. The probe detects a silent disk failure before
 //! the next write.
+//!
+//! It also measures the free space, and deletes the files that a salvage has set aside once no group needs them.
 
 use bytes::Bytes;
 use fulcrum_os::Clock;
 use fulcrum_storage::{
     Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, StorageError,
+    set_aside_folder,
 };
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
@@ -27,6 +30,10 @@ const PROBE_FILE: &str = "probe";
 struct SpaceReading {
     /// The last measured disk space. `None` before the first measurement, and after a failed one.
     latest: Option<DiskSpace>,
+    /// Whether files of a damaged store take up space.
+    has_set_aside_files: bool,
+    /// Whether the next measurement deletes those files first.
+    are_set_aside_files_released: bool,
     measuring: bool,
     next_measurement: Mono,
 }
@@ -116,6 +123,20 @@ impl DiskWatch {
         self.space.lock().latest
     }
 
+    /// Whether the last measurement has found files that a salvage has set aside.
+    pub(crate) fn has_set_aside_files(&self) -> bool {
+        self.space.lock().has_set_aside_files
+    }
+
+    /// Deletes those files at once, because the rebuilds may need their space.
+    pub(crate) fn release_set_aside_files(&self) {
+        let mut space = self.space.lock();
+        if !space.are_set_aside_files_released {
+            space.are_set_aside_files_released = true;
+            space.next_measurement = Mono::default();
+        }
+    }
+
     /// Measures the free space every 5 s. The measurement runs on a blocking thread, so that a hanging file system
     /// cannot block the event loop. Call this method within a tokio runtime.
     pub(crate) fn measure_space(self: &Arc<Self>, now: Mono) {
@@ -125,16 +146,24 @@ impl DiskWatch {
         }
         space.measuring = true;
         space.next_measurement = now + MEASURE_EVERY;
+        let must_delete = space.has_set_aside_files && space.are_set_aside_files_released;
         drop(space);
 
         let watch = self.clone();
         tokio::task::spawn_blocking(move || {
+            let folder = set_aside_folder(&watch.data_dir);
+            if must_delete {
+                delete_set_aside_files(&folder);
+            }
+            let has_set_aside_files = folder.exists();
+
             let latest = DiskSpace::of(&watch.data_dir);
             if let Err(error) = &latest {
                 tracing::warn!(path = %watch.data_dir.display(), %error, "cannot measure the free disk space");
             }
             let mut space = watch.space.lock();
             space.latest = latest.ok();
+            space.has_set_aside_files = has_set_aside_files;
             space.measuring = false;
         });
     }
@@ -158,6 +187,14 @@ impl DiskWatch {
         let mut activity = self.activity.lock();
         activity.probe_began = None;
         activity.idle_since = self.clock.now().mono;
+    }
+}
+
+fn delete_set_aside_files(folder: &Path) {
+    let path = folder.display();
+    match std::fs::remove_dir_all(folder) {
+        Ok(()) => tracing::info!(%path, "deleted the damaged files: all groups of this node serve without them"),
+        Err(error) => tracing::warn!(%path, %error, "cannot delete the damaged files, which no group needs; retrying"),
     }
 }
 

@@ -263,8 +263,13 @@ impl EventLoop {
             self.metrics.refresh_replicas(&statuses);
         }
 
+        let has_set_aside_files = self.disk.has_set_aside_files();
+        if has_set_aside_files && self.node.is_served_with_peers() {
+            self.disk.release_set_aside_files();
+        }
+
         let _previous = self.ready.send_replace(self.node.readiness(now, disk_healthy));
-        self.metrics.refresh_node(disk_healthy, &self.status());
+        self.metrics.refresh_node(disk_healthy, has_set_aside_files, &self.status());
         self.metrics.refresh_queues(self.inbox.outstanding(), self.inbox.shed(), self.effects.transport().depths());
     }
 

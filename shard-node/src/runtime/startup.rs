@@ -31,7 +31,7 @@ use fulcrum_server::metrics::{Metrics, register_metadata, register_release};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::routing::{Backends, GroupClient, Relay, RoutingTable, StreamedGroupClient};
 use fulcrum_server::tls::{Dialer, Port, Tls};
-use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store};
+use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store, salvage, set_aside_folder};
 use fulcrum_types::BootId;
 use prometheus::Registry;
 use std::net::SocketAddr;
@@ -212,7 +212,19 @@ impl SharedParts {
 
         let owner = DataDirectoryOwner { cluster: local.cluster.to_string(), node: local.node };
         let options = DiskOptions { is_temporary: config.is_temporary, ..memory.engine };
-        let (backend, clean) = DiskBackend::open(&config.data_dir, &owner, options, notifier, wake)?;
+        let open = || DiskBackend::open(&config.data_dir, &owner, options, notifier.clone(), wake.clone());
+        let (backend, clean) = match open() {
+            Err(StorageError::CorruptStore { file, reason, .. }) => {
+                salvage(&config.data_dir, &owner)?;
+                tracing::error!(
+                    set_aside = %set_aside_folder(&config.data_dir).display(),
+                    "{file} is damaged ({reason}); the replicas of this node do not vote or lead until they have \
+                     caught up from intact peers; see docs/runbooks/data-damaged.md"
+                );
+                open()?
+            }
+            opened => opened?,
+        };
         let watch = disk.clone();
         backend.on_throttle(move || watch.write_is_throttled());
         let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));

@@ -115,12 +115,13 @@ fulcrum_server::declare_metrics! {
         disk_free_bytes: IntGaugeVec = "Free space on the disk with the data directory.",
         disk_size_bytes: IntGaugeVec = "Size of the disk with the data directory.",
         disk_full: IntGauge = "1 while the disk has reached its reserve. The node's groups then reject writes that add data.",
-        damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait to be rebuilt.",
-        damaged_files_total: IntCounter = "Table files in which a read or the scrub has found damage.",
         scrub_comparisons_total: IntCounterVec[keyspace] =
             "Ranges whose checksums a primary on this node has compared, counted once for each other member.",
         scrub_differences_total: IntCounterVec[keyspace] =
             "Keys (leaderless) or ranges (other modes) that differ between replicas. The cause is a bug or a bad disk.",
+        damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait for an intact copy.",
+        damaged_files_kept: IntGauge = "1 while the node keeps the files of a damaged journal or manifest, because a group may need them.",
+        damaged_files_total: IntCounter = "Files in which a start, a read or the scrub has found damage.",
         scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
         blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
         storage_cache_hits_total: IntCounter = "Blocks that the event loop has found in the block cache.",

@@ -9,6 +9,7 @@
 //! - `checkpoint`: the [manifest](super::tables::Manifest) of the tables.
 //! - `tables`: the files of the [tables](super::tables).
 //! - `ballast`: a part of the [reserve](super::reserve).
+//! - `damaged`: the files that a [salvage](super::salvage()) has set aside.
 //! - `cluster-version`: the newest cluster version that the node has used (module `version_file`).
 
 use super::error::StorageError;

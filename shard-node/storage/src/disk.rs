@@ -17,6 +17,7 @@ use super::layers::{get_through, records_through};
 use super::os::os;
 use super::pins::{Pin, PinId};
 use super::reader::{Reader, RecordIter};
+use super::salvage::set_aside_folder;
 use super::space::Space;
 use super::tables::Tables;
 use super::writer::{Job, StorageThreads};
@@ -113,6 +114,9 @@ impl DiskBackend {
     ) -> Result<(Self, bool), StorageError> {
         let (directory, clean) = Directory::open(path, owner)?;
         let engine = Arc::new(Engine::new(directory, options, Arc::new(wake)));
+        if os().exists(&set_aside_folder(path)) {
+            engine.files.counters.damaged_files.fetch_add(1, Ordering::Relaxed);
+        }
         let threads = StorageThreads::start(engine.clone(), notifier)?;
         let tables = engine.published.lock().take().expect("the recovery publishes the tables");
 

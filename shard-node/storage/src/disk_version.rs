@@ -24,6 +24,9 @@ const VERSION_KEY: &[u8] = b"disk";
 /// Key of the record about the last dropped tail. It is chosen like [`VERSION_KEY`].
 pub(super) const TAIL_KEY: &[u8] = b"tail";
 
+/// The version of a disk from which a [salvage](super::salvage()) has removed acknowledged writes.
+pub const LOST_WRITES: u64 = u64::MAX - 1;
+
 /// Returns the version of this disk, or 0 before the first increment.
 ///
 /// # Errors
@@ -43,6 +46,11 @@ pub fn dropped_tail(store: &Store) -> Result<u64, StorageError> {
 /// Adds the record of a dropped tail to `changes`. `id` must differ from the ids of earlier recoveries.
 pub(super) fn note_dropped_tail(changes: &mut Batch, id: u64) {
     changes.set(Space::Meta, Bytes::from_static(TAIL_KEY), Some(encode_record(&id.max(1))));
+}
+
+/// Adds the version [`LOST_WRITES`] to `changes`.
+pub(super) fn note_lost_writes(changes: &mut Batch) {
+    changes.set(Space::Meta, Bytes::from_static(VERSION_KEY), Some(encode_record(&LOST_WRITES)));
 }
 
 fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageError> {

@@ -87,8 +87,8 @@ pub enum StorageError {
     NotInMemory,
     /// A part of a table is damaged beyond what its parity restores. The other records of the replica are intact.
     #[error(
-        "{file} is damaged ({reason}); the node rebuilds its replica of group {group} if an intact replica can \
-         replace it; see docs/runbooks/data-damaged.md"
+        "{file} is damaged ({reason}); the node repairs its replica of group {group} if a peer has an intact \
+         copy; see docs/runbooks/data-damaged.md"
     )]
     Unreadable {
         /// The group that owns the table.
@@ -136,9 +136,8 @@ pub enum StorageError {
         /// The directory.
         path: String,
     },
-    /// The store of the whole node cannot be trusted, because acknowledged data is missing or unreadable. If the
-    /// operator restarts the node with an empty directory, its replicas get new data ids and are rebuilt from their
-    /// peers.
+    /// The store of the whole node cannot be trusted, because acknowledged data is missing or unreadable. It opens
+    /// again after a [`salvage()`](crate::salvage()).
     #[error(
         "{file} is damaged ({reason}); keep data directory {directory}, because it may hold the last copy of a \
          group, and follow docs/runbooks/data-damaged.md"

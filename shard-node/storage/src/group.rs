@@ -16,7 +16,7 @@ use super::backend::Durability;
 use super::backlog::Backlog;
 use super::certificates::{self, EpochNeverLed, Opening};
 use super::error::StorageError;
-use super::keys::{Generation, MetaField, generation_range, group_range, group_until, meta_key};
+use super::keys::{Generation, MetaField, generation_range, group_range, meta_key};
 use super::log::{LoadedLog, Log, LogBase};
 use super::reader::Reader;
 use super::record::{decode_record, encode_record};
@@ -92,7 +92,11 @@ impl GroupStore {
         {
             return Err(corrupt(group, last.next(), "committed entries are missing"));
         }
-        let applied = Applied::read(store, group, generation)?.position.index;
+        let applied = match Applied::read(store, group, generation) {
+            // The log is usable without the state. The state machine meets the error again.
+            Err(StorageError::Unreadable { .. }) => base.position.index,
+            applied => applied?.position.index,
+        };
         if applied > last || applied < base.position.index {
             return Err(corrupt(group, applied, "the applied state does not match the log"));
         }
@@ -132,9 +136,16 @@ impl GroupStore {
     /// Deletes a group's log, state and hard state, even if they are damaged. Keeps intact loss certificates.
     /// Returns the group in the same state as if it were opened on an empty disk.
     pub fn reset(store: &mut Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
-        let is_intact = certificates::certificates(store, group).is_ok();
-        Self::remove(store, group, if is_intact { KeptRecords::Certificates } else { KeptRecords::Nothing });
+        Self::remove_damaged_certificates(store, group);
+        Self::remove(store, group, KeptRecords::Certificates);
         Self::open(store, group)
+    }
+
+    /// Removes all loss certificates of a group if any of them is damaged.
+    pub fn remove_damaged_certificates(store: &mut Store, group: GroupId) {
+        if certificates::certificates(store, group).is_err() {
+            store.clear(Space::Certificates, group_range(group));
+        }
     }
 
     /// Removes all records of a group, except those that `kept` names. It reads nothing.
@@ -207,16 +218,17 @@ impl GroupStore {
             LogChange::Diverged(divergence) => certificates::record(store, self.group, divergence)?,
 
             // Replacements of the whole state.
-            LogChange::InstallSnapshot { transfer, meta, hard_state } => {
+            LogChange::InstallSnapshot { transfer, meta, hard_state, kept } => {
                 let base = LogBase { position: meta.position, time: meta.time };
                 let staging = self.staging.take();
                 let generation = Staging::finish(staging, store, self.group, *transfer, base)?;
-                self.put_hard_state(store, hard_state);
                 self.replace_state(store, generation, base);
+                self.put_hard_state(store, hard_state);
+                self.append(store, kept);
             }
             LogChange::DropState { hard_state } => {
-                self.put_hard_state(store, hard_state);
                 self.replace_state(store, self.generation, LogBase::default());
+                self.put_hard_state(store, hard_state);
             }
         }
         Ok(())
@@ -261,13 +273,12 @@ impl GroupStore {
         });
     }
 
-    /// Clears the log and the current state, and continues with `generation`. These changes do not depend on any
-    /// deferred change, which a crash may undo.
+    /// Clears the log, the hard state and the current state, and continues with `generation`. That also removes their
+    /// damaged tables. These changes do not depend on any deferred change, which a crash may undo.
     fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase) {
         let group = self.group;
         store.clear(Space::Log, group_range(group));
-        // The records before the hard state are the annotations and the base of the log.
-        store.clear(Space::Meta, group_until(group, meta_key(group, MetaField::HardState)));
+        store.clear(Space::Meta, group_range(group));
         store.clear(Space::State, generation_range(group, self.generation));
 
         self.log = Log::empty(group, base.position.index);

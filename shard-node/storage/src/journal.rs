@@ -20,7 +20,7 @@
 //! [`Watermark`] file or in any header in the unread parts of the journal files.
 //!
 //! - If `L >= S`, the data after batch L is not known to be synced. It is dropped.
-//! - If `L < S`, acknowledged data is missing. Opening the store fails, and the journal is left unchanged.
+//! - If `L < S`, acknowledged data is missing. Opening the store fails until a [salvage](super::salvage()).
 //!
 //! **Dropped tails.** After a power loss, the watermark can be outdated. Damage to the last synced batch then looks
 //! like a torn write. Recovery therefore reports every tail that it drops, and the replicas compare their logs with
@@ -37,13 +37,16 @@ use super::error::StorageError;
 use super::os::{File, OpenMode, os, scaled};
 use super::record::checksum;
 use super::space::Space;
-use super::watermark::Watermark;
+use super::watermark::{self, Watermark};
 use bytes::{Buf, BufMut, Bytes};
 use fulcrum_types::KeyRange;
 use fulcrum_types::codec::{self, Malformed};
 use std::io;
+use std::path::Path;
 
-const FILES: [&str; 2] = ["journal-0", "journal-1"];
+pub(super) const FILES: [&str; 2] = ["journal-0", "journal-1"];
+/// The first batch after the checkpoint can be in either file, and later batches may continue in the other file.
+const READ_ORDER: [usize; 3] = [0, 1, 0];
 /// Magic bytes at the start of every frame header. They let recovery find the headers that follow damaged bytes.
 const MAGIC: &[u8; 8] = b"\xF7fulcrum";
 const HEADER_BYTES: usize = MAGIC.len() + 3 * size_of::<u64>() + 2 * CHECKSUM_BYTES;
@@ -103,11 +106,10 @@ impl Journal {
         let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
         let mut unread = [first_bytes, second_bytes];
 
-        // The first batch after the checkpoint can be in either file, and later batches may continue in the other file.
         let mut changes = Batch::default();
         let mut last = checkpointed;
         let mut newest_file = 0;
-        for file in [0, 1, 0] {
+        for file in READ_ORDER {
             while let Some(payload) = take_frame(&mut unread[file], last + 1, tag) {
                 decode(payload, &mut changes)
                     .map_err(|error| directory.corrupt(&directory.file(FILES[file]), error.to_string()))?;
@@ -143,6 +145,47 @@ impl Journal {
         Ok(Recovery { changes, has_dropped_tail, journal })
     }
 
+    /// Moves everything after the last readable batch into `folder`, and appends `record` as the next batch.
+    pub(super) fn cut_at_damage(
+        directory: &Directory,
+        checkpointed: u64,
+        record: &Batch,
+        folder: &Path,
+    ) -> Result<(), StorageError> {
+        let failed = |error| directory.io_error(error);
+        let tag = directory.tag();
+        // The cut removes the headers that prove the loss. Recovery must keep failing until `record` is durable.
+        Watermark::open(directory)?.raise_durably(u64::MAX).map_err(failed)?;
+
+        let (first, first_bytes) = JournalFile::read(directory, FILES[0]).map_err(failed)?;
+        let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
+        let mut files = [first, second];
+        let mut unread = [first_bytes, second_bytes];
+        let mut last = checkpointed;
+        let mut newest_file = 0;
+        for file in READ_ORDER {
+            while take_frame(&mut unread[file], last + 1, tag).is_some() {
+                last += 1;
+                newest_file = file;
+            }
+        }
+
+        for ((file, rest), name) in files.iter_mut().zip(&unread).zip(FILES) {
+            file.move_end(rest, folder, name).map_err(failed)?;
+        }
+
+        // The frame has no end marker, so recovery also reports a dropped tail.
+        let mut frame = Vec::new();
+        encode_frame(&mut frame, record, last + 1, last, tag);
+        let JournalFile { file, length } = &files[newest_file];
+        file.write_all_at(&frame, *length).map_err(failed)?;
+        file.sync_all().map_err(failed)?;
+        directory.sync().map_err(failed)?;
+
+        os().remove(&directory.file(watermark::NAME)).map_err(failed)?;
+        directory.sync().map_err(failed)
+    }
+
     /// Number of the last batch.
     pub(super) fn last(&self) -> u64 {
         self.last
@@ -167,7 +210,7 @@ impl Journal {
 
     /// Passes a batch to the operating system. The call may be repeated if the disk was full.
     pub(super) fn append(&mut self, batch: &Batch) -> io::Result<()> {
-        self.encode_frame(batch);
+        encode_frame(&mut self.frame, batch, self.last + 1, self.synced.through(), self.tag);
 
         // The same write adds the end marker, and the zeros by which the file grows.
         let JournalFile { file, length } = &mut self.files[self.active];
@@ -186,23 +229,6 @@ impl Journal {
         self.end = end;
         self.last += 1;
         Ok(())
-    }
-
-    /// Replaces the content of `frame` with the frame of the next batch.
-    fn encode_frame(&mut self, batch: &Batch) {
-        // The header has the checksum of the changes, so it is filled in last.
-        self.frame.clear();
-        self.frame.shrink_to(BUFFER_BYTES);
-        self.frame.resize(HEADER_BYTES, 0);
-        encode(batch, &mut self.frame);
-        let (head, payload) = self.frame.split_at_mut(HEADER_BYTES);
-        let header = Header {
-            number: self.last + 1,
-            synced: self.synced.through(),
-            length: payload.len() as u64,
-            payload_checksum: checksum(self.tag, payload),
-        };
-        header.write(head, self.tag);
     }
 
     /// Size of the frames that the next sync must write.
@@ -258,6 +284,18 @@ impl JournalFile {
         let length = bytes.len() as u64;
         Ok((JournalFile { file, length }, bytes.into()))
     }
+
+    /// Copies `end`, the last bytes of this file, to a new file in `folder`. Then removes them here.
+    fn move_end(&mut self, end: &[u8], folder: &Path, name: &str) -> io::Result<()> {
+        let copy = os().open(&folder.join(name), OpenMode::Create)?;
+        copy.write_all_at(end, 0)?;
+        copy.sync_all()?;
+        os().sync_folder(folder)?;
+
+        self.length -= end.len() as u64;
+        self.file.set_len(self.length)?;
+        self.file.sync_all()
+    }
 }
 
 /// The header of a frame. The default value is the end marker.
@@ -298,6 +336,19 @@ impl Header {
             payload_checksum: fields.get_u32(),
         })
     }
+}
+
+/// Replaces the content of `frame` with the frame of batch `number`. `synced` is the last batch known to be synced.
+fn encode_frame(frame: &mut Vec<u8>, batch: &Batch, number: u64, synced: u64, tag: u64) {
+    // The header has the checksum of the changes, so it is filled in last.
+    frame.clear();
+    frame.shrink_to(BUFFER_BYTES);
+    frame.resize(HEADER_BYTES, 0);
+    encode(batch, frame);
+
+    let (head, payload) = frame.split_at_mut(HEADER_BYTES);
+    let header = Header { number, synced, length: payload.len() as u64, payload_checksum: checksum(tag, payload) };
+    header.write(head, tag);
 }
 
 /// Removes the frame at the start of `bytes` and returns its encoded changes. Returns `None` unless the frame is intact

@@ -178,8 +178,7 @@ pub(super) fn log_key(group: GroupId, index: Index) -> Bytes {
     buffer.freeze()
 }
 
-/// Kind of a group's record in [`Space::Meta`](super::Space::Meta). The records that belong to the log come first, so
-/// that one range covers them.
+/// Kind of a group's record in [`Space::Meta`](super::Space::Meta).
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(super) enum MetaField {

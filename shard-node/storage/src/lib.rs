@@ -28,7 +28,7 @@
 //! **Reads** within an attempt of a [`Fetch`] never wait for the disk.
 //!
 //! **Damage.** A torn tail holds only unsynced data and is truncated. The `journal` module explains how to tell it from
-//! damage, which stops the node ([`StorageError::CorruptStore`]). Parity repairs the tables. Damage beyond that
+//! damage ([`StorageError::CorruptStore`]), which needs a [`salvage()`]. Parity repairs the tables. Damage beyond that
 //! concerns one replica ([`StorageError::Unreadable`]).
 //!
 //! **Backends.** [`DiskBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
@@ -69,6 +69,7 @@ mod pins;
 mod reader;
 mod record;
 mod reserve;
+mod salvage;
 #[cfg(any(test, feature = "simulation"))]
 #[cfg_attr(not(test), allow(dead_code, reason = "only the scenarios of this crate inject most faults"))]
 mod simulation;
@@ -88,7 +89,7 @@ pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
 pub use disk::DiskBackend;
-pub use disk_version::{disk_version, dropped_tail, put_disk_version};
+pub use disk_version::{LOST_WRITES, disk_version, dropped_tail, put_disk_version};
 pub use disk_version::{is_node_record, replace_node_records};
 pub use engine::DiskOptions;
 pub use error::StorageError;
@@ -102,6 +103,7 @@ pub use log::LogBase;
 pub use memory::{MemoryBackend, MemoryDisk};
 pub use pins::PinId;
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
+pub use salvage::{salvage, set_aside_folder};
 #[cfg(feature = "simulation")]
 pub use simulation::SimulatedDisk;
 pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};

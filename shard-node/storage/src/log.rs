@@ -21,7 +21,7 @@ use super::record::{decode_record, encode_record};
 use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
-use fulcrum_types::{Entry, GroupId, Index, KeyRange, LogPosition, ReplicatedTime};
+use fulcrum_types::{Direction, Entry, GroupId, Index, LogPosition, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -67,6 +67,18 @@ impl Log {
     /// Reads a log. Checks that it has no gaps, and that epochs and times never decrease. Entries before the base are
     /// not returned.
     pub(super) fn read(store: &Store, group: GroupId, base: LogBase) -> Result<LoadedLog, StorageError> {
+        match Self::read_from(store, group, base, &group_range(group).start) {
+            // Only watches and lagging peers need the runs before the base, so the replica can do without them.
+            Err(StorageError::Unreadable { .. }) => {
+                let start = key_of_run(store, group, base.position.index.next())?;
+                Self::read_from(store, group, base, &start)
+            }
+            loaded => loaded,
+        }
+    }
+
+    /// Like [`Log::read`], but ignores the runs before the key `start`.
+    fn read_from(store: &Store, group: GroupId, base: LogBase, start: &[u8]) -> Result<LoadedLog, StorageError> {
         let mut loader = LogLoader {
             log: Self::empty(group, base.position.index),
             base: base.position.index,
@@ -74,13 +86,13 @@ impl Log {
             time: base.time,
             entries: Vec::new(),
         };
-        let KeyRange { start, end } = group_range(group);
+        let end = group_range(group).end;
 
         // Process each run only after reading the next run's key, which shows where the run ends. Skip runs that end
         // before the log's base.
         let mut pending: Option<(Index, Bytes)> = None;
         let mut evicted = Vec::new();
-        for record in store.range(Space::Log, &start, &end) {
+        for record in store.range(Space::Log, start, &end) {
             let (key, record) = record?;
             let expected = loader.previous.index.next();
             let first =
@@ -261,6 +273,18 @@ impl LogLoader {
         }
         Ok(())
     }
+}
+
+/// Returns the key of the last run that begins at or before `index`, or else the key of `index`.
+fn key_of_run(store: &Store, group: GroupId, index: Index) -> Result<Bytes, StorageError> {
+    let earlier = group_until(group, log_key(group, index.next()));
+    for record in store.walk(Space::Log, &earlier.start, &earlier.end, Direction::Reverse) {
+        let record = record?;
+        if record.value.is_some() {
+            return Ok(record.key);
+        }
+    }
+    Ok(log_key(group, index))
 }
 
 /// Returns how many of these entries go into the next record. At least one, unless `entries` is empty.

@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Only every so many batches can bring a checkpoint, so that crashes also undo compactions.
@@ -57,10 +58,25 @@ struct Disk {
     /// The reads of attempts that wait for [`MemoryDisk::release_reads`]. `None` while all data counts as in memory.
     held_reads: Option<Vec<PendingRead>>,
     blocking_reads: u64,
-    /// Keys of the state that cannot be read.
-    unreadable: Vec<Bytes>,
-    /// The damage that [`Backend::take_damage`] returns next.
-    unreported: Vec<StorageError>,
+    unreadable: Vec<UnreadableKey>,
+}
+
+/// A key whose record cannot be read.
+#[derive(Clone)]
+struct UnreadableKey {
+    space: Space,
+    key: Bytes,
+    /// Whether a read or a scrub has met the damage since the disk was opened. Snapshots share the flag.
+    is_found: Arc<AtomicBool>,
+    /// Whether [`Backend::take_damage`] has returned it since then.
+    is_reported: bool,
+}
+
+impl UnreadableKey {
+    fn error(&self) -> StorageError {
+        let group = GroupId(group_of(&self.key));
+        StorageError::Unreadable { group, file: "tables/1".into(), reason: "wrong checksum".into() }
+    }
 }
 
 /// Restores one key to its state before a write.
@@ -107,6 +123,10 @@ impl MemoryDisk {
         disk.incarnation += 1;
         disk.is_dirty = true;
         disk.queue.clear();
+        for unreadable in &mut disk.unreadable {
+            unreadable.is_found = Arc::default();
+            unreadable.is_reported = false;
+        }
         (MemoryBackend { disk: self.clone(), incarnation: disk.incarnation, notifier, batches: 0 }, clean)
     }
 
@@ -189,14 +209,20 @@ impl MemoryDisk {
         std::mem::take(&mut disk.blocking_reads)
     }
 
-    /// Makes a key of a group's state unreadable until it is cleared. With `is_reported`, [`Backend::take_damage`] also
-    /// returns the damage, as if a scrub had found it.
-    pub fn damage(&self, group: GroupId, key: Bytes, is_reported: bool) {
-        let mut disk = self.lock();
-        disk.unreadable.push(key);
-        if is_reported {
-            disk.unreported.push(unreadable(group));
+    /// Makes a key unreadable until it is cleared. [`Backend::take_damage`] returns the damage once a read has met it.
+    /// With `is_found`, it does so at once, as after a scrub.
+    pub fn damage(&self, space: Space, key: Bytes, is_found: bool) {
+        let is_found = Arc::new(AtomicBool::new(is_found));
+        self.lock().unreadable.push(UnreadableKey { space, key, is_found, is_reported: false });
+    }
+
+    /// Lets a scrub find all unreadable keys. Returns their number.
+    pub fn scrub(&self) -> usize {
+        let disk = self.lock();
+        for unreadable in &disk.unreadable {
+            unreadable.is_found.store(true, Ordering::Relaxed);
         }
+        disk.unreadable.len()
     }
 
     /// Flips a bit in the record of a log entry. Returns whether the record exists.
@@ -262,7 +288,7 @@ impl Disk {
                 let map = Arc::make_mut(&mut self.spaces[space as usize]);
                 let cleared = map.extract_if(bounds(range), |_, _| true);
                 undo.extend(cleared.map(|(key, old)| Undo { space, key, old: Some(old) }));
-                self.unreadable.retain(|key| space != Space::State || !range.contains(key));
+                self.unreadable.retain(|unreadable| unreadable.space != space || !range.contains(&unreadable.key));
             }
 
             for (space, key, change) in batch.changes() {
@@ -280,11 +306,9 @@ impl Disk {
 
     /// Fails if a read that begins at `key` needs a held or damaged record. Records a held read as pending or blocking.
     fn check_read(&mut self, space: Space, key: &[u8]) -> Result<(), StorageError> {
-        if space != Space::State {
-            return Ok(());
-        }
-
-        if let Some(held) = &mut self.held_reads {
+        if space == Space::State
+            && let Some(held) = &mut self.held_reads
+        {
             // Each key counts as a block of its own.
             let block = FileOffset { file: 0, offset: xxhash_rust::xxh3::xxh3_64(key) };
             if !fetch::must_wait(block) {
@@ -294,8 +318,7 @@ impl Disk {
             self.blocking_reads += 1;
         }
 
-        let is_damaged = self.unreadable.iter().any(|damaged| damaged == key);
-        if is_damaged { Err(unreadable(GroupId(group_of(key)))) } else { Ok(()) }
+        check_readable(&self.unreadable, space, key)
     }
 
     /// Undoes the newest unsynced batch.
@@ -310,12 +333,21 @@ impl Disk {
     }
 
     fn snapshot(&self) -> MemorySnapshot {
-        MemorySnapshot { spaces: self.spaces.clone() }
+        MemorySnapshot { spaces: self.spaces.clone(), unreadable: self.unreadable.clone() }
     }
 }
 
-fn unreadable(group: GroupId) -> StorageError {
-    StorageError::Unreadable { group, file: "tables/1".into(), reason: "wrong checksum".into() }
+/// Fails if `key` is among the `unreadable` ones, and marks that damage as found.
+fn check_readable(unreadable: &[UnreadableKey], space: Space, key: &[u8]) -> Result<(), StorageError> {
+    let Some(found) = unreadable.iter().find(|found| found.space == space && found.key == key) else { return Ok(()) };
+    found.is_found.store(true, Ordering::Relaxed);
+    Err(found.error())
+}
+
+/// Replaces the `unreadable` ones among the records of a space by errors.
+fn readable_records<'a>(records: MapRange, space: Space, unreadable: Vec<UnreadableKey>) -> RecordIter<'a> {
+    let check = move |record: Record| check_readable(&unreadable, space, &record.key).map(|()| record);
+    Box::new(records.map(move |record| record.and_then(&check)))
 }
 
 fn bounds(range: &KeyRange) -> (Bound<Bytes>, Bound<Bytes>) {
@@ -345,13 +377,8 @@ impl Reader for MemoryBackend {
             return Box::new(std::iter::once(Err(error)));
         }
 
-        let damaged = disk.unreadable.clone();
-        let check = move |record: Record| {
-            let is_damaged = space == Space::State && damaged.contains(&record.key);
-            if is_damaged { Err(unreadable(GroupId(group_of(&record.key)))) } else { Ok(record) }
-        };
         let records = MapRange::new(disk.spaces[space as usize].clone(), start, end, direction);
-        Box::new(records.map(move |record| record.and_then(&check)))
+        readable_records(records, space, disk.unreadable.clone())
     }
 }
 
@@ -400,7 +427,14 @@ impl Backend for MemoryBackend {
     }
 
     fn take_damage(&mut self) -> Vec<StorageError> {
-        std::mem::take(&mut self.disk.lock().unreported)
+        let mut errors = Vec::new();
+        for unreadable in &mut self.disk.lock().unreadable {
+            if !unreadable.is_reported && unreadable.is_found.load(Ordering::Relaxed) {
+                unreadable.is_reported = true;
+                errors.push(unreadable.error());
+            }
+        }
+        errors
     }
 
     fn snapshot(&self, _: Option<GroupId>) -> Box<dyn Reader + Send> {
@@ -427,15 +461,18 @@ impl Backend for MemoryBackend {
 
 struct MemorySnapshot {
     spaces: [Arc<Map>; Space::ALL.len()],
+    unreadable: Vec<UnreadableKey>,
 }
 
 impl Reader for MemorySnapshot {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        check_readable(&self.unreadable, space, key)?;
         Ok(self.spaces[space as usize].get(key).cloned())
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        Box::new(MapRange::new(self.spaces[space as usize].clone(), start, end, direction))
+        let records = MapRange::new(self.spaces[space as usize].clone(), start, end, direction);
+        readable_records(records, space, self.unreadable.clone())
     }
 }
 

@@ -56,6 +56,8 @@ pub struct Store {
     deferred: Batch,
     /// Whether changes go to `deferred` now.
     is_deferring: bool,
+    /// See [`Store::changes`].
+    changes: u64,
 
     /// The changes that the next batch writes.
     open: Batch,
@@ -88,6 +90,7 @@ impl Store {
             backend,
             deferred: Batch::default(),
             is_deferring: false,
+            changes: 0,
             open: Batch::default(),
             open_id: BatchId(1),
             open_durability: Durability::Lazy,
@@ -113,8 +116,15 @@ impl Store {
         result
     }
 
+    /// Number of puts and deletes that were staged since the store was opened.
+    #[must_use]
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
     /// Returns the batch for a change of this key.
     fn batch_for_change(&mut self, space: Space, key: &[u8]) -> &mut Batch {
+        self.changes += 1;
         self.note_access(key, AccessKind::Write);
         debug_assert!(
             self.is_deferring || self.deferred.change(space, key).is_none(),

@@ -9,7 +9,7 @@ use super::os::{File, OpenMode, os};
 use super::record::checksum;
 use std::io::{self, ErrorKind};
 
-const NAME: &str = "synced";
+pub(super) const NAME: &str = "synced";
 /// The file holds the batch number, and then its checksum.
 const NUMBER_BYTES: usize = size_of::<u64>();
 const RECORD_BYTES: usize = NUMBER_BYTES + size_of::<u32>();

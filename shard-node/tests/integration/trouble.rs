@@ -9,6 +9,7 @@ use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_metadata::StartError;
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
+use fulcrum_test_support::eventually;
 use fulcrum_types::codec::FORMAT;
 use fulcrum_types::{Mode, Now, Release};
 use std::net::SocketAddr;
@@ -167,4 +168,22 @@ async fn a_link_from_a_previous_incarnation_is_closed() {
     early.send(PeerBatch::default()).await.unwrap();
     let status = link.await.unwrap().unwrap_err();
     assert!(status.message().contains("previous incarnation"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_damaged_manifest_catches_up_and_deletes_the_old_files() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("users", KeyspaceOptions::of(Mode::Raft, 3)).await;
+    cluster.all_in_sync().await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await.unwrap();
+    let directory = cluster.config(3).data_dir;
+    std::fs::write(directory.join("checkpoint"), "damaged").unwrap();
+
+    cluster.start_node(3).await;
+    let set_aside = directory.join("damaged");
+    eventually!("the old files are deleted", !set_aside.exists());
+    eventually!("the replica has caught up", {
+        let status = cluster.status(3).await;
+        status.groups.iter().flat_map(|group| &group.replicas).any(|own| own.node == 3 && own.applied_index > 1)
+    });
 }

@@ -56,6 +56,10 @@ impl KeyValueService {
             return arrival.reject(node, RequestError::WrongGroup { map_version });
         }
 
+        if let Err(error) = self.check_state(node) {
+            return arrival.reject(node, error);
+        }
+
         match request.operation {
             Operation::Read(read) => self.admit_read(node, arrival, read),
             Operation::Write(requests) => self.admit_writes(node, arrival, &requests),

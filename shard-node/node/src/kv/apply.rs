@@ -41,6 +41,16 @@ pub(crate) fn open_machine(
     StateMachine::open(&node.io.store, group, generation, limits(keyspace), node.cache_share)
 }
 
+/// Opens a state machine without records. It stands in for one that cannot be opened, and must apply nothing.
+pub(crate) fn open_empty_machine(
+    node: &NodeContext,
+    group: GroupId,
+    keyspace: &Keyspace,
+) -> Result<StateMachine, StorageError> {
+    let unused = Generation(u32::MAX);
+    open_machine(node, group, unused, keyspace)
+}
+
 /// Returns the limits for a keyspace's state machines. All replicas use the same limits, because they derive them from
 /// the same keyspace options.
 fn limits(keyspace: &Keyspace) -> Limits {
@@ -58,7 +68,11 @@ impl KeyValueService {
     pub(super) fn may_apply(&self, node: &NodeContext) -> bool {
         let has_budget = node.allows_work(self.apply_work, WORK_PER_ITERATION);
         let is_far_behind = self.replica.log.unapplied_bytes() > BACKLOG_BYTES;
-        (has_budget || is_far_behind) && !self.awaits_records()
+        (has_budget || is_far_behind) && !self.awaits_records() && !self.replica.log.awaits_repair()
+    }
+
+    pub(super) fn has_entries_to_apply(&self) -> bool {
+        self.replica.log.has_committed() && !self.replica.log.awaits_repair()
     }
 
     /// Whether the next entry waits for the disk.
@@ -66,14 +80,14 @@ impl KeyValueService {
         self.apply_fetch.as_ref().is_some_and(Fetch::is_pending)
     }
 
-    /// Whether the replica must drop further entries to bound its memory. That holds if it waits for the disk, the node
-    /// has many unapplied bytes, and this replica has more than its share of them.
+    /// Whether a replica that cannot apply its entries must drop further ones to bound its memory. That holds if the
+    /// node has many unapplied bytes, and this replica has more than its share of them.
     pub(super) fn is_backlogged(&self, node: &NodeContext) -> bool {
         let own_bytes = self.replica.log.unapplied_bytes();
         let limit = node.settings.staged_bytes_max / 2;
         let is_backlog_long = own_bytes.max(node.io.logs.unapplied_bytes) > limit;
         let exceeds_share = own_bytes > limit / node.io.logs.behind.max(1);
-        self.awaits_records() && is_backlog_long && exceeds_share
+        is_backlog_long && exceeds_share
     }
 
     /// Loads the first records of an incoming snapshot into memory, by opening its state machine once.

@@ -209,8 +209,10 @@ impl KeyValueService {
 
     /// Begins to read the range if the replica has reached its index. The applied state must be staged.
     fn take_scrub_snapshot(&mut self, node: &NodeContext) {
+        // A halted state can hold a part of the next entry.
         let position = self.replica.applied();
         if self.scrub.needs_snapshot(position.index)
+            && !self.replica.log.is_halted()
             && let Some(running) = &mut self.scrub.comparison
         {
             let generation = self.replica.log.generation();

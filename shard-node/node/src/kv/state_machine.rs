@@ -37,6 +37,7 @@ mod coalesced;
 mod cut;
 mod due;
 mod expiry_clock;
+mod interruption;
 mod limits;
 mod moves;
 mod outcome;
@@ -129,6 +130,7 @@ impl StateMachine {
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let place = Place { group, generation };
+        interruption::check(store, place)?;
         let cluster_version = upgrade::load(store, place)?;
         let applied = Applied::read(store, group, generation)?;
 
@@ -227,8 +229,12 @@ impl StateMachine {
             return Ok(None);
         }
 
-        let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()))?;
-        Ok(Some(outcome))
+        let changes_before = store.changes();
+        let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()));
+        if matches!(outcome, Err(StorageError::Unreadable { .. })) && store.changes() > changes_before {
+            interruption::record(store, self.place);
+        }
+        Ok(Some(outcome?))
     }
 
     /// Loads the records of an entry, and continues the checks of its ranges. Returns whether both are complete.

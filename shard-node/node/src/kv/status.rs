@@ -16,6 +16,13 @@ const SILENT_GRACE_PERIODS: u32 = 2;
 
 impl KeyValueService {
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
+        let mut core = self.replica.log.status(now);
+        if self.replica.log.is_halted() {
+            // The core knows only the log. The replica serves no request.
+            core.ready = false;
+            core.staleness = None;
+        }
+
         GroupStatus {
             group: self.replica.id,
             keyspace: self.replica.keyspace().id,
@@ -23,7 +30,7 @@ impl KeyValueService {
             mode: self.replica.log.last_status().mode,
             min_in_sync: self.replica.keyspace().options.min_in_sync,
             missing_voters: self.replica.log.last_status().missing_voters.clone(),
-            core: self.replica.log.status(now),
+            core,
             size: self.replica.machine.applied().size,
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus {
@@ -78,6 +85,10 @@ impl KeyValueService {
     /// the reason.
     pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
         let id = self.replica.id;
+        if self.replica.log.awaits_repair() {
+            return Err(format!("{id}: the replica on this node is damaged, and waits for an intact copy"));
+        }
+
         let status = self.replica.log.status(now);
         if status.needs_forced_start {
             return Err(format!(

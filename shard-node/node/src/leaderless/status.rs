@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
 use fulcrum_storage::{Record, StorageError, Store};
-use fulcrum_types::{DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
+use fulcrum_types::{DataId, DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
 
 impl LeaderlessService {
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
@@ -88,6 +88,12 @@ impl LeaderlessService {
         } else {
             Err(format!("{}: the replica on this node is not in sync yet", self.id))
         }
+    }
+
+    /// Whether the replica has caught up with its peers, and the group has never lost the data of all its members.
+    pub(crate) fn is_served_with_peers(&self) -> bool {
+        let has_peers = self.membership.configuration().in_sync.len() > 1;
+        has_peers && self.core.is_ready() && self.core.timeline() == DataId::ZERO
     }
 
     /// Reports the counts since the last report. The first report makes the counters of the keyspace visible.

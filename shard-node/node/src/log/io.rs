@@ -75,12 +75,22 @@ pub(crate) enum ReplicaFault {
     /// The replica's data is damaged. The node rebuilds the replica from its peers, under a new data id (rule
     /// "data id").
     Damaged(String),
-    /// A table of the replica is unreadable. The node rebuilds the replica once its group can spare it.
+    /// A table of the replica is unreadable. The node repairs or rebuilds the replica from an intact peer.
     Unreadable(String),
     /// The replica would diverge from its peers if it continued. It stops until an operator acts.
     Stopped(String),
     /// The node's storage failed. The node stops.
     Node(String),
+}
+
+impl ReplicaFault {
+    /// Converts the fault of an effect of the core. The log lacks that effect, so it cannot outlast an unreadable table.
+    pub(super) fn in_log(self) -> Self {
+        match self {
+            ReplicaFault::Unreadable(reason) => ReplicaFault::Stopped(reason),
+            other => other,
+        }
+    }
 }
 
 impl From<StorageError> for ReplicaFault {

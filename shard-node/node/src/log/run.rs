@@ -4,11 +4,11 @@
 //! stages the writes in the store, and turns messages and calls into outputs of the node. Effects that concern clients
 //! become [`LogEvent`]s for the key-value service.
 
-use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog};
+use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog, StateHealth};
 use crate::event::{Observation, Output};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
-use fulcrum_storage::{BatchId, Durability};
+use fulcrum_storage::{BatchId, Durability, GroupStore};
 use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
 use std::collections::VecDeque;
 
@@ -57,6 +57,8 @@ impl ReplicatedLog {
                 }
             }
             Effect::ReadEntries { to, first } => self.transfers.want_entries(to, first),
+            // A halted state can hold a part of an entry. The transfer stalls until another replica is primary.
+            Effect::SnapshotWanted { .. } if self.is_halted() => {}
             Effect::SnapshotWanted { to, transfer } => self.transfers.begin(io, &self.store, to, transfer),
             Effect::SnapshotNext { to, transfer, .. } => self.transfers.want_part(to, transfer),
             Effect::SnapshotDone { to, transfer } => self.transfers.end(io, to, transfer),
@@ -141,11 +143,7 @@ impl ReplicatedLog {
             }
             LogChange::Compact { .. } | LogChange::EmptyEpoch { .. } | LogChange::EpochNeverLed { .. } => {}
 
-            LogChange::Append(entries) => {
-                self.history.append(entries);
-                self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
-                self.unapplied.extend(entries.iter().cloned());
-            }
+            LogChange::Append(entries) => self.mirror_append(entries),
             LogChange::Truncate { from } => {
                 self.history.truncate(*from);
                 while let Some(entry) = self.unapplied.pop_back_if(|entry| entry.position.index >= *from) {
@@ -161,24 +159,35 @@ impl ReplicatedLog {
             LogChange::Diverged(divergence) => self.report_divergence(io, divergence),
 
             // The whole state is replaced.
-            LogChange::InstallSnapshot { meta, .. } => {
+            LogChange::InstallSnapshot { meta, kept, .. } => {
                 self.history.replace(&meta.epoch_starts, meta.position);
-                self.discard_unapplied(meta.position.index);
+                self.forget_state(io, meta.position.index);
+                self.mirror_append(kept);
                 let snapshot = Some(meta.position);
                 return Some(LogEvent::StateReplaced { snapshot });
             }
             LogChange::DropState { .. } => {
                 self.reverted_from = DataId::ZERO;
                 self.history = Default::default();
-                self.discard_unapplied(Index::ZERO);
+                self.forget_state(io, Index::ZERO);
                 return Some(LogEvent::StateReplaced { snapshot: None });
             }
         }
         None
     }
 
-    /// Discards the unapplied entries, because a new state includes all entries through `applied`.
-    fn discard_unapplied(&mut self, applied: Index) {
+    fn mirror_append(&mut self, entries: &[Entry]) {
+        self.history.append(entries);
+        self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
+        self.unapplied.extend(entries.iter().cloned());
+    }
+
+    /// Discards the unapplied entries and all damage, because a new state includes all entries through `applied`.
+    fn forget_state(&mut self, io: &mut NodeIo, applied: Index) {
+        if std::mem::take(&mut self.state_health) != StateHealth::Intact {
+            GroupStore::remove_damaged_certificates(&mut io.store, self.id);
+        }
+
         self.unapplied = VecDeque::new();
         self.unapplied_bytes = 0;
         self.commit = applied;

@@ -99,6 +99,12 @@ impl ReplicatedLog {
         status.role == Role::Primary && status.epoch == epoch && status.ready && status.lease_left.is_some()
     }
 
+    /// Whether the group has served since this replica started, with its data on another node.
+    pub(crate) fn is_served_with_peers(&self) -> bool {
+        let leads_peers = self.last_status.ready && self.last_status.in_sync.len() > 1;
+        self.has_heard_serving_primary || leads_peers
+    }
+
     /// Whether the cached status must be refreshed because the core's latest steps may have changed the role. During a
     /// failover, any step can change the role.
     pub(crate) fn needs_refresh(&self, io: &NodeIo) -> bool {

@@ -1,24 +1,34 @@
-//! Rebuilds a replica that has an unreadable table, once its group can spare it.
+//! Repairs or rebuilds a replica that has an unreadable table.
 //!
-//! **Guarantees.** The replica keeps its data, and serves its intact keys, until a peer has read a whole copy, and the
-//! group has proved that it works without the replica. Damaged replicas therefore cannot all give up their data.
+//! **Guarantees.** The replica keeps its data until a peer has read a whole copy. Damaged replicas therefore cannot all
+//! give up their data. Without an intact peer, a replica serves its intact keys until it must *halt*, because an entry
+//! needs an unreadable record.
 //!
-//! **Protocol.**
-//! 1. The replica tells its peers about the damage. A primary hands its role to a peer that has reported none.
-//!    Each peer [verifies](super::verification) its data.
-//! 2. The replica waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it
-//!    passes no message and no request. To the group, this is a network partition.
-//! 3. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a
+//! The replica tells its peers about the damage, and each peer [verifies](super::verification) its own data.
+//!
+//! **Repair.** An ordered replica whose log works keeps its data id, votes and acknowledges entries.
+//! 1. As primary, it sends the entries that its peers lack, and hands its role to a peer that has reported no damage.
+//! 2. As backup of such a peer, it stops applying entries. The primary answers its reports with a snapshot.
+//! 3. The complete snapshot replaces all tables of the replica in one write. A crash before that changes nothing.
+//!
+//! **Rebuild.** A leaderless replica, or one whose log is unreadable, starts again without data.
+//! 1. It waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it passes no
+//!    message and no request. To the group, this is a network partition.
+//! 2. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a
 //!    quorum.
-//! 4. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
+//! 3. If the group answers, the node rebuilds the replica. Otherwise it ends the isolation, and tries again later.
 
 mod state;
 
 pub(super) use state::{Damage, REPORT_LIFETIME};
 
 use super::Node;
+use super::hosted::HostedReplica;
+use crate::context::NodeContext;
 use crate::event::{CallId, Observation, Output};
 use crate::group_status::GroupStatus;
+use crate::kv::KeyValueService;
+use crate::log::{ReplicaFault, StateHealth};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
@@ -26,7 +36,7 @@ use fulcrum_replication::{Input, Message};
 use fulcrum_storage::{StorageError, is_node_record};
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Level, Mono, NodeId, Now, Operation, Participant, Query, ReadRequest,
-    RequestError, Role,
+    RequestError,
 };
 use state::{ANSWER_WITHIN, Stage};
 use std::sync::Arc;
@@ -36,21 +46,55 @@ const KEYS_TRIED: u32 = 16_384;
 
 impl Node {
     /// Records that a replica has an unreadable table.
-    pub(super) fn note_damage(&mut self, now: Mono, group: GroupId, reason: String) {
+    pub(super) fn note_damage(&mut self, now: Now, group: GroupId, reason: String) {
+        if self.state_health(group) == Some(&StateHealth::Intact) {
+            self.with_service(now, group, |service, node| service.set_damaged(node, now, false));
+        }
         if self.damaged.contains_key(&group) {
             return;
         }
 
         self.context.observe(Observation::Damaged { group, reason: reason.clone() });
-        self.damaged.insert(group, Damage::new(now, reason));
+        self.damaged.insert(group, Damage::new(now.mono, reason));
     }
 
-    pub(super) fn note_damaged_peer(&mut self, now: Mono, group: GroupId, peer: NodeId) {
+    /// Halts a replica that needs an unreadable record. Only the log of an ordered replica can continue.
+    pub(super) fn halt(&mut self, now: Now, group: GroupId, reason: String) {
+        if self.service(group).is_some() {
+            self.with_service(now, group, |service, node| service.halt(node, now, reason.clone()));
+        } else {
+            self.on_replica_fault(now, group, ReplicaFault::Stopped(reason.clone()));
+        }
+        self.note_damage(now, group, reason);
+    }
+
+    /// `None` unless a running replica has a log.
+    pub(super) fn state_health(&self, group: GroupId) -> Option<&StateHealth> {
+        Some(self.service(group)?.log().state_health())
+    }
+
+    /// Like [`Node::with_active`], for a replica with a log.
+    fn with_service(
+        &mut self,
+        now: Now,
+        group: GroupId,
+        work: impl FnOnce(&mut KeyValueService, &mut NodeContext) -> Result<(), ReplicaFault>,
+    ) {
+        self.with_active(now, group, |replica, node| match replica {
+            HostedReplica::Ordered(service) => work(service, node),
+            HostedReplica::Leaderless(_) => Ok(()),
+        });
+    }
+
+    pub(super) fn note_damaged_peer(&mut self, now: Now, group: GroupId, peer: NodeId, is_halted: bool) {
         if let Some(damage) = self.damaged.get_mut(&group) {
-            return damage.note_damaged_peer(now, peer);
+            return damage.note_damaged_peer(now.mono, peer, is_halted);
+        }
+        if self.service(group).is_some_and(|service| service.log().is_primary()) {
+            self.control(now, group, Input::Repair { to: peer });
         }
 
-        self.verifications.request(now, group);
+        self.verifications.request(now.mono, group);
         if self.verifications.is_intact(group) && self.replicas.contains_key(&group) {
             self.context.notify_peer(peer, group, Body::Intact);
         }
@@ -72,14 +116,18 @@ impl Node {
             damage.begin_announcement(now);
 
             let Some(map) = self.context.map.clone() else { continue };
+            let is_halted = match self.replicas.get(&group) {
+                Some(replica) => replica.ordered().is_some_and(|service| service.log().is_halted()),
+                None => true,
+            };
             for &to in map.replicas(group).iter().filter(|peer| **peer != own) {
-                self.context.notify_peer(to, group, Body::Damaged);
+                self.context.notify_peer(to, group, Body::Damaged { is_halted });
             }
         }
     }
 
-    fn tick_verifications(&mut self, now: Mono) {
-        self.verifications.remove_obsolete(now, |group| self.damaged.contains_key(&group));
+    fn tick_verifications(&mut self, now: Now) {
+        self.verifications.remove_obsolete(now.mono, |group| self.damaged.contains_key(&group));
         if let Err((group, error)) = self.verifications.step(&self.context.io.store) {
             self.note_damage(now, group, error.to_string());
         }
@@ -96,7 +144,7 @@ impl Node {
         }
 
         self.context.withdraw_outputs(|output| match output {
-            Output::Send { message: Message { body: Body::Damaged, .. }, .. } => false,
+            Output::Send { message: Message { body: Body::Damaged { .. }, .. }, .. } => false,
             Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => {
                 self.damaged.get(group).is_some_and(Damage::is_isolated)
             }
@@ -106,28 +154,62 @@ impl Node {
 
     /// Collects the damage that the store has found, and takes the steps that are due.
     pub(super) fn tick_damage(&mut self, now: Now) {
+        // Forget the damage of replicas that were repaired or removed.
+        self.damaged.retain(|group, _| match self.replicas.get(group) {
+            Some(HostedReplica::Ordered(service)) => *service.log().state_health() != StateHealth::Intact,
+            Some(HostedReplica::Leaderless(_)) => true,
+            None => self.stopped.contains_key(group),
+        });
+
         for error in self.context.io.store.take_damage() {
             let StorageError::Unreadable { group, .. } = error else { continue };
             if is_node_record(group) {
                 self.disk_version.repair(&mut self.context.io.store);
-            } else {
-                self.note_damage(now.mono, group, error.to_string());
+            } else if self.replicas.contains_key(&group) || self.stopped.contains_key(&group) {
+                self.note_damage(now, group, error.to_string());
             }
         }
 
-        self.damaged.retain(|group, _| self.replicas.contains_key(group) || self.stopped.contains_key(group));
-        self.announce_damage(now.mono);
-        self.tick_verifications(now.mono);
-
-        let due: Vec<_> =
-            self.damaged.iter().filter_map(|(group, damage)| Some((*group, damage.due_stage(now.mono)?))).collect();
-        for (group, stage) in due {
-            let Some(keyspace) = self.keyspace_of(group) else { continue };
-            match stage {
-                Stage::Serving => self.try_to_isolate(now, group, &keyspace),
-                Stage::Isolated => self.probe_quorum(now.mono, group, &keyspace),
-                Stage::Probing(_) => self.retry_later(now.mono, group),
+        for group in self.damaged.keys().copied().collect::<Vec<_>>() {
+            if self.service(group).is_some() {
+                self.tend_repair(now, group);
+            } else {
+                self.tend_rebuild(now, group);
             }
+        }
+        self.announce_damage(now.mono);
+        self.tick_verifications(now);
+    }
+
+    /// Lets a damaged backup wait for the snapshot of an intact primary, and a damaged primary hand its role over.
+    fn tend_repair(&mut self, now: Now, group: GroupId) {
+        let (Some(damage), Some(service)) = (self.damaged.get(&group), self.service(group)) else { return };
+        let log = service.log();
+        let pauses = log.hint(&self.context.io).is_some_and(|primary| !damage.is_peer_damaged(primary));
+        let changes_pause = !log.is_halted() && pauses != log.awaits_repair();
+        // An attempt interrupts the writes, so a primary that still serves makes few.
+        let hands_over = log.is_primary() && (log.is_halted() || damage.due_stage(now.mono).is_some());
+
+        if hands_over {
+            let peers = log.status(now).peers.iter().filter(|peer| peer.in_sync).map(|peer| peer.node).collect();
+            // The core takes the first successor that can take over now.
+            for to in damage.successors(peers, log.is_halted()) {
+                self.control(now, group, Input::HandOver { to: Some(to) });
+            }
+            self.update_damage(group, |damage| damage.keep_serving(now.mono));
+        }
+        if changes_pause {
+            self.with_service(now, group, |service, node| service.set_damaged(node, now, pauses));
+        }
+    }
+
+    fn tend_rebuild(&mut self, now: Now, group: GroupId) {
+        let Some(stage) = self.damaged.get(&group).and_then(|damage| damage.due_stage(now.mono)) else { return };
+        let Some(keyspace) = self.keyspace_of(group) else { return };
+        match stage {
+            Stage::Serving => self.try_to_isolate(now, group, &keyspace),
+            Stage::Isolated => self.probe_quorum(now.mono, group, &keyspace),
+            Stage::Probing(_) => self.retry_later(now.mono, group),
         }
     }
 
@@ -135,7 +217,7 @@ impl Node {
         self.context.map.as_ref()?.keyspace_of(group).cloned()
     }
 
-    /// Isolates the replica if its group will probably work without it. A primary first hands its role over.
+    /// Isolates the replica if its group will probably work without it.
     fn try_to_isolate(&mut self, now: Now, group: GroupId, keyspace: &Keyspace) {
         let Some(damage) = self.damaged.get(&group) else { return };
         let own = self.context.settings.node;
@@ -143,16 +225,8 @@ impl Node {
         let is_dispensable = match self.replicas.get(&group).map(|replica| replica.status(now)) {
             // The replica has stopped, so it cannot tell which writes its peers have.
             None => !keyspace.is_leaderless() || quorums_overlap(keyspace),
-            Some(status) if status.core.role == Role::Primary => {
-                if let Some(to) = successor(own, &status, damage) {
-                    self.control(now, group, Input::HandOver { to: Some(to) });
-                }
-                false
-            }
             Some(status) => {
-                damage.is_turn_of(own)
-                    && has_enough_peers(own, &status, keyspace)
-                    && has_no_sole_writes(&status, keyspace)
+                damage.is_turn_of(own) && has_enough_peers(own, &status) && has_no_sole_writes(&status, keyspace)
             }
         };
 
@@ -208,23 +282,11 @@ impl Node {
     }
 }
 
-/// Returns an in-sync peer that has reported no damage.
-fn successor(own: NodeId, status: &GroupStatus, damage: &Damage) -> Option<NodeId> {
+/// Whether all other replicas are in sync, and are a majority.
+fn has_enough_peers(own: NodeId, status: &GroupStatus) -> bool {
     let configuration = &status.core.configuration;
-    let mut peers = configuration.replicas.iter().copied().filter(|node| *node != own);
-    peers.find(|peer| configuration.is_in_sync(*peer) && !damage.is_peer_damaged(*peer))
-}
-
-/// Whether all other replicas are in sync, and can serve the group alone.
-fn has_enough_peers(own: NodeId, status: &GroupStatus, keyspace: &Keyspace) -> bool {
-    let configuration = &status.core.configuration;
-    let needs_majority = keyspace.is_leaderless() || status.mode.is_voting();
-    let needed = if needs_majority { configuration.replicas.len() / 2 + 1 } else { 1 };
-
     let mut peers = configuration.replicas.iter().filter(|node| **node != own);
-    peers.clone().count() >= needed
-        && peers.all(|peer| configuration.is_in_sync(*peer))
-        && status.missing_voters.is_empty()
+    peers.clone().count() > configuration.replicas.len() / 2 && peers.all(|peer| configuration.is_in_sync(*peer))
 }
 
 /// Whether a read quorum of the other replicas has all acknowledged writes. If the quorums of a leaderless keyspace do

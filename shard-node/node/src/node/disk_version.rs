@@ -19,7 +19,8 @@ use super::{Node, NodeContext};
 use crate::event::Output;
 use fulcrum_replication::Input;
 use fulcrum_storage::{
-    BatchId, Durability, StorageError, Store, disk_version, dropped_tail, put_disk_version, replace_node_records,
+    BatchId, Durability, LOST_WRITES, StorageError, Store, disk_version, dropped_tail, put_disk_version,
+    replace_node_records,
 };
 use fulcrum_types::{Mono, Now};
 use std::time::Duration;
@@ -39,6 +40,8 @@ pub(super) struct DiskVersion {
     dropped_tail_id: u64,
     /// The disk is an older copy of this node's disk.
     reverted: bool,
+    /// A salvage has removed acknowledged writes. Unlike an older copy, such a disk never starts its group by itself.
+    has_lost_writes: bool,
     /// The node opens replicas before it has received the recorded disk version.
     unchecked: bool,
     /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
@@ -57,15 +60,17 @@ impl DiskVersion {
     pub(super) fn read(store: &mut Store, entropy: impl FnOnce() -> u64) -> Result<Self, StorageError> {
         let current = if_readable(disk_version(store))?;
         let tail_id = if_readable(dropped_tail(store))?;
+        let has_lost_writes = current == Some(LOST_WRITES);
         if let Some(current) = current
             && let Some(dropped_tail_id) = tail_id
         {
-            return Ok(Self { current, dropped_tail_id, ..Self::default() });
+            return Ok(Self { current, dropped_tail_id, has_lost_writes, ..Self::default() });
         }
 
         let version = Self {
             current: current.unwrap_or(UNREADABLE_VERSION),
             dropped_tail_id: entropy().max(1),
+            has_lost_writes,
             ..Self::default()
         };
         version.repair(store);
@@ -78,6 +83,10 @@ impl DiskVersion {
 
     pub(super) fn is_reverted(&self) -> bool {
         self.reverted
+    }
+
+    pub(super) fn has_lost_writes(&self) -> bool {
+        self.has_lost_writes
     }
 
     pub(super) fn is_unchecked(&self) -> bool {
@@ -96,13 +105,17 @@ impl DiskVersion {
             return;
         }
         self.reverted = self.current < recorded;
-        self.current = if self.current == UNREADABLE_VERSION { recorded } else { self.current.max(recorded) };
+        let is_unknown = matches!(self.current, UNREADABLE_VERSION | LOST_WRITES);
+        self.current = if is_unknown { recorded } else { self.current.max(recorded) };
         self.next_increment = Some(now);
     }
 
     /// Replaces the records on disk.
     pub(super) fn repair(&self, store: &mut Store) {
-        replace_node_records(store, self.current, self.dropped_tail_id);
+        // The mark of a salvage must stay until the first increment, which follows the new data ids.
+        let keeps_mark = self.has_lost_writes && self.last_batch == BatchId::default();
+        let version = if keeps_mark { LOST_WRITES } else { self.current };
+        replace_node_records(store, version, self.dropped_tail_id);
         store.require(Durability::Synced);
     }
 

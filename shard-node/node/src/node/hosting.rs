@@ -9,7 +9,7 @@ use super::hosted::HostedReplica;
 use super::leaving::Belonging;
 use super::restart::Opener;
 use crate::event::Observation;
-use crate::log::{LogLoad, ReplicaFault};
+use crate::log::{LogLoad, ReplicaFault, StateHealth};
 use bytes::Buf;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
@@ -130,7 +130,10 @@ impl Node {
     fn start(&mut self, now: Now, opened: Result<HostedReplica, ReplicaFault>) -> Result<HostedReplica, ReplicaFault> {
         let mut replica = opened?;
         if let HostedReplica::Ordered(service) = &mut replica {
-            service.start(&mut self.context, now)?;
+            match service.start(&mut self.context, now) {
+                Err(ReplicaFault::Unreadable(reason)) => service.halt(&mut self.context, now, reason)?,
+                started => started?,
+            }
         }
         Ok(replica)
     }
@@ -141,6 +144,9 @@ impl Node {
             Ok(replica) => {
                 self.replicas.insert(id, replica);
                 self.quiescence.add(id, now.mono);
+                if let Some(StateHealth::Halted(reason)) = self.state_health(id) {
+                    self.note_damage(now, id, reason.clone());
+                }
             }
             Err(ReplicaFault::Damaged(reason)) => self.on_replica_fault(now, id, ReplicaFault::Stopped(reason)),
             Err(fault) => self.on_replica_fault(now, id, fault),

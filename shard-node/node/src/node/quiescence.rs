@@ -366,9 +366,6 @@ impl Node {
     }
 
     fn idle(&self, now: Now, group: GroupId) -> Option<Idle> {
-        if self.is_isolated(group) {
-            return None;
-        }
         self.service(group)?.idle(now)
     }
 

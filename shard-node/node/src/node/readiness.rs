@@ -8,6 +8,7 @@
 //! the store is down.
 
 use super::Node;
+use super::hosted::HostedReplica;
 use fulcrum_types::{MapVersion, Now};
 
 impl Node {
@@ -40,5 +41,17 @@ impl Node {
             }
         }
         Ok(())
+    }
+
+    /// Whether every group of this node has served since the start, with its data on another node. Files that a salvage
+    /// has set aside then hold nothing that a group needs.
+    #[must_use]
+    pub fn is_served_with_peers(&self) -> bool {
+        let is_served = |replica: &HostedReplica| match replica {
+            HostedReplica::Ordered(service) => service.log().is_served_with_peers(),
+            HostedReplica::Leaderless(service) => service.is_served_with_peers(),
+        };
+        let knows_all_groups = !self.replicas.is_empty() && self.stopped.is_empty() && self.orphans.is_empty();
+        knows_all_groups && self.replicas.values().all(is_served)
     }
 }

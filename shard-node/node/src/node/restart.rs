@@ -4,6 +4,7 @@
 //! replica is a learner until it has caught up. This applies to
 //! - an empty disk,
 //! - an older copy of the node's disk,
+//! - a store whose damaged journal was cut off,
 //! - an unclean shutdown with `fsync` other than `always`,
 //! - a damaged log or state. The damaged data is deleted first, and the peers send it again.
 //!
@@ -13,12 +14,12 @@ use super::disk_version::DiskVersion;
 use super::hosted::HostedReplica;
 use super::{Cores, NodeContext};
 use crate::event::Observation;
-use crate::kv::{KeyValueService, open_machine};
+use crate::kv::{KeyValueService, open_empty_machine, open_machine};
 use crate::leaderless::LeaderlessService;
-use crate::log::{LogStart, ReplicaFault, ReplicatedLog};
+use crate::log::{LogStart, ReplicaFault, ReplicatedLog, StateHealth};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::Start;
-use fulcrum_storage::{GroupStore, OpenedGroup};
+use fulcrum_storage::{GroupStore, OpenedGroup, StorageError};
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
 use std::sync::Arc;
 
@@ -80,6 +81,11 @@ impl Opener<'_> {
         else {
             return self.new_data_id();
         };
+        if self.disk.has_lost_writes() {
+            let reason = "the journal was damaged, so acknowledged writes are missing";
+            node.observe(Observation::NewData { group, reason });
+            return self.new_data_id();
+        }
         let trusted = self.clean || keyspace.options.fsync == Fsync::Always;
         if trusted && !self.disk.is_reverted() {
             return stored;
@@ -116,7 +122,11 @@ impl Opener<'_> {
             return Ok(HostedReplica::Leaderless(Box::new(service)));
         }
 
-        let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
+        let (machine, damage) = match open_machine(node, group, opened.storage.generation(), &keyspace) {
+            // The log is intact, so the replica can vote without its state.
+            Err(error @ StorageError::Unreadable { .. }) => (open_empty_machine(node, group, &keyspace)?, Some(error)),
+            machine => (machine?, None),
+        };
         let data = self.choose_data_id(node, group, &opened, &keyspace);
         let options = node.settings.options(group, &keyspace);
         let start = LogStart {
@@ -125,13 +135,16 @@ impl Opener<'_> {
             reverted: self.disk.is_reverted(),
             unchecked: self.disk.is_unchecked(),
             dropped_tail: self.disk.dropped_tail_id(),
-            applied: machine.applied().position.index,
+            applied: machine.applied().position.index.max(opened.base.position.index),
             fsync: keyspace.options.fsync,
             initial_mode: keyspace.initial_mode(),
             grace: keyspace.options.timing.grace,
         };
 
-        let log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
+        let mut log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
+        if let Some(error) = damage {
+            log.set_state_health(StateHealth::Halted(error.to_string()));
+        }
         let service = KeyValueService::new(keyspace, log, machine);
         Ok(HostedReplica::Ordered(Box::new(service)))
     }

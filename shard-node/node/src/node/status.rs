@@ -104,7 +104,10 @@ impl Node {
     /// The status of one replica's protocol core.
     #[must_use]
     pub fn group_status(&self, group: GroupId, now: Now) -> Option<Status> {
-        Some(self.replicas.get(&group)?.status(now).core)
+        Some(match self.replicas.get(&group)? {
+            HostedReplica::Ordered(service) => service.log().status(now),
+            HostedReplica::Leaderless(service) => service.status(now).core,
+        })
     }
 
     /// The view of one replica. A leaderless replica includes its values of `keys`.

@@ -1,4 +1,5 @@
-//! Reads all data of a replica on behalf of a damaged peer. The peer deletes its own copy only if another is intact.
+//! Reads all data of a replica on behalf of a damaged peer. The peer deletes its own copy only if another is intact,
+//! and a damaged primary prefers an intact successor.
 //!
 //! The peer repeats `Body::Damaged`. The first report starts a verification, which reads a bounded part in each tick.
 //! Once it has read everything, the node answers each report with `Body::Intact`. If a read fails, this replica counts

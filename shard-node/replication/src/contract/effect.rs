@@ -102,7 +102,7 @@ pub enum LogChange {
         /// The replica that had won the epoch before `first`, if known.
         before: Option<Member>,
     },
-    /// Replaces the state by the staged snapshot, empties the log and stores the hard state, atomically.
+    /// Replaces the state by the staged snapshot and the log by `kept`, and stores the hard state, atomically.
     ///
     /// The runner must discard all unused read permits and request new ones. This also applies to
     /// [`LogChange::DropState`].
@@ -114,6 +114,8 @@ pub enum LogChange {
         /// The new hard state. Its commit index and epoch starts describe the snapshot, not the old log. The hard state
         /// must therefore not become durable before the snapshot does.
         hard_state: HardState,
+        /// The entries after the snapshot. Only the repair of a damaged state keeps any.
+        kept: Vec<Entry>,
     },
     /// Deletes the state and the log, because this replica has committed entries that the surviving history lacks. The
     /// replica is then rebuilt as a learner.

@@ -241,6 +241,15 @@ pub enum Input {
         /// Whether the disk has reverted to an older copy.
         reverted: bool,
     },
+    /// The state machine cannot read all its records, and may stop applying entries. The replica keeps voting and
+    /// acknowledging, because its log is intact. The next snapshot replaces its state.
+    StateDamaged,
+    /// A peer's state is damaged, so the primary sends it a snapshot beside the entries. The runner must repeat this
+    /// input until the peer is repaired.
+    Repair {
+        /// The peer.
+        to: NodeId,
+    },
     /// An operator asks this primary to hand over to another replica. No acknowledged write is lost (rule "hand-over").
     HandOver {
         /// The successor. If none is given, the primary chooses the member with the longest log.

@@ -244,7 +244,10 @@ pub enum Body {
     /// Node to node: the sender's disk is full. The runner handles this message.
     DiskFull,
     /// The sender's replica has an unreadable table, so it cannot rebuild another. The runner handles this message.
-    Damaged,
+    Damaged {
+        /// Whether the replica has stopped applying entries, so that it could serve nothing as primary.
+        is_halted: bool,
+    },
     /// Answers [`Body::Damaged`]: the sender has read all data of its replica. The runner handles this message.
     Intact,
     /// Primary to members: asks for the checksum of a range. The runner handles this message.

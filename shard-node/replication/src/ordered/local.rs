@@ -66,6 +66,8 @@ pub(crate) struct LocalState {
 #[derive(Clone, Debug)]
 struct Health {
     is_disk_healthy: bool,
+    /// See [`crate::Input::StateDamaged`].
+    is_state_damaged: bool,
     /// Last time that the applied index advanced, or that there was nothing to apply.
     last_apply: Mono,
     /// Whether this node is about to stop.
@@ -104,7 +106,7 @@ impl LocalState {
             disk: Durability::new(last),
             commit: hard.commit.min(last).max(applied),
             applied,
-            health: Health { is_disk_healthy: true, last_apply: now.mono, is_leaving: false },
+            health: Health { is_disk_healthy: true, is_state_damaged: false, last_apply: now.mono, is_leaving: false },
             claims: EpochClaims::default(),
             metadata: MetadataView::default(),
             restart,
@@ -178,10 +180,18 @@ impl LocalState {
     // ---- health ----
 
     /// Whether the disk has synced recently and the state machine makes progress. Otherwise the replica sends neither
-    /// heartbeats nor acknowledgements.
+    /// heartbeats nor acknowledgements. A damaged state need not make progress, because its repair needs a quorum.
     pub(super) fn is_healthy(&self, now: Mono) -> bool {
         let is_stuck = self.applied < self.commit && now.since(self.health.last_apply) >= self.options.silent_after;
-        self.health.is_disk_healthy && !is_stuck
+        self.health.is_disk_healthy && (!is_stuck || self.health.is_state_damaged)
+    }
+
+    pub(super) fn is_state_damaged(&self) -> bool {
+        self.health.is_state_damaged
+    }
+
+    pub(super) fn note_damaged_state(&mut self) {
+        self.health.is_state_damaged = true;
     }
 
     pub(super) fn set_disk_healthy(&mut self, is_healthy: bool) {
@@ -245,12 +255,22 @@ impl LocalState {
         self.health.last_apply = now;
     }
 
-    /// Replaces the state machine and the log by a staged snapshot.
+    /// Replaces the state machine by a staged snapshot. If the log holds the snapshot's last entry, it keeps the later
+    /// ones, because this replica may have acknowledged them. Otherwise the log becomes empty.
     pub(super) fn install_snapshot(&mut self, transfer: TransferId, meta: SnapshotMeta, effects: &mut Vec<Effect>) {
+        let mut kept = Vec::new();
+        if self.log.holds(meta.position) {
+            kept.extend(self.log.entries_from(meta.position.index.next()).cloned());
+        }
+
         self.reset_log(&meta, effects);
+        for entry in &kept {
+            self.log.append(entry.clone());
+        }
+
         let hard_state = self.refresh_hard_state();
-        let id = self.write(LogChange::InstallSnapshot { transfer, meta, hard_state }, effects);
-        self.disk.note_replacement(id, self.commit);
+        let id = self.write(LogChange::InstallSnapshot { transfer, meta, hard_state, kept }, effects);
+        self.disk.note_replacement(id, self.log.last().index);
     }
 
     /// Deletes the state machine and the log. The replica continues with a new data id.
@@ -272,6 +292,7 @@ impl LocalState {
         self.log = Log::new(start.position, start.time, &start.epoch_starts, Vec::new());
         self.commit = start.position.index;
         self.applied = start.position.index;
+        self.health.is_state_damaged = false;
     }
 
     // ---- writes ----

@@ -64,6 +64,8 @@ impl OrderedReplica {
                 self.on_snapshot_part(now, to, transfer, chunk, effects)
             }
             (Input::DiskChecked { reverted }, _) => self.on_disk_checked(reverted, effects),
+            (Input::StateDamaged, _) => local.note_damaged_state(),
+            (Input::Repair { to }, Some(primary)) => primary.begin_repair(local, now.mono, to, effects),
 
             // The metadata store.
             (Input::Configuration { configuration }, _) => self.on_record(now, configuration, effects),
@@ -82,14 +84,14 @@ impl OrderedReplica {
 
             // The role or the configuration has changed since the runner decided on these inputs.
             (Input::ExpiryTick { .. } | Input::Entries { .. } | Input::HandOver { .. }, None) => {}
-            (Input::ForcePromotion { .. }, _) => {}
+            (Input::ForcePromotion { .. }, _) | (Input::Repair { .. }, None) => {}
         }
     }
 
     fn on_tick(&mut self, now: Now, disk_healthy: bool, effects: &mut Vec<Effect>) {
         self.local.set_disk_healthy(disk_healthy);
         self.local.tend_metadata(now, effects);
-        self.tend_former_transfers(now, effects);
+        self.tend_detached_transfers(now, effects);
 
         let Some(primary) = &mut self.primary else { return self.tick_backup(now, effects) };
         primary.tend_time(&mut self.local, now);

@@ -9,6 +9,9 @@
 //! A stalled primary loses its role, so a transfer also survives its epoch. The **former** primary continues once it
 //! knows that the snapshot is committed in the history of the new epoch. The receiver asks the new primary to wait.
 //!
+//! A snapshot also **repairs** a peer whose state is damaged. That peer keeps its data id, its vote and the entries after
+//! the snapshot, so it counts towards every quorum during the transfer.
+//!
 //! In `paxos`, a voter can also send a snapshot to the winner of an election (`backup::fetch`).
 
 mod incoming;
@@ -35,8 +38,8 @@ pub(super) fn resend_timeout(options: &Options) -> Duration {
 pub(crate) struct Transfers {
     /// The last snapshot transfer that this incarnation has begun as primary.
     last_id: TransferId,
-    /// The unfinished transfers that it has begun in earlier epochs.
-    former: Vec<Outgoing>,
+    /// The transfers that belong to no peer's flow of entries: repairs, and those of earlier epochs.
+    detached: Vec<Outgoing>,
 }
 
 impl Transfers {
@@ -45,26 +48,30 @@ impl Transfers {
         self.last_id
     }
 
-    pub(super) fn former(&self) -> &[Outgoing] {
-        &self.former
+    pub(super) fn detached(&self) -> &[Outgoing] {
+        &self.detached
     }
 
-    pub(super) fn former_mut(&mut self) -> &mut [Outgoing] {
-        &mut self.former
+    pub(super) fn detached_mut(&mut self) -> &mut [Outgoing] {
+        &mut self.detached
+    }
+
+    pub(super) fn add_repair(&mut self, outgoing: Outgoing) {
+        self.detached.push(outgoing.into_repair());
     }
 
     /// Continues a transfer after this replica has stepped down, if the peer has a part of it.
     pub(super) fn keep_if_under_way(&mut self, outgoing: Outgoing, effects: &mut Vec<Effect>) {
         if outgoing.is_under_way() {
-            self.former.push(outgoing);
+            self.detached.push(outgoing);
         } else {
             effects.push(outgoing.release());
         }
     }
 
-    /// Ends the selected transfers from earlier epochs.
+    /// Ends the selected detached transfers.
     pub(super) fn end_where(&mut self, effects: &mut Vec<Effect>, should_end: impl Fn(&Outgoing) -> bool) {
-        for outgoing in self.former.extract_if(.., |outgoing| should_end(outgoing)) {
+        for outgoing in self.detached.extract_if(.., |outgoing| should_end(outgoing)) {
             effects.push(outgoing.release());
         }
     }

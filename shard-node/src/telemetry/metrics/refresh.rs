@@ -152,13 +152,14 @@ impl NodeMetrics {
     }
 
     /// Updates the gauges of the node itself.
-    pub(crate) fn refresh_node(&self, disk_healthy: bool, status: &NodeStatus) {
+    pub(crate) fn refresh_node(&self, disk_healthy: bool, has_set_aside_files: bool, status: &NodeStatus) {
         self.quiescent_replicas.set(gauge(status.quiescent));
         self.watch_steps_waiting.set(gauge(status.watching));
         self.backup_snapshots.set(gauge(status.pinned));
         self.disk_healthy.set(i64::from(disk_healthy));
         self.disk_full.set(i64::from(status.is_disk_full));
         self.damaged_replicas.set(gauge(status.damaged.len()));
+        self.damaged_files_kept.set(i64::from(has_set_aside_files));
 
         for (counter, total) in [
             (&self.damaged_files_total, status.storage.damaged_files),

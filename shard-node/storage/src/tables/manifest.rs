@@ -17,6 +17,7 @@ use bytes::Bytes;
 use fulcrum_types::codec;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 const NAME: &str = "checkpoint";
@@ -34,10 +35,14 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
+    pub(crate) fn path(directory: &Directory) -> PathBuf {
+        directory.file(NAME)
+    }
+
     /// Reads the file, or creates it in a new data directory. The folder of the tables is created later, so a missing
     /// file beside that folder is damage.
     pub(crate) fn open(directory: &Directory) -> Result<Self, StorageError> {
-        let path = directory.file(NAME);
+        let path = Self::path(directory);
         let bytes = match os().read(&path) {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(directory.io_error(error)),

@@ -325,3 +325,52 @@ fn random_damage_never_causes_wrong_reads() {
     }
     assert!(harmless > 50 && refused > 10, "{harmless} harmless and {refused} detected damages");
 }
+
+/// Returns the content of the files that a salvage has set aside.
+fn set_aside(path: &Path) -> Vec<Vec<u8>> {
+    files::all(&set_aside_folder(path)).into_iter().map(|file| fs::read(file).unwrap()).collect()
+}
+
+#[test]
+fn a_salvage_keeps_the_batches_before_the_damage_and_marks_the_loss() {
+    let intact = ended(&[Durability::Synced; 4]);
+    for kept in 0..4 {
+        let store = intact.copy();
+        let cut = if kept == 0 { 0 } else { store.ends[kept - 1] };
+        store.damage(|bytes| bytes[cut + 60] ^= 1);
+        store.assert_refused("a synced batch is damaged");
+        let rest = store.bytes().split_off(cut);
+
+        // A crash before the last step makes the next start repeat the salvage.
+        for _ in 0..=kept % 2 {
+            salvage(store.path(), &owner()).unwrap();
+        }
+        assert!(set_aside(store.path()).contains(&rest), "{kept}");
+        assert_eq!(store.open().unwrap(), kept as u64);
+
+        store.write(kept as u64 + 1);
+        let reopened = Store::new(Box::new(open_disk(store.path()).0));
+        assert_eq!((prefix(&reopened), disk_version(&reopened).unwrap()), (kept as u64 + 1, LOST_WRITES));
+    }
+}
+
+#[test]
+fn a_salvage_sets_aside_all_tables_of_an_unreadable_manifest() {
+    let intact = files::temporary();
+    closed(intact.path());
+    let tables = files::all(&intact.path().join("tables"));
+    for is_missing in [false, true] {
+        let copy = files::copy(intact.path());
+        let manifest = copy.path().join("checkpoint");
+        files::edit(&manifest, |bytes| bytes.fill(0));
+        if is_missing {
+            fs::remove_file(&manifest).unwrap();
+        }
+        assert!(matches!(check(copy.path(), &Model::new(), "damaged"), Err(StorageError::CorruptStore { .. })));
+
+        salvage(copy.path(), &owner()).unwrap();
+        check(copy.path(), &Model::new(), "salvaged").unwrap();
+        let kept = set_aside(copy.path());
+        assert!(!tables.is_empty() && tables.iter().all(|table| kept.contains(&fs::read(table).unwrap())));
+    }
+}

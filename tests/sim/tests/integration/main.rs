@@ -4,6 +4,7 @@ mod anomalies;
 mod applications;
 mod clock_steps;
 mod crash_points;
+mod damage;
 mod determinism;
 mod distance;
 mod increments;

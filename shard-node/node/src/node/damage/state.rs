@@ -1,4 +1,4 @@
-//! The stages and timers of one damaged replica, and the reports of its peers.
+//! The stages and timers of one damaged replica, and the reports of its peers. Only a rebuild leaves `Serving`.
 //!
 //! ```text
 //! Serving --isolate--> Isolated --await_probe--> Probing --(the group answers)--> rebuilt
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A peer's report that it is damaged or intact counts for this long.
 pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(2);
-/// Interval at which the node checks whether it can isolate a damaged replica.
+/// Interval at which the node checks whether a damaged replica can hand over or be isolated.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which a damaged replica tells its peers.
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
@@ -32,6 +32,12 @@ pub(super) enum Stage {
     Probing(CallId),
 }
 
+/// A peer's report that it is damaged too.
+struct PeerDamage {
+    expires: Mono,
+    is_halted: bool,
+}
+
 /// A replica with an unreadable table.
 pub(crate) struct Damage {
     /// Names the file.
@@ -40,8 +46,7 @@ pub(crate) struct Damage {
     /// When the stage has its next step.
     due: Mono,
     next_announcement: Mono,
-    /// The peers that are damaged too, each with the time at which its report expires.
-    peers: BTreeMap<NodeId, Mono>,
+    peers: BTreeMap<NodeId, PeerDamage>,
     /// When the latest report of an intact peer expires.
     intact_until: Mono,
 }
@@ -111,11 +116,11 @@ impl Damage {
     /// Schedules the next announcement, and forgets the expired reports of damaged peers.
     pub(super) fn begin_announcement(&mut self, now: Mono) {
         self.next_announcement = now + ANNOUNCE_EVERY;
-        self.peers.retain(|_, until| *until > now);
+        self.peers.retain(|_, report| report.expires > now);
     }
 
-    pub(super) fn note_damaged_peer(&mut self, now: Mono, peer: NodeId) {
-        self.peers.insert(peer, now + REPORT_LIFETIME);
+    pub(super) fn note_damaged_peer(&mut self, now: Mono, peer: NodeId, is_halted: bool) {
+        self.peers.insert(peer, PeerDamage { expires: now + REPORT_LIFETIME, is_halted });
     }
 
     pub(super) fn note_intact_peer(&mut self, now: Mono) {
@@ -124,6 +129,13 @@ impl Damage {
 
     pub(super) fn is_peer_damaged(&self, peer: NodeId) -> bool {
         self.peers.contains_key(&peer)
+    }
+
+    /// Returns the `peers` that would serve better than this replica, the intact ones first.
+    pub(super) fn successors(&self, mut peers: Vec<NodeId>, is_halted: bool) -> Vec<NodeId> {
+        peers.retain(|peer| self.peers.get(peer).is_none_or(|report| is_halted && !report.is_halted));
+        peers.sort_by_key(|peer| self.is_peer_damaged(*peer));
+        peers
     }
 
     pub(super) fn has_intact_peer(&self, now: Mono) -> bool {

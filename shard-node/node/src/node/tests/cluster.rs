@@ -2,6 +2,7 @@
 //! immediately.
 
 mod cuts;
+mod damage;
 mod expiry;
 mod failovers;
 mod leaderless;
@@ -22,6 +23,7 @@ use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId
 use crate::node::{Boot, Node, NodeSettings, ScrubSettings};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::CasOutcome;
+use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{BatchDone, MemoryDisk, Store};
 use fulcrum_types::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -44,6 +46,8 @@ struct World {
     asked: Vec<(NodeId, CallId, Participant, Operation)>,
     /// All messages to and from this node are lost.
     isolated: Option<NodeId>,
+    /// All parts of snapshots are lost.
+    loses_snapshots: bool,
     /// A node whose disk completes no write.
     stalled: Option<NodeId>,
     /// Number of messages between the group's replicas. Node heartbeats do not count.
@@ -82,6 +86,7 @@ impl World {
             requests: 0,
             asked: Vec::new(),
             isolated: None,
+            loses_snapshots: false,
             stalled: None,
             group_messages: 0,
             wire: None,
@@ -159,6 +164,7 @@ impl World {
     fn output(&mut self, from: NodeId, output: Output) {
         match output {
             Output::Send { to, .. } if self.isolated.is_some_and(|node| node == from || node == to) => {}
+            Output::Send { message, .. } if self.loses_snapshots && matches!(message.body, Body::Snapshot { .. }) => {}
             Output::Send { to, group, message } => {
                 self.group_messages += usize::from(group == GROUP);
                 let delivery = (to, Event::Peer { from, group, message });

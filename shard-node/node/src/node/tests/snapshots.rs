@@ -48,7 +48,8 @@ fn install(bench: &mut Bench, parts: &[SnapshotChunk]) {
         bench.sync(1);
     }
     let meta = parts.last().and_then(|chunk| chunk.last.clone()).unwrap();
-    let change = LogChange::InstallSnapshot { transfer: TRANSFER, meta, hard_state: Default::default() };
+    let change =
+        LogChange::InstallSnapshot { transfer: TRANSFER, meta, hard_state: Default::default(), kept: Vec::new() };
     bench.effects(2, vec![Effect::Write { id: WriteId(1), change }]);
     bench.sync(2);
 }

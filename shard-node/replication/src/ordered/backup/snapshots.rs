@@ -133,7 +133,8 @@ impl Backup {
         }
     }
 
-    /// Replaces state and log by the complete snapshot, unless the log already contains its last entry.
+    /// Replaces state and log by the complete snapshot, unless the log already contains its last entry. In that case,
+    /// the snapshot replaces only a damaged state that is not ahead of it.
     fn install(
         &mut self,
         local: &mut LocalState,
@@ -148,6 +149,10 @@ impl Backup {
         }
 
         if local.log().holds(position) {
+            if local.is_state_damaged() && position.index >= local.applied() {
+                local.install_snapshot(transfer, meta, effects);
+            }
+
             // Keep the log, because this replica may have acknowledged later entries by now.
             self.matched = self.matched.max(position.index);
             self.leader_commit = self.leader_commit.max(position.index);

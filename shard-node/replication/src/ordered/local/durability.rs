@@ -60,7 +60,7 @@ impl Durability {
         }
     }
 
-    /// Records that `write` replaces the state and the log by a snapshot whose last index is `end`. An `end` of 0 means
+    /// Records that `write` replaces the state and the log by ones that end at `end`. An `end` of 0 means
     /// that the write deletes both. The write includes the hard state.
     pub(super) fn note_replacement(&mut self, write: WriteId, end: Index) {
         self.hard_state = write;

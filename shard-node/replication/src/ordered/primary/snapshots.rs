@@ -3,6 +3,9 @@
 //! A transfer begins when a peer that answers needs entries which the log no longer has. It pauses while the peer is
 //! silent. The primary aborts it if the peer stays away too long, has discarded its chunks, or could not continue from
 //! the log afterwards.
+//!
+//! A *repair* is a transfer to a peer whose state is damaged. The peer follows the log meanwhile, so the transfer is
+//! not a part of its [`Flow`].
 
 use super::Primary;
 use super::progress::{Flow, PeerProgress};
@@ -42,6 +45,23 @@ impl Primary {
                 Flow::Probe { .. } | Flow::Stream => {}
             }
         }
+    }
+
+    /// Begins to replace a peer's damaged state, unless a snapshot is on its way to that peer.
+    pub(crate) fn begin_repair(&self, local: &mut LocalState, now: Mono, to: NodeId, effects: &mut Vec<Effect>) {
+        let Some(peer) = self.peers.get(&to) else { return };
+        let is_receiving = matches!(peer.flow, Flow::Snapshot(_))
+            || peer.awaited_snapshot.is_some()
+            || local.transfers.detached().iter().any(|outgoing| outgoing.receiver() == to);
+        // The peer installs no snapshot that is older than its own state.
+        let can_repair = !local.is_state_damaged() && local.applied() >= peer.applied;
+        if is_receiving || !can_repair || !peer.is_reachable(now, local.options()) {
+            return;
+        }
+
+        let transfer = local.transfers.next_id();
+        let outgoing = Outgoing::begin(now, to, transfer, local.applied(), effects);
+        local.transfers.add_repair(outgoing);
     }
 
     /// The transfer that this primary has begun for a peer.

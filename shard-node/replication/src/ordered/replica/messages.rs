@@ -132,7 +132,7 @@ impl OrderedReplica {
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
             | Body::DiskFull
-            | Body::Damaged
+            | Body::Damaged { .. }
             | Body::Intact => {}
         }
     }

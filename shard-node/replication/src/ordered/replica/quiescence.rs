@@ -87,6 +87,6 @@ fn describe_idle(
         silent_at,
         silent_after,
         drift_ppm: options.drift_ppm,
-        needs_ticks: keeps_entries || !local.changes().is_settled() || !local.transfers.former().is_empty(),
+        needs_ticks: keeps_entries || !local.changes().is_settled() || !local.transfers.detached().is_empty(),
     }
 }

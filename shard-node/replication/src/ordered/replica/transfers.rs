@@ -12,9 +12,12 @@ use super::OrderedReplica;
 use crate::contract::{Effect, Header, SnapshotChunk, TransferId};
 use crate::ordered::snapshot::{FROM_VOTER, Outgoing, resend_timeout};
 use fulcrum_types::{Index, Mono, NodeId, Now};
+use std::time::Duration;
 
 /// A transfer is urgent once the log exceeds its size limit divided by this number.
 const URGENT_LOG_DIVISOR: usize = 4;
+/// A repair ends if the peer has not confirmed the first chunk within this time. The runner then asks for a new one.
+const FIRST_CHUNK_WAIT: Duration = Duration::from_secs(10);
 
 /// The report of a peer that receives a snapshot.
 #[derive(Clone, Copy)]
@@ -26,24 +29,25 @@ pub(super) struct SnapshotProgress {
 }
 
 impl OrderedReplica {
-    /// Resends the chunks of transfers from earlier epochs, and ends those that are no longer needed.
-    pub(super) fn tend_former_transfers(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        if self.local.transfers.former().is_empty() {
+    /// Resends the chunks of repairs and of transfers from earlier epochs, and ends those that are no longer needed.
+    pub(super) fn tend_detached_transfers(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if self.local.transfers.detached().is_empty() {
             return;
         }
 
         let absence_max = self.local.options().absence_max();
         let peers: Vec<NodeId> = self.local.peers().collect();
         self.local.transfers.end_where(effects, |outgoing| {
-            !outgoing.is_under_way()
-                || outgoing.stalled_for(now.mono) > absence_max
+            let stall_max = if outgoing.has_begun() { absence_max } else { FIRST_CHUNK_WAIT };
+            outgoing.is_finished()
+                || outgoing.stalled_for(now.mono) > stall_max
                 || !peers.contains(&outgoing.receiver())
         });
 
         let envelope = self.local.envelope(now);
         let timeout = resend_timeout(self.local.options());
         let committed = self.committed_in_epoch();
-        for outgoing in self.local.transfers.former_mut() {
+        for outgoing in self.local.transfers.detached_mut() {
             if outgoing.last_index() <= committed {
                 outgoing.resend(now.mono, timeout, envelope, effects);
             }
@@ -62,7 +66,7 @@ impl OrderedReplica {
             Some(primary) => primary.snapshot_to(to),
             None => self.backup.supplied_snapshot_mut(),
         };
-        current.into_iter().chain(self.local.transfers.former_mut()).find(|outgoing| outgoing.matches(to, transfer))
+        current.into_iter().chain(self.local.transfers.detached_mut()).find(|outgoing| outgoing.matches(to, transfer))
     }
 
     /// Sends the peer a snapshot chunk that the runner has supplied.
@@ -147,7 +151,7 @@ impl OrderedReplica {
 
     /// See [`Replica::unconfirmed_bytes`](crate::Replica::unconfirmed_bytes).
     pub(super) fn bytes_in_transfer(&self, to: NodeId) -> usize {
-        let others = self.local.transfers.former().iter().chain(self.backup.supplied_snapshot());
+        let others = self.local.transfers.detached().iter().chain(self.backup.supplied_snapshot());
         let mut bytes = others.filter(|outgoing| outgoing.receiver() == to).map(Outgoing::unconfirmed_bytes).sum();
         if let Some(primary) = &self.primary {
             bytes += primary.unconfirmed_bytes(&self.local, to);

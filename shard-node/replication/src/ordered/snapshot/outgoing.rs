@@ -40,6 +40,8 @@ pub(crate) struct Outgoing {
     /// Whether the sender has repeated its chunks since the last progress or timeout. Each chunk after a lost one
     /// reports the same gap.
     has_repeated: bool,
+    /// Whether the snapshot repairs a damaged state. That is always urgent, because the peer applies nothing meanwhile.
+    is_repair: bool,
     window: TransferWindow,
     last_sent: Mono,
     last_progress: Mono,
@@ -66,10 +68,15 @@ impl Outgoing {
             unconfirmed: VecDeque::new(),
             next_to_send: 0,
             has_repeated: false,
+            is_repair: false,
             window: TransferWindow::default(),
             last_sent: now,
             last_progress: now,
         }
+    }
+
+    pub(super) fn into_repair(self) -> Self {
+        Self { is_repair: true, ..self }
     }
 
     pub(crate) fn matches(&self, to: NodeId, transfer: TransferId) -> bool {
@@ -149,7 +156,7 @@ impl Outgoing {
 
     /// Asks the runner for another chunk, if the window has room.
     pub(crate) fn request_chunk(&mut self, is_urgent: bool, effects: &mut Vec<Effect>) {
-        self.window.set_urgent(is_urgent);
+        self.window.set_urgent(is_urgent || self.is_repair);
         if self.end.is_none() && !self.awaits_runner && self.window.has_room() {
             let number = self.supplied();
             effects.push(Effect::SnapshotNext { to: self.to, transfer: self.transfer, number });
@@ -164,7 +171,17 @@ impl Outgoing {
 
     /// Whether the peer has confirmed some chunks, but not all.
     pub(crate) fn is_under_way(&self) -> bool {
-        self.confirmed > 0 && (self.end.is_none() || !self.unconfirmed.is_empty())
+        self.has_begun() && !self.is_finished()
+    }
+
+    /// Whether the peer has confirmed a chunk.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.confirmed > 0
+    }
+
+    /// Whether the peer has confirmed the last chunk.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.end.is_some() && self.unconfirmed.is_empty()
     }
 
     pub(crate) fn stalled_for(&self, now: Mono) -> Duration {

@@ -134,14 +134,14 @@ impl Disk {
             | LogChange::EmptyEpoch { .. }
             | LogChange::EpochNeverLed { .. }
             | LogChange::Diverged(_) => self.certificates.push(change.clone()),
-            LogChange::InstallSnapshot { meta, hard_state, .. } => {
+            LogChange::InstallSnapshot { meta, hard_state, kept, .. } => {
                 self.apply(&LogChange::HardState(hard_state.clone()), None);
                 let snapshot = snapshot.expect("a staged snapshot");
                 self.state = snapshot.state.clone();
                 assert_eq!(self.applied(), meta.position.index);
                 (self.compacted, self.kept_after) = (meta.position, None);
                 self.compacted_time = meta.time;
-                self.log.clear();
+                self.log.clone_from(kept);
             }
             LogChange::DropState { hard_state } => {
                 self.apply(&LogChange::HardState(hard_state.clone()), None);

@@ -37,7 +37,12 @@ fn a_snapshot_carries_the_version_and_an_unknown_one_is_not_taken_for_damage() {
     let Bench { mut store, .. } = Bench::new(Limits::default());
     let (mut group, transfer) = (GroupStore::open(&store, GROUP).unwrap().storage, TransferId(1));
     group.stage_snapshot(&mut store, transfer, &chunk).unwrap();
-    let install = LogChange::InstallSnapshot { transfer, meta: chunk.last.unwrap(), hard_state: HardState::default() };
+    let install = LogChange::InstallSnapshot {
+        transfer,
+        meta: chunk.last.unwrap(),
+        hard_state: HardState::default(),
+        kept: Vec::new(),
+    };
     group.change(&mut store, &install).unwrap();
     let opened = StateMachine::open(&store, GROUP, group.generation(), Limits::default(), 10_000);
     assert!(stops_the_node(opened.err().unwrap()));

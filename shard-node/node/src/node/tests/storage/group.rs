@@ -373,7 +373,12 @@ fn a_snapshot_contains_the_whole_state() {
     change(
         &mut group,
         &mut store,
-        LogChange::InstallSnapshot { transfer: TransferId(7), meta: meta.clone(), hard_state: HardState::default() },
+        LogChange::InstallSnapshot {
+            transfer: TransferId(7),
+            meta: meta.clone(),
+            hard_state: HardState::default(),
+            kept: Vec::new(),
+        },
     );
     settle(&mut store, &disk);
     let mut store = open(&disk);
@@ -405,7 +410,12 @@ fn an_interrupted_snapshot_installation_keeps_the_old_state() {
     change(
         &mut group,
         &mut store,
-        LogChange::InstallSnapshot { transfer: TransferId(7), meta, hard_state: HardState::default() },
+        LogChange::InstallSnapshot {
+            transfer: TransferId(7),
+            meta,
+            hard_state: HardState::default(),
+            kept: Vec::new(),
+        },
     );
     disk.crash(0);
     let mut store = open(&disk);
@@ -434,6 +444,7 @@ fn an_incomplete_or_damaged_snapshot_is_rejected() {
                 transfer: TransferId(1),
                 meta: meta.clone(),
                 hard_state: HardState::default(),
+                kept: Vec::new(),
             },
         )
     };
