@@ -26,7 +26,7 @@ use crate::{go, npm};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
-const OUT: &str = "target/clients";
+pub(crate) const OUT: &str = "target/clients";
 const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
 const GO: &str = "clients/go";

@@ -3,6 +3,8 @@
 //! The documents link to READMEs and source files outside `docs/`. The source of the book is therefore a copy of the
 //! whole repository, so that each relative link works both in the repository and on the site.
 
+mod references;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -22,12 +24,13 @@ pub(crate) fn check_links() -> Result<u8> {
     process::run(lychee()?.args(documents))
 }
 
-/// Builds the site in `target/site/book`, and checks its links.
+/// Builds the site in `target/site/book`, with the references of the packages, and checks its links.
 pub(crate) fn build() -> Result<u8> {
     let mut mdbook = MDBOOK.command()?;
     let folder = target().join("site");
     let files = existing_files()?;
     copy_sources(&files, &folder).with_context(|| format!("cannot copy the repository to {}", folder.display()))?;
+    references::add(&folder.join("src"))?;
 
     process::succeeds(mdbook.arg("build").arg(&folder))?;
     let book = folder.join("book");
